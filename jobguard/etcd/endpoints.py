@@ -270,7 +270,9 @@ class Endpoints:
 
     def next(self) -> tuple[Node, float]:
         """Return the node to ask next, and how many seconds to wait before asking it."""
-        now = time.monotonic()
+        now, preferred = time.monotonic(), self.nodes[self._preferred]
+        if preferred.not_before <= now:
+            return preferred, preferred.not_before - now
         # The first node that is not in back-off, or else the node whose back-off ends first.
         node = min(self._in_order(), key=lambda each: max(each.not_before, now))
         return node, node.not_before - now

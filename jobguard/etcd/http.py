@@ -15,6 +15,7 @@ import ssl
 import time
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import NamedTuple
 from weakref import WeakSet
 
@@ -309,6 +310,7 @@ def _dial(endpoint: Endpoint, timeout: float, certificates: Certificates | None)
     raise failure
 
 
+@lru_cache(maxsize=8)  # within a second, a node's answers to like requests have the same head
 def _read_head(head: bytes) -> _Head:
     status_line, *lines = head.split(b"\r\n")
     version, _, rest = status_line.partition(b" ")

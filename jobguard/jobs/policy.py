@@ -353,9 +353,12 @@ def stale_names(jobs: Mapping[str, Mapping[str, Any]], names: Container[str]) ->
     return frozenset(name for name in jobs if name != DEFAULTS and name not in names)
 
 
+_UNCHANGED = Policy()
+
+
 def policy_of(jobs: Mapping[str, Mapping[str, Any]], name: str) -> Policy:
     """Return one job's policy. Workers use this, because they do not have the list of beat entries."""
-    common = Policy() if name == DEFAULTS else policy_of(jobs, DEFAULTS)
+    common = _UNCHANGED if name == DEFAULTS else policy_of(jobs, DEFAULTS)
     return chosen(jobs.get(name, {}), common, f"jobguard_jobs[{name!r}]")
 
 

@@ -551,7 +551,7 @@ def delay_of(job: str, spread_s: float) -> timedelta:
 
 
 def period_after(times: Times, nominal: datetime) -> timedelta:
-    if times.window is not ALWAYS:  # the last run before an end date has the period of all others
+    if times.window != ALWAYS:  # the last run before an end date has the period of all others
         times = replace(times, window=ALWAYS)
     if isinstance(times, Polled):
         return times.period(nominal) or timedelta.max

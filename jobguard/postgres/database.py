@@ -11,7 +11,7 @@ import math
 import os
 import time
 from email.utils import formatdate
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, NamedTuple, assert_never
 from weakref import WeakSet
 
@@ -31,6 +31,7 @@ from jobguard.postgres.pool import Pool
 from jobguard.postgres.repeats import POLL, KnownAnswers, Position
 from jobguard.postgres.requests import Request
 from jobguard.postgres.schema import EDITION, INSTALLED_QUERY, VERSION, Installed, schema_sql
+from jobguard.system.struct_types import build_decoders
 
 log = logging.getLogger("jobguard.client")
 
@@ -99,7 +100,7 @@ class _Envelope(wire.Response, frozen=True):
     message: str = ""
 
 
-_envelopes = msgspec.json.Decoder(_Envelope, dec_hook=lambda _, number: wire.int64(number))
+build_decoders(_Envelope)
 
 
 class Database:
@@ -146,7 +147,7 @@ class Database:
                     7, f"{error}: this role must own the schema jobguard and its tables"
                 ) from None
             raise NotConnected(str(error)) from None
-        answer = _envelopes.decode(body)
+        answer = wire.decode(body, _Envelope)
         if answer.cluster_id:
             _missed_since[self._url] = math.inf
         if answer.code:
@@ -160,7 +161,7 @@ class Database:
         if position.follows(self._known.position):
             self._known = KnownAnswers(position, asked)
         self._witness_until = asked + WITNESS_PAUSE_S
-        return HttpAnswer(200, formatdate(answer.now, usegmt=True).encode(), body)
+        return HttpAnswer(200, _http_date(int(answer.now)), body)
 
     def describe_server(self, parameters: Parameters, deadline: float) -> bytes:
         """Return a `Server` as JSON. That needs no schema and no rights. Raises NotConnected, AnswerLost."""
@@ -274,6 +275,11 @@ class Database:
                 return link.run(statements, deadline)
         except AnswerLost as error:  # the request itself was not sent
             raise NotConnected(f"{error}, while preparing the schema") from None
+
+
+@lru_cache(maxsize=1)
+def _http_date(second: int) -> bytes:
+    return formatdate(second, usegmt=True).encode()
 
 
 def _ms_until(deadline: float) -> int:

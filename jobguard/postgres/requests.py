@@ -4,6 +4,7 @@ The limits and the texts are etcd's, so that a program that works on this store 
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from jobguard.errors import NO_NODES, ServerError
@@ -12,6 +13,8 @@ from jobguard.postgres.flat_txn import KEY_BYTES_MAX, FlatTxn
 
 _OPS_MAX = 128
 _REQUEST_BYTES_MAX = 3 * 512 * 1024
+_NO_KEY = "etcdserver: key is not provided"
+_key_of = attrgetter("key")
 
 _WRITES = {
     "/v3/kv/range": False,
@@ -69,7 +72,7 @@ def _require(condition: object, otherwise: str) -> None:
 def _check_txn(txn: wire.TxnRequest, ops_max: int) -> None:
     longest = max(len(txn.compare), len(txn.success), len(txn.failure))
     _require(longest <= ops_max, "etcdserver: too many operations in txn request")
-    _require(all(each.key for each in txn.compare), "etcdserver: key is not provided")
+    _require(all(map(_key_of, txn.compare)), _NO_KEY)
     for op in (*txn.success, *txn.failure):
         if op.request_txn is None:
             _check_op(op)
@@ -80,16 +83,14 @@ def _check_txn(txn: wire.TxnRequest, ops_max: int) -> None:
 def _check_op(op: wire.RequestOp) -> None:
     put, delete = op.request_put, op.request_delete_range
     request = op.request_range or put or delete
-    _require(request, "etcdserver: key not found")
-    _require(request and request.key, "etcdserver: key is not provided")
-    _require(
-        not put or len(put.key) <= KEY_BYTES_MAX, f"a key in PostgreSQL has at most {KEY_BYTES_MAX} bytes"
-    )
-    _require(
-        not (put and (put.prev_kv or put.ignore_value or put.ignore_lease))
-        and not (delete and delete.prev_kv),
-        "prev_kv, ignore_value and ignore_lease are not supported in PostgreSQL",
-    )
+    if request is None:
+        raise ServerError(3, "etcdserver: key not found")
+    if not request.key:
+        raise ServerError(3, _NO_KEY)
+    if put and len(put.key) > KEY_BYTES_MAX:
+        raise ServerError(3, f"a key in PostgreSQL has at most {KEY_BYTES_MAX} bytes")
+    if (put and (put.prev_kv or put.ignore_value or put.ignore_lease)) or (delete and delete.prev_kv):
+        raise ServerError(3, "prev_kv, ignore_value and ignore_lease are not supported in PostgreSQL")
 
 
 def _body_of(txn: FlatTxn) -> bytes:

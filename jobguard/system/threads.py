@@ -33,6 +33,8 @@ logger = logging.getLogger("jobguard.background")
 
 _WAIT_AT_EXIT_S = 2.0  # for a thread that waits for an answer of the store
 
+_SIGNALS = signal.valid_signals()
+
 _this_thread = local()
 """`starter` is the gevent hub that started this thread. Only a `_ThreadBesideGreenlets` has one."""
 
@@ -73,7 +75,7 @@ def start_without_signals(start: Callable[[], object]) -> None:
     The kernel may give a process's signal to any thread, for example after a suspension. Python's handler
     then waits for the main thread, which nothing wakes from a blocking call. So a soft time limit is lost.
     """
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:
         start()
     finally:

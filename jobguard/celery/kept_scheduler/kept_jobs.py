@@ -146,7 +146,7 @@ def _send(source: AnyScheduler, message: Message) -> _Answer:
         return SendResult(Sent.FORBIDDEN, OTHER_CALL)
     seen = _apply_entry(source, entry, message)
     if seen.has_left:
-        return replace(seen, error=None)  # what the scheduler does afterwards is no part of the run
+        return seen._replace(error=None)  # what the scheduler does afterwards is no part of the run
     if seen.other_task and not seen.task_id:
         sent = f"{source.name} sent {seen.other_task} instead of {entry.task}"
         return SendResult(Sent.UNCLAIMABLE, f"{sent}, so the message has no jobguard header")

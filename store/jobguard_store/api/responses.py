@@ -9,6 +9,7 @@ Invariant: no function here holds up the event loop for much longer than a milli
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import lru_cache
 from typing import TypeVar
 
 from jobguard.etcd import wire
@@ -184,6 +185,7 @@ async def _op_body(result: OpResult, give_way: GiveWay) -> tuple[bytes, Body]:
             raise AssertionError(f"the node left {type(result).__name__} in an answer")
 
 
+@lru_cache(maxsize=2)  # the operations of a txn have at most two revisions
 def _revision_only(revision: int) -> wire.ResponseHeader:
     return wire.ResponseHeader(revision=int64(revision))
 

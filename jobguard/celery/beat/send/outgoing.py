@@ -7,8 +7,7 @@ to what Celery really publishes.
 
 import threading
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from celery.signals import after_task_publish, before_task_publish
 
@@ -19,8 +18,7 @@ from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.run import BROADCAST
 
 
-@dataclass(frozen=True, slots=True)
-class Departure:
+class Departure(NamedTuple):
     """What was seen of a run's message."""
 
     task_id: str = ""  # set once the message has the header
@@ -61,7 +59,7 @@ class Outgoing:
         return isinstance(error, Exception)
 
     def note_error(self, error: Exception) -> None:
-        self.seen = replace(self.seen, error=error)
+        self.seen = self.seen._replace(error=error)
 
     def _is_locked_out(self) -> bool:
         if self.seen.task_id or self.seen.other_task:
@@ -83,17 +81,17 @@ class Outgoing:
             broadcast = why_broadcast(self._app, how.get("exchange"), how.get("declare"))
             headers[HEADER] = None if broadcast else self._header | {"task_id": headers["id"]}
             send_locks.sign(self._app.tasks.get(sender), how["body"], headers)
-            self.seen = replace(
-                self.seen, task_id=headers["id"], queue=queue_of_message(**how), broadcast=broadcast
+            self.seen = self.seen._replace(
+                task_id=headers["id"], queue=queue_of_message(**how), broadcast=broadcast
             )
         elif threading.get_ident() == self._thread:
             headers.pop(BEAT_HEADER, None)  # or workers would report a beat without jobguard
 
     def _after(self, sender: str, headers: dict[str, Any], **_: Any) -> None:
         if self.seen.task_id and headers.get("id") == self.seen.task_id:
-            self.seen = replace(self.seen, has_left=True)
+            self.seen = self.seen._replace(has_left=True)
         elif threading.get_ident() == self._thread:
-            self.seen = replace(self.seen, other_task=self.seen.other_task or sender)
+            self.seen = self.seen._replace(other_task=self.seen.other_task or sender)
 
 
 def why_broadcast(app: Any, exchange: Any, declare: Sequence[Any] | None) -> str:
