@@ -1,5 +1,6 @@
 """Many writers in one PostgreSQL whose commits are slow: what they achieve, and what others feel of them."""
 
+import os
 import time
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack
@@ -12,7 +13,7 @@ import psycopg
 
 from benchmarks import postgresql, subtasks
 from benchmarks.report import Cell, section, table
-from benchmarks.session import Session
+from benchmarks.session import Session, cpu_s
 from benchmarks.systems import Jobguard, System
 from benchmarks.tasks import planned
 from benchmarks.turns import Sample, take_turns
@@ -49,8 +50,9 @@ def write(url: str, begin: float, number: int) -> int:
 
 def writers(session: Session, rounds: int) -> str:
     def turn(processes: Executor, clients: int) -> Sample:
-        counts = processes.map(partial(write, database.url, time.time() + 0.5), range(clients))
-        return {"rate": sum(counts) / TURN_S}
+        before_s = cpu_s(os.getpid())  # the database and the clients are its descendants
+        count = sum(processes.map(partial(write, database.url, time.time() + 0.5), range(clients)))
+        return {"rate": count / TURN_S, "cores": (cpu_s(os.getpid()) - before_s) / TURN_S}
 
     with (
         session.new_folder() as folder,
@@ -62,8 +64,12 @@ def writers(session: Session, rounds: int) -> str:
         with pool(1) as one, pool(CLIENTS) as many:
             subjects = {ONE: partial(turn, one, 1), MANY: partial(turn, many, CLIENTS)}
             turns = take_turns(subjects, rounds, warm_up=True)
-    rows = [(name, turns.median(name, "rate"), turns.ratio(name, ONE, "rate")) for name in subjects]
-    return section("Writes with commits of 2 ms", table(("clients", "writes a second", "ratio"), rows))
+    rows = [
+        (name, turns.median(name, "rate"), turns.ratio(name, ONE, "rate"), turns.median(name, "cores"))
+        for name in subjects
+    ]
+    heads = "clients", "writes a second", "ratio", f"busy cores, of {os.cpu_count()}"
+    return section("Writes with commits of 2 ms", table(heads, rows))
 
 
 class BehindPgBouncer(Jobguard):
