@@ -11,6 +11,7 @@ class StoreKind:
 
     title: str  # of its page in the web UI
     has_nodes: bool  # they form a quorum, can be asked one by one, and answer stale reads without a leader
+    has_quota: bool  # beyond which it refuses writes
     may_lose_writes: bool  # in a failover; workers then replay their claims
     may_read_while_stuck: bool  # it answers reads although it cannot commit
     may_refuse_new_logins: bool  # although the connections that it has keep working
@@ -23,6 +24,7 @@ class StoreKind:
 NODES = StoreKind(
     title="Cluster",
     has_nodes=True,
+    has_quota=True,
     may_lose_writes=False,
     may_read_while_stuck=False,
     may_refuse_new_logins=False,
@@ -36,6 +38,7 @@ NODES = StoreKind(
 DATABASE = StoreKind(
     title="Database",
     has_nodes=False,
+    has_quota=False,
     may_lose_writes=True,
     may_read_while_stuck=True,
     may_refuse_new_logins=True,

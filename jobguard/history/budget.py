@@ -350,7 +350,7 @@ class Budget:
 def _needs_weighing(client: EtcdClient, space: Space, use: HistoryUse) -> bool:
     if abs(use.at - use.weighed_at) >= max(_WEIGH_EVERY, use.jobs * _WEIGH_EVERY_FOR_JOB):
         return True
-    if is_database(client.urls[0]):  # it has no quota that could be reached meanwhile, and counts slowly
+    if not client.endpoints.kind.has_quota:  # so nothing can fill up meanwhile; and a database counts slowly
         return False
     expected = _verdicts(client).count * use.verdict_bytes
     return expected > _allowed(space, use, expected)
@@ -368,10 +368,10 @@ def _verdicts(client: EtcdClient) -> RangeResponse:
 
 def _assumed_space(client: EtcdClient) -> Space:
     """Stand in for missing metrics: assume the default quota, and that only this history takes space."""
-    # A database knows the size of all keys without reading any.
-    used = (
-        client.status().dbSizeInUse if is_database(client.urls[0]) else _verdicts(client).count * _HEAVY_RUN
-    )
+    if client.endpoints.kind.has_quota:
+        used = _verdicts(client).count * _HEAVY_RUN
+    else:  # a database knows the size of all keys without reading any
+        used = client.status().dbSizeInUse
     return Space(min(used, DEFAULT_QUOTA // 2), DEFAULT_QUOTA)
 
 
