@@ -34,6 +34,7 @@ class Pace:
     answered: float = 0.0  # the last write
     pause_s: float = 0.0
     shares_until: float = 0.0
+    usual_others: float = 0.0  # a moving average of the writers that it has met
 
     def wait_s(self, now: float, deadline: float) -> float:
         """Return how long to wait before a write. The write keeps most of its time."""
@@ -47,5 +48,8 @@ class Pace:
         pause_s += (now - sent) * (min(others / LINE, 2.0) - 1) / 2
         if not others:  # the crowd may have gone
             pause_s /= 2
-        shares_until = now + SHARE_S if others >= SHARE_FROM else self.shares_until
-        return Pace(now, min(max(pause_s, 0.0), PAUSE_MAX_S), shares_until)
+        # A line also forms now and then behind one large write. Sharing would then only cost CPU time.
+        usual_others = self.usual_others + (others - self.usual_others) / 8
+        is_crowded = others >= SHARE_FROM and usual_others >= SHARE_FROM - 1
+        shares_until = now + SHARE_S if is_crowded else self.shares_until
+        return Pace(now, min(max(pause_s, 0.0), PAUSE_MAX_S), shares_until, usual_others)

@@ -230,6 +230,18 @@ def test_a_writer_with_few_others_neither_shares_nor_pauses() -> None:
     assert (pace.shares_until, pace.wait_s(101.0, deadline=110.0)) == (0.0, 0.0)
 
 
+def test_a_writer_shares_in_a_lasting_line_but_not_behind_one_large_write() -> None:
+    def shares_after(*lines: int) -> bool:
+        pace = Pace()
+        for others in lines:
+            pace = pace.after(others, sent=100.0, now=100.0)
+        return pace.shares_until > 100.0
+
+    assert not shares_after(*[0, 1, 0, 7, 4, 1, 0, 0] * 10)
+    assert shares_after(15, 15)
+    assert shares_after(*[crowd.SHARE_FROM] * 12)
+
+
 @pytest.mark.parametrize("processes", [32, 64, 96])
 def test_the_pauses_of_a_crowd_shorten_the_line(processes: int) -> None:
     pace, now, line, write_s = Pace(), 0.0, float(processes), 0.002
