@@ -37,12 +37,13 @@ def measure(session: Session, seconds: float) -> str:
         deployment.start_scheduler()
         deployment.start_worker(2)
         deployment.wait(deployment.is_ready, "its processes")
+        time.sleep(SETTLED_S / 2)  # the statistics of the first writes come late
         for name in "template1", "postgres":  # or autovacuum would catch up with the new server meanwhile
             with psycopg.connect(deployment.database.url, dbname=name, autocommit=True) as connection:
                 connection.execute("ANALYZE")
                 connection.execute("VACUUM")
         admin = stack.enter_context(psycopg.connect(deployment.database.url, autocommit=True))
-        time.sleep(SETTLED_S)
+        time.sleep(SETTLED_S / 2)
 
         def counters() -> list[float]:
             ((ids, wal),) = admin.execute(_COUNTERS)

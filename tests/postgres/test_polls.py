@@ -29,8 +29,10 @@ def sent(client: Client, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     run = Link.run
 
     def noting(link: Link, statements: bytes, deadline: float) -> bytes:
-        found.append("poll" if b"jobguard.poll(" in statements else "request")
-        return run(link, statements, deadline)
+        answer = run(link, statements, deadline)
+        if answer != b"upkeep":  # then the request is sent again, which depends on the time
+            found.append("poll" if b"jobguard.poll(" in statements else "request")
+        return answer
 
     monkeypatch.setattr(repeats, "STILL_S", 0.0)
     monkeypatch.setattr(Link, "run", noting)
@@ -82,7 +84,11 @@ def test_a_poll_renews_only_a_lease_that_exists(client: Client, admin: Admin, se
 def test_a_poll_does_not_hide_a_compaction(client: Client, admin: Admin, sent: list[str]) -> None:
     last = client.put("k", "w").revision
     assert client.range("k", revision=last - 1).kvs[0].value == b"v"
+    past = [wire.RequestOp(request_range=wire.RangeRequest(key=b"k", revision=wire.int64(last - 1)))]
+    client.txn([], past)
     admin.execute(f"SELECT jobguard.compact({last})")
+    with pytest.raises(Compacted):
+        client.txn([], past)
     with pytest.raises(Compacted):
         client.range("k", revision=last - 1)
 
