@@ -58,6 +58,13 @@ def sendable(message: Any) -> Any:
     return message
 
 
+def as_read(message: msgspec.Struct) -> Any:
+    """etcd leaves out a number that is 0, and PostgreSQL sends it. The client reads 0 in both cases."""
+    return json.loads(
+        wire.encode(message), object_hook=lambda fields: {name: v for name, v in fields.items() if v != "0"}
+    )
+
+
 def answer_to(client: Client, call: Call, base: int) -> Any:
     body = json.dumps(absolute(sendable(call.message), base)).encode()
     try:
@@ -69,7 +76,7 @@ def answer_to(client: Client, call: Call, base: int) -> Any:
     answer: Any = wire.decode(sent.body, ANSWERS[call.path.rpartition("/")[2]])
     if isinstance(answer, wire.LeaseTimeToLiveResponse) and answer.TTL > 0:
         answer = msgspec.structs.replace(answer, TTL=answer.grantedTTL, keys=tuple(sorted(answer.keys)))
-    return relative(json.loads(wire.encode(answer)), base)
+    return relative(as_read(answer), base)
 
 
 def replay(client: Client, steps: list[Call]) -> list[Any]:
@@ -87,7 +94,7 @@ def replay(client: Client, steps: list[Call]) -> list[Any]:
     client.put("end", "")
     with client.watch("", start_revision=oldest + 1) as watch:
         for event in watch:
-            seen.append(relative(json.loads(wire.encode(event)), base))
+            seen.append(relative(as_read(event), base))
             if event.kv and event.kv.key == b"end":
                 return seen
     raise AssertionError("the watch has ended")
