@@ -21,8 +21,8 @@ FORMER = releases.RELEASES[-1]
 PROJECT = ("django<6", "django-celery-beat", "celery[redis]")
 CHECKS = re.compile(r"jobguard (status|doctor|notify test|store import .* --from)\b")
 """The commands that the manual says to repeat. All others must work the first time."""
-ONLY_HELD_UP = re.compile(r"Nothing is urgent\. One thing can wait\.(?=.*The schedule: held up)", re.DOTALL)
-"""What `status` says for a day after an outage. The manual counts that as healthy."""
+ADVICE = {"The beats: alone", "The schedule: held up", "The schedule: undone runs", "1 job: paused"}
+"""What `status` lists after a restart or a pause. The manual counts that as healthy."""
 
 UNIT = """[Unit]
 After={after}
@@ -56,6 +56,16 @@ def section(page: str, heading: str) -> str:
     """Return the text of a page from this heading to the next one of any level."""
     _, text = re.split(rf"^#+ {re.escape(heading)}\n", (ROOT / "docs" / page).read_text(), flags=re.MULTILINE)
     return re.split(r"^#+ ", text, flags=re.MULTILINE)[0]
+
+
+def well_despite_advice(printed: str) -> str:
+    """Put "All is well" before a status that has only the advice which the recipes cause."""
+    summary, *problems = printed.split("\n\n")
+    is_expected = {each.partition("\n")[0] for each in problems} <= ADVICE
+    is_well = (
+        summary.startswith("Nothing is urgent.") and is_expected and not re.search("failed|lost", printed)
+    )
+    return f"All is well.\n{printed}" if is_well else printed
 
 
 def collect_wheels(folder: Path) -> None:
@@ -145,7 +155,7 @@ class Server(Container):
         """Repeat a command until it prints `lines`."""
 
         def says_so() -> bool:
-            return shows(ONLY_HELD_UP.sub("All is well.", self._type(command).stdout), [*lines])
+            return shows(well_despite_advice(self._type(command).stdout), [*lines])
 
         self.wait_until(says_so, f"`{command}` says {lines}")
 
