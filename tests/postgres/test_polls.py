@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -16,7 +17,8 @@ from jobguard.postgres.link import Link
 from jobguard.postgres.repeats import one_look
 from jobguard.postgres.schema import WRITE_LOCK
 from jobguard.runs.transaction_parts import kvs
-from tests.postgres.conftest import Admin, value
+from tests.harness.stores import eventually
+from tests.postgres.conftest import Admin, connections, value
 
 PULSE = "SELECT xmin::text FROM jobguard.pulse"
 
@@ -79,6 +81,22 @@ def test_a_poll_renews_only_a_lease_that_exists(client: Client, admin: Admin, se
     assert client.time_to_live(lease).TTL > 3000
     client.revoke(lease)
     assert client.keepalive(lease) == 0
+
+
+def test_a_renewal_in_a_busy_store_does_not_wait_for_the_writers_twice(
+    client: Client, other: Client, admin: Admin, sent: list[str]
+) -> None:
+    """A process that only renews always polls first, because it sees none of the changes in between."""
+    lease = client.grant(3600).id
+    other.put("k", "w")
+    sent.clear()
+    admin.execute(f"SELECT pg_advisory_lock({WRITE_LOCK})")
+    with ThreadPoolExecutor(1) as thread:
+        renewal = thread.submit(client.keepalive, lease)
+        eventually(lambda: connections(admin, "wait_event = 'advisory'"), 60, "it waits for its turn")
+        answered = sent.copy()
+        admin.execute("SELECT pg_advisory_unlock_all()")
+    assert (answered, renewal.result()) == (["poll"], 3600)
 
 
 def test_a_poll_does_not_hide_a_compaction(client: Client, admin: Admin, sent: list[str]) -> None:

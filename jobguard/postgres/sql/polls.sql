@@ -13,6 +13,12 @@ DECLARE
     granted_s bigint;
 BEGIN
     PERFORM jobguard.require_version(known, needed_edition);
+    IF writes THEN  -- in a busy store, only the request that follows waits for its turn
+        PERFORM jobguard.lock_tables();
+        IF EXISTS (SELECT FROM jobguard.changes WHERE revision > same_revision) THEN
+            RETURN NULL;
+        END IF;
+    END IF;
     IF renewed <> 0 AND NOT current_setting('transaction_read_only')::boolean THEN
         PERFORM pg_current_xact_id();  -- a renewal needs an id anyway, so upkeep may write the pulse with it
     END IF;
