@@ -418,6 +418,8 @@ class EtcdClient:
 
         The search takes at most `timeout` seconds for each node.
         """
+        if len(self.endpoints.nodes) == 1:
+            return
         for node in self.endpoints.nodes:
             try:
                 status = _status(node, timeout)

@@ -69,6 +69,10 @@ def test_the_statements_of_a_claim_and_its_outcome(client: Client, admin: Admin)
     assert cost(admin, run) == {"sent": 12, "in functions": 8, "transaction ids": 2}
 
 
+def test_a_single_endpoint_is_not_asked_who_leads(client: Client, admin: Admin) -> None:
+    assert not cost(admin, lambda: client.prefer_leader(60))["sent"]
+
+
 def test_a_batch_costs_as_many_statements_as_one_of_its_transactions(client: Client, admin: Admin) -> None:
     def send(keys: list[str]) -> None:
         batch = [
@@ -83,3 +87,11 @@ def test_a_batch_costs_as_many_statements_as_one_of_its_transactions(client: Cli
 
     assert cost(admin, lambda: send([f"job{n}" for n in range(60)])) == cost(admin, lambda: send(["one"]))
     assert client.range("job59").kvs[0].value == b"v"
+
+
+def test_a_request_that_must_wait_for_upkeep_is_carried_out_once(client: Client, admin: Admin) -> None:
+    admin.execute(NO_UPKEEP.replace("false", "true"))
+    admin.execute("UPDATE jobguard.pulse SET at = now() - interval '1 hour'")
+    assert cost(admin, lambda: client.put("k", "w"))["sent"] == 6 + 11
+    assert value(admin, "SELECT version FROM jobguard.keys") == 2
+    assert value(admin, "SELECT at > now() - interval '1 hour' FROM jobguard.pulse")
