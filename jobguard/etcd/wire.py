@@ -39,10 +39,11 @@ def int64(number: int) -> Int64:
     return Int64(number) if number else ZERO
 
 
-class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A message of the API. Unknown fields are ignored, and fields that are zero are not written.
 
-    A request without fields is a plain `Message`.
+    A request without fields is a plain `Message`. No message refers back to itself, so the garbage collector
+    need not look at them.
     """
 
 

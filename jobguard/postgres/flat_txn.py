@@ -35,7 +35,7 @@ _SIGNS: dict[str | int, tuple[str, ...]] = {
 }
 
 
-class _Compare(msgspec.Struct, array_like=True):
+class _Compare(msgspec.Struct, array_like=True, gc=False):
     txn: int
     low: bytes
     high: bytes  # the first key after its range
@@ -45,14 +45,14 @@ class _Compare(msgspec.Struct, array_like=True):
     holds_without_keys: bool
 
 
-class _Write(msgspec.Struct, array_like=True):
+class _Write(msgspec.Struct, array_like=True, gc=False):
     branch: int
     key: bytes
     value: bytes | None = None  # None deletes the key
     lease: int = 0
 
 
-class _Step(msgspec.Struct, array_like=True):
+class _Step(msgspec.Struct, array_like=True, gc=False):
     branch: int
     writes_before: int
     kind: Literal["range", "delete_range"]
@@ -153,34 +153,39 @@ class FlatTxn:
     def answer(self, body: bytes) -> bytes:
         """Return the TxnResponse for what the database has answered."""
         result = _results.decode(body)
-        got, answers, revision = iter(result.got), iter(result.answers), result.began
+        return _Responder(result, self._lists.writes).to_txn(self._outline, bytes(result.header))
 
-        def respond(op: _Outline | _Op | int) -> bytes:
-            nonlocal revision
-            if isinstance(op, _Outline):
-                return b'{"response_txn":%s}' % respond_to_txn(op, b"{}")
-            if isinstance(op, int):
-                is_put, has_written = self._lists.writes[op].value is not None, op in result.written
-                kind = b"put" if is_put else b"delete_range"
-                fields = b',"deleted":1' if has_written and not is_put else b""
-            elif op is _Op.GET:
-                kind, has_written, found = b"range", False, next(got)
-                fields = b"" if found == _NO_KEY else b',"count":1,"kvs":[%s]' % found
-            else:
-                step = bytes(next(answers))
-                kind, fields = b"range" if op is _Op.RANGE else b"delete_range", b"," + step[1:-1]
-                has_written = op is _Op.DELETE_RANGE and msgspec.json.decode(step)["deleted"] > 0
-            if has_written:
-                revision = result.began + 1
-            return b'{"response_%s":{"header":{"revision":%d}%s}}' % (kind, revision, fields)
 
-        def respond_to_txn(txn: _Outline, header: bytes) -> bytes:
-            succeeded = txn.number in result.taken
-            responses = b",".join([respond(op) for op in (txn.success if succeeded else txn.failure)])
-            verdict = b"true" if succeeded else b"false"
-            return b'{"header":%s,"succeeded":%s,"responses":[%s]}' % (header, verdict, responses)
+class _Responder:
+    """Writes the responses to the operations that were taken. They must come in their order."""
 
-        return respond_to_txn(self._outline, bytes(result.header))
+    def __init__(self, result: _Result, writes: list[_Write]) -> None:
+        self._result, self._writes = result, writes
+        self._got, self._answers, self._revision = iter(result.got), iter(result.answers), result.began
+
+    def to_txn(self, txn: _Outline, header: bytes) -> bytes:
+        succeeded = txn.number in self._result.taken
+        responses = b",".join(map(self._to_op, txn.success if succeeded else txn.failure))
+        verdict = b"true" if succeeded else b"false"
+        return b'{"header":%s,"succeeded":%s,"responses":[%s]}' % (header, verdict, responses)
+
+    def _to_op(self, op: _Outline | _Op | int) -> bytes:
+        if isinstance(op, _Outline):
+            return b'{"response_txn":%s}' % self.to_txn(op, b"{}")
+        if isinstance(op, int):
+            is_put, has_written = self._writes[op].value is not None, op in self._result.written
+            kind = b"put" if is_put else b"delete_range"
+            fields = b',"deleted":1' if has_written and not is_put else b""
+        elif op is _Op.GET:
+            kind, has_written, found = b"range", False, next(self._got)
+            fields = b"" if found == _NO_KEY else b',"count":1,"kvs":[%s]' % found
+        else:
+            step = bytes(next(self._answers))
+            kind, fields = b"range" if op is _Op.RANGE else b"delete_range", b"," + step[1:-1]
+            has_written = op is _Op.DELETE_RANGE and msgspec.json.decode(step)["deleted"] > 0
+        if has_written:
+            self._revision = self._result.began + 1
+        return b'{"response_%s":{"header":{"revision":%d}%s}}' % (kind, self._revision, fields)
 
 
 def _compare(txn: int, compare: wire.Compare) -> _Compare:
