@@ -44,11 +44,14 @@ class Commits:
     """
 
     def __init__(self, store: Callable[[list[Position], bool], None]) -> None:
-        self._store = store
+        self._store: Callable[[list[Position], bool], None] | None = store
         self._count = self._stored = 0  # numbers of checkpoints
         self.ready: list[_Waiting] = []
         self.connections: set[_ConnectionEvents] = set()  # for which its checkpoints have waited
-        self.is_closed = False  # the body has ended, in a transaction that began outside it
+
+    def close(self) -> None:
+        """Store nothing more, because the body has ended. A transaction around it may still commit."""
+        self._store = None
 
     def hold_back(self, position: Position, session: object) -> bool:
         """Return False if there is no open transaction to wait for, so the caller stores the checkpoint."""
@@ -67,7 +70,7 @@ class Commits:
 
     def flush(self, *, may_leave: bool) -> None:
         ready, self.ready = [each for each in self.ready if each.number > self._stored], []
-        if ready and not self.is_closed:
+        if ready and self._store:
             ready.sort(key=lambda each: each.number)
             self._stored = ready[-1].number
             self._store([each.position for each in ready], may_leave)

@@ -329,7 +329,8 @@ class Turn:
 
         The next `take` records that this host survived, so the run is not suspected of killing its hosts.
         """
-        self._start.survived = self.progress.commits.is_closed = True
+        self._start.survived = True
+        self.progress.commits.close()
         self.session.close()
 
     def finish(
@@ -350,7 +351,7 @@ class Turn:
         """
         if self._me.holder.pid != os.getpid():
             return False
-        self.progress.commits.is_closed = True
+        self.progress.commits.close()
         if error and not final and self.progress.is_interrupted:
             self.lose()  # probably `checkpoint` has raised LockLost, and the rest of the work is still to do
             return True

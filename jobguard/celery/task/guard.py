@@ -218,10 +218,10 @@ class ClaimedRun:
             found=checkpoints.of_run(claim.checkpoint, claim.opened.create_revision),
             revision=claim.checkpoint.mod_revision if claim.checkpoint else 0,
             may_resume=not self.in_batch,
-            after_resumable=self._leave_if_shutting_down,
+            after_resumable=partial(_leave_if_shutting_down, process, self.delivery),
             on_read=partial(process.expect_rerun, claim.stoppable),
             is_spared=claim.stoppable.sparing.keeps_claim,
-            token_now=self._token_now,
+            token_now=partial(_token_now, process, claim),
         )
         run = self.delivery.as_run(claim.token, process.client.cluster_id(), check, self.progress)
         watched = process.watched(claim.stoppable, claim.lease, may_stop=claim.may_stop)
@@ -230,29 +230,13 @@ class ClaimedRun:
         with current.within(current.RUN, run), readable, logged, watched:
             return claim.stoppable.call(body)
 
-    def _token_now(self, stored: KeyValue | None) -> int:
-        """Return the token for checkpoints after the claim's key has expired, or 0 if the claim is gone."""
-        if not self.claim.stoppable.sparing.keeps_claim or self.process.holds(self.claim.lease):
-            return 0
-        if stored is None:  # the main process will write the key again, or else stop the body
-            return self.claim.token
-        return stored.create_revision if decode(stored.value, Active) == self.claim.attempt.as_active() else 0
-
-    def _leave_if_shutting_down(self) -> None:
-        body = notes_of(self.delivery.request).body
-        # The next attempt is the call in the schedule, so it cannot continue a retry with other arguments.
-        is_other_call = self.delivery.header.own_call and self.delivery.r > 0
-        if self.process.directory.is_shutting_down() and not is_other_call and not body.retry_at:
-            body.asked_to_leave = True
-            raise current.HandedOver(_LEAVING)
-
     # --- outcomes ---
 
     def record(self, end: BodyEnd) -> None:
         """Record how the body ended. Raises LockLost if its result must not count."""
         request, progress = self.delivery.request, self.progress
         if progress:
-            progress.commits.is_closed = True
+            progress.commits.close()
         notes, refused = notes_of(request), bool(progress and progress.is_interrupted)
         flagged = self.claim.stoppable.flagged
         ended = ending(end, notes.body, flagged=flagged, refused=refused, revoked=request.id in revoked)
@@ -414,6 +398,24 @@ class ClaimedRun:
             *(self.delivery, attempt.holder, self.claim.token),
             *((at - attempt.since).total_seconds(), f"{how}, {why}" if why else how),
         )
+
+
+def _token_now(process: PoolProcess, claim: Claim, stored: KeyValue | None) -> int:
+    """Return the token for checkpoints after the claim's key has expired, or 0 if the claim is gone."""
+    if not claim.stoppable.sparing.keeps_claim or process.holds(claim.lease):
+        return 0
+    if stored is None:  # the main process will write the key again, or else stop the body
+        return claim.token
+    return stored.create_revision if decode(stored.value, Active) == claim.attempt.as_active() else 0
+
+
+def _leave_if_shutting_down(process: PoolProcess, delivery: Delivery) -> None:
+    body = notes_of(delivery.request).body
+    # The next attempt is the call in the schedule, so it cannot continue a retry with other arguments.
+    is_other_call = delivery.header.own_call and delivery.r > 0
+    if process.directory.is_shutting_down() and not is_other_call and not body.retry_at:
+        body.asked_to_leave = True
+        raise current.HandedOver(_LEAVING)
 
 
 def verdict_of(opened: Open, claim: Active, token: int, verdict: Verdict, **how: Any) -> Done:

@@ -1,7 +1,9 @@
 """What happens between the claim of a run and its body, in this process and without a worker."""
 
 import dataclasses
+import gc
 import signal
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
@@ -134,6 +136,17 @@ def test_a_claim_that_outlasts_its_lease_is_taken_back_and_the_run_is_not_lost(
         TaskGuard(app).run(task, task.request, ours, lambda: "too early")
     until(lambda: bench.active(occurrence) is None, "the claim is taken back")
     assert TaskGuard(app).run(task, task.request, ours, lambda: "result") == "result"
+
+
+def test_a_run_keeps_no_result_for_the_garbage_collector(bench: Bench, app: Celery, task: Any) -> None:
+    """A cycle would keep the large results of several runs in a pool process."""
+    ours = header(bench.namespace, bench.plan("forgotten", "t"), 1)
+    gc.disable()
+    try:
+        result = weakref.ref(TaskGuard(app).run(task, task.request, ours, lambda: {"a large result"}))
+        assert result() is None
+    finally:
+        gc.enable()
 
 
 def test_a_body_that_nothing_stops_begins_as_long_as_the_lease_lives(
