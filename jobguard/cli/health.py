@@ -56,10 +56,12 @@ def _health_of_local_beats(client: Client) -> Health:
     store_error = _why_no_store(client)
     outage: BeatState = "no quorum" if client.endpoints.kind.has_nodes else "no store"
     beats = [
-        _beat_health(each, outage if store_error else None) for each in beat_pulse.beats(client.namespace)
+        _beat_health(each, outage if store_error else None)
+        for each in beat_pulse.beats(client.namespace)
+        if not each.has_other_store(client.known_cluster_id, client.urls)
     ]
     if not beats:
-        summary = f"no jobguard beat of namespace {client.namespace!r} runs on this host"
+        summary = f"no jobguard beat of namespace {client.namespace!r} runs on this host with this store"
         if users := beat_pulse.hidden_from_us():
             summary += f", as far as this user can see: run this again as {' or '.join(users)}"
         return Health(state="no beat", summary=summary, beats=[])

@@ -12,6 +12,8 @@ import fcntl
 import os
 import pwd
 import tempfile
+import zlib
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
@@ -48,18 +50,34 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True):
     stands_back: bool = False
     no_broker: str = ""
     state: BeatState | None = None
+    # Its store. Both are 0 before 0.5.0, and the id is 0 until the store has answered.
+    cluster_id: int = 0
+    urls_checksum: int = 0
+
+    def has_other_store(self, cluster_id: int, urls: Sequence[str]) -> bool:
+        """Return whether the beat surely uses another store than this one, whose id is 0 if it is unknown.
+
+        Both the id and the URLs must differ, because a store has many URLs, and a failover changes its id.
+        """
+        is_other_cluster = bool(cluster_id) and self.cluster_id not in (0, cluster_id)
+        return is_other_cluster and self.urls_checksum != _checksum(urls)
+
+
+def _checksum(urls: Sequence[str]) -> int:
+    """Every user may read the file, so it does not have the URLs themselves."""
+    return zlib.crc32(repr(sorted(urls)).encode())
 
 
 class Pulse:
     """Writes what this process's beat does to a file, for `jobguard health`."""
 
-    def __init__(self, namespace: str) -> None:
-        self._namespace = namespace
+    def __init__(self, namespace: str, urls: Sequence[str] = ()) -> None:
+        self._namespace, self._urls_checksum = namespace, _checksum(urls)
         self._path: Path | None = None
         self._record: MappedRecord | None = None
         self._failed = False
 
-    def tick(self, state: BeatState, trouble: str = "") -> None:
+    def tick(self, state: BeatState, trouble: str = "", cluster_id: int = 0) -> None:
         """Record that the beat's loop has run once more. `trouble` says why it is unhealthy, or is empty."""
         # Not in the constructor, because Celery also makes schedulers that only print a banner.
         if self._record is None and not self._failed:
@@ -78,6 +96,8 @@ class Pulse:
             stands_back=state == "stands back",
             no_broker=trouble[:_TEXT_MAX] if state == "no broker" else "",
             state=state,
+            cluster_id=int(cluster_id),  # msgspec rejects a subclass
+            urls_checksum=self._urls_checksum,
         )
         self._record.pack(msgspec.json.encode(beat))
 

@@ -87,6 +87,10 @@ class BeatElection:
 
     # --- for the loop ---
 
+    @property
+    def known_cluster_id(self) -> int:
+        return self._client.known_cluster_id
+
     def condition(self) -> Condition:
         """Return what the election knows about this beat."""
         self._note_seat()

@@ -81,7 +81,7 @@ class Loop:
         self._contact = StoreContact(self._lasting.outage)
         self._tick_error, self._worked_at, self._ticks_led = "", 0.0, 0
         # Beside the loop:
-        self._pulse, self._log = Pulse(settings.namespace), RoleLog()
+        self._pulse, self._log = Pulse(settings.namespace, client.urls), RoleLog()
         self._promises = Promises(
             app, settings.session_ttl, self._store_answers, lambda: self._election.campaigning_since
         )
@@ -155,7 +155,7 @@ class Loop:
             self._has_started = True
             for service in self._services:
                 service.start()
-        self._pulse.tick(decided.state, decided.why)
+        self._pulse.tick(decided.state, decided.why, self._election.known_cluster_id)
         self._log.note(decided)
 
     # --- carrying out its role ---

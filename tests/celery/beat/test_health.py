@@ -2,6 +2,7 @@
 
 import os
 import signal
+import socket
 import tempfile
 from pathlib import Path
 
@@ -42,6 +43,7 @@ def test_a_probe_sees_whether_a_beat_leads_follows_hangs_or_has_ended(
     with beats(bench) as on:
         first = on.start(TEST_SCHEDULE={"yearly": 3e7})
         until(lambda: told(bench, 0, "leader, last tick "), "it leads")
+        until(lambda: beat_pulse.beats(bench.namespace)[0].cluster_id, "it names its store")
         second = on.start(TEST_SCHEDULE={"yearly": 3e7})
         until(lambda: len(beat_pulse.beats(bench.namespace)) == 2, "both beat")
         until(lambda: told(bench, 0, '"state": "follower"', "-o", "json"), "the worse of two is told")
@@ -64,6 +66,25 @@ def test_a_probe_sees_whether_a_beat_leads_follows_hangs_or_has_ended(
         assert [each.pid for each in beat_pulse.beats(bench.namespace)] == [second.process.pid]
         second.stop()
     assert list(bench.directory.glob("jobguard-beat-*")) == []
+
+
+@pytest.mark.parametrize(
+    ("same_url", "cluster", "counts"),
+    [(False, "other", False), (False, "same", True), (False, "unknown", True), (True, "other", True)],
+    ids=["another project", "another address", "released or just started", "after a failover"],
+)
+def test_a_probe_counts_only_beats_of_its_store(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, same_url: bool, cluster: str, counts: bool
+) -> None:
+    client = bench.client
+    pulse = beat_pulse.Pulse(bench.namespace, client.urls if same_url else ("http://elsewhere:2379",))
+    pulse.tick("leader", "", {"same": client.cluster_id(), "other": 7, "unknown": 0}[cluster])
+    until(lambda: told(bench, *((0, "leader") if counts else (1, "no jobguard beat"))), "the probe knows")
+    monkeypatch.setattr("jobguard.cli.health.STORE_TIMEOUT_S", 0.1)
+    with socket.socket() as closed:  # a store that is down may be the beat's
+        closed.bind(("127.0.0.1", 0))
+        assert told(bench, 6, "no quorum", "--endpoints", f"http://127.0.0.1:{closed.getsockname()[1]}")
+    pulse.close()
 
 
 def test_a_pulse_shows_only_living_beats_of_its_namespace(bench: Bench) -> None:
