@@ -425,9 +425,9 @@ class Kind(StrEnum):
         told_by=REPORT,
     )
     HELD = KindRow(
-        "held", SCHEDULE, ADVICE, "All jobs are held by {by}",
-        text="{who} holds all jobs, until {end} at the latest. No new run starts, and beats and workers may "
-        "restart. Afterwards, each job catches up by its catch_up policy.",
+        "held", SCHEDULE, ADVICE, "All jobs are held by user {by}",
+        text="The {who} holds all jobs, until {end} at the latest. No new run starts, and beats and workers "
+        "may restart. Afterwards, each job catches up by its catch_up policy.",
         fix="nothing, if a deploy is in progress. To end the hold now: jobguard hold --end",
     )
     HOLD_EXPIRED = KindRow(

@@ -44,7 +44,8 @@ class Hold(Record, frozen=True, kw_only=True):
 
     @property
     def who(self) -> str:
-        return f"{self.by} ({self.why})" if self.why else self.by
+        # With "user", because containers often run as the user "nobody".
+        return f"user {self.by} ({self.why})" if self.why else f"user {self.by}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -183,7 +183,7 @@ def test_the_button_starts_a_guarded_run_and_no_ordinary_call(site: Site, server
     assert "an ordinary call" not in server.log.read_text()
     kept = KeptHold(site.client, ANN, lasts=timedelta(hours=1), ttl_s=600)
     try:
-        assert "It waits until the hold by ann" in run_selected(server.browser("zoë"), "manual")
+        assert "It waits until the hold by user ann" in run_selected(server.browser("zoë"), "manual")
     finally:
         kept.end()
 

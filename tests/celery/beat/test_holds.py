@@ -48,7 +48,7 @@ def test_runs_that_do_not_catch_up_name_the_hold(stage: Stage, policy: dict[str,
     leader.plan_due()
     assert len(stage.open()) == started
     assert [(each.verdict, each.ground) for each in stage.done()] == [("skipped", "held")] * (3 - started)
-    assert "in a hold by ann" in stage.done()[0].reason
+    assert "in a hold by user ann" in stage.done()[0].reason
 
 
 def test_a_hold_does_not_explain_the_runs_that_were_missed_after_it(stage: Stage) -> None:
@@ -136,7 +136,7 @@ def test_a_real_fleet_stands_still_in_a_hold_and_resumes_when_its_process_is_kil
             manual = schedules.trigger(client, "work", actor=schedules.Actor(by="bob", via="test"))
             beat.stop()
             status = observe.status(client)
-            assert (status.state, status.summary.startswith("All jobs are held by ")) == ("well", True)
+            assert (status.state, status.summary.startswith("All jobs are held by user ")) == ("well", True)
             successor = stage.start(**app)
             until(
                 lambda: successor.leads and client.store_time() - began > timedelta(seconds=3), "runs are due"
