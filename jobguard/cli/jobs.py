@@ -8,6 +8,7 @@ import click
 from jobguard import observe
 from jobguard.cli.command import Invocation, command, one_line, page_options, print_table, utc
 from jobguard.jobs.policy import Unchosen, as_chosen
+from jobguard.jobs.preview import by_the_clock
 from jobguard.observe.facts.beats import schedulers
 from jobguard.observe.facts.runs import shown_as
 from jobguard.observe.facts.schedules import about_facts
@@ -20,11 +21,6 @@ from jobguard.runs.keys import Occurrence, stamp
 
 _LAST_RUNS = 5
 _LONG = re.compile(r"(?<![\d.])(\d{4,}) s\b")
-_SHIFTED = " s later"
-_SHIFT_EXPLAINED = (
-    "'… later' shifts an interval against the clock: 'every 60 s, 2 s later' is due at second 2 of each "
-    "minute. An interval from another scheduler keeps its old rhythm this way."
-)
 
 
 @command(epilog="Example: jobguard jobs digest")
@@ -77,8 +73,6 @@ def _print_jobs(call: Invocation, page: observe.Page[observe.Schedule]) -> None:
     for each in page.items:
         if each.job in health and (silence := _silence_text(health[each.job])):
             click.echo(one_line(f"{each.job} is silenced {silence}"), err=True)
-    if any(_SHIFTED in each.text for each in page.items):
-        click.echo(_SHIFT_EXPLAINED, err=True)
     if not page.next_cursor and (unsent := schedulers(call.client, stale=call.stale).unsent).disabled:
         click.echo(
             one_line(f"Disabled in the scheduler: {some_of(unsent.disabled, unsent.disabled_count)}"),
@@ -116,8 +110,6 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
     print_table(("DUE", "VERDICT", "TOOK", "WHY"), rows[::-1], "No runs yet.")
     if health.run_id:
         click.echo(f"For details: jobguard runs show {quote(schedule.job)}", err=True)
-    if _SHIFTED in schedule.text:
-        click.echo(_SHIFT_EXPLAINED, err=True)
 
 
 def _state(job: JobHealth) -> str:
@@ -141,14 +133,15 @@ def _policy(schedule: observe.Schedule) -> str:
 
 
 def _times(schedule: observe.Schedule) -> str:
-    """Return the job's times, with long intervals in larger units: "every 30 d, 1 h 30 min later"."""
+    """Return the job's times, with long intervals in larger units: "every 1 h 30 min"."""
 
     def in_units(found: re.Match[str]) -> str:
         whole = int(found[1])
         counts = {"d": whole // 86400, "h": whole // 3600 % 24, "min": whole // 60 % 60, "s": whole % 60}
         return " ".join(f"{count} {unit}" for unit, count in counts.items() if count)
 
-    return _LONG.sub(in_units, schedule.text) if schedule.text.startswith("every ") else schedule.text
+    text = by_the_clock(schedule.text)
+    return _LONG.sub(in_units, text) if text.startswith("every ") else text
 
 
 def _due_next(schedule: observe.Schedule) -> str:

@@ -30,7 +30,7 @@ from jobguard.cli.jobs import delay_text, jobs, pause_text
 from jobguard.cli.schedule_options import definition_command, read_duration, read_end, read_moment
 from jobguard.errors import ConfigurationError
 from jobguard.hosts.crontab_file import Daemon, converted, count_not_converted, names_users, setting_names
-from jobguard.jobs.preview import Fire
+from jobguard.jobs.preview import Fire, by_the_clock
 from jobguard.jobs.time_zones import zone_name
 from jobguard.observe.facts.runs import UNENDED
 from jobguard.observe.facts.schedules import resumed_schedule
@@ -143,7 +143,7 @@ def _answer_with_schedule(call: Invocation, schedule: observe.Schedule, wanted: 
     in_zone = ""
     if project and local and local.utcoffset():
         in_zone = f" ({local:%a %H:%M} in {zone_name(project.zone())})"
-    text = f"{schedule.job} is planned {schedule.text}, next {utc(due)}{in_zone}."
+    text = f"{schedule.job} is planned {by_the_clock(schedule.text)}, next {utc(due)}{in_zone}."
     if delay := delay_text(schedule):
         text += f" It starts {delay}."
     if schedule.ended:

@@ -10,7 +10,9 @@ from cronsim import CronSim, CronSimError
 from jobguard.jobs.times import DAY, At, Cron, Every, FromMidnight, Times, upcoming
 
 _ANY_DAY = datetime(1970, 1, 1)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _HOUR = timedelta(hours=1)
+_SHIFTED = re.compile(r"\bevery ([\d.]+) s, ([\d.]+) s later")  # as in `Every.text`
 _UNITS = {"week": 604800, "day": 86400, "hour": 3600, "minute": 60, "second": 1}
 _CYCLES = (range(60), "hour", "at minute"), (range(24), "day", "at hour"), (range(1, 32), "month", "on day")
 
@@ -79,7 +81,7 @@ def in_words(times: Times, text: str) -> str:
             seconds = period.total_seconds()
             unit, size = next((each for each in _UNITS.items() if seconds % each[1] == 0), ("second", 1))
             count = seconds / size
-            moved = f", {offset.total_seconds():.12g} s later" if offset else ""
+            moved = f", {_phase(period, offset)}" if offset else ""
             return (f"Every {unit}" if count == 1 else f"Every {count:.12g} {unit}s") + moved
         case FromMidnight(period=period):
             return f"{in_words(Every(period), text)}, counted from midnight"
@@ -91,6 +93,28 @@ def in_words(times: Times, text: str) -> str:
         case At() if text.startswith("once"):  # otherwise it is only the next of its times
             return "Once"
     return ""
+
+
+def _phase(period: timedelta, offset: timedelta) -> str:
+    """Say what the clock shows when a shifted interval is due."""
+    first = _EPOCH + offset
+    if not _HOUR % period:
+        minutes, seconds = divmod(offset.total_seconds(), 60)
+        past = " ".join(f"{count:g} {unit}" for count, unit in ((minutes, "min"), (seconds, "s")) if count)
+        return f"{'at' if period == _HOUR else 'starting'} {past} past the hour"
+    if not DAY % period:
+        return f"{'at' if period == DAY else 'starting at'} {first:%H:%M:%S} UTC"
+    return f"on {first:%A at %H:%M:%S} UTC" if period == 7 * DAY else f"counted from {first:%F %T} UTC"
+
+
+def by_the_clock(text: str) -> str:
+    """Put each shifted interval in a stored text into words. "every 60 s, 2 s later" says too little."""
+
+    def reworded(found: re.Match[str]) -> str:
+        period, offset = (timedelta(seconds=float(each)) for each in found.groups())
+        return in_words(Every(period, offset), "").replace("Every", "every")
+
+    return _SHIFTED.sub(reworded, text)
 
 
 def cron_surprises(times: Cron) -> Iterator[str]:

@@ -148,10 +148,12 @@ def test_long_intervals_are_shown_in_larger_units(client: Client, run: Run) -> N
     stored = schedules.add(client, "tidy", definition, actor=ANN)
     assert (stored.text, stored.words) == (
         "every 2592000 s, 2034211 s later",
-        "Every 30 days, 2034211 s later",
+        "Every 30 days, counted from 1970-01-24 13:03:31 UTC",
     )
     for command in (["jobs"], ["jobs", "tidy"]):
-        assert "every 30 d, 23 d 13 h 3 min 31 s later" in run(*command).stdout
+        assert "every 30 days, counted from 1970-01-24 13:03:31 UTC" in run(*command).stdout
+    schedules.add(client, "sweep", schedules.Definition(task="t", every_seconds=5400), actor=ANN)
+    assert "every 1 h 30 min" in run("jobs", "sweep").stdout
 
 
 def connect(client: Client, name: str, queues: tuple[str, ...] | None, *tasks: str) -> None:

@@ -25,6 +25,23 @@ def test_intervals(seconds: float, words: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("seconds", "offset", "words"),
+    [
+        (5, 0.5, "Every 5 seconds, starting 0.5 s past the hour"),
+        (300, 120, "Every 5 minutes, starting 2 min past the hour"),
+        (3600, 637, "Every hour, at 10 min 37 s past the hour"),
+        (21600, 7837, "Every 6 hours, starting at 02:10:37 UTC"),
+        (86400, 7837, "Every day, at 02:10:37 UTC"),
+        (604800, 86400, "Every week, on Friday at 00:00:00 UTC"),
+        (420, 60, "Every 7 minutes, counted from 1970-01-01 00:01:00 UTC"),
+    ],
+)
+def test_shifted_intervals(seconds: float, offset: float, words: str) -> None:
+    times = Every(timedelta(seconds=seconds), timedelta(seconds=offset))
+    assert in_words(times, times.text) == words
+
+
+@pytest.mark.parametrize(
     ("fields", "words"),
     [
         ("30 2 * * *", "At 02:30 every day"),

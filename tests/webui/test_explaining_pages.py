@@ -100,6 +100,51 @@ def test_a_failure_is_marked_once_a_repeat_of_it_has_succeeded(client: Client, p
     assert pages.get("/runs/went-wrong", follow_redirects=True).text.count("fixed by a repeat") == 2
 
 
+@pytest.mark.parametrize("verdict", [Verdict.RAN, Verdict.FAILED])
+def test_a_repeated_run_leads_to_its_repeat_and_is_not_offered_again(
+    client: Client, pages: FlaskClient, verdict: Verdict
+) -> None:
+    add(client, "digest")
+    failed = done("digest", 60, Verdict.FAILED)
+    ended(client, failed)
+    path = f"/runs/{observe.runs(client).items[0].id}"
+    assert "Run it again…" in pages.get(path).text
+    ended(client, replace(failed, nominal=failed.nominal + timedelta(microseconds=1), verdict=verdict))
+    page = pages.get(path).text
+    assert "Run it again…" not in page
+    assert ("fixed by a repeat" in page) == (verdict is Verdict.RAN)
+    assert ("It has been repeated" in page) == (verdict is Verdict.FAILED)
+
+
+def test_the_edit_of_a_row_is_no_deploy_of_other_jobs(client: Client, pages: FlaskClient) -> None:
+    add(client, "digest")
+    ended(client, done("digest", 60, Verdict.FAILED))
+    for job, minutes in (("tidy", 0), ("digest", 2)):
+        at = NOW + timedelta(minutes=minutes)
+        entry = Audit(
+            at=at, by="vm pid 1", via="beat", action="install", target=f"schedule {job}", reason="as in rows"
+        )
+        put(client, Keys(client.namespace).audit(at, job), entry)
+    assert "The beat on vm pid 1 updated digest</span>" in pages.get("/").text
+
+
+def test_a_shifted_interval_is_shown_by_the_clock(client: Client, pages: FlaskClient) -> None:
+    hourly = schedules.Definition(task="t", every_seconds=3600, offset_seconds=637)
+    schedules.add(client, "digest", hourly, actor=ANN)
+    for path in (path_of("digest"), "/audit/"):
+        page = pages.get(path).text
+        assert ("very hour, at 10 min 37 s past the hour" in page, "637 s" in page) == (True, False)
+
+
+def test_intervals_alone_take_the_time_zone_of_celerys_own_job(client: Client) -> None:
+    schedules.add(client, "digest", schedules.Definition(task="t", every_seconds=3600), actor=ANN)
+    clean_up = schedules.Definition(task="t", cron="0 4 * * *", zone="Europe/Berlin")
+    schedules.add(client, "celery.backend_cleanup", clean_up, actor=ANN)
+    assert observe.health_of(client, "digest").zone == "Europe/Berlin"
+    schedules.add(client, "own", replace(clean_up, zone="Asia/Tokyo"), actor=ANN)
+    assert observe.health_of(client, "digest").zone == "Asia/Tokyo"
+
+
 @pytest.mark.parametrize(
     ("typed", "hours"), [("", 2), (f"{NOW + timedelta(hours=50):%Y-%m-%dT%H:%M}", 50)], ids=["empty", "typed"]
 )

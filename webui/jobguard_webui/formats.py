@@ -8,6 +8,7 @@ from werkzeug.wrappers import Response
 from jobguard.config import editable_text
 from jobguard.inputs.masking import MASK, masked
 from jobguard.jobs.policy import ABOUT
+from jobguard.jobs.preview import by_the_clock
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.observe import ConfigEntry, Run, Schedule, job_id, to_json
 from jobguard.observe.facts.schedules import about_facts
@@ -30,6 +31,7 @@ def install(app: Flask) -> None:
         clock,
         with_local_time,
         own_zone,
+        by_the_clock,
         wall,
         field,
         shortly,

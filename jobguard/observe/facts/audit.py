@@ -9,6 +9,7 @@ import msgspec
 from jobguard.client import Client
 from jobguard.config import editable_text, operators_value
 from jobguard.inputs.masking import masked
+from jobguard.jobs.preview import by_the_clock
 from jobguard.observe.ids import opaque
 from jobguard.observe.paging import Page, cursor_text
 from jobguard.observe.reader import Reader, last_keys
@@ -131,7 +132,7 @@ def _what(record: Audit) -> str:
             return f"the run of {record.after}"
         case "backfill":
             return record.after
-    return _difference(record) if record.action in _DEFINING else ""
+    return by_the_clock(_difference(record)) if record.action in _DEFINING else ""
 
 
 def _difference(audit: Audit) -> str:

@@ -275,10 +275,11 @@ def ended_after_removal(reader: Reader, runs: Sequence[BadEnd]) -> list[BadEnd]:
 
 
 def _usual_zone(jobs: PlannedJobs) -> str:
-    """Return the zone that most crontabs have, which is the application's."""
+    """Return the zone that most crontabs have, which is the application's. Celery's own job comes last."""
     definitions = (*jobs.schedules.records.values(), *jobs.of_hosts.records.values())
+    celerys = next((each.zone for each in definitions if each.job == CLEAN_UP), "UTC")
     zones = Counter(each.zone for each in definitions if each.has_zone and each.job != CLEAN_UP)
-    return max(sorted(zones), key=zones.__getitem__, default="UTC")
+    return max(sorted(zones), key=zones.__getitem__, default=celerys)
 
 
 def _by_job(runs: Iterable[_OfJob]) -> dict[str, list[_OfJob]]:

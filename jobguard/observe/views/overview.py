@@ -337,9 +337,13 @@ def _last_hours(
 
 def _changes(entries: Sequence[KeyValue]) -> list[list[Audit]]:
     """Fold what was changed at once, such as the jobs of a deploy. The latest come first."""
-    records = readable(entries, Audit)
-    groups = groupby(records, lambda each: (each.by, each.action, each.reason, each.at.date()))
-    return [list(together) for _, together in groups]
+
+    def occasion(entry: Audit) -> object:
+        # A beat gives the same reason for every edit of a scheduler's rows, so only the time separates them.
+        when = entry.at.replace(second=0, microsecond=0) if entry.via == "beat" else entry.at.date()
+        return entry.by, entry.action, entry.reason, when
+
+    return [list(together) for _, together in groupby(readable(entries, Audit), occasion)]
 
 
 # --- the same verdict for terminals and scripts ---------------------------------------------------

@@ -111,6 +111,7 @@ def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
         "runs/show.html",
         run=run,
         failed=next((each for each in reversed(history) if each.traceback), None),
+        fixed_by=read(successful_repeats, [run]).get(run.id) if run.repeated else None,
         stack=stack,
         latest=latest,
         began=history[0].started_at if history and run.started > 1 else run.started_at,
