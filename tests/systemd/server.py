@@ -61,7 +61,7 @@ def section(page: str, heading: str) -> str:
 def well_despite_advice(printed: str) -> str:
     """Put "All is well" before a status that has only the advice which the recipes cause."""
     summary, *problems = printed.split("\n\n")
-    is_expected = {each.partition("\n")[0] for each in problems} <= ADVICE
+    is_expected = {re.split("\n| since ", each)[0] for each in problems} <= ADVICE
     is_well = (
         summary.startswith("Nothing is urgent.") and is_expected and not re.search("failed|lost", printed)
     )
