@@ -22,8 +22,8 @@ R = TypeVar("R", bound=Record)
 PAGE = 1000
 """How many records one answer has at most. More of them could take longer than the client waits."""
 _PARTS_MAX = 100  # etcd allows 128 operations in a transaction
-NEWER_MAX = 1000
-"""How many later verdicts count. There are more only if no beat of this version has led for a long time."""
+NEWER_MAX = 3000
+"""How many later verdicts count. In a burst, the leading beat's summaries are up to eight seconds behind."""
 
 
 class RecordsByJob(Generic[R]):
