@@ -23,6 +23,8 @@ VERSION = 1
 EDITION = 6
 WRITE_LOCK = int.from_bytes(b"jobguard")
 """The number of the advisory lock on which writers take turns."""
+POLL_ALLOWED_S = 1.2
+"""The function `upkeep` takes a pause of this length between two polls for no outage."""
 
 # The files in sql/ that install.sql runs, in this order, as a part of its block of PL/pgSQL.
 _PARTS = (
@@ -85,6 +87,7 @@ def schema_sql() -> str:
         "neighbours": NEIGHBOURS_QUERY,
         "edition": EDITION,
         "write_lock": WRITE_LOCK,
+        "poll_allowed_s": POLL_ALLOWED_S,
     }.items():
         script = script.replace(f"{{{name}}}", str(text))
     return script

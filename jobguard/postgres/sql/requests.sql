@@ -59,7 +59,7 @@ BEGIN
         -- a second later. Until then, an old pulse is no sign of a silence.
         UPDATE jobguard.leases SET expires = clock_timestamp() + ttl_s * interval '1 s', excused = true
         WHERE silence_s > ttl_s / 2.0 AND ttl_s > 0 AND NOT excused
-            AND expires < looked + greatest(0.6 * ttl_s - 1.2, ttl_s / 6.0) * interval '1 s';
+            AND expires < looked + greatest(0.6 * ttl_s - {poll_allowed_s}, ttl_s / 6.0) * interval '1 s';
         IF FOUND THEN
             UPDATE jobguard.store SET term = term + 1;
         END IF;

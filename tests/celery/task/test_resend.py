@@ -37,6 +37,7 @@ from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
 from jobguard.errors import OutcomeUnknown, Unavailable
+from jobguard.etcd.store_kinds import NODES
 from jobguard.jobs.policy import policy_of
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.keys import Keys, Occurrence
@@ -144,7 +145,9 @@ def pool_process(answer: Rejected | BaseException) -> Any:
         policy=lambda job: policy_of({}, job),
         lease=WorkerLease,
         lease_to_claim_on=lambda until: WorkerLease(1, 1.0, 1.0),
-        client=SimpleNamespace(txn=give, key=str, urls=("http://store",), store_replaced_at=0.0),
+        client=SimpleNamespace(
+            txn=give, key=str, endpoints=SimpleNamespace(kind=NODES), store_replaced_at=0.0
+        ),
         send=give,
         pid=1,
         report_file=None,

@@ -22,6 +22,7 @@ from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
 from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import Unavailable
+from jobguard.etcd.store_kinds import NODES
 from jobguard.jobs.policy import policy_of
 from jobguard.runs import claims
 from jobguard.runs.keys import Keys, Occurrence
@@ -100,7 +101,7 @@ def test_a_run_that_needs_its_turn_or_whose_process_was_suspended_is_left_unclai
 
     process: Any = SimpleNamespace(
         policy=lambda job: policy_of({job: {"no_quorum": "run-unguarded"}}, job),
-        client=SimpleNamespace(txn=txn, key=str, urls=Settings().endpoints),
+        client=SimpleNamespace(txn=txn, key=str, endpoints=SimpleNamespace(kind=NODES)),
         keys=Keys("default"),
         settings=Settings(),
     )
