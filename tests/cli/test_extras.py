@@ -80,6 +80,7 @@ def needs(command: str, extra: str) -> str:
 
 
 @pytest.mark.parametrize("extra", ["", *EXTRAS], ids=lambda extra: extra or "none")
+@pytest.mark.long
 def test_each_command_shows_its_help_unless_it_is_a_server_that_is_not_installed(extra: str) -> None:
     lines = list(help_lines(main))
     assert "cluster member add --help" in lines

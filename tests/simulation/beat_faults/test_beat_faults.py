@@ -22,6 +22,7 @@ def play(*scenes: str) -> None:
 
 
 @pytest.mark.covers("B3", "B8", "P5")
+@pytest.mark.long
 def test_each_call_hangs_in_the_leader_or_refuses_both_beats() -> None:
     play(*OF_EACH_CALL)
 

@@ -38,7 +38,8 @@ def simulate(*arguments: str) -> str:
     return done.stdout
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.long) for each in (1, 5, 11))])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [0, 1, 5, 11])
 def test_people_hear_of_all_that_goes_wrong_in_a_week_and_of_little_else(seed: int) -> None:
     """`make sim ARGS="--truth --weeks 1 --show" SEED=N` shows what happened, and all messages."""
     score = simulate(f"--first={seed}")
