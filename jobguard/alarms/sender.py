@@ -151,7 +151,8 @@ class Sender:
         term = (fence, beat and beat.nonce)
         if term != self._term[0]:
             self._term = (term, time.monotonic())
-        settled = time.monotonic() - self._term[1] >= SETTLED_S
+        # That is a whole number of rounds, so without the margin a millisecond would decide about one more.
+        settled = time.monotonic() - self._term[1] >= SETTLED_S - ALARM_ROUND_S / 10
         view = self._page.look()  # a hold hides problems of the beats, and they must not seem to be over
         self.channel.write_news(view, fence, settled=settled and not view.may_restart)
 
