@@ -35,7 +35,7 @@ _Mark = Seen[Summarised]
 
 _PAGE = 5000
 _ROUND_S = 3.0
-_BURST = 100  # verdicts in one round
+_BURST = 300  # verdicts in one round. Fewer come after a mere stall, and a small store must soon delete them
 _BURST_PAUSE_S = 5.0
 _LULL_S = 0.5
 _LONGEST_S = 10.0  # a host's command waits for this; the next call continues
