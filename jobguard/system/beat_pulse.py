@@ -58,7 +58,10 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True):
         """Return whether the beat surely uses another store than this one, whose id is 0 if it is unknown.
 
         Both the id and the URLs must differ, because a store has many URLs, and a failover changes its id.
+        A beat that has met two stores may well belong to this one.
         """
+        if self.state == "two stores":
+            return False
         is_other_cluster = bool(cluster_id) and self.cluster_id not in (0, cluster_id)
         return is_other_cluster and self.urls_checksum != _checksum(urls)
 
