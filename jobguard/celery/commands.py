@@ -58,6 +58,7 @@ def jobguard(ctx: click.Context) -> None:
         knows=lambda task: _knows(app, task),
         old_schedules=lambda scheduler: _old_schedules(app, scheduler),
         old_beat=lambda client, scheduler, found: _old_beat(app, client, scheduler, found),
+        another_environment=lambda client: _another_environment(app, client),
     )
 
 
@@ -77,6 +78,12 @@ def _old_beat(app: "Celery", client: "Client", scheduler: str, found: list["OldS
     from jobguard.celery.old_schedules import old_beat
 
     return old_beat(app, client, scheduler, found)
+
+
+def _another_environment(app: "Celery", client: "Client") -> str:
+    from jobguard.celery.beat.namespace import another_environment
+
+    return another_environment(client, app)
 
 
 def _knows(app: "Celery", task: str) -> bool:

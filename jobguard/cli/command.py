@@ -69,12 +69,16 @@ class Invocation:
 
 @dataclass(frozen=True, slots=True)
 class CeleryProject:
-    """The app that `celery -A proj jobguard` names: its time zone, its tasks, and its old schedules."""
+    """The app that `celery -A proj jobguard` names: its time zone, its tasks, and its old schedules.
+
+    `another_environment` returns a sentence if the store's jobs are known to be another environment's.
+    """
 
     zone: Callable[[], tzinfo]
     knows: Callable[[str], bool]
     old_schedules: Callable[[str], "list[OldSchedule]"]  # of a scheduler that was used before jobguard
     old_beat: Callable[[Client, str, "list[OldSchedule]"], str]  # which beat of that scheduler may still run
+    another_environment: Callable[[Client], str]
 
 
 def current_project() -> CeleryProject | None:

@@ -185,6 +185,24 @@ class Registration:
         )
 
 
+def another_environment(client: Client, app: Celery) -> str:
+    """Return a sentence if the namespace's jobs belong to another environment than `app`. Otherwise empty.
+
+    A review app may have inherited production's store, and yet have its own broker. If the two addresses
+    differ, this asks the workers, which takes a second. Where that leaves a doubt, the result is empty.
+    """
+    if not (app.conf.broker_url or app.conf.broker_write_url):
+        return ""
+    owner = NamespaceOwner(app, Settings(namespace=client.namespace), dict)
+    if not (broker := owner.other_broker(client)):
+        return ""
+    return (
+        f"the jobs in the namespace {client.namespace!r} belong to another environment, whose workers use "
+        f"the broker {broker} and do not answer on {owner.project.broker}: give this environment its own "
+        "JOBGUARD_ENDPOINTS or JOBGUARD_NAMESPACE"
+    )
+
+
 class NamespaceOwner:
     """Finds out whether this beat may lead in its namespace, before an election and during leadership."""
 
@@ -268,6 +286,16 @@ class NamespaceOwner:
         )
 
     # --- another broker ---
+
+    def other_broker(self, client: Client) -> str:
+        """Return the broker of the namespace's workers, if that is known to differ from this app's."""
+        owner = see(client.get(self._keys.identity()), Identity)
+        if owner is None or not self._workers_elsewhere(client, owner.record)[0]:
+            return ""
+        answering = self._ask("ping")
+        if answering is None or not self._of_another_broker(client, owner.record, answering.keys()):
+            return ""
+        return owner.record.broker
 
     def _workers_elsewhere(self, client: Client, owner: Identity) -> tuple[set[str], set[str]]:
         """Return the workers on the owner's broker and those on ours, if these may be two brokers."""

@@ -3,6 +3,7 @@
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator
+from copy import copy
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -480,3 +481,21 @@ def test_a_restored_store_gets_an_identity_of_its_own(stage: Stage) -> None:
     second = stage.term().definitions.registration.identity
     assert second not in ("", first)
     assert stage.term().definitions.registration.identity == second
+
+
+@pytest.mark.parametrize(
+    ("broker", "answering", "is_another"),
+    [(A, "", False), (B, "w1", False), (None, "", False), (B, "", True), (B, "w2", True)],
+)
+def test_a_site_or_a_command_can_tell_that_the_jobs_are_another_environments(
+    stage: Stage, broker: str | None, answering: str, is_another: bool
+) -> None:
+    app, client = Celery("shop", broker=broker, set_as_current=False), copy(stage.client)
+    client.namespace = stage.keys.namespace
+    workers = Workers(**{node: ({"celery"}, None) for node in answering.split()})
+    app.control = SimpleNamespace(broadcast=workers.broadcast)
+    led_by(stage, "shop", A, "orders")
+    assert namespace.another_environment(client, app) == "", "without workers, the broker may have moved"
+    guards(stage, "w1", A)
+    said = namespace.another_environment(client, app)
+    assert (A in said and B in said) if is_another else not said
