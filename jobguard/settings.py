@@ -26,7 +26,7 @@ from jobguard.errors import ConfigurationError, JobguardError, NotPermitted
 from jobguard.inputs import config_dir
 from jobguard.inputs.django_tests import in_django_tests
 from jobguard.inputs.harmful_text import TOO_DEEP, TooDeep, is_too_deep
-from jobguard.inputs.urls import AROUND, endpoint_urls, endpoints_and_login
+from jobguard.inputs.urls import AROUND, configured_urls, endpoints_and_login
 from jobguard.inputs.variables import misspelt, misspelt_variable, variable
 
 if TYPE_CHECKING:
@@ -200,7 +200,7 @@ class Settings:
     config_dir: str | None = _setting(None, _folder)
     """A folder from `jobguard cluster init`. It supplies the settings that are not set anywhere else."""
 
-    endpoints: tuple[str, ...] = _setting(("http://127.0.0.1:2379",), endpoint_urls)
+    endpoints: tuple[str, ...] = _setting(("http://127.0.0.1:2379",), configured_urls)
     """The client URLs of the store's nodes, of which the first is preferred, or a database's URL."""
 
     namespace: str = _setting(_DEFAULT, _text)
@@ -357,6 +357,16 @@ def is_enabled(app: Any) -> bool:
     return value is not None and bool(_checked(source, value, _switch, secret=False))
 
 
+def is_switched_off(*, ask_app: bool = True) -> bool:
+    """Whether the current app or the environment sets `enabled` to 0, which says more than leaving it out.
+
+    To ask the app makes it load its configuration, which may be too early during an import.
+    """
+    app = current_app() if ask_app else None
+    source, value = _look_up("enabled", _from_conf(app.conf, "enabled") if app else None)
+    return value is not None and not _checked(source, value, _switch, secret=False)
+
+
 def has_endpoints() -> bool:
     """Whether the current app or the environment sets `endpoints`."""
     app = current_app()
@@ -432,7 +442,9 @@ def _set_by_urls(given: Mapping[str, tuple[str, Any]]) -> list[str]:
     """Return which of the settings `username` and `password` are part of the endpoints in `given`."""
     if "endpoints" not in given:
         return []
-    login = _checked(*given["endpoints"], endpoints_and_login, secret=True)
+    login = _checked(
+        *given["endpoints"], lambda urls: endpoints_and_login(configured_urls(urls)), secret=True
+    )
     return [name for name in ("username", "password") if getattr(login, name) is not None]
 
 

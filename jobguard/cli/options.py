@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from jobguard.client import Client
-from jobguard.inputs.urls import endpoint_urls, endpoints_and_login
+from jobguard.inputs.urls import configured_urls, endpoints_and_login
 from jobguard.jobs.policy import ABOUT, About
 from jobguard.settings import Settings, has_endpoints, with_namespace_in_use
 
@@ -66,8 +66,8 @@ def read_settings(options: Mapping[str, str | None]) -> Settings:
     """Return the settings of the command line, and the app's or the environment's for the others."""
     chosen: dict[str, Any] = {name.removeprefix(SETTING): value for name, value in options.items() if value}
     if endpoints := chosen.get("endpoints"):
-        chosen["endpoints"] = endpoint_urls(endpoints)
-        if endpoints_and_login(endpoints).password is not None and "username" not in chosen:
+        chosen["endpoints"] = configured_urls(endpoints)
+        if endpoints_and_login(chosen["endpoints"]).password is not None and "username" not in chosen:
             chosen = {"username": None, "password": None, "password_file": None} | chosen
     if chosen.get("password_file"):
         chosen["password"] = None

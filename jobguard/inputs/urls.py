@@ -12,6 +12,7 @@ from typing import NamedTuple
 from urllib.parse import quote, unquote, urlsplit
 
 from jobguard.errors import ConfigurationError
+from jobguard.inputs.variables import variable
 
 AROUND = " \t\r\n\"'"
 # A JSON list, perhaps without quotes, which a shell may have removed. `[::1]` is an address.
@@ -38,6 +39,10 @@ _SCHEMA = re.compile(r"(?:currentSchema|schema|search_path)=(.*)")
 _SEARCH_PATH = re.compile(r"search[_-]path=(\S*)")  # among the options for the server
 _PASSWORD = re.compile(r"(?:passw(?:or)?d|pwd)\s*=", re.IGNORECASE)
 _NO_NODE = re.compile(r"\w+\s*=|=|jdbc:|(?:postg|pg?sql)[\w+]*:?/", re.IGNORECASE)
+# Kubernetes leaves $(NAME) as it is if the variable is defined later, or comes from elsewhere.
+_VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\}|\((\w+)\))")
+# django-environ reads the folder of a socket where the host would be, as Cloud SQL's manual writes it.
+_SOCKET_AND_NAME = re.compile(r"/(/[^?]+)(/[^/?]+)")
 _DATABASE_FORM = "postgres://user:password@host:port/name"
 
 
@@ -102,6 +107,8 @@ def _split_database_login(url: str) -> UrlLogin:
     login, _, place = address.rpartition("@")
     place, *other_query = place.split("?", 1)
     parameters = _for_libpq(each for text in (*other_query, *query) for each in text.split("&") if each)
+    if login and (socket := _SOCKET_AND_NAME.fullmatch(place)):
+        place = quote(socket[1], safe="") + socket[2]
     if not _HOSTS_AND_NAME.fullmatch(place):
         raise ValueError(f"a database's URL must be of the form {_DATABASE_FORM}")
     if "sslpassword" in parameters:
@@ -188,6 +195,23 @@ def endpoint_urls(value: str | Iterable[object]) -> tuple[str, ...]:
     if not found:
         raise ConfigurationError("at least one endpoint is needed, such as http://127.0.0.1:2379")
     return found
+
+
+def configured_urls(value: str | Iterable[object]) -> tuple[str, ...]:
+    """Read the setting `endpoints`, where `$DATABASE_URL` stands for that variable.
+
+    Platforms change that variable at a failover or for a new password, so a copy of it would become wrong.
+    Raises ConfigurationError.
+    """
+    urls = endpoint_urls(value)
+    if len(urls) > 1 or not (named := _VARIABLE.fullmatch(urls[0])):
+        return urls
+    name = "".join(named.groups(""))
+    if (text := variable(name)) is None:
+        raise ConfigurationError(f"the variable {name} is not set; give it to this process, too")
+    if _VARIABLE.fullmatch(text):
+        raise ConfigurationError(f"the variable {name} must have a URL, and not the name of another variable")
+    return endpoint_urls(text)
 
 
 def endpoints_and_login(value: str | Iterable[object]) -> UrlLogin:

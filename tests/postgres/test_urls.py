@@ -8,6 +8,7 @@ from urllib.parse import quote
 import pytest
 
 from jobguard import Client
+from jobguard.cli.options import read_settings
 from jobguard.doctor.store import check_store
 from jobguard.errors import ConfigurationError, Unavailable
 from jobguard.inputs.urls import ignored_schema
@@ -36,6 +37,11 @@ from tests.harness.postgres import PASSWORD, Postgres
         ("postgres://%2Fvar%2Frun%2Fpostgresql/shop", None, {"host": "/var/run/postgresql"}),
         ("postgres://app:SECRET@%2Fcloudsql%2Fa%3Ab%3Ac/shop", "SECRET", {"host": "/cloudsql/a:b:c"}),
         ("postgres://app:SECRET@/shop?host=/cloudsql/a:b:c", "SECRET", {"host": "/cloudsql/a:b:c"}),
+        (
+            "postgres://app:SECRET@//cloudsql/a:b:c/shop",
+            "SECRET",
+            {"host": "/cloudsql/a:b:c", "dbname": "shop"},
+        ),
         ("postgresql:///shop", None, {"dbname": "shop"}),
         ("postgres://app:@db/shop", None, {"user": "app"}),
         ("postgis://app:SECRET@[::1]:6432/shop?conn_max_age=600", "SECRET", {"host": "::1", "port": "6432"}),
@@ -109,6 +115,35 @@ def test_a_schema_in_the_url_gets_a_warning_and_the_data_stays_where_it_is(
     assert (warning.status, "names the schema 'staging'" in warning.text) == ("warn", True)
     assert not ignored_schema(staging.urls[0], namespace="staging")
     assert not ignored_schema(staging.urls[0].replace("staging", "public"), namespace="default")
+
+
+@pytest.mark.parametrize(
+    "written", ["$DATABASE_URL", "'$DATABASE_URL'", "${DATABASE_URL}", "$(DATABASE_URL)"]
+)
+def test_the_setting_may_name_the_platforms_variable(written: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DATABASE_URL", "postgres://app:SECRET$HOME@db/shop")
+    by_option = read_settings({"setting_endpoints": written})
+    monkeypatch.setenv("JOBGUARD_ENDPOINTS", written)
+    for settings in (Settings.from_environment(), by_option):
+        assert (settings.endpoints, settings.password) == (("postgresql://app@db/shop",), "SECRET$HOME")
+
+
+@pytest.mark.parametrize(
+    ("value", "says"),
+    [
+        ("", "the variable DATABASE_URL is not set"),
+        ("$DATABASE_URL", "must have a URL"),
+        ("mysql://app:SECRET@db/shop", "write a database's address as postgres://"),
+    ],
+)
+def test_a_named_variable_without_such_a_url_gets_one_sentence(
+    value: str, says: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DATABASE_URL", value)
+    monkeypatch.setenv("JOBGUARD_ENDPOINTS", "$DATABASE_URL")
+    with pytest.raises(ConfigurationError, match=says) as caught:
+        Settings.from_environment()
+    assert "SECRET" not in str(caught.value)
 
 
 def test_certificates_for_nodes_are_not_silently_ignored() -> None:
