@@ -158,8 +158,13 @@ def decide(event: NotRun | Death, message: MessageFacts) -> Fate:
         case NotRun.SOFT_LIMIT | NotRun.HARD_LIMIT:
             return _FAIL
 
-        # A redelivery may have to give a recorded result. It goes round briefly: its namespace may be gone.
-        case NotRun.OTHER_NAMESPACE if unknown_to_beats or (message.is_redelivery and not message.is_stray):
+        case NotRun.OTHER_NAMESPACE if unknown_to_beats:
+            return _pass_on(message)
+        # This worker may have a typo in its namespace. The message goes round only briefly, because its
+        # namespace may be gone. A fanout exchange has given the other workers their own copies.
+        case NotRun.OTHER_NAMESPACE if not message.is_stray and (
+            message.is_redelivery or message.spread is not Spread.ALL
+        ):
             return _pass_on(message)
         case NotRun.OTHER_STORE:
             return _pass_on(message)

@@ -74,7 +74,8 @@ def reject_other_namespace(process: PoolProcess, delivery: Delivery) -> None:
         f"it belongs to namespace {theirs!r}, and this worker serves {ours!r}: "
         "set jobguard_namespace to the same for both, or let them use queues of their own"
     )
-    logger.error("%s[%s] not run: %s", delivery.task.name, delivery.request.id, text)
+    level = logging.INFO if delivery.header.passed_on else logging.ERROR
+    logger.log(level, "%s[%s] not run: %s", delivery.task.name, delivery.request.id, text)
     _report(process, delivery, Rejected(RejectionReason.NAMESPACE, text))
     why = f"it belongs to jobguard namespace {theirs!r}"
     resend.drop(delivery, delivery.fate(NotRun.OTHER_NAMESPACE), why)

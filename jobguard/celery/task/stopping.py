@@ -31,7 +31,7 @@ from jobguard.system.threads import start_without_signals
 
 RESEND_S = 0.25
 
-CLAIM_TAKEN = "its claim was taken from it"
+CLAIM_TAKEN = "its claim was taken from it, as when a person stops the run"
 KEY_TAKEN = "another call took its key while the worker had no lease"
 LEASE_ENDED = "the worker's lease ended before the body began"
 NOT_RENEWED = "the worker's lease was not renewed in time, so the job may start elsewhere"

@@ -108,14 +108,21 @@ def record(text: str) -> bytes:
     )
 
 
-def test_a_message_of_another_namespace_is_rejected(directory: WorkerDirectory) -> None:
+@pytest.mark.parametrize(("passed_on", "goes_on"), [(0, True), (9, True), (10, False)])
+def test_a_message_of_another_namespace_is_rejected_and_handed_back_for_two_minutes(
+    directory: WorkerDirectory, monkeypatch: pytest.MonkeyPatch, passed_on: int, goes_on: bool
+) -> None:
+    """One host has a typo in its namespace, and the others must still get the job's messages."""
+    sent: list[Any] = []
+    monkeypatch.setattr(resend, "send", lambda *message, **_: sent.append(message) or True)
     settings = Settings(endpoints=(f"http://127.0.0.1:{refusing_port()}",), namespace="ours")
     process = PoolProcess(settings, directory)
     request = Context(id="1", retries=0, hostname="w1@test")
     task = SimpleNamespace(name="t", acks_late=False)
-    theirs = header("theirs", Occurrence("digest", NOW), 1)
+    theirs = header("theirs", Occurrence("digest", NOW), 1) | {"passed_on": passed_on}
     with pytest.raises(Ignore, match="theirs"):
         rejected.reject_other_namespace(process, Delivery.read(task, request, theirs))
+    assert [message[1].passed_on for message in sent] == [passed_on + 1] * goes_on
     (left,) = directory.take_rejected()
     told = decode(left, RejectedDelivery)
     assert (told.job, told.reason) == ("digest", "namespace")
