@@ -2,7 +2,7 @@
 
 Requests and answers go through the store, because an operator may have no access to the broker.
 
-Invariant: no local variable is read, and no signal is sent.
+Invariant: no local variable of the application is read, and no signal is sent.
 """
 
 import gc
@@ -17,6 +17,7 @@ from itertools import dropwhile
 from types import FrameType
 from typing import NamedTuple
 
+from jobguard.body.coroutines import with_awaits
 from jobguard.errors import JobguardError, LeaseNotFound
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
@@ -71,13 +72,17 @@ def calls_from(first: FrameType | None, greenlet: object) -> list[Call]:
     for _ in range(_TRIES):
         # A greenlet has a frame only while it is suspended. Otherwise its thread has it.
         for frame in (getattr(greenlet, "gr_frame", None), *sys._current_frames().values()):
-            calls = []
+            frames = []
             while frame is not None:
-                calls.append(Call(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name))
+                frames.append(frame)
                 if frame is first:
-                    return calls[::-1]
+                    return list(map(_call_in, with_awaits(frames[::-1])))
                 frame = frame.f_back
     return []
+
+
+def _call_in(frame: FrameType) -> Call:
+    return Call(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name)
 
 
 # --- the requests of operators ------------------------------------------------------------------------------
