@@ -4,7 +4,7 @@
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py postgres   # a dump, in FOLDER/postgres
 
 FOLDER is where this file is.
-CHECKOUT is one of c577a33b, so the imports below are those of that commit. Its beat, worker and library write
+CHECKOUT is one of e7558f93, so the imports below are those of that commit. Its beat, worker and library write
 the records; only verdicts that take a disaster are written here, with the library's record types.
 For the next release, move this file into its folder, and add what that release stores.
 """
@@ -30,12 +30,15 @@ sys.path[:0] = [os.getcwd(), str(HERE.parent)]
 from readings import FLAGS, keys_of, readings  # noqa: E402
 
 from jobguard import Client, Config, observe, schedules  # noqa: E402
+from jobguard.celery.task.claim_journal import ROOT  # noqa: E402
 from jobguard.operate import people  # noqa: E402
 from jobguard.operate.acknowledge import acknowledge, close  # noqa: E402
 from jobguard.operate.config import put_config  # noqa: E402
+from jobguard.operate.holds import KeptHold  # noqa: E402
 from jobguard.runs.keys import Keys, Occurrence  # noqa: E402
 from jobguard.runs.records.alarm import Alarm  # noqa: E402
 from jobguard.runs.records.encoding import decode, encode  # noqa: E402
+from jobguard.runs.records.failover import JournalEntry  # noqa: E402
 from jobguard.runs.records.run import Attempt, Open, Verdict  # noqa: E402
 from tests.harness import postgres, redis_broker  # noqa: E402
 from tests.harness.ports import REFUSING  # noqa: E402
@@ -149,6 +152,22 @@ MAIL_JOBS = {
 """Each job's task, its arguments, and how its run is shown in the end."""
 MAIL_INCIDENTS = {"bounced", "silent", "waited in vain", "given up"}
 
+NIGHT = """
+import os, celery
+
+app = celery.Celery("night", broker=os.environ["TEST_BROKER"])
+app.conf.beat_schedule = {
+    job: {"task": "night.work", "args": [job], "schedule": 1e9} for job in os.environ["TEST_JOBS"].split()
+}
+app.conf.jobguard_jobs = {"broken": {"alert_if_running": 3600}}
+
+@app.task(name="night.work")
+def work(job):
+    if job == "broken":
+        raise KeyError("vat")
+"""
+"""A project with a job that fails, and with one that a deploy removes."""
+
 
 def write(kind: str, folder: Path, target: Path) -> None:
     journal = folder / "journal"
@@ -158,6 +177,7 @@ def write(kind: str, folder: Path, target: Path) -> None:
         Client(store.endpoints, timeout=30) as client,
         Client(store.endpoints, namespace="shop", timeout=30) as shop,
         Client(store.endpoints, namespace="mail", timeout=30) as mail,
+        Client(store.endpoints, namespace="night", timeout=30) as night,
     ):
         with project("app", folder, TEST_STORE=store.endpoints[0], TEST_JOURNAL=str(journal)):
             eventually(
@@ -166,12 +186,13 @@ def write(kind: str, folder: Path, target: Path) -> None:
         with_django(shop, folder)
         with_subtasks(mail, folder)
         shutil.copy(folder / "headers.txt", target)
+        with_a_bad_night(night, folder, target if kind == "postgres" else None)
         by_hand(client)
         by_programs(client)
         disasters(client)
         leftovers(client, store.endpoints[0])
         eventually(lambda: only_long_leases_are_left(client), 60, "the end of the beat's and worker's leases")
-        record(target, client, shop, mail)
+        record(target, client, shop, mail, night)
         if kind == "postgres":
             (target / "records.sql.xz").write_bytes(lzma.compress(dump(store.endpoints[0])))
             return
@@ -276,6 +297,44 @@ def with_subtasks(client: Client, folder: Path) -> None:
         schedules.change(client, "changed", workflow("celery"), actor=ANN)
         close(client, "closed", actor=ANN)
         eventually(lambda: reported(client) == MAIL_INCIDENTS, 120, "the alarms")
+
+
+def with_a_bad_night(client: Client, folder: Path, journal_to: Path | None) -> None:
+    """Setbacks and the record of their report, a silence, a job that is gone, a hold, and a claim journal."""
+    (folder / "night.py").write_text(NIGHT)
+    keys = Keys(client.namespace)
+    with receiver() as chat:
+        variables = {
+            "JOBGUARD_ENABLED": "1",
+            "JOBGUARD_ENDPOINTS": client.urls[0],
+            "JOBGUARD_NAMESPACE": client.namespace,
+            "JOBGUARD_NOTIFY": f"json://127.0.0.1:{chat.port}",
+        }
+        with project("night", folder, TEST_JOBS="broken fine former", **variables):
+            eventually(lambda: len(observe.schedules(client).items) >= 3, 60, "the deploy")
+        with project("night", folder, TEST_JOBS="broken fine", **variables):
+            eventually(lambda: client.get(keys.key("gone", "former")), 60, "the second deploy")
+            for job in ("broken", "fine", "broken"):
+                id = observe.run_id(schedules.trigger(client, job, actor=ANN))
+                eventually(lambda id=id: observe.run(client, id).verdict, 60, f"a verdict of {job}")
+                if job == "fine" and journal_to:
+                    copy_journal(observe.run(client, id).nominal_time, journal_to / "journal")
+            eventually(lambda: reported(client) == {"broken"}, 120, "the alarm")
+            eventually(lambda: client.get(keys.key("named-setbacks")), 60, "the record of the report")
+            acknowledge(client, "broken", actor=ANN, until=datetime(2199, 1, 1, tzinfo=UTC))
+            kept = KeptHold(client, ANN, lasts=timedelta(hours=1), ttl_s=10)
+            eventually(lambda: kept.standstill().is_obeyed, 60, "the beat's confirmation")
+            kept.renew(lasts=timedelta(days=60_000), detach=True)
+
+
+def copy_journal(planned: datetime, target: Path) -> None:
+    """Copy the journal that has the claim of this run."""
+    (journal,) = {
+        file.parent
+        for file in ROOT.glob("jobguard-claims-*/[0-9]*")
+        if decode(file.read_bytes(), JournalEntry).run.nominal == planned
+    }
+    shutil.copytree(journal, target, dirs_exist_ok=True)
 
 
 def reported(client: Client) -> set[str]:
