@@ -25,8 +25,8 @@ CUT_SHORT = (
     "with `setsid`"
 )
 
-_END = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
-_PASSED_ON = (*_END, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
+ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+_PASSED_ON = (*ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
 
 
 class EndedBySignal(BaseException):
@@ -58,7 +58,7 @@ class Foreground:
         signal.signal(signal.SIGTSTP, lambda *_: None)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        if number in _END:
+        if number in ENDING:
             self.ending_signals.add(number)
         if self._command is not None:
             self._command.signal(number)

@@ -1,42 +1,74 @@
 """`jobguard hold`: keep all jobs away from a deploy.
 
-    begin the hold ──▶ wait for the work in progress ──▶ run the command ──▶ end the hold
+    begin the hold ──▶ wait for running work ──▶ run the command ──▶ end the hold, or leave it to the restart
 
 Invariant: the command is never stopped because the hold has ended. Half a migration would be worse.
 """
 
-import signal
-import subprocess
+import shlex
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
-from types import FrameType
+from math import inf
+from typing import Any, NoReturn
 
 import click
 
-from jobguard.cli.command import REASON, Invocation, by_cli, command, one_line, utc
+from jobguard.cli.command import REASON, Invocation, by_cli, command, current_project, one_line, utc
 from jobguard.cli.foreground_command import OUR_FAILURE, EndedBySignal, end_by, why
+from jobguard.cli.held_command import HeldCommand
+from jobguard.cli.options import SETTING, connect, no_store_is_set
 from jobguard.cli.schedule_options import read_duration
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
+from jobguard.etcd.txn import prefix_end
 from jobguard.hosts.command_watchdog import given_environment
 from jobguard.hosts.leased_command import NOT_EXECUTABLE, NOT_FOUND
-from jobguard.observe.wording import duration
-from jobguard.operate.holds import KeptHold, NotHeld, end_hold
+from jobguard.observe.wording import duration, named
+from jobguard.operate.holds import (
+    HOLD_VARIABLE,
+    AlreadyHeld,
+    KeptHold,
+    NotHeld,
+    Standstill,
+    end_hold,
+    is_around_us,
+)
+from jobguard.operate.standstill import Work
+from jobguard.postgres.installing import only_reading
+from jobguard.runs.keys import Keys
+from jobguard.settings import is_switched_off
 
 LASTS, LASTS_MAX = timedelta(hours=1), timedelta(hours=12)
 """With a wait of the same length, a daily run can still be caught up after the longest hold."""
 
+RESTART_MAX = timedelta(minutes=5)
+"""How long `--until-restart` keeps the hold at most, after the command."""
+
 _LOOK_S = 0.5
-_AGAIN_S = 5.0  # between two lists of what it waits for
+_LIST_AGAIN_S = 5.0
 _NAMED_MAX = 10
-_ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+
+
+class _CheckedFirst(click.Command):
+    """Checks the options, and whether there is anything to hold, before the settings can be refused."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        _check_options(**ctx.params)
+        if not (no_store := _off_without_store()):
+            return super().invoke(ctx)
+        _say(f"jobguard is switched off, so nothing is held: {no_store.rstrip('.')}.")
+        if argv := ctx.params["argv"]:
+            _exit_like(lambda child: _run(child, argv, None))
+        return None
 
 
 @command(
+    cls=_CheckedFirst,
     reads=False,
     context_settings={"allow_interspersed_args": False},
-    epilog="Example: jobguard hold -- django-admin migrate",
+    epilog="Example: jobguard hold --until-restart -- django-admin migrate",
 )
 @click.argument("argv", nargs=-1, type=click.UNPROCESSED, metavar="[-- COMMAND]")
 @click.option(
@@ -45,7 +77,12 @@ _ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
     show_default=True,
     callback=read_duration,
     metavar="DURATION",
-    help="Give up if jobs are still running after this time.",
+    help="Give up if jobs are still running after this time, or if another hold is still in place.",
+)
+@click.option(
+    "--until-restart",
+    is_flag=True,
+    help="If the command succeeds, keep the hold until today's workers have stopped, for 5 min at most.",
 )
 @click.option(
     "--for",
@@ -57,7 +94,13 @@ _ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 @click.option("--end", is_flag=True, help="End the hold now.")
 @REASON
 def hold(
-    call: Invocation, argv: Sequence[str], timeout: timedelta, lasts: timedelta | None, end: bool, reason: str
+    call: Invocation,
+    argv: Sequence[str],
+    timeout: timedelta,
+    until_restart: bool,
+    lasts: timedelta | None,
+    end: bool,
+    reason: str,
 ) -> None:
     """Start no new runs, wait for running jobs and their subtasks, and run a command.
 
@@ -67,20 +110,67 @@ def hold(
     In a pipeline with separate steps, begin with `jobguard hold --for 30m`, and finish with `jobguard hold
     --end`. That exits with 1 if the hold had already expired.
     """
+    if not end:
+        _exit_like(_Deploy(call, argv, timeout, lasts or LASTS, until_restart, reason).hold)
+    if _are_own_jobs(call):
+        _end(call, reason)
+
+
+def _are_own_jobs(call: Invocation) -> bool:
+    """Warn and return False if the jobs are another environment's, as in a review app with a copied URL."""
+    project = current_project()
+    if other := project.another_environment(call.client) if project else "":
+        _say(f"WARNING: no hold is begun or ended, because {other.rstrip('.')}.")
+    return not other
+
+
+def _check_options(
+    argv: Sequence[str],
+    timeout: timedelta,
+    until_restart: bool,
+    lasts: timedelta | None,
+    end: bool,
+    **_: object,
+) -> None:
     if end == bool(argv or lasts):
         raise click.UsageError("give either a command after --, or --for to begin a hold, or --end to end it")
+    if until_restart and not argv:
+        raise click.UsageError(
+            "--until-restart needs a command: with --for, restart the workers before --end"
+        )
     if max(timeout, lasts or LASTS) > LASTS_MAX:
         raise click.UsageError("--for and --timeout may be 12h at most: for a longer time, pause the jobs")
-    if end:
-        _end(call, reason)
-        return
+
+
+def _store_options() -> dict[str, str | None]:
+    given = click.get_current_context().params
+    return {name: value for name, value in given.items() if name.startswith(SETTING)}
+
+
+def _off_without_store() -> str:
+    """Say why no store can be used, if jobguard is switched off. Otherwise the result is empty.
+
+    A store that answers is held even then, because the release that switches jobguard off may also migrate.
+    """
+    is_off = False
     try:
-        code = _hold(call, argv, timeout, lasts or LASTS, reason)
+        if not (is_off := is_switched_off()):
+            return ""
+        with only_reading(), connect(_store_options()) as client:
+            prefix = Keys(client.namespace).prefix()
+            has_data = client.range(prefix, prefix_end(prefix), limit=1, uncounted=True).kvs
+    except Unavailable:
+        return "no store answers"
     except JobguardError as error:
-        _say(
-            f"{why(error).rstrip('.')}. {'The command was not run' if argv else 'This hold is not in place'}."
-        )
-        code = OUR_FAILURE
+        return str(error) if is_off else ""
+    return "" if has_data else "the store has no jobs"
+
+
+def _exit_like(action: Callable[[HeldCommand], int]) -> NoReturn:
+    """Exit with the code that `action` returns, or by the signal if that code is negative."""
+    try:
+        with HeldCommand() as child:
+            code = action(child)
     except EndedBySignal as ended:
         code = -ended.number
     if code < 0:
@@ -88,102 +178,164 @@ def hold(
     sys.exit(code)
 
 
-def _hold(call: Invocation, argv: Sequence[str], timeout: timedelta, lasts: timedelta, reason: str) -> int:
-    """Return the command's exit code, which is negative for a signal."""
-    with _Signals() as signals:
-        ttl_s = 2 * call.settings.session_ttl
-        kept = KeptHold(call.client, by_cli(reason), lasts=timeout + lasts, ttl_s=ttl_s)
-        is_detached = False
+class _GaveUp(NotHeld):
+    """The timeout has passed. `commands` would clear the way, and are introduced by `advice`."""
+
+    def __init__(self, timeout: timedelta, advice: str = "", commands: Sequence[str] = ()) -> None:
+        super().__init__(
+            f"gave up after {duration(timeout.total_seconds())}. Try again with a longer --timeout"
+        )
+        self.advice, self.commands = advice, commands
+
+
+@dataclass(frozen=True, slots=True)
+class _Deploy:
+    """One call that begins a hold. Without `argv`, it leaves that hold to a pipeline's later steps."""
+
+    call: Invocation
+    argv: Sequence[str]
+    timeout: timedelta
+    lasts: timedelta
+    until_restart: bool
+    reason: str
+
+    def hold(self, child: HeldCommand) -> int:
+        """Return the command's exit code, which is negative for a signal."""
+        deadline = time.monotonic() + self.timeout.total_seconds()
         try:
-            _wait(kept, timeout, signals)
-            kept.renew(lasts=lasts, detach=not argv)
-            if is_detached := not argv:
-                text = f"Jobs are held until {utc(kept.hold.until)}. To end that sooner: jobguard hold --end"
-                call.answer({"until": kept.hold.until}, text)
-                return 0
-            _say("no job is running. Starting the command.")
-            return _run(kept, argv, signals)
-        finally:
-            if not is_detached:
-                _release(kept)
+            if not _are_own_jobs(self.call):
+                return _run(child, self.argv, None) if self.argv else 0
+            kept = self._begin(child, deadline)
+            try:
+                return self._use(kept, self._wait(kept, child, deadline), child)
+            finally:
+                if kept.hold.renewed_until:
+                    _release(kept)
+        except JobguardError as error:
+            self._refuse(error)
+            return OUR_FAILURE
 
+    def _begin(self, child: HeldCommand, deadline: float) -> KeptHold:
+        ttl_s, named = 2 * self.call.settings.session_ttl, ""
+        while True:
+            try:
+                return KeptHold(
+                    self.call.client, by_cli(self.reason), lasts=self.timeout + self.lasts, ttl_s=ttl_s
+                )
+            except AlreadyHeld as other:
+                if is_around_us(other.hold):
+                    raise NotHeld(
+                        "this is the command of a hold already, so leave out the inner one"
+                    ) from None
+                if other.hold.id != named:
+                    _say(f"{other}. Waiting for the end of that hold.")
+                    named = other.hold.id
+                if time.monotonic() >= deadline:
+                    ending = [_as_pasted("hold", "--end")] if other.hold.is_between_steps else []
+                    raise _GaveUp(self.timeout, "If that deploy is over, end its hold:", ending) from None
+            child.check_signals()
+            time.sleep(_LOOK_S)
 
-class _Signals:
-    """Notes the signals that end processes, so that the hold ends in order. The command gets them, too."""
+    def _wait(self, kept: KeptHold, child: HeldCommand, deadline: float) -> Standstill:
+        """Return when no work is running or about to."""
+        renew_at, say_at, said = 0.0, 0.0, list[str]()
+        while True:
+            found = None
+            try:
+                if time.monotonic() >= renew_at:
+                    kept.renew()
+                    renew_at = time.monotonic() + kept.ttl.total_seconds() / 6
+                found = kept.standstill()
+                lines = [str(each) for each in found.awaited]
+            except (Unavailable, OutcomeUnknown) as error:
+                lines = [f"the store, which does not answer: {error}"]
+            child.check_signals()
+            if found and found.is_reached:
+                return found
+            if time.monotonic() >= deadline:
+                _list("still waiting for:", lines or ["the leading beat, to confirm the hold"])
+                stopping = _stopping(found.awaited) if found else []
+                raise _GaveUp(
+                    self.timeout, "Or first stop these runs, which leaves their work undone:", stopping
+                )
+            if lines and lines != said and time.monotonic() >= say_at:
+                _list("no new run starts. Waiting for:", lines)
+                said, say_at = lines, time.monotonic() + _LIST_AGAIN_S
+            time.sleep(_LOOK_S)
 
-    def __init__(self) -> None:
-        self.received = 0
-        self.command: subprocess.Popen[bytes] | None = None
+    def _use(self, kept: KeptHold, found: Standstill, child: HeldCommand) -> int:
+        if not found.has_beat:
+            _say("no beat is running. If one should be, check that this is its store and its namespace.")
+        _list("not waiting for:", [str(each) for each in found.work])
+        if not self.argv:
+            kept.detach(self.lasts)
+            ending = _as_pasted("hold", "--end")
+            text = f"Jobs are held until {utc(kept.hold.until)}. To end that sooner: {ending}"
+            self.call.answer({"until": kept.hold.until}, text)
+            return 0
+        kept.renew(lasts=self.lasts)
+        _say("no job is running. Starting the command.")
+        code = _run(child, self.argv, kept)
+        if code == 0 and found.workers:
+            self._leave_to_restart(kept, tuple(each.process_name for each in found.workers))
+        return code
 
-    def __enter__(self) -> "_Signals":
-        heeded = [each for each in _ENDING if signal.getsignal(each) is not signal.SIG_IGN]  # as by nohup
-        self._before = {each: signal.signal(each, self._on_signal) for each in heeded}
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        for number, handler in self._before.items():
-            signal.signal(number, handler)
-
-    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        self.received = number
-        is_from_terminal = number == signal.SIGINT and sys.stdin.isatty()  # then the command has it already
-        if self.command and not is_from_terminal:
-            self.command.send_signal(number)
-
-    def check(self) -> None:
-        if self.received:
-            raise EndedBySignal(self.received)
-
-
-def _wait(kept: KeptHold, timeout: timedelta, signals: _Signals) -> None:
-    """Return when nothing is running or can start. Raises NotHeld after `timeout`."""
-    deadline, renew_at, say_at = time.monotonic() + timeout.total_seconds(), 0.0, 0.0
-    said: list[str] = []
-    while True:
-        try:
-            if time.monotonic() >= renew_at:
-                kept.renew()
-                renew_at = time.monotonic() + kept.ttl.total_seconds() / 6
-            found = kept.standstill()
-            awaited, is_news = found.awaited, bool(found.at_work)
-        except (Unavailable, OutcomeUnknown) as error:
-            awaited, is_news = [f"the store, which does not answer: {error}"], True
-        signals.check()
-        if not awaited:
-            if not found.has_beat:
-                _say("no beat is running. If one should be, check that this is its store and its namespace.")
+    def _leave_to_restart(self, kept: KeptHold, old_workers: tuple[str, ...]) -> None:
+        if not self.until_restart:
+            _say("waiting runs may now start on the old code. If a restart follows, use --until-restart.")
             return
-        if time.monotonic() >= deadline:
-            _list("still waiting for:", awaited)
-            raise NotHeld(
-                f"gave up after {duration(timeout.total_seconds())}. Try again with a longer --timeout, or "
-                "end a run with jobguard runs stop JOB"
+        try:
+            kept.detach(RESTART_MAX, old_workers=old_workers)
+        except JobguardError as error:
+            _say(
+                f"WARNING: jobs may start on the old workers before their restart: {why(error).rstrip('.')}."
             )
-        if is_news and awaited != said and time.monotonic() >= say_at:
-            _list("no new run starts. Waiting for:", awaited)
-            said, say_at = awaited, time.monotonic() + _AGAIN_S
-        time.sleep(_LOOK_S)
+        else:
+            longest = duration(RESTART_MAX.total_seconds())
+            _say(f"the hold stays until you have restarted the workers, for {longest} at most.")
+
+    def _refuse(self, error: JobguardError) -> None:
+        text = why(error).rstrip(".")
+        if type(error) is Unavailable:
+            if not_set := no_store_is_set(_store_options(), self.call.settings):
+                text = f"{not_set}. Set JOBGUARD_ENDPOINTS or JOBGUARD_CONFIG_DIR as for your beats"
+            text += ". If this site runs without jobguard, set JOBGUARD_ENABLED=0"
+        _say(f"{text}. {'The command was not run' if self.argv else 'This hold is not in place'}.")
+        if isinstance(error, _GaveUp):
+            _list(error.advice, error.commands)
 
 
-def _run(kept: KeptHold, argv: Sequence[str], signals: _Signals) -> int:
+def _stopping(awaited: Sequence[Work]) -> list[str]:
+    words = "--yes", "--reason", "a deploy must go out", "--"
+    runs = (each.run for each in awaited if not each.is_of_subtasks)
+    return [_as_pasted("runs", "stop", *words, run.job, run.stamp) for run in runs]
+
+
+def _as_pasted(*words: str) -> str:
+    """Return a command of jobguard that reaches the same store as this one. It names no password."""
+    program, given = ["jobguard"], sys.orig_argv
+    # `celery -A proj jobguard` and `manage.py jobguard` have their project's settings.
+    if "hold" in given[2:] and given[(position := given.index("hold", 2)) - 1] == "jobguard":
+        program = given[:position]
+    chosen = {name.removeprefix(SETTING): value for name, value in _store_options().items() if value}
+    if {"@", "?"} & {*chosen.get("endpoints", "")}:
+        chosen["endpoints"] = "URL"
+    options = [f"--{name.replace('_', '-')}={value}" for name, value in chosen.items()]
+    return shlex.join([*program, *words[:2], *options, *words[2:]])
+
+
+def _run(child: HeldCommand, argv: Sequence[str], kept: KeptHold | None) -> int:
     """Run the command, and keep the hold meanwhile. Warn at once and again at the end if that fails."""
-    signals.check()
     try:
-        child = subprocess.Popen(argv, env=given_environment())
+        child.start(argv, given_environment() | ({HOLD_VARIABLE: kept.hold.id} if kept else {}))
     except OSError as error:
         _say(f"{argv[0]} cannot be run: {error.strerror}.")
         return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-    signals.command = child
-    if signals.received:  # while the command was being started
-        child.send_signal(signals.received)
     warned: list[str] = []
     code = None
     while code is None:
-        try:
-            code = child.wait(kept.ttl.total_seconds() / 6)
-        except subprocess.TimeoutExpired:
-            code = None
-        if (breach := _breach(kept)) and breach not in warned:
+        code = child.wait(kept.ttl.total_seconds() / 6 if kept else inf)
+        if kept and (breach := _breach(kept)) and breach not in warned:
             warned.append(breach)
             if code is None:
                 _say(f"WARNING: {breach}. The command is still running, and jobs may run alongside it.")
@@ -196,7 +348,8 @@ def _breach(kept: KeptHold) -> str:
     """Renew the hold, and say why it may not protect the command; empty if it does."""
     try:
         kept.renew()
-        return "a run has started despite the hold" if kept.standstill().at_work else ""
+        jobs = sorted({each.run.job for each in kept.standstill().awaited})
+        return f"work of {named(jobs)} has started despite the hold" if jobs else ""
     except NotHeld as error:
         return str(error)
     except JobguardError:  # while the store is down for all, no lease expires
@@ -226,7 +379,8 @@ def _end(call: Invocation, reason: str) -> None:
 
 
 def _list(heading: str, lines: Sequence[str]) -> None:
-    _say(heading)
+    if lines:
+        _say(heading)
     for line in lines[:_NAMED_MAX]:
         click.echo(f"  {one_line(line)}", err=True)
     if rest := lines[_NAMED_MAX:]:

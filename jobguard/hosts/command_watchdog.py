@@ -104,7 +104,7 @@ class Group:
             pass
         return self._has_process_group
 
-    def _signal_all(self, number: int) -> set[int]:
+    def signal_all(self, number: int) -> set[int]:
         """Send a signal once to each process, and return their ids."""
         members = self._members()
         self._signal_process_group(number)
@@ -136,7 +136,7 @@ class Group:
             self._terminate()
         if now >= self.kill_at:
             self.cut_short |= self.status is not None
-            self._signal_all(signal.SIGKILL)
+            self.signal_all(signal.SIGKILL)
         if self._stopping or self.status is not None:
             return _LOOK_AGAIN_S
         return min(self.stop_at - now, self._stop_early_at - now, self._pass_on_at - now, _LONGEST_SLEEP_S)
@@ -151,7 +151,7 @@ class Group:
             self._terminated = {self.leader, *self._members()}
         else:
             self.cut_short |= self.status is not None and not self._terminated
-            self._terminated |= self._signal_all(signal.SIGTERM)
+            self._terminated |= self.signal_all(signal.SIGTERM)
 
     def _terminate(self) -> None:
         """Send SIGTERM to the processes that have not got it, because many take a second one for SIGKILL."""
@@ -159,9 +159,9 @@ class Group:
             others = self._members().keys() - self._terminated
             _signal_each(others, signal.SIGTERM)
         else:
-            others = self._signal_all(signal.SIGTERM)
+            others = self.signal_all(signal.SIGTERM)
         self.cut_short |= self.status is not None and bool(others)
-        self._signal_all(signal.SIGCONT)  # a suspended process would not see the first one
+        self.signal_all(signal.SIGCONT)  # a suspended process would not see the first one
 
     def extend(self, stop_at: float, kill_at: float) -> None:
         if not self._stopping:

@@ -18,6 +18,7 @@ from threading import Thread
 
 from jobguard.hosts import command_watchdog
 from jobguard.hosts.command_watchdog import LEASE, TIMEOUT, Group
+from jobguard.hosts.terminal import WANTS_TERMINAL, LentTerminal
 from jobguard.system.clock import CLOCK, boottime
 
 NOT_EXECUTABLE, NOT_FOUND = 126, 127
@@ -39,8 +40,6 @@ with open(1, "wb") as target:
 """`cat`, which an image with nothing but Python lacks."""
 
 _LEASE_ENDED = "its lease was not renewed in time"
-
-_FOR_A_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU, signal.SIGTSTP)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +76,7 @@ class LeasedCommand:
         self._error = 0
         self._unread = b""
         self._wants_terminal = False
-        self._terminal: int | None = None
+        self._terminal = LentTerminal()
         self._output = _Output(tail)
         orders, self._orders = os.pipe()
         self._reports, reports = os.pipe()
@@ -119,8 +118,9 @@ class LeasedCommand:
         events = select.poll()
         events.register(self._reports, select.POLLIN)
         while True:
-            if self._wants_terminal:
-                self._give_terminal()
+            if self._wants_terminal and self._terminal.lend_to(self._leader):
+                self._wants_terminal = False
+                self.signal(signal.SIGCONT)
             left = deadline - time.monotonic()
             # Half of the time after which the watchdog should have killed it.
             too_late = self._until - self._ttl / 40 - boottime()
@@ -149,35 +149,11 @@ class LeasedCommand:
             case "failed":
                 (self._error,) = numbers
             case "suspended":
-                self._wants_terminal = numbers[0] in _FOR_A_TERMINAL
+                self._wants_terminal = numbers[0] in WANTS_TERMINAL
             case "ended":
                 self._status, self._stopped = numbers[0], "".join(values[1:])
             case "cut-short":
                 self._cut_short = True
-
-    # --- the terminal ---
-
-    def _give_terminal(self) -> None:
-        """Resume the command that was suspended because it uses the terminal, once this process has that.
-
-        Ctrl-Z has no effect, because the lease of a suspended command would be renewed forever.
-        """
-        if self._terminal is None:
-            self._terminal = os.open("/dev/tty", os.O_RDWR)
-        foreground = os.tcgetpgrp(self._terminal)
-        if foreground == os.getpgrp():
-            os.tcsetpgrp(self._terminal, self._leader)
-        if foreground in (os.getpgrp(), self._leader):
-            self._wants_terminal = False
-            self.signal(signal.SIGCONT)
-
-    def _take_terminal_back(self) -> None:
-        if self._terminal is not None:
-            before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})  # or it would suspend us
-            if os.tcgetpgrp(self._terminal) == self._leader:
-                os.tcsetpgrp(self._terminal, os.getpgrp())
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
-            os.close(self._terminal)
 
     # --- the end ---
 
@@ -185,7 +161,7 @@ class LeasedCommand:
         _, watchdogs_status = os.waitpid(self._watchdog, 0)
         if watchdogs_status != 0:
             self._stop_without_watchdog()
-        self._take_terminal_back()
+        self._terminal.take_back_from(self._leader)
         os.close(self._orders)
         os.close(self._reports)
         output = self._output.finish()

@@ -1,5 +1,6 @@
-"""Begin, renew and end a hold, and find the work that must end before a deploy. See `runs/holds.py`."""
+"""Begin, renew and end a hold. See `runs/holds.py`."""
 
+import os
 import secrets
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -8,62 +9,78 @@ from msgspec.structs import replace
 
 from jobguard.client import Client
 from jobguard.errors import JobguardError
-from jobguard.etcd.txn import delete_op, put_op
-from jobguard.etcd.wire import KeyValue
+from jobguard.etcd.txn import put_op
+from jobguard.etcd.wire import RequestOp
 from jobguard.observe.facts.locks import contender
 from jobguard.observe.reader import KeyValues, Reader
-from jobguard.observe.wording import why_open
 from jobguard.operate.audited import Actor, commit, store_time
-from jobguard.runs.holds import MARGIN, OBEYS_HOLDS, Hold, HoldState, is_parked
-from jobguard.runs.host_runs import OnceHolder
+from jobguard.operate.standstill import PARTS, Work, unfinished_work
+from jobguard.runs.holds import MARGIN, OBEYS_HOLDS, Hold, HoldState
 from jobguard.runs.keys import HOLD, Keys, stamp
-from jobguard.runs.records.encoding import encode, first_readable, readable
-from jobguard.runs.records.schedule import CLEAN_UP
-from jobguard.runs.records.subtasks import OpenAccount
-from jobguard.runs.state import RunState, states_of
+from jobguard.runs.records.encoding import encode, readable
+from jobguard.runs.records.worker import Worker
 from jobguard.runs.transaction_parts import only_if
 
-_WHY_MAX = 200  # each skipped run repeats it
+HOLD_VARIABLE = "INSIDE_JOBGUARD_HOLD"
+"""Gives a command the id of its hold. Released builds refuse unknown variables that begin with JOBGUARD_."""
+
+_WHY_MAX = 200
+"""The reason is cut, because each skipped run repeats it."""
 
 
 class NotHeld(JobguardError):
     """The jobs cannot be held, or are no longer held."""
 
 
+class AlreadyHeld(NotHeld):
+    """Another hold is in place."""
+
+    def __init__(self, hold: Hold, end: datetime) -> None:
+        super().__init__(f"{hold.who} already holds the jobs, until {_second(end)} at the latest")
+        self.hold = hold
+
+
 @dataclass(frozen=True, slots=True)
 class Standstill:
-    """How far the jobs have come to a stop, at one revision of the store."""
+    """How far the jobs have come to a stop.
 
-    at_work: list[str]  # a line for each run that is running, or that may start despite the hold
+    The hold `is_obeyed` once the leading beat knows of it. Then it holds even without the store.
+    """
+
+    work: list[Work]
+    workers: list[Worker]
     has_beat: bool
-    is_obeyed: bool  # the leading beat knows of the hold, so it sends nothing even if it loses the store
+    is_obeyed: bool
 
     @property
-    def awaited(self) -> list[str]:
-        return self.at_work + ["the leading beat, to confirm the hold"] * (
-            self.has_beat and not self.is_obeyed
-        )
+    def awaited(self) -> list[Work]:
+        return [each for each in self.work if each.is_awaited]
+
+    @property
+    def is_reached(self) -> bool:
+        return not self.awaited and (self.is_obeyed or not self.has_beat)
 
 
 class KeptHold:
     """A hold that this process has begun. It ends `ttl_s` after the last `renew`, unless it is detached."""
 
     def __init__(self, client: Client, actor: Actor, *, lasts: timedelta, ttl_s: float) -> None:
-        """Begin the hold. Raises NotHeld if there is another one, or if a beat would not obey."""
+        """Begin the hold. Raises AlreadyHeld if there is another one, and NotHeld if a beat would not obey.
+
+        A hold that only waits for its old workers is taken over.
+        """
         self._client, self._keys, self._actor = client, Keys(client.namespace), actor
         _check_beats(Reader(client).read_one(Reader(client).part("elections", "beat")))
-        lease = client.grant(ttl_s)
-        self._lease, self.ttl = lease.id, timedelta(seconds=lease.ttl)
-        while not self._begin(lasts):
-            pass  # another operator has changed the record meanwhile
+        while not self._begin(lasts, ttl_s):
+            pass
 
-    def _begin(self, lasts: timedelta) -> bool:
+    def _begin(self, lasts: timedelta, ttl_s: float) -> bool:
+        """Return False if another operator has changed the record meanwhile."""
         keys, state, now = self._keys, hold_state(self._client), store_time(self._client)
-        if other := state.active(now):
-            raise NotHeld(
-                f"{other.who} already holds the jobs, until {_second(state.end)} at the latest: wait for "
-                "that, or run jobguard hold --end"
-            )
+        if (other := state.active(now)) and not other.old_workers:
+            raise AlreadyHeld(other, state.end)
+        lease = self._client.grant(ttl_s)
+        self._lease, self.ttl = lease.id, timedelta(seconds=lease.ttl)
         self.hold = Hold(
             id=secrets.token_hex(8),
             by=self._actor.by,
@@ -81,32 +98,21 @@ class KeptHold:
 
     def standstill(self) -> Standstill:
         """Raises NotHeld if the hold is over, or if a beat has joined that would not obey."""
-        reader, keys = Reader(self._client), self._keys
-        parts = HOLD, "open", "running", "active", "open-accounts", "once-hosts"
-        found = reader.read(reader.part("elections", "beat"), *map(reader.part, parts))
-        beats, hold, opened, running, active, accounts, hosts = found.ranges
-        state, now = HoldState.of(keys, hold), self._client.store_time()
+        reader = Reader(self._client)
+        found = reader.read(reader.part("elections", "beat"), *map(reader.part, (HOLD, *PARTS)))
+        beats, hold, *parts = found.ranges
+        state, now = HoldState.of(self._keys, hold), self._client.store_time()
         self._check_ours(state, now)
         _check_beats(beats)
-        runs = states_of(keys, opened, running, active, unreadable=lambda *_: None)
-        at_work = [
-            f"{run.job} of {run.stamp}: {why}" for run in runs if (why := _why_awaited(runs[run], now))
-        ]
-        at_work += [_subtasks(keys, kv) for kv in accounts]
-        at_work += [
-            f"{keys.parts(kv.key)[1]} of {stamp(holder.nominal)}: {holder.where} is running it."
-            for kv in hosts
-            if keys.parts(kv.key)[2] == "holder"
-            for holder in readable([kv], OnceHolder)
-        ]
-        return Standstill(at_work, has_beat=bool(beats), is_obeyed=state.obeyed == self.hold.id)
+        return Standstill(
+            unfinished_work(reader, parts, now),
+            list(readable(parts[PARTS.index("workers")], Worker)),
+            has_beat=bool(beats),
+            is_obeyed=state.obeyed == self.hold.id,
+        )
 
-    def renew(self, *, lasts: timedelta | None = None, detach: bool = False) -> None:
-        """Keep the hold, from now on for `lasts` at most. Raises NotHeld if it is over.
-
-        After `detach`, it lasts that long without this process.
-        """
-        keys = self._keys
+    def renew(self, *, lasts: timedelta | None = None) -> None:
+        """Keep the hold, from now on for `lasts` at most. Raises NotHeld if it is over."""
         is_alive = self._client.keepalive(self._lease)
         while True:
             state, now = hold_state(self._client), self._client.store_time()
@@ -114,11 +120,28 @@ class KeptHold:
             if not is_alive:
                 raise NotHeld("the hold is lost, because its lease was not renewed in time")
             until = now + lasts if lasts else self.hold.until
-            hold = replace(self.hold, until=until, renewed_until=None if detach else now + self.ttl)
-            write = put_op(keys.key(HOLD, "record"), encode(hold))
-            if only_if([state.unchanged(keys)], write).send(self._client):
-                self.hold = hold
+            if self._write(state, replace(self.hold, until=until, renewed_until=now + self.ttl)):
                 return
+
+    def detach(self, lasts: timedelta, *, old_workers: tuple[str, ...] = ()) -> None:
+        """Let the hold last without this process, or only until the `old_workers` have gone.
+
+        Raises NotHeld if it is over.
+        """
+        lease = self._client.grant(lasts.total_seconds())
+        process = put_op(self._keys.key(HOLD, "process"), self.hold.id.encode(), lease.id)
+        while True:
+            state, now = hold_state(self._client), self._client.store_time()
+            self._check_ours(state, now)
+            hold = replace(self.hold, until=now + lasts, renewed_until=None, old_workers=old_workers)
+            if self._write(state, hold, process):
+                return
+
+    def _write(self, state: HoldState, hold: Hold, *also: RequestOp) -> bool:
+        record = put_op(self._keys.key(HOLD, "record"), encode(hold))
+        if is_written := only_if([state.unchanged(self._keys)], record, *also).send(self._client):
+            self.hold = hold
+        return is_written
 
     def is_surely_kept(self) -> bool:
         """Whether the last renewal still lasts. Does not ask the store."""
@@ -138,6 +161,11 @@ class KeptHold:
             raise NotHeld(f"the hold ended at {_second(state.end)}, because {why}")
 
 
+def is_around_us(hold: Hold) -> bool:
+    """Whether this process belongs to the command of that hold, which therefore waits for this process."""
+    return os.environ.get(HOLD_VARIABLE) == hold.id
+
+
 def hold_state(client: Client) -> HoldState:
     reader = Reader(client)
     return HoldState.of(reader.keys, reader.read_one(reader.part(HOLD)))
@@ -151,9 +179,9 @@ def end_hold(client: Client, *, actor: Actor, only: str = "") -> HoldState:
         hold = state.active(now) if only else state.latest
         if hold is None or hold.ended or only not in ("", hold.id):
             return state
-        ended = replace(hold, until=min(state.end, now), renewed_until=None, ended=True)
-        writes = put_op(keys.key(HOLD, "record"), encode(ended)), delete_op(keys.key(HOLD, "process"))
-        if commit(client, actor.audit("end hold", "all jobs"), [state.unchanged(keys)], writes):
+        if commit(
+            client, actor.audit("end hold", "all jobs"), [state.unchanged(keys)], state.ending(keys, now)
+        ):
             return state
 
 
@@ -164,25 +192,6 @@ def _check_beats(candidates: KeyValues) -> None:
             raise NotHeld(
                 f"the beat on {beat.host} pid {beat.pid} is too old to obey a hold: upgrade it first"
             )
-
-
-def _why_awaited(state: RunState, now: datetime) -> str:
-    """Say why a deploy must wait for an open run; empty if it need not."""
-    if state.open is None:
-        return "Its record cannot be read."
-    record, claim = state.open.record, state.active or state.running
-    # Celery often sends its clean-up job to a queue that no worker reads, where it waits for a day.
-    is_idle = record.job == CLEAN_UP and now - (record.published_at or now) > MARGIN
-    if not state.begun and (is_parked(record) or is_idle):
-        return ""
-    if record.waiting:
-        return "It waits for the tasks that it has sent."
-    return why_open(record, state.phase, claim.record if claim else None)
-
-
-def _subtasks(keys: Keys, kv: KeyValue) -> str:
-    run, account = keys.occurrence(kv.key), first_readable([kv], OpenAccount)
-    return f"{run.job} of {run.stamp}: {(account and account.text) or 'its subtasks have not ended'}."
 
 
 def _second(moment: datetime) -> str:

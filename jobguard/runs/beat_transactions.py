@@ -103,8 +103,7 @@ def intend(
     record = msgspec.structs.replace(seen.record, planner=planner)
     by_hand = schedule_mod and record.trigger in BY_HAND
     current = [compare_mod(keys.schedule(record.job), schedule_mod)] if by_hand else []
-    unheld = [] if record.claimed else [hold.unchanged(keys)]  # a hold waits for runs that have begun
-    return note(keys, fence, seen, record, *current, *unheld)
+    return note(keys, fence, seen, record, *current, hold.unchanged(keys))
 
 
 def mark_published(

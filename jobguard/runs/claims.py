@@ -17,7 +17,8 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, TxnResponse
-from jobguard.runs.keys import Keys, Occurrence, stamp
+from jobguard.runs.holds import HoldState
+from jobguard.runs.keys import HOLD, Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Attempt, Done, Open
 from jobguard.runs.records.schedule import Identity
@@ -45,6 +46,8 @@ class RejectionReason(StrEnum):
     DONE = "done"  # the run has its verdict: drop the delivery, or pass on the recorded result
     UNKNOWN = "unknown"  # the run was never planned, or its history is trimmed: drop it
     OVERLAP = "overlap"  # another run of the job is in progress: end this one as skipped, or leave it open
+    # A deploy holds all jobs, or did a moment ago. The message waits until the hold is over.
+    HELD = "held"
     CHILD = "child"  # the main process has given up this pool process: start nothing
     NAMESPACE = "namespace"  # the message is of another namespace than the worker's: drop it
     ELSEWHERE = "elsewhere"  # a beat with another store planned it: send it on to a worker with that store
@@ -70,6 +73,7 @@ class Rejected:
     earlier_retry: Seen[Open] | None = None  # for the next claim: the run, at a retry that nobody claimed
     waiting: Seen[Open] | None = None  # the run, if it overlaps with the other one
     since: datetime | None = None  # when this namespace began, if the run was planned in another store
+    hold: HoldState | None = None
 
 
 def claim(
@@ -81,6 +85,7 @@ def claim(
     overlap: str = "skip",
     earlier_retry: Seen[Open] | None = None,
     identity: str = "",
+    past_hold: HoldState | None = None,
 ) -> Transaction[Claimed | Rejected]:
     """Claim an attempt of a run in one transaction, before the task's body starts.
 
@@ -93,6 +98,9 @@ def claim(
 
     `identity` is the id of the namespace in which the run was planned. If two stores share a broker, both may
     have planned this run, and a claim in the other store must fail.
+
+    A claim is rejected while a hold has a process, and the result has that `hold`. The store has no clock, so
+    the hold's time may be up. In that case, pass it to the next call as `past_hold`.
     """
     n, r = attempt.n, attempt.r
     active = attempt.as_active()
@@ -101,6 +109,7 @@ def claim(
     # rejected.
     child = (compare_present(keys.child(lease, attempt.child)),) if attempt.child else ()
     here = is_namespace(keys, identity) if identity else ()
+    unheld = past_hold.unchanged(keys) if past_hold else compare_absent(keys.key(HOLD, "process"))
     own = keys.attempt(occurrence, n, r)
     stands, moves = _compare_open(keys, occurrence, attempt, earlier_retry)
     return Transaction(
@@ -111,6 +120,7 @@ def claim(
             *alone,
             *child,
             *here,
+            unheld,
         ),
         success=(
             put_op(own, encode(attempt)),
@@ -122,12 +132,13 @@ def claim(
         ),
         failure=(
             *reads(keys, occurrence, n, r),
+            get_prefix_op(keys.prefix(HOLD)),
             get_op(keys.checkpoint(occurrence)),
             get_prefix_op(keys.prefix("running", occurrence.job), limit=8),
             get_op(keys.child(lease, attempt.child)) if attempt.child else get_op(own),
             get_op(keys.identity()),
         ),
-        read=lambda answer: _read_claim(answer, keys, occurrence, attempt, overlap, identity),
+        read=lambda answer: _read_claim(answer, keys, occurrence, attempt, overlap, identity, past_hold),
         likely=True,
     )
 
@@ -147,7 +158,13 @@ def _compare_open(
 
 
 def _read_claim(
-    answer: TxnResponse, keys: Keys, occurrence: Occurrence, attempt: Attempt, overlap: str, identity: str
+    answer: TxnResponse,
+    keys: Keys,
+    occurrence: Occurrence,
+    attempt: Attempt,
+    overlap: str,
+    identity: str,
+    past_hold: HoldState | None,
 ) -> Claimed | Rejected:
     if answer.succeeded:
         seen = see(first(answer, -1), Open)
@@ -191,6 +208,9 @@ def _read_claim(
         return Rejected(RejectionReason.PREDECESSOR, waits, holder, token=token)
     if attempt.child and first(answer, -2) is None:
         return Rejected(RejectionReason.CHILD, "the worker has given up this pool process")
+    hold = HoldState.of(keys, kvs(answer, -5))
+    if hold.mod_revision != past_hold.mod_revision if past_hold else hold.has_process:
+        return Rejected(RejectionReason.HELD, "a deploy holds all jobs", waiting=opened, hold=hold)
     others = [kv for kv in kvs(answer, -3) if keys.occurrence(kv.key) != occurrence]
     if others and overlap != "allow":
         other, which = decode(others[0].value, Active), keys.occurrence(others[0].key)

@@ -1,24 +1,28 @@
 """Say whether a deploy holds all jobs, and until when. `operate/holds.py` begins and ends a hold.
 
     deploy-hold/record    the latest hold. It stays, because it explains the runs that were due in it
-    deploy-hold/process   exists while the process that keeps the hold lives, on that process's lease
+    deploy-hold/process   exists while the hold lasts, on a lease of the process that began it
     deploy-hold/obeyed    the id of the hold that a leading beat has seen
 
-A hold stops three steps: a beat plans a run, a beat sends the first message of an attempt, and a host takes a
-run. Workers know nothing of holds, so a run whose message is out must end before the deploy may begin.
+A hold stops four steps: a beat plans a run, a beat sends the first message of an attempt, a host takes a run,
+and a worker claims an attempt or a retry. Workers before 0.6.0 know nothing of holds.
 
-Invariant: each of those steps compares `HoldState.unchanged`. So none follows the beginning of a hold.
+Invariant: each of those steps compares `HoldState.unchanged`, or that deploy-hold/process is absent. So none
+follows the beginning of a hold.
 """
 
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-from jobguard.etcd.txn import compare_mod
-from jobguard.etcd.wire import Compare, KeyValue
+from msgspec.structs import replace
+
+from jobguard.etcd.txn import compare_mod, delete_op, put_op
+from jobguard.etcd.wire import Compare, KeyValue, RequestOp
 from jobguard.runs.keys import HOLD, Keys
-from jobguard.runs.records.encoding import Record, first_readable
+from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.run import Open
+from jobguard.runs.records.worker import Worker
 from jobguard.system.struct_types import build_decoders, structs_in
 
 OBEYS_HOLDS = 2
@@ -31,21 +35,38 @@ _LONG_AGO = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Hold(Record, frozen=True, kw_only=True):
-    """An operator's order that no run starts."""
+    """An operator's order that no run starts.
+
+    It explains the runs that were due from `covers_from` on. It ends at `until`, or at `renewed_until` if it
+    needs a process and that has died. It has `ended` if its deploy or an operator said so, and else expires.
+
+    Once its command has succeeded, a hold may stay until the `old_workers` have gone. The leading beat then
+    ends it. A beat of 0.5.0 ignores that field, keeps the hold for its full time, and calls it expired.
+    """
 
     id: str
     by: str
     why: str = ""
     since: datetime
-    covers_from: datetime  # earlier than `since`, also by a hold that had only just ended
-    until: datetime  # when it ends at the latest, or when it was `ended`
-    renewed_until: datetime | None = None  # when it ends if its process has died; None if it needs no process
-    ended: bool = False  # by an operator or by its process. Otherwise it expires
+    covers_from: datetime
+    until: datetime
+    renewed_until: datetime | None = None
+    ended: bool = False
+    old_workers: tuple[str, ...] = ()
 
     @property
     def who(self) -> str:
         # With "user", because containers often run as the user "nobody".
         return f"user {self.by} ({self.why})" if self.why else f"user {self.by}"
+
+    @property
+    def is_between_steps(self) -> bool:
+        """Whether a pipeline has begun the hold with `--for`, and has yet to end it."""
+        return self.renewed_until is None and not self.old_workers
+
+    def still_there(self, connected: Iterable[Worker]) -> bool:
+        """Whether one of the old workers is among the `connected` ones."""
+        return not {each.process_name for each in connected}.isdisjoint(self.old_workers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,15 +104,22 @@ class HoldState:
 
     def expired(self, now: datetime) -> Hold | None:
         """Return the hold if its time ran out or its process died, before the deploy had ended it."""
-        return self.latest if self.latest and not self.latest.ended and now >= self.end else None
+        hold = self.latest
+        return hold if hold and not (hold.ended or hold.old_workers) and now >= self.end else None
 
     def excuses(self, now: datetime) -> bool:
-        """Whether beats and workers may be stopped now, and runs may be late."""
+        """Whether beats and workers may be stopped now without an alarm."""
         return now < self.end + MARGIN
 
     def covers(self, *moments: datetime) -> bool:
         hold = self.latest
         return hold is not None and all(hold.covers_from <= each <= self.end for each in moments)
+
+    def time_held(self, start: datetime, now: datetime) -> timedelta:
+        """Return how much of the time since `start` the hold explains."""
+        if self.latest is None:
+            return timedelta()
+        return max(min(self.end, now) - max(self.latest.covers_from, start), timedelta())
 
     @property
     def skip_reason(self) -> str:
@@ -104,13 +132,19 @@ class HoldState:
     def unchanged(self, keys: Keys) -> Compare:
         return compare_mod(keys.key(HOLD, "record"), self.mod_revision)
 
+    def ending(self, keys: Keys, now: datetime) -> tuple[RequestOp, ...]:
+        """Return the writes that end the hold. Their transaction must compare `unchanged`."""
+        assert self.latest
+        ended = replace(self.latest, until=min(self.end, now), renewed_until=None, ended=True)
+        return put_op(keys.key(HOLD, "record"), encode(ended)), delete_op(keys.key(HOLD, "process"))
+
 
 NO_HOLD = HoldState()
 
 
 def is_parked(run: Open) -> bool:
-    """Whether a run has not begun and has no message, so that it cannot start during a hold."""
-    return not (run.claimed or run.planner or run.published or run.unguarded or run.waiting)
+    """Whether the open attempt of a run has no message yet. No beat sends one during a hold."""
+    return not (run.r or run.planner or run.published or run.unguarded or run.waiting)
 
 
 build_decoders(*structs_in(globals()))

@@ -176,10 +176,7 @@ def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
     if record.waiting:
         return _after_waiting(record, record.waiting, facts.tally or Tally(), now)
     if record.deadline and not record.claimed and now > record.deadline + DEADLINE_GRACE:
-        if is_parked(record) and not record.send_error and facts.hold.covers(record.deadline):
-            reason = f"{facts.hold.skip_reason}, and its start_deadline has passed"
-            return End(Verdict.SKIPPED, reason, ground=Ground.HELD)
-        return _late(record, workers)
+        return _past_deadline(record, record.deadline, facts)
     if now < start:
         return DoNothing(start)
     # A worker may have a backlog of days. It may also restart, or fail to answer once.
@@ -257,6 +254,15 @@ def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: da
 def is_last(record: Open, checkpoint: Checkpoint | None) -> bool:
     """Whether no rerun would follow if the open attempt were lost now, whatever policy the beat has."""
     return record.lost >= record.reruns and not (checkpoint and checkpoint.resumable)
+
+
+def _past_deadline(record: Open, deadline: datetime, facts: RunFacts) -> RecoveryStep:
+    step = _late(record, facts.workers)
+    is_late = isinstance(step, End) and step.verdict is Verdict.LATE
+    if is_late and not record.send_error and facts.hold.covers(deadline):
+        reason = f"{facts.hold.skip_reason}, and its start_deadline has passed"
+        return End(Verdict.SKIPPED, reason, ground=Ground.HELD)
+    return step
 
 
 def _late(record: Open, workers: Workers) -> RecoveryStep:

@@ -1,27 +1,38 @@
 """`jobguard hold` keeps jobs away from a command, and `jobguard trigger --wait` waits for a run's work."""
 
+import os
+import shlex
 import signal
+import subprocess
+import sys
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from click.testing import Result
+from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
+from jobguard.cli import main
+from jobguard.cli.held_command import HeldCommand
 from jobguard.locking.lock_queue import Contender
+from jobguard.observe.views.overview import Overview, ProblemsOnly
 from jobguard.operate import await_run
 from jobguard.operate.holds import KeptHold, hold_state
 from jobguard.runs import host_runs
-from jobguard.runs.keys import Keys
+from jobguard.runs.holds import Hold
+from jobguard.runs.keys import HOLD, Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
-from jobguard.runs.records.subtasks import OpenAccount, Origin, SubtaskError, Tally
+from jobguard.runs.records.subtasks import Holding, OpenAccount, Origin, SubtaskError, Tally
+from jobguard.runs.records.worker import Worker, task_digests
 from tests.harness.forked import JOBGUARD
 from tests.harness.forked import run as run_process
-from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put
+from tests.harness.ports import REFUSING
+from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
 from tests.harness.stores import eventually, nodes
 
 Run = Callable[..., Result]
@@ -38,10 +49,36 @@ def opened(client: Client, job: str = "digest", **how: Any) -> None:
     put(client, Keys(client.namespace).open(run.occurrence), run)
 
 
-def account(client: Client) -> None:
-    run = done("digest", 0).occurrence
+def account(client: Client, *, quiet_s: float = 0.0, running_on: str = "") -> None:
+    """A run has sent eight subtasks, and two of them have ended, the last one `quiet_s` ago."""
+    keys, run, at = Keys(client.namespace), done("digest", 0).occurrence, client.store_time()
+    holders = {running_on: Holding(worker="w1", running=(("a", 2),), task_ids=("x",))} if running_on else {}
+    tally = Tally(sent=8, succeeded=2, last_ended=at - timedelta(seconds=quiet_s), holders=holders)
+    put(client, keys.subtasks(run), tally)
     origin = Origin(ns=client.namespace, job=run.job, nominal=run.stamp)
-    put(client, Keys(client.namespace).open_account(run), OpenAccount(origin=origin, text="8 outstanding"))
+    put(client, keys.open_account(run), OpenAccount(origin=origin))
+
+
+def worker(client: Client, incarnation: str = "one", *, obeys_holds: bool = True) -> None:
+    entry = Worker(
+        worker="w1",
+        host="h",
+        pid=1,
+        since=NOW,
+        incarnation=incarnation,
+        obeys_holds=obeys_holds,
+        queues=("celery",),
+        tasks=task_digests(["t"]),
+    )
+    put(client, Keys(client.namespace).worker("w1"), entry)
+
+
+def running(client: Client, job: str = "digest") -> Occurrence:
+    return run_of(client, job, lease=client.grant(600).id)
+
+
+def killed(client: Client) -> None:
+    client.delete(Keys(client.namespace).active(running(client)))
 
 
 def beat(client: Client, level: int) -> None:
@@ -53,27 +90,57 @@ def beat(client: Client, level: int) -> None:
 def test_the_exit_code_is_passed_on_and_the_hold_ends(
     run: Run, client: Client, argv: list[str], code: int
 ) -> None:
-    opened(client)  # it has no message, so it cannot start
-    opened(client, "celery.backend_cleanup", published=1, published_at=NOW - HOUR)
     assert run("hold", "--", *argv).exit_code == code
     assert not is_held(client)
     assert not hold_state(client).expired(client.store_time() + HOUR)
 
 
-@pytest.mark.parametrize(
-    ("arrange", "says"),
-    [
-        (lambda client: opened(client, published=1), "not yet started by any worker"),
-        (lambda client: opened(client, planner="a beat"), "digest of "),
-        (lambda client: opened(client, r=1, retry_at=NOW + HOUR), "asked for a retry"),
-        (lambda client: opened(client, n=2, lost=1), "attempt 2"),
-        (account, "8 outstanding"),
-        (lambda client: beat(client, 2), "to confirm the hold"),
-        (lambda client: (beat(client, 2), beat(client, 1)), "app1 pid 7 is too old"),
-    ],
-    ids=["published", "being sent", "retry", "rerun", "subtasks", "unconfirmed", "old standby"],
-)
-def test_the_command_is_not_run_while_anything_can_still_start(
+QUEUED = {"published": 1, "queue": "celery"}
+LEFT_BEHIND = {
+    "unsent": (lambda client: opened(client), "cannot start during the hold"),
+    "queued": (lambda client: (worker(client), opened(client, **QUEUED)), "cannot start during the hold"),
+    "retry": (lambda client: (worker(client), opened(client, r=1, retry_at=NOW)), "asked for a retry"),
+    "rerun": (lambda client: (worker(client), opened(client, n=2, lost=1)), "cannot start during the hold"),
+    "killed": (killed, "Its worker has died"),
+    "no worker": (lambda client: opened(client, **QUEUED), "No worker with jobguard is connected"),
+    "task is gone": (
+        lambda client: (worker(client, obeys_holds=False), opened(client, task="gone", **QUEUED)),
+        "No worker knows task 'gone'",
+    ),
+    "killed in a fan-out": (
+        lambda client: (worker(client), account(client, quiet_s=31, running_on="dead")),
+        "6 of 8 subtasks are outstanding. None is running",
+    ),
+    "subtasks without a worker": (account, "No worker is connected"),
+}
+AWAITED = {
+    "running": (running, "has been running attempt 1"),
+    "queued for 0.5.0": (
+        lambda client: (worker(client, obeys_holds=False), opened(client, **QUEUED)),
+        "may start it despite the hold",
+    ),
+    "subtasks advance": (lambda client: (worker(client), account(client)), "6 of 8 subtasks"),
+    "a long subtask": (
+        lambda client: (worker(client), account(client, quiet_s=3600, running_on="one")),
+        "6 of 8 subtasks",
+    ),
+    "unconfirmed": (lambda client: beat(client, 2), "to confirm the hold"),
+    "old standby": (lambda client: (beat(client, 2), beat(client, 1)), "app1 pid 7 is too old"),
+}
+
+
+@pytest.mark.parametrize(("arrange", "says"), LEFT_BEHIND.values(), ids=LEFT_BEHIND)
+def test_work_that_no_worker_is_doing_is_named_and_does_not_delay_the_command(
+    run: Run, client: Client, arrange: Callable[[Client], object], says: str
+) -> None:
+    arrange(client)
+    result = run("hold", "--timeout", "0.01s", "--", "true")
+    assert (result.exit_code, "WARNING" in result.stderr) == (0, False)
+    assert says in result.stderr.partition("not waiting for:\n  digest of ")[2]
+
+
+@pytest.mark.parametrize(("arrange", "says"), AWAITED.values(), ids=AWAITED)
+def test_the_command_is_not_run_while_work_is_running_or_about_to(
     run: Run, client: Client, tmp_path: Path, arrange: Callable[[Client], object], says: str
 ) -> None:
     arrange(client)
@@ -83,6 +150,125 @@ def test_the_command_is_not_run_while_anything_can_still_start(
     assert "The command was not run." in result.stderr
 
 
+def paste(run: Run, line: str) -> Result:
+    program, *words = shlex.split(line)
+    assert program == "jobguard"
+    return run(*words)
+
+
+def test_the_advice_works_when_a_script_pastes_it_in_another_environment(run: Run, client: Client) -> None:
+    with Client(client.urls, namespace=f"{client.namespace} 2", timeout=30) as other:
+        running(other, "-x 'y'")
+        hold = "hold", "--namespace", other.namespace, "--timeout", "0.01s", "--", "true"
+        assert paste(run, run(*hold).stderr.splitlines()[-1]).exit_code == 0
+        assert run(*hold).exit_code == 0
+
+
+def test_a_hold_waits_for_the_end_of_another_one(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = KeptHold(client, ANN, lasts=HOUR, ttl_s=600)
+    impatient = run("hold", "--timeout", "0.01s", "--", "true")
+    assert (impatient.exit_code, "--end" in impatient.stderr, is_held(client)) == (125, False, True)
+    monkeypatch.setattr(HeldCommand, "check_signals", lambda _: first.end())
+    second = run("hold", "--", "true")
+    assert (second.exit_code, "user ann (migration) already holds" in second.stderr) == (0, True)
+
+
+def test_work_that_wakes_up_during_the_command_is_reported(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker(client)
+    account(client, quiet_s=3600)
+    monkeypatch.setattr(HeldCommand, "wait", lambda *_: account(client) or 0)
+    monkeypatch.setattr(HeldCommand, "start", lambda *_: None)
+    assert "during the command: work of digest has started" in run("hold", "--", "true").stderr
+
+
+# --- --until-restart ---
+
+
+def test_the_hold_stays_for_the_old_workers_and_its_end_is_no_problem(run: Run, client: Client) -> None:
+    worker(client)
+    assert "the hold stays until" in run("hold", "--until-restart", "--", "true").stderr
+    state, later = hold_state(client), client.store_time() + timedelta(minutes=5)
+    assert (is_held(client), state.has_process, state.active(later), state.expired(later)) == (
+        True,
+        True,
+        None,
+        None,
+    )
+    assert "until the old workers have stopped" in run("status").stdout
+
+
+@pytest.mark.parametrize(("command", "has_worker"), [("false", True), ("true", False)])
+def test_the_hold_ends_at_once_after_a_failure_or_without_old_workers(
+    run: Run, client: Client, command: str, has_worker: bool
+) -> None:
+    if has_worker:
+        worker(client)
+    run("hold", "--until-restart", "--", command)
+    assert not is_held(client)
+
+
+def test_a_further_deploy_takes_over_a_hold_that_waits_for_a_restart(run: Run, client: Client) -> None:
+    worker(client)
+    run("hold", "--until-restart", "--", "true")
+    result = run("hold", "--timeout", "0.01s", "--", "true")
+    assert (result.exit_code, is_held(client)) == (0, False)
+    assert "may now start on the old code" in result.stderr
+
+
+# --- jobguard is off ---
+
+
+@pytest.mark.parametrize(
+    "endpoints", [f"http://{REFUSING}", "sqlite:///db.sqlite3", None], ids=["down", "no store", "unused"]
+)
+def test_with_jobguard_off_and_no_store_the_command_runs(client: Client, endpoints: str | None) -> None:
+    variables = {
+        "JOBGUARD_ENDPOINTS": endpoints or client.urls[0],
+        "JOBGUARD_NAMESPACE": client.namespace,
+        "JOBGUARD_TIMEOUT": "30" if endpoints is None else "0.2",
+        "JOBGUARD_ENABLED": "0",
+    }
+    result = CliRunner(env=variables).invoke(main, ["hold", "--until-restart", "--", "sh", "-c", "exit 3"])
+    assert (result.exit_code, "jobguard is switched off" in result.stderr) == (3, True)
+    assert hold_state(client).latest is None
+
+
+def test_the_release_that_switches_jobguard_off_still_waits_for_running_jobs(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("JOBGUARD_ENABLED", "0")
+    running(client)
+    assert run("hold", "--timeout", "0.01s", "--", "true").exit_code == 125
+
+
+def test_without_the_switch_a_missing_store_is_refused_and_the_way_out_is_named() -> None:
+    variables = {"JOBGUARD_ENDPOINTS": f"http://{REFUSING}", "JOBGUARD_TIMEOUT": "0.2"}
+    result = CliRunner(env=variables).invoke(main, ["hold", "--", "true"])
+    assert (result.exit_code, "set JOBGUARD_ENABLED=0" in result.stderr) == (125, True)
+
+
+def test_another_environment_neither_begins_nor_ends_a_hold(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    KeptHold(client, ANN, lasts=HOUR, ttl_s=600)
+    review_app = SimpleNamespace(another_environment=lambda _: "its workers use another broker")
+    monkeypatch.setattr("jobguard.cli.hold.current_project", lambda: review_app)
+    results = run("hold", "--", "sh", "-c", "exit 3"), run("hold", "--for", "1m"), run("hold", "--end")
+    assert [(each.exit_code, "another broker" in each.stderr) for each in results] == [
+        (3, True),
+        (0, True),
+        (0, True),
+    ]
+    assert is_held(client)
+
+
+# --- separate steps, and what operators see ---
+
+
 def test_a_pipeline_holds_the_jobs_between_two_steps_and_leaves_pauses_alone(
     run: Run, client: Client
 ) -> None:
@@ -90,23 +276,42 @@ def test_a_pipeline_holds_the_jobs_between_two_steps_and_leaves_pauses_alone(
     schedules.pause(client, "digest", actor=ANN)
     assert run("hold", "--for", "30m", "--reason", "release 12").exit_code == 0
     status = run("status")
-    assert (status.exit_code, "(release 12) holds all jobs, until" in status.stdout) == (0, True)
+    assert "(release 12) holds all jobs, until" in status.stdout
+    assert "your own hold" in run("trigger", "digest", "--wait").stderr
+    assert not client.prefix(Keys(client.namespace).prefix("open")).kvs
     assert "the run waits" in run("trigger", "digest").stderr
-    second = run("hold", "--", "true")
+    second = run("hold", "--timeout", "0.01s", "--", "true")
     assert (second.exit_code, "already holds" in second.stderr, is_held(client)) == (125, True, True)
-    assert run("hold", "--end").stdout == "The hold is over.\n"
+    assert paste(run, second.stderr.splitlines()[-1]).stdout == "The hold is over.\n"
     assert run("hold", "--end").stdout == "No hold was in place.\n"
     assert observe.status(client).paused == 1
 
 
-def test_a_hold_hides_a_stopped_beat_but_no_failure(client: Client) -> None:
+def test_a_hold_mutes_the_alarm_about_stopped_processes_but_status_fails(run: Run, client: Client) -> None:
+    def problems(view: Overview) -> set[str]:
+        return {each.kind for each in view.attention if each.needs_attention}
+
     schedules.add(client, "digest", schedules.Definition(task="t", cron=NOT_SOON), actor=ANN)
-    schedules.add(client, "late", schedules.Definition(task="t", cron=NOT_SOON), actor=ANN)
     ended(client, done("digest", 60, Verdict.FAILED))
-    opened(client, "late", nominal=NOW - HOUR, published=1)
-    assert {"no leader", "not started"} < {each.kind for each in observe.status(client).attention}
-    KeptHold(client, ANN, lasts=HOUR, ttl_s=600)
-    assert [each.kind for each in observe.status(client).attention if each.needs_attention] == ["failed"]
+    before = problems(observe.overview(client))
+    assert {"no leader", "failed"} <= before
+    kept = KeptHold(client, ANN, lasts=HOUR, ttl_s=600)
+    for _ in "during the hold", "just after it":
+        assert problems(ProblemsOnly(client).look()) == {"failed"}
+        assert (problems(observe.overview(client)), run("status").exit_code) == (before, 1)
+        kept.end()
+
+
+@pytest.mark.parametrize(("waited_before_s", "is_late"), [(10, False), (600, True)])
+def test_only_the_time_outside_a_hold_makes_a_queued_run_late(
+    client: Client, waited_before_s: float, is_late: bool
+) -> None:
+    now = client.store_time()
+    since = now - HOUR
+    hold = Hold(id="1", by="ann", since=since, covers_from=since, until=now, ended=True)
+    put(client, Keys(client.namespace).key(HOLD, "record"), hold)
+    opened(client, nominal=since - timedelta(seconds=waited_before_s), published=1)
+    assert bool(observe.late(client).items) is is_late
 
 
 def test_the_last_step_fails_if_the_hold_has_expired(run: Run, client: Client) -> None:
@@ -125,10 +330,63 @@ def test_a_hold_that_ends_during_the_command_is_reported(run: Run, client: Clien
     assert "WARNING: jobs may have run during the command: the hold was ended from elsewhere" in result.stderr
 
 
-def test_a_signal_reaches_the_command_and_ends_the_hold(client: Client) -> None:
-    script = "kill -TERM $PPID; exec sleep 60"
-    ended = run_process([JOBGUARD, "hold", *store_options(client), "--", "sh", "-c", script], timeout=50)
-    assert (ended.returncode, is_held(client)) == (-signal.SIGTERM, False)
+@pytest.mark.parametrize("inner", [["hold", "--", "true"], ["trigger", "digest", "--wait"]], ids=" ".join)
+def test_the_command_cannot_wait_for_its_own_hold(run: Run, client: Client, inner: list[str]) -> None:
+    schedules.add(client, "digest", schedules.Definition(task="t", cron=NOT_SOON), actor=ANN)
+    result = run("hold", "--", str(JOBGUARD), inner[0], *store_options(client), *inner[1:])
+    assert (result.exit_code in (2, 125), "the hold is over" in result.stderr) == (True, True)
+
+
+SLOW_TO_END = """
+import os, signal, sys, time
+from jobguard import Client
+from jobguard.operate.holds import hold_state
+
+number, sender, url, namespace = int(sys.argv[1]), *sys.argv[2:]
+signal.pthread_sigmask(signal.SIG_BLOCK, {number})
+script, holder = os.getppid(), int(os.environ["HOLDER"])
+(os.killpg if sender == "group" else os.kill)(holder, number)
+signal.sigwait({number})
+while os.getppid() == script:
+    time.sleep(0.01)
+with Client([url], namespace=namespace, timeout=30) as client:
+    is_held = hold_state(client).active(client.store_time()) is not None
+print("held" if is_held else "free", "twice" if signal.sigpending() else "once")
+"""
+"""A migration that outlives its script after a signal, and then says what it sees."""
+
+
+@pytest.mark.parametrize(("number", "sender"), [(signal.SIGTERM, "process"), (signal.SIGHUP, "group")])
+def test_a_signal_reaches_all_of_a_script_once_and_the_hold_outlasts_it(
+    client: Client, number: int, sender: str
+) -> None:
+    migration = [
+        sys.executable,
+        "-c",
+        SLOW_TO_END,
+        str(int(number)),
+        sender,
+        client.urls[0],
+        client.namespace,
+    ]
+    script = f"HOLDER=$PPID {shlex.join(migration)} && echo collectstatic"
+    command = [JOBGUARD, "hold", *store_options(client), "--until-restart", "--", "sh", "-c", script]
+    ended = run_process(command, process_group=0)
+    assert (ended.returncode, ended.stdout, is_held(client)) == (-number, "held once\n", False)
+
+
+def test_a_migration_can_ask_a_question_on_the_terminal(client: Client) -> None:
+    ours, theirs = os.openpty()
+    take_terminal = "import os, sys; os.login_tty(0); os.execv(sys.argv[1], sys.argv[1:])"
+    hold = [JOBGUARD, "hold", *store_options(client), "--", "sh", "-c", "read answer; exit $answer"]
+    with subprocess.Popen([sys.executable, "-c", take_terminal, *hold], stdin=theirs) as process:
+        try:
+            os.write(ours, b"7\n")
+            assert process.wait(100) == 7
+        finally:
+            process.kill()
+            os.close(ours)
+            os.close(theirs)
 
 
 @pytest.mark.long
@@ -144,7 +402,15 @@ def test_a_hold_outlasts_an_outage_of_the_store_that_is_longer_than_its_lease() 
 
 
 @pytest.mark.parametrize(
-    "arguments", [[], ["--end", "--for", "1m"], ["--for", "soon"], ["--for", "0s"], ["--for", "13h"]]
+    "arguments",
+    [
+        [],
+        ["--end", "--for", "1m"],
+        ["--for", "soon"],
+        ["--for", "0s"],
+        ["--for", "13h"],
+        ["--for", "1m", "--until-restart"],
+    ],
 )
 def test_bad_arguments_hold_nothing(run: Run, client: Client, arguments: list[str]) -> None:
     assert (run("hold", *arguments).exit_code, is_held(client)) == (2, False)

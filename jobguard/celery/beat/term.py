@@ -103,6 +103,9 @@ class Term:
         return max(pause, 0.0)
 
     def recover(self, *, after_outage: bool) -> None:
+        if not after_outage:
+            # After an outage, workers that are alive may be missing for a moment.
+            self.planner.end_hold_after_restart()
         self.recovery.round(after_outage=after_outage)
         self.planner.note_starving(self.recovery.starving)
 

@@ -27,6 +27,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.policy import is_set
 from jobguard.runs import checkpoints, claim_endings, claims
 from jobguard.runs.claims import Claimed, Rejected, RejectionReason
+from jobguard.runs.holds import HoldState
 from jobguard.runs.keys import cluster_name
 from jobguard.runs.records.failover import JournalEntry
 from jobguard.runs.records.run import Attempt, Checkpoint, Done, Open
@@ -71,14 +72,17 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | RunWithout
             delivery, delivery.fate(NotRun.CANNOT_CLAIM), "left to a worker that is not shutting down"
         )
     earlier_retry: Seen[Open] | None = None
+    past_hold: HoldState | None = None
     claiming, pause = delivery, _PAUSE_FIRST_S
     try:
         give_up_at = time.monotonic() + process.settings.claim_timeout
         while True:
-            answer = _send_claim(process, claiming, give_up_at, earlier_retry)
+            answer = _send_claim(process, claiming, give_up_at, earlier_retry, past_hold)
             if isinstance(answer, Claim | RunWithoutStore):
                 return answer
-            if answer.reason not in _PASSING or time.monotonic() >= give_up_at:
+            is_hold_over = answer.hold is not None and not answer.hold.active(process.client.store_time())
+            past_hold = answer.hold or past_hold
+            if not (answer.reason in _PASSING or is_hold_over) or time.monotonic() >= give_up_at:
                 return reject(process, delivery, answer)
             if answer.reason is RejectionReason.CHILD:
                 process.take_new_incarnation()
@@ -101,7 +105,11 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | RunWithout
 
 
 def _send_claim(
-    process: PoolProcess, delivery: Delivery, give_up_at: float, earlier_retry: Seen[Open] | None
+    process: PoolProcess,
+    delivery: Delivery,
+    give_up_at: float,
+    earlier_retry: Seen[Open] | None,
+    past_hold: HoldState | None,
 ) -> Claim | Rejected | RunWithoutStore:
     while True:
         try:
@@ -122,6 +130,7 @@ def _send_claim(
             overlap=delivery.header.overlap,
             earlier_retry=earlier_retry,
             identity=delivery.header.identity,
+            past_hold=past_hold,
         )
         try:
             answer = process.send(step, _wait_until(process, delivery, lease, give_up_at))

@@ -46,6 +46,7 @@ class NotRun(Enum):
     # The store rejected the claim.
     IN_USE = auto()  # a copy has claimed this attempt, or the retry before it has not ended
     MUST_WAIT = auto()  # another run of the job is running, and the policy `overlap` says to wait
+    HELD = auto()
     ANSWERED = auto()  # a copy has run, and Celery has its result, or a retry of it follows
     RESULT_MISSING = auto()  # a copy has run, and only our store has its result
     OVER = auto()  # no delivery will give this task id a result: skipped, late, lost, released, handed over
@@ -174,9 +175,12 @@ def decide(event: NotRun | Death, message: MessageFacts) -> Fate:
         case NotRun.HANDED_BACK if message.unacknowledged:
             return Fate(Action.REQUEUE)
         # Also if a copy has the claim, because that claim may be about to be taken back.
-        case NotRun.IN_USE | NotRun.MUST_WAIT | NotRun.HANDED_BACK if own_call:
+        case NotRun.IN_USE | NotRun.MUST_WAIT | NotRun.HELD | NotRun.HANDED_BACK if own_call:
             return Fate(Action.RESEND, Callers.WAIT, header, LATER_S)
-        case NotRun.MUST_WAIT:
+        # A beat sends a retry again only if it can prove that the message is lost, which may take long.
+        case NotRun.HELD if message.r and message.spread is Spread.ONE:
+            return Fate(Action.RESEND, Callers.WAIT, header, LATER_S)
+        case NotRun.MUST_WAIT | NotRun.HELD:
             return Fate(Action.RETURN_TO_BEAT)
         case NotRun.RESULT_MISSING:
             return Fate(Action.DROP, Callers.REPLAY)

@@ -45,6 +45,7 @@ _BY_REASON = {
     RejectionReason.UNKNOWN: NotRun.NOT_PLANNED,
     RejectionReason.PREDECESSOR: NotRun.IN_USE,
     RejectionReason.OVERLAP: NotRun.MUST_WAIT,
+    RejectionReason.HELD: NotRun.HELD,
 }
 _BY_OUTCOME: dict[str, NotRun] = {
     Outcome.RETRY: NotRun.ANSWERED,  # the same task id comes again
@@ -222,7 +223,7 @@ def _log_first_skip(job: str) -> None:
 
 
 def _wait_for_turn(process: PoolProcess, delivery: Delivery, opened: Seen[Open] | None) -> None:
-    """Leave a run to the leading beat, which publishes it again when no other run of its job is active."""
+    """Leave a run to the leading beat, which publishes it again when it may start."""
     until = time.monotonic() + process.settings.timeout
     while opened is not None and (opened.record.n, opened.record.r) == (delivery.header.n, delivery.r):
         # If the beat has sent another copy since, that one may still be in the queue. Without this check,

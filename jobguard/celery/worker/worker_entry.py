@@ -167,6 +167,7 @@ def advertisement(hostname: str, pool: str, concurrency: int, app: Celery | None
         concurrency=1 if pool == "solo" else concurrency,  # Celery counts the CPUs for that pool, too
         turns=True,
         stacks=True,
+        obeys_holds=True,
         remaps_sigterm=os.environ.get("REMAP_SIGTERM") == "SIGQUIT",
         answers=remote_control.COMMANDS if answers else (),
         broker=remote_control.asked_at(app) if app else "",

@@ -74,13 +74,11 @@ def attention(
     receivers: Sequence[AlarmReceiver] = (),
     absent: Iterable[Concern] = (),
     now: datetime | None = None,
-    may_restart: bool = False,
 ) -> list[Concern]:
     """Return what is wrong: the worst first, then the store's problems, what is urgent, and what can wait.
 
     `others` has the beats without jobguard. `outages` are the recent ones, the newest first. `absent`
-    has the concerns about jobs that are paused, silenced, gone or held. Around a hold, beats and workers
-    `may_restart`.
+    has the concerns about jobs that are paused, silenced, gone or held.
     """
     sources = schedulers or Schedulers()
     beat = leading_beat(leaders)
@@ -107,8 +105,6 @@ def attention(
     ]
     if any(each.kind is Kind.ALL_GONE for each in found):
         found = [each for each in found if each.kind is not Kind.EMPTY]
-    if may_restart:
-        found = [each for each in found if each.kind not in (Kind.NO_LEADER, Kind.ALONE, Kind.NO_WORKER)]
     found = [*store_concerns(cluster), *sorted(found, key=_order)]
     return sorted(found, key=lambda each: WORST.index(each.kind) if each.kind in WORST else len(WORST))
 

@@ -19,7 +19,7 @@ from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
 from jobguard.observe.reader import KeyValues, Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
-from jobguard.runs.holds import NO_HOLD, HoldState
+from jobguard.runs.holds import NO_HOLD, HoldState, is_parked
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import HOLD, Keys, Occurrence
 from jobguard.runs.records.run import BY_HAND, Open
@@ -199,14 +199,14 @@ def late_runs(
     """Decide which runs are late, given the keys of the open runs and of the elections."""
     beat = leading_beat(election_leaders(keys, elections))
     leader = beat.where if beat else ""
-    if hold.excuses(now):
-        return LateRuns([], [], leader)
-    found, unguarded = list(jobs.unplanned(leader, now)), []
+    # After a hold, the beat needs a moment to plan the runs that were due in it.
+    found, unguarded = [] if hold.excuses(now) else list(jobs.unplanned(leader, now)), []
     states = states_of(keys, opened, running, unreadable=lambda *_: None)  # newer code wrote it
     for state, record in _ready_to_start(states, jobs.schedules.revisions):
         due = max(filter(None, (record.due, record.eta, record.requested_at)))
-        waited = now - max(due, _could_start(record), hold.end if hold.covers(due) else due)
-        if waited <= GRACE:
+        could_start = max(due, _could_start(record))
+        waited = now - could_start - hold.time_held(could_start, now)
+        if waited <= GRACE or (is_parked(record) and not record.send_error and hold.excuses(now)):
             continue
         if not record.unguarded:
             schedule = jobs.schedules.records.get(record.job)

@@ -258,13 +258,24 @@ class FirstPage:
             outages=[each for each in latest if client.store_time() - each.until < _DAY],
             absent=[*held_jobs(report.hold, now), *absent_jobs(report.items, gone, now, is_empty=is_empty)],
             now=now,
-            may_restart=report.hold.excuses(now),
         )
         return with_acknowledgements(reader, found, report.items)
 
 
 class ProblemsOnly(FirstPage):
-    """The first page for alarms, which need neither the time left on leases nor the last hours."""
+    """The first page for alarms, which need neither the time left on leases nor the last hours.
+
+    Around a hold, it leaves out that beats or workers are stopped. `status` and the pages still say so.
+    """
+
+    def look(self, *, stale: bool = False) -> Overview:
+        view = super().look(stale=stale)
+        if not view.may_restart:
+            return view
+        stopped = Kind.NO_LEADER, Kind.ALONE, Kind.NO_WORKER
+        return msgspec.structs.replace(
+            view, attention=[each for each in view.attention if each.kind not in stopped]
+        )
 
     def _with_leases(self, reader: Reader, held: list[H]) -> list[H]:
         return held

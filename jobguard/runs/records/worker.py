@@ -33,6 +33,7 @@ class Worker(Record, frozen=True, kw_only=True):
     concurrency: int = 0
     turns: bool = False  # whether it heeds the option `jobguard` of a task
     stacks: bool = False  # whether it answers a StackRequest
+    obeys_holds: bool = False
     answers: tuple[str, ...] = ()  # the remote-control commands of jobguard that it knows
     escaping: tuple[str, ...] = ()  # tasks whose bodies were seen to run past the guard there
     broker: str = ""  # as in Identity; empty if it answers no questions there
@@ -42,6 +43,11 @@ class Worker(Record, frozen=True, kw_only=True):
     full: bool = False  # its pool has had no room for some seconds, whether its tasks are guarded or not
     remaps_sigterm: bool = False  # so that it does not wait for its tasks when it is stopped
     deliveries: Deliveries | None = None  # only if it cannot be asked for them by remote control
+
+    @property
+    def process_name(self) -> str:
+        """A name that changes when the worker restarts."""
+        return self.incarnation or f"{self.worker} {self.host} {self.pid}"
 
     @property
     def is_unaskable(self) -> bool:

@@ -14,6 +14,8 @@ from jobguard.runs.holds import MARGIN, Hold
 from jobguard.runs.keys import HOLD
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Ground, Open, Verdict
+from jobguard.runs.records.worker import Worker
+from jobguard.runs.recovery import Workers
 from tests.celery.stage import START, Stage, job
 from tests.harness.beats import beats
 from tests.harness.forked import JOBGUARD, popen
@@ -84,7 +86,7 @@ def test_a_run_started_by_hand_waits_for_the_end(
     assert (stage.tried, [each.ground for each in stage.done()]) == (tried, verdicts)
 
 
-def test_a_run_that_has_begun_gets_its_rerun_so_that_the_wait_can_end(stage: Stage) -> None:
+def test_the_rerun_of_a_killed_run_waits_for_the_end(stage: Stage) -> None:
     leader = stage.term(job(reruns=1))
     stage.at(60)
     leader.plan_due()
@@ -93,7 +95,39 @@ def test_a_run_that_has_begun_gets_its_rerun_so_that_the_wait_can_end(stage: Sta
     leader.read_hold()
     stage.lapse(1)
     stage.recover(leader)
+    assert stage.sent == [("02:01:00", 1, 0)]
+    stage.at(200)
+    stage.recover(leader)
     assert stage.sent == [("02:01:00", 1, 0), ("02:01:00", 2, 0)]
+
+
+def test_a_queued_run_whose_deadline_passes_in_a_hold_is_skipped_and_not_late(stage: Stage) -> None:
+    leader = stage.term()
+    stage.at(60)
+    leader.plan_due()
+    hold(stage, 200)
+    leader.read_hold()
+    stage.at(199)
+    stage.fleet.state = Workers.QUEUED
+    stage.recover(leader)
+    assert [(each.verdict, each.ground) for each in stage.done()] == [("skipped", "held")]
+
+
+def test_the_leader_ends_a_hold_when_the_last_old_worker_has_gone(stage: Stage) -> None:
+    def connect(name: str, incarnation: str) -> None:
+        entry = Worker(worker=name, host="h", pid=1, since=START, incarnation=incarnation)
+        stage.client.put(stage.keys.worker(name), encode(entry))
+
+    connect("w1", "old 1")
+    connect("w2", "old 2")
+    hold(stage, 300, old_workers=("old 1", "old 2"))
+    leader = stage.term()
+    stage.at(60)
+    for name, planned in ("w1", 0), ("w2", 1):
+        connect(name, f"new {name}")
+        stage.recover(leader)
+        leader.plan_due()
+        assert len(stage.open()) == planned
 
 
 def test_without_the_store_a_beat_still_obeys_the_hold_that_it_has_confirmed(stage: Stage) -> None:
@@ -136,7 +170,7 @@ def test_a_real_fleet_stands_still_in_a_hold_and_resumes_when_its_process_is_kil
             manual = schedules.trigger(client, "work", actor=schedules.Actor(by="bob", via="test"))
             beat.stop()
             status = observe.status(client)
-            assert (status.state, status.summary.startswith("All jobs are held by user ")) == ("well", True)
+            assert {"held", "no leader"} <= {each.kind for each in status.attention}
             successor = stage.start(**app)
             until(
                 lambda: successor.leads and client.store_time() - began > timedelta(seconds=3), "runs are due"

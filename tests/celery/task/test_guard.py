@@ -26,6 +26,8 @@ from jobguard.celery.task.shared_files import Activity, Rival, WorkerLease
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import LockLost, Unavailable
+from jobguard.operate.audited import Actor
+from jobguard.operate.holds import KeptHold
 from jobguard.runs import claims
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed
 from jobguard.runs.claims import Claimed, Rejected, RejectionReason, overlap_text
@@ -395,6 +397,21 @@ def test_a_run_behind_one_that_may_be_dead_goes_back_to_the_beat(
     opened = bench.open(catch_up)
     assert opened is not None
     assert opened.published == 0
+
+
+@pytest.mark.parametrize("is_time_up", [False, True])
+def test_a_queued_run_goes_back_to_the_beat_for_as_long_as_a_hold_lasts(
+    bench: Bench, app: Celery, task: Any, is_time_up: bool
+) -> None:
+    run, bodies = bench.plan("work", "t"), []
+    with Client([bench.store.url], namespace=bench.namespace, timeout=30) as client:
+        KeptHold(
+            client, Actor(by="ann", via="test"), lasts=timedelta(hours=-1 if is_time_up else 1), ttl_s=600
+        )
+    with nullcontext() if is_time_up else pytest.raises(Ignore):
+        TaskGuard(app).run(task, task.request, header(bench.namespace, run, 1), lambda: bodies.append(run))
+    opened = bench.open(run)
+    assert (bodies, opened and opened.published) == (([run], None) if is_time_up else ([], 0))
 
 
 @pytest.mark.covers("on_suspect")

@@ -73,7 +73,7 @@ DROPPED_ON_PURPOSE: dict[str, Callable[[NotRun | Death, Header], bool]] = {
         event is NotRun.NOT_PLANNED and (not header.without_store or header.passed_on >= 10)
     ),
     "the store has the run, so a beat has planned it after all": lambda event, header: (
-        not header.own_call and event in (NotRun.IN_USE, NotRun.MUST_WAIT, Death.FOUND_LATE)
+        not header.own_call and event in (NotRun.IN_USE, NotRun.MUST_WAIT, NotRun.HELD, Death.FOUND_LATE)
     ),
     "it is left to the beat that plans its run when the store is back": lambda event, header: (
         not header.own_call
@@ -143,6 +143,13 @@ def test_a_message_that_cannot_be_claimed_is_handed_on_quickly_and_then_slowly_f
     assert not message.is_stray, "its run was not looked for"
     next_retry = MessageFacts(message.header, 2, unacknowledged=False, redelivered=False)
     assert decide(NotRun.CANNOT_CLAIM, next_retry).action is Action.RESEND
+
+
+def test_a_held_retry_stays_in_the_broker_and_a_held_attempt_goes_back_to_the_beat() -> None:
+    header = Header(job=RUN.job, nominal=RUN.stamp, n=1)
+    first, retry = (MessageFacts(header, r, unacknowledged=False, redelivered=False) for r in (0, 1))
+    assert decide(NotRun.HELD, first).action is Action.RETURN_TO_BEAT
+    assert (decide(NotRun.HELD, retry).action, decide(NotRun.HELD, retry).after_s) == (Action.RESEND, 30)
 
 
 # --- workers follow the table ---
@@ -302,6 +309,7 @@ def overlaps(overlap: str) -> Callable[[Worker], None]:
 
 COPY = Attempt(n=1, r=1, host="here", pid=1, nonce="b", since=START, task_id="1")
 RAN = Done(job=RUN.job, nominal=START, verdict=Verdict.RAN, nonce="a", finished=START, n=1, r=1, result="7")
+WAITING = Seen(Open(n=1, r=1, job=RUN.job, nominal=START, task="t", overlap="wait"), 7)
 OF_ANOTHER_STORE = Rejected(RejectionReason.ELSEWHERE, "elsewhere")
 SITUATIONS: dict[str, tuple[NotRun | Death, Callable[[Worker], None]]] = {
     "no store": (NotRun.CANNOT_CLAIM, lambda worker: worker.claims(Unavailable("no leader"))),
@@ -328,6 +336,7 @@ SITUATIONS: dict[str, tuple[NotRun | Death, Callable[[Worker], None]]] = {
     "released": (NotRun.OVER, claims(RejectionReason.CLAIMED, holder=replace(COPY, outcome="released"))),
     "superseded": (NotRun.OVER, claims(RejectionReason.SUPERSEDED)),
     "waits": (NotRun.MUST_WAIT, overlaps("wait")),
+    "held": (NotRun.HELD, claims(RejectionReason.HELD, waiting=WAITING)),
     "skipped": (NotRun.OVER, overlaps("skip")),
     "ran": (NotRun.ANSWERED, claims(RejectionReason.DONE, "SUCCESS", done=RAN)),
     "ran, overwritten": (

@@ -33,8 +33,10 @@ from jobguard.jobs.times import next_look
 from jobguard.runs import beat_transactions
 from jobguard.runs.holds import HoldState
 from jobguard.runs.keys import HOLD
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import Control, Cursor
+from jobguard.runs.records.worker import Worker
 from jobguard.runs.restore import is_from_backup, may_have_run_until
 from jobguard.runs.state import RunState, states_of
 from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Written, only_if
@@ -119,6 +121,20 @@ class Planner:
         if (hold := state.active(store.clock())) and state.obeyed != hold.id:
             store.send(only_if([store.fence.holds()], put_op(keys.key(HOLD, "obeyed"), hold.id.encode())))
             logger.info("jobguard: %s holds all jobs, so no new run starts", hold.who)
+
+    def end_hold_after_restart(self) -> None:
+        """End a hold that only waits for its old workers, once they have all gone."""
+        store, keys, state = self.store, self.store.keys, self.definitions.hold
+        hold = state.active(store.clock())
+        if hold is None or not hold.old_workers:
+            return
+        if hold.still_there(readable(store.client.prefix(keys.prefix("workers")).kvs, Worker)):
+            return
+        if store.send(
+            only_if([store.fence.holds(), state.unchanged(keys)], *state.ending(keys, store.clock()))
+        ):
+            logger.info("jobguard: the old workers have gone, so the hold by %s is over", hold.who)
+        self.read_hold()
 
     def reload_jobs(self, *names: str) -> None:
         """Plan these jobs by their new definitions. Thousands may have changed, for example in an import."""

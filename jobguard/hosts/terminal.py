@@ -1,0 +1,34 @@
+"""Lend this process's terminal to a command that runs in a process group of its own.
+
+Such a command is suspended when it uses the terminal. Its parent then lends it the terminal, and resumes it.
+"""
+
+import os
+import signal
+
+WANTS_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU, signal.SIGTSTP)
+"""With SIGTSTP, so that Ctrl-Z has no effect. The lease of a suspended command would be renewed forever."""
+
+
+class LentTerminal:
+    def __init__(self) -> None:
+        self._descriptor: int | None = None
+
+    def lend_to(self, group: int) -> bool:
+        """Return whether the process group has the terminal now. A background process has none to lend."""
+        if self._descriptor is None:
+            self._descriptor = os.open("/dev/tty", os.O_RDWR)
+        foreground = os.tcgetpgrp(self._descriptor)
+        if foreground == os.getpgrp():
+            os.tcsetpgrp(self._descriptor, group)
+        return foreground in (os.getpgrp(), group)
+
+    def take_back_from(self, group: int) -> None:
+        if self._descriptor is None:
+            return
+        # Otherwise the terminal would suspend this process, which is in the background until then.
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
+        if os.tcgetpgrp(self._descriptor) == group:
+            os.tcsetpgrp(self._descriptor, os.getpgrp())
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        os.close(self._descriptor)

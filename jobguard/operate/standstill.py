@@ -1,0 +1,127 @@
+"""Find the unfinished work for which a hold must wait, and the work that it leaves behind.
+
+There is one rule: a hold waits for what a connected process is running, or is about to run despite the hold.
+Workers start no attempt and no retry during a hold, so a message that merely waits does not count. Subtasks
+are ordinary tasks, which need no claim. So they count for as long as they are making progress.
+"""
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import cache
+
+from jobguard.etcd.wire import KeyValue
+from jobguard.observe.facts.workers import route
+from jobguard.observe.reader import KeyValues, Reader
+from jobguard.observe.wording import why_open
+from jobguard.runs.holds import is_parked
+from jobguard.runs.host_runs import OnceHolder
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import first_readable, readable
+from jobguard.runs.records.run import Done
+from jobguard.runs.records.subtasks import Tally
+from jobguard.runs.records.worker import Worker
+from jobguard.runs.state import Phase, RunState, states_of
+from jobguard.runs.subtasks import counting
+
+PARTS = "workers", "open", "running", "active", "open-accounts", "once-hosts"
+"""What `unfinished_work` needs from the store, at one revision."""
+
+PROGRESS = timedelta(seconds=30)
+"""A run's subtasks are making progress if one of them was sent or has ended within this time."""
+
+_AFTERWARDS = "It cannot start during the hold."
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """A run that is not finished, or its subtasks. `jobguard runs stop` can stop only the former."""
+
+    run: Occurrence
+    why: str
+    is_awaited: bool
+    is_of_subtasks: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.run.job} of {self.run.stamp}: {self.why}"
+
+
+def unfinished_work(reader: Reader, parts: Collection[KeyValues], now: datetime) -> list[Work]:
+    """Return all unfinished work. Subtasks come first, because only they can continue during a hold."""
+    listed, opened, running, active, accounts, hosts = parts
+    keys, workers = reader.keys, list(readable(listed, Worker))
+    states = states_of(keys, opened, running, active, unreadable=lambda *_: None)
+    waiting = {
+        run: each.open.record.waiting.done
+        for run, each in states.items()
+        if each.open and each.open.record.waiting
+    }
+    senders = sorted({*waiting, *(keys.occurrence(kv.key) for kv in accounts)})
+    tallies, verdicts = (
+        reader.read_each(map(keys.subtasks, senders)),
+        reader.read_each(map(keys.done, senders)),
+    )
+    found = [
+        of_subtasks(
+            run, first_readable(tally, Tally), waiting.get(run) or first_readable(done, Done), workers, now
+        )
+        for run, tally, done in zip(senders, tallies, verdicts, strict=True)
+    ]
+    claimed = {keys.occurrence(kv.key) for kv in active}
+    unended = {run: state for run, state in states.items() if run not in waiting or run in claimed}
+    return [*filter(None, found), *of_runs(unended, claimed, workers), *_of_hosts(reader, hosts)]
+
+
+def of_subtasks(
+    run: Occurrence, tally: Tally | None, task_end: Done | None, workers: Collection[Worker], now: datetime
+) -> Work | None:
+    """Judge a run's subtasks. For a second after `task_end`, the `tally` may lack some of them."""
+    tally = tally or Tally()
+    if not (tally.waiting or task_end):
+        return None
+    counts = counting.text(tally) if tally.waiting else "its subtasks have not been counted yet"
+    connected = {each.incarnation for each in workers}
+    is_running = any(each.running for name, each in tally.holders.items() if name in connected)
+    steps = filter(None, (tally.last_sent, tally.last_ended, task_end.finished if task_end else None))
+    if is_running or (workers and any(now - each < PROGRESS for each in steps)):
+        return Work(run, f"{counts}.", is_awaited=True, is_of_subtasks=True)
+    why = (
+        f"None is running, or has ended in the last {PROGRESS.seconds} s"
+        if workers
+        else "No worker is connected"
+    )
+    return Work(run, f"{counts}. {why}.", is_awaited=False, is_of_subtasks=True)
+
+
+def of_runs(
+    states: dict[Occurrence, RunState], claimed: Collection[Occurrence], workers: Collection[Worker]
+) -> Iterator[Work]:
+    """Judge the open runs. Those that are `claimed` are running, even if their records cannot be read."""
+    older = [each for each in workers if not each.obeys_holds]
+
+    @cache
+    def by_workers(task: str, queue: str) -> tuple[bool, str]:
+        if not route(task, queue, older).problem:
+            return True, "A worker with a jobguard before 0.6.0 may start it despite the hold."
+        found = route(task, queue, workers)
+        return False, found.text if found.problem else _AFTERWARDS
+
+    for run, state in states.items():
+        if state.open is None:
+            yield Work(run, "Its record cannot be read.", is_awaited=run in claimed)
+        elif state.active:
+            yield Work(run, why_open(state.open.record, Phase.RUNNING, state.active.record), is_awaited=True)
+        elif state.was_claimed:
+            yield Work(run, "Its worker has died, or has lost the store.", is_awaited=False)
+        elif is_parked(record := state.open.record):
+            yield Work(run, _AFTERWARDS, is_awaited=False)
+        else:
+            may_start, why = by_workers(record.task, record.queue)
+            yield Work(run, f"{why_open(record, state.phase, None)} {why}", is_awaited=may_start)
+
+
+def _of_hosts(reader: Reader, kvs: Collection[KeyValue]) -> Iterator[Work]:
+    for kv in kvs:
+        _, job, kind, *_ = reader.keys.parts(kv.key)
+        for holder in readable([kv] if kind == "holder" else [], OnceHolder):
+            yield Work(Occurrence(job, holder.nominal), f"{holder.where} is running it.", is_awaited=True)
