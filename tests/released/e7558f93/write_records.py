@@ -316,7 +316,7 @@ def with_a_bad_night(client: Client, folder: Path, journal_to: Path | None) -> N
             eventually(lambda: client.get(keys.key("gone", "former")), 60, "the second deploy")
             for job in ("broken", "fine", "broken"):
                 id = observe.run_id(schedules.trigger(client, job, actor=ANN))
-                eventually(lambda id=id: observe.run(client, id).verdict, 60, f"a verdict of {job}")
+                eventually(lambda id=id: observe.run(client, id).verdict in ("ran", "failed"), 60, job)
                 if job == "fine" and journal_to:
                     copy_journal(observe.run(client, id).nominal_time, journal_to / "journal")
             eventually(lambda: reported(client) == {"broken"}, 120, "the alarm")
