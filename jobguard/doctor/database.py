@@ -1,6 +1,9 @@
 """Check a store in PostgreSQL: the server, the rights of jobguard's role, and the room for connections."""
 
+import re
 from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
@@ -25,6 +28,11 @@ _FIX_SCHEMA = (
     "begins without records. If none does, remove the schema from jobguard's URL"
 )
 
+_FIX_ALEMBIC = (
+    "pass this to context.configure in Alembic's env.py: "
+    'include_name=lambda name, kind, parents: (kind, name) != ("schema", "jobguard")'
+)
+
 _AS_ADMIN = "have an administrator run:"
 
 
@@ -44,6 +52,7 @@ def check_database(client: Client, timeout_s: float) -> Iterator[Finding]:
     )
     yield from found
     yield from _check_durability(server)
+    yield from _check_alembic(server)
     if all(each.status == "pass" for each in found):
         yield from run_check("connections", lambda: [_check_connections(client, server)])
 
@@ -89,6 +98,29 @@ def _check_durability(server: Server) -> Iterator[Finding]:
     if not server.fsync:
         text = "fsync = off, so after a power failure runs may start twice"
         yield warned("durability", text, "set fsync = on in postgresql.conf")
+
+
+def _check_alembic(server: Server) -> Iterator[Finding]:
+    """Judge by the project's env.py. Where that is not at hand, the database gives a hint."""
+    scripts = list(_alembic_scripts())
+    unfiltered = [each for each in scripts if not re.search("include_name|jobguard", each)]
+    if any(re.search(r"include_schemas\W+True", each) for each in unfiltered) or (
+        server.has_alembic_and_schemas and not scripts
+    ):
+        text = (
+            "with include_schemas=True and no filter, Alembic writes migrations that drop jobguard's tables"
+        )
+        yield warned("alembic", text, _FIX_ALEMBIC)
+
+
+def _alembic_scripts() -> Iterator[str]:
+    """Yield the text of each env.py of Alembic, up to two folders below the working directory."""
+    for folders in ("*", "*/*"):
+        # The working directory may be any folder, with files that this user cannot read.
+        with suppress(OSError):
+            for path in Path().glob(str(Path(folders, "env.py"))):
+                if "context.configure(" in (text := path.read_text(errors="replace")):
+                    yield text
 
 
 def _check_connections(client: Client, server: Server) -> Finding:

@@ -19,7 +19,10 @@ class DatabaseStatus(wire.StatusResponse, frozen=True):
 
 
 class Server(msgspec.Struct, frozen=True, kw_only=True):
-    """The server, as jobguard's role finds it. The two names are quoted for SQL."""
+    """The server, as jobguard's role finds it. The two names are quoted for SQL.
+
+    `has_alembic_and_schemas` says that Alembic is in use, and that the application has several schemas.
+    """
 
     role: str
     database: str
@@ -37,6 +40,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     connections: int  # how many jobguard may have, including those that it has now
     limit: int  # the tightest one, for all programs together
     limited_by: str  # the statement that sets this limit, without the number
+    has_alembic_and_schemas: bool
 
 
 SERVER_PATH = "/postgresql"
@@ -88,6 +92,10 @@ SELECT json_build_object(
         OR current_setting('synchronous_standby_names') <> '' AND NOT pg_is_in_recovery()
         AND current_setting('synchronous_commit') <> 'local' AND NOT EXISTS (SELECT FROM pg_stat_replication),
     'fsync', current_setting('fsync')::boolean,
+    'has_alembic_and_schemas', EXISTS (SELECT FROM pg_class WHERE relname = 'alembic_version') AND (
+        SELECT count(DISTINCT relnamespace) > 1 FROM pg_class
+        WHERE oid >= 16384 AND relkind = 'r' AND relpersistence = 'p'
+            AND relnamespace IS DISTINCT FROM ours.oid),
     'is_pooled', pg_backend_pid() <> %d,
     'connections', most - taken, 'limit', most, 'limited_by', limited_by)
 FROM limits LEFT JOIN pg_namespace ours ON nspname = 'jobguard'

@@ -159,17 +159,16 @@ def test_a_team_gets_to_an_alarm_the_web_ui_and_a_deploy(wheel: Path, team: Team
 def set_up(team: Team, built: Path) -> None:
     shop = team.shop
     append(shop / "requirements.txt", REQUIREMENT.replace(REPOSITORY, built.as_uri()))
-    for name, lines in zip(("settings.py", "urls.py"), blocks(PAGE, "python"), strict=True):
+    for name, lines in zip(("settings.py", "urls.py"), blocks(PAGE, "python")[:2], strict=True):
         append(shop / "shop" / name, lines)
     (variables,) = blocks(PAGE, "ini")
     for example, ours in {
-        "postgres://.*": team.database_url,
         "mailto://.*": team.mail.url,
         "https://shop.example.org": team.site,
         "https://monitor.example.org": team.monitor.url,
     }.items():
         variables = re.sub(example, ours, variables)
-    (shop / ".env").write_text(variables)
+    (shop / ".env").write_text(f"DATABASE_URL={team.database_url}\n{variables}")
     (shop / "Procfile").write_text(PROCFILE.replace("0.0.0.0", "127.0.0.1"))
 
     wanted = INSTALL[0].replace("requirements.txt", str(shop / "requirements.txt")).split()[1:]
@@ -239,7 +238,7 @@ def use_the_admin(site: str, page: Page) -> None:
 
     page.goto(rows)
     expect(page.locator(f'.field-last_verdict a[href="{run.removeprefix(site)}"]')).to_have_text("ran")
-    page.goto(f"{site}/jobs/audit/")
+    page.goto(f"{site}/admin/jobguard/audit/")
     expect(page.get_by_role("row", name="Run selected tasks")).to_contain_text("ann")
 
 

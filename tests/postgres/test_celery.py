@@ -96,6 +96,28 @@ def test_jobs_continue_after_a_crash_of_the_database(
     assert not any(PASSWORD.encode() in each for each in written)
 
 
+def test_jobs_continue_after_a_platform_has_rotated_the_password(
+    tmp_path: Path, own_server: Postgres, redis_url: str
+) -> None:
+    """A platform changes only DATABASE_URL, and restarts the processes."""
+    database = own_server.new_database(owner="guarded")
+    for password in (PASSWORD, "rotated"):
+        url = own_server.url_of(database, f"guarded:{password}")
+        with own_server.admin() as admin:
+            admin.execute(f"ALTER ROLE guarded PASSWORD '{password}'")
+        settings = GUARDED | {"TEST_STORE": "$DATABASE_URL", "DATABASE_URL": url}
+        (folder := tmp_path / f"with-{len(password)}").mkdir()
+        with fleet(folder, own_server, url, redis_url) as (bench, stage):
+            worker, beat = bench.worker(app=APP, **settings), stage.start(**settings)
+            wait_for_runs(bench, 3)
+            until(lambda: run(url, "status").exit_code == 0, "status finds no problem")  # noqa: B023
+            assert run(url, "health").exit_code == 0
+            beat.stop()
+            worker.stop()
+        assert_each_ran_once(bench)
+    assert run(own_server.url_of(database, f"guarded:{PASSWORD}"), "status", timeout="0.5").exit_code == 6
+
+
 def test_beats_and_workers_hold_few_connections(
     tmp_path: Path, server: Postgres, url: str, redis_url: str
 ) -> None:

@@ -2,8 +2,12 @@
 
 import re
 from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
+import sqlalchemy
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
 
 from jobguard import Client
 from jobguard.doctor.findings import Finding
@@ -92,3 +96,34 @@ def test_the_limits_of_the_server_do_not_count_behind_a_pooler(server: Postgres,
     with pgbouncer(server, database) as pooler:
         (found,) = findings(pooler.url, "connections")
     assert (found.status, "a pooler" in found.text) == ("pass", True)
+
+
+@pytest.mark.filterwarnings("ignore:Did not recognize type")
+def test_it_warns_until_alembic_has_the_filter_that_spares_our_tables(
+    url: str, admin: Admin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with Client(url, timeout=60) as client:
+        client.put("k", "v")
+    admin.execute("CREATE TABLE alembic_version ()")
+    assert findings(url, "alembic") == []
+    admin.execute("CREATE SCHEMA billing CREATE TABLE invoices ()")
+    (warning,) = findings(url, "alembic")
+    fix = warning.fix.partition("env.py: ")[2]
+    assert fix in (Path(__file__).parents[2] / "docs" / "containers.md").read_text()
+
+    (script := tmp_path / "app" / "alembic" / "env.py").parent.mkdir(parents=True)
+    engine = sqlalchemy.create_engine(
+        re.sub(r"^\w+", "postgresql+psycopg", url), poolclass=sqlalchemy.NullPool
+    )
+    for options, drops in (
+        ("", False),
+        ("include_schemas=True", True),
+        (f"include_schemas=True, {fix}", False),
+    ):
+        script.write_text(f"context.configure({options})")
+        assert bool(findings(url, "alembic")) == drops
+        with engine.connect() as connection:
+            context = MigrationContext.configure(connection, opts=eval(f"dict({options})"))
+            changes = compare_metadata(context, sqlalchemy.MetaData())
+        assert any(each[1].schema == "jobguard" for each in changes if each[0] == "remove_table") == drops

@@ -69,9 +69,8 @@ def test_the_steps_lead_to_a_guarded_run_and_an_alarm(own_server: Postgres, tmp_
     ):
         assert database.execute(SPECIAL_RIGHTS).fetchone() == (False, False, False)
         assert shell.says("python manage.py migrate", ["Applying shop.0002"])
-        variables.write_text(f"REDIS_URL={broker.url}\n")
-        page = SET_UP.replace("shop:PASSWORD@db.example.org:5432/shop", ours)
-        page = page.replace("relay.example.org:25", f"127.0.0.1:{mail.port}")
+        variables.write_text(f"REDIS_URL={broker.url}\nDATABASE_URL=postgres://{ours}\n")
+        page = SET_UP.replace("relay.example.org:25", f"127.0.0.1:{mail.port}")
         follow(page.replace("/etc/shop.env", str(variables)), shell, variables)
         assert mail.mails, "the test alarm"
 
