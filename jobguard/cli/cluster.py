@@ -87,7 +87,7 @@ def _print_nodes(seen: observe.Cluster) -> None:
             click.echo(f"fix: {step}")
 
 
-@cluster.command(epilog='Example: jobguard cluster sql | psql "$DATABASE_URL"')
+@cluster.command(epilog='Example: jobguard cluster sql | psql -v ON_ERROR_STOP=1 "$DATABASE_URL"')
 def sql() -> None:
     """Print the SQL that creates or upgrades a store in PostgreSQL.
 

@@ -29,8 +29,9 @@ class Neighbours(msgspec.Struct, frozen=True, kw_only=True):
         return {
             "text": f"jobguard's tables are part of the publication {', '.join(self.publications)}. "
             "A subscriber that lacks them stops, and gets none of the application's rows either.",
-            "fix": 'run jobguard cluster sql | psql "$SUBSCRIBER_URL" for each subscriber, and there: ALTER '
-            "SUBSCRIPTION name REFRESH PUBLICATION. Then run: jobguard acknowledge publication",
+            "fix": 'run jobguard cluster sql | psql -v ON_ERROR_STOP=1 "$SUBSCRIBER_URL" for each '
+            "subscriber, and there: ALTER SUBSCRIPTION name REFRESH PUBLICATION. Then run: jobguard "
+            "acknowledge publication",
         }
 
     def warnings(self) -> list[dict[str, str]]:

@@ -32,7 +32,7 @@ _PARTS = (
     "restarts", "requests", "polls",
 )  # fmt: skip
 
-APPLY = 'jobguard cluster sql | psql "$DATABASE_URL"'
+APPLY = 'jobguard cluster sql | psql -v ON_ERROR_STOP=1 "$DATABASE_URL"'
 
 # Read from the catalog, which needs no rights. The first edition, that of 0.4.0, names none.
 INSTALLED_EDITION = """\

@@ -2,7 +2,7 @@
 --
 -- jobguard runs this by itself. If its role may not, run it as the owner of the schema jobguard:
 --
---     jobguard cluster sql | psql "$DATABASE_URL"
+--     jobguard cluster sql | psql -v ON_ERROR_STOP=1 "$DATABASE_URL"
 --
 -- It is one statement, so it happens whole or not at all. It is safe to repeat, and safe while jobguard is
 -- running, also an older release. It leaves a newer schema as it is, and locks none of your tables.
