@@ -1,5 +1,6 @@
 """A run's page says what the run was sent with and who started it. Only operators see what it did."""
 
+import re
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -20,6 +21,7 @@ from jobguard.runs.records.operator import Role
 from jobguard.runs.records.run import Active, Attempt, Checkpoint, Verdict
 from jobguard_webui import auth
 from tests.harness.sample_records import done, ended, put, run_of, worker
+from tests.webui.conftest import OURS
 from tests.webui.test_people import ANN, sign_in
 
 
@@ -198,3 +200,17 @@ def test_a_hanging_run_looks_so_and_its_stack_is_one_click_away(client: Client, 
 def test_a_deeply_nested_checkpoint_does_not_break_its_run() -> None:
     deep = Checkpoint(value="[" * 600 + "]" * 600, at=datetime.now(UTC))
     assert RunProgress.of(deep).checkpoint == '"nested too deeply to show"'
+
+
+def test_the_page_that_an_alarm_opens_offers_the_repeat_first_and_the_acknowledgement(
+    client: Client, pages: FlaskClient
+) -> None:
+    """The job has failed again since the alarm, which links to the first failure."""
+    add_job(client, 17)
+    good, first, _ = finished(client, 40, Verdict.RAN), finished(client, 30), finished(client, 20)
+    page = pages.get(f"/runs/{first}").text
+    assert re.search(r'class="button primary" href="[^"]+">Run it again…', page)
+    (problem,) = re.findall(r'href="([^"]+)">Acknowledge…', page)
+    assert pages.post(f"{problem}/acknowledge", headers=OURS).status_code == 303
+    assert "has been on it since" in pages.get(f"/runs/{first}").text
+    assert not re.search("button primary|/problems/", pages.get(f"/runs/{good}").text)

@@ -14,6 +14,7 @@ from jobguard import observe
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.variables import variable
 from jobguard.jobs.time_zones import zone_called
+from jobguard.observe.health.concern import Concern
 from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard.operate import stacks
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
@@ -27,6 +28,7 @@ bp = Blueprint("runs", __name__, url_prefix="/runs")
 SUGGESTED_MAX = 1000  # names of jobs, which are a part of the page
 SUMMED_PAGES = 10  # of 500 runs each
 DAY = timedelta(days=1)
+WRONG = (*observe.WENT_WRONG, observe.SUBTASKS_FAILED)
 
 LOG_URL = "JOBGUARD_WEB_LOG_URL"
 _LOG_FIELDS = ("job", "task_id", "worker", "host", "started", "ended")
@@ -78,8 +80,7 @@ def _by_cause(find: Callable[..., observe.Page[observe.Run]]) -> tuple[list[list
 @bp.get("/went-wrong")
 def went_wrong() -> ResponseReturnValue:
     since = f"{datetime.now(UTC) - DAY:%Y-%m-%dT%H:%MZ}"
-    wrong = (*observe.WENT_WRONG, observe.SUBTASKS_FAILED)
-    return redirect(url_for("runs.index", verdict=wrong, since=since, summary=1))
+    return redirect(url_for("runs.index", verdict=WRONG, since=since, summary=1))
 
 
 @bp.get("/<id>")
@@ -110,6 +111,8 @@ def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
     return render_template(
         "runs/show.html",
         run=run,
+        went_wrong=run.shown_as in WRONG,
+        concern=_problem_of(run),
         failed=next((each for each in reversed(history) if each.traceback), None),
         fixed_by=read(successful_repeats, [run]).get(run.id) if run.repeated else None,
         stack=stack,
@@ -120,6 +123,18 @@ def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
         beside=read(observe.runs_beside, id),
         steps=steps(run, datetime.now(UTC)),
     )
+
+
+def _problem_of(run: observe.Run) -> Concern | None:
+    """Return the job's open problem, if its alarm may have led here. A later run may have failed since."""
+    if run.shown_as == "ran" and not run.subtasks:
+        return None
+    view = read(first_page)
+    concern = view.problem_of(run.job)
+    if concern is None or not concern.needs_attention:
+        return None
+    is_named = any(each.run_id == run.id for each in view.jobs_of(concern))
+    return concern if is_named or run.shown_as in WRONG else None
 
 
 def _schedule(job: str) -> observe.Schedule | None:

@@ -122,6 +122,17 @@ if (!document.cookie.includes("jobguard_zone=")) {
   if (shown !== zone && document.cookie.includes("jobguard_zone=")) location.reload();
 }
 
+// A link may lead to a field of a folded form. Not every browser unfolds it, and none does for a second click.
+function unfold(hash) {
+  const field = document.getElementById(hash.slice(1));
+  const fold = field?.closest("details.fold");
+  if (!fold) return;
+  fold.open = true;
+  field.focus();
+}
+unfold(location.hash);
+addEventListener("click", ({ target }) => target.matches("a[href^='#']") && unfold(target.hash));
+
 const search = document.querySelector(".search input");
 if (search) {
   search.placeholder = "Search with /";
