@@ -12,7 +12,7 @@ class JobguardConfig(AppConfig):  # type: ignore[misc]
     default_auto_field = "django.db.models.AutoField"
 
     def ready(self) -> None:
-        if apps.is_installed("django.contrib.admin") and apps.is_installed("django_celery_beat"):
+        if apps.is_installed("django.contrib.admin"):
             request_started.connect(_extend_the_admin)
 
 

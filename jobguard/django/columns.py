@@ -21,20 +21,22 @@ def columns() -> list[Callable[[Any], Any]]:
     """Return the columns for one page. They ask the store once, when its first row is shown."""
 
     @cache
-    def read() -> tuple[dict[str, JobHealth], str]:
+    def read() -> tuple[dict[str, JobHealth], bool, str]:
         try:
-            return project.web_ui().health(), ""
+            return *project.web_ui().health(), ""
         except JobguardError as error:
-            return {}, str(error)
+            return {}, False, str(error)
 
     def job_state(row: Any) -> Any:
-        jobs, error = read()
+        jobs, beat_leads, error = read()
         if error:
             return _state("unknown", "unknown", error)
         if (job := jobs.get(row.name)) is None:
             return (
                 _state("unknown", "not planned", "No beat has read this row.") if row.enabled else "disabled"
             )
+        if row.enabled and not (beat_leads or job.troubled or job.paused):
+            return _state("no", links.to_now("no beat leads"), "No job is planned until a beat runs.")
         return _state(_icon(job), links.to_job(job.job, project.web_ui().state_of(job)), job.why)
 
     def last_verdict(row: Any) -> Any:

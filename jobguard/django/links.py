@@ -1,10 +1,14 @@
 """Link from the admin to the pages of the web UI."""
 
-from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
 
 from jobguard import observe
+from jobguard.django.rights import url_of
 from jobguard.runs.keys import Occurrence
+
+
+def to_now(text: str) -> str:
+    return _link("", text)
 
 
 def to_job(job: str, text: str) -> str:
@@ -16,7 +20,6 @@ def to_run(run: Occurrence, text: str) -> str:
 
 
 def _link(path: str, text: str) -> str:
-    try:
-        return format_html('<a href="{}">{}</a>', reverse("jobguard:page", args=[path]), text)  # type: ignore[no-any-return]
-    except NoReverseMatch:  # the project has not included our URLs
-        return text
+    """Return only the text if the project has not included our URLs."""
+    url = url_of("jobguard:page", path)
+    return format_html('<a href="{}">{}</a>', url, text) if url else text

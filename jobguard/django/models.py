@@ -20,6 +20,7 @@ class Job(models.Model):  # type: ignore[misc]
         base_manager_name = "objects"
         default_permissions = ()
         permissions = (
+            ("view", "Viewer: can see all jobs, with their arguments and errors"),
             ("operate", "Operator: can run, pause, stop and change jobs"),
-            ("administer", "Admin: can also roll back a deploy"),
+            ("administer", "Admin: can also have any task run, and roll back a deploy"),
         )

@@ -1,4 +1,4 @@
-"""Find the admin's lists of periodic tasks, and give them jobguard's columns and its guarded action.
+"""Give the admin's lists of periodic tasks jobguard's columns and its guarded action, and its menu our pages.
 
 No admin class is replaced. The columns are added to whatever a project has registered. The action is changed
 in django-celery-beat's own class, so a project's `run_tasks` stays, and is guarded if it calls `super()`.
@@ -17,18 +17,11 @@ from django.apps import apps
 from django.http import HttpRequest
 
 from jobguard.django import project
+from jobguard.django.rights import Refused, admins_of_rows, role_of, url_of
 from jobguard.errors import ConfigurationError
 
 _once = Lock()
 _extended: list[Any] = []
-
-
-def admins_of_rows(site: Any) -> list[Any]:
-    """Return the site's admins of periodic tasks, also of a project's own model that is built on them."""
-    if not apps.is_installed("django_celery_beat"):
-        return []
-    rows = apps.get_model("django_celery_beat", "PeriodicTask")
-    return [each for model, each in site._registry.items() if issubclass(model, rows)]
 
 
 def extend_admins() -> None:
@@ -37,12 +30,33 @@ def extend_admins() -> None:
     with _once:  # several threads may each get a first request
         if _extended:
             return
-        _extended.extend(each for site in all_sites for each in admins_of_rows(site))
-        for each in _extended:
+        _extended.extend(all_sites)
+        for site in _extended:
+            site.get_app_list = _with_our_pages(site.get_app_list)
+        admins = [each for site in _extended for each in admins_of_rows(site)]
+        for each in admins:
             # As a method, because Django's checks expect one.
             each.get_list_display = MethodType(_with_columns(each.get_list_display), each)
-        if _extended and (library := sys.modules.get("django_celery_beat.admin")):
+        if admins and (library := sys.modules.get("django_celery_beat.admin")):
             library.PeriodicTaskAdmin.run_tasks = _guarded(library.PeriodicTaskAdmin.run_tasks)
+
+
+def _with_our_pages(original: Callable[..., Any]) -> Callable[..., Any]:
+    def get_app_list(request: HttpRequest, *args: Any, **how: Any) -> Any:
+        listed = original(request, *args, **how)
+        # The page of one app gives its label.
+        if any(args) or how.get("app_label") or not _is_on() or not (url := url_of("jobguard:page", "")):
+            return listed
+        try:
+            role_of(request)
+        except Refused:
+            return listed
+        page = {"name": "Scheduled jobs", "object_name": "Job", "model": apps.get_model("jobguard", "Job")}
+        page |= {"admin_url": url, "add_url": None, "view_only": True, "perms": {"view": True}}
+        ours = {"name": "Jobguard", "app_label": "jobguard", "app_url": url, "has_module_perms": True}
+        return [*listed, ours | {"models": [page]}]
+
+    return get_app_list
 
 
 def _with_columns(original: Callable[[HttpRequest], Any]) -> Callable[..., Any]:

@@ -10,6 +10,7 @@ from jobguard.inputs.django_tests import in_django_tests
 from jobguard.settings import Settings, current_app, is_enabled
 
 if TYPE_CHECKING:
+    from jobguard.client import Client
     from jobguard.django.web_ui import WebUI
 
 
@@ -45,4 +46,10 @@ def web_ui() -> "WebUI":
         if missing.name not in ("flask", "werkzeug"):
             raise
         raise ConfigurationError('the site needs: pip install "/path/to/jobguard[django]"') from None
-    return WebUI(Settings.from_app(celery_app()))
+    return WebUI(Settings.from_app(celery_app()), _another_environment)
+
+
+def _another_environment(client: "Client") -> str:
+    from jobguard.celery.beat.namespace import another_environment
+
+    return another_environment(client, celery_app())

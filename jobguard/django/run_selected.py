@@ -51,30 +51,35 @@ def run_selected(model_admin: Any, request: HttpRequest, queryset: Any) -> Any:
     rows, ordinary = list(queryset), []
     for number, row in enumerate(rows):
         try:
-            client = project.web_ui().client
-            match how_to_start(row, _stored(client, row.name)):
-                case Start.GUARDED:
-                    level, text = _trigger(client, row.name, actor)
-                case Start.ORDINARY:
-                    ordinary.append(row.pk)
-                    level = messages.WARNING
-                    text = (
-                        f"No beat has read “{row.name}” as it is now, "
-                        "so this call is not guarded or recorded."
-                    )
-                case Start.NOT_YET:
-                    level = messages.ERROR
-                    text = (
-                        f"No beat has read the last edit of “{row.name}”, so it was not started. "
-                        "Try again in a few seconds."
-                    )
+            if number == 0 and (why := project.web_ui().another_environment()):
+                text = f"These calls use this site's own broker, and are not guarded, because {why}."
+                model_admin.message_user(request, text, messages.WARNING)
+                return queryset
+            with project.web_ui().store.with_leader() as client:
+                start = how_to_start(row, _stored(client, row.name))
+                level, text = _carry_out(start, client, row.name, actor)
         except JobguardError as error:  # the next rows would each wait for the same error
             model_admin.message_user(
                 request, _failure(error, [each.name for each in rows[number:]]), messages.ERROR
             )
             break
+        if start is Start.ORDINARY:
+            ordinary.append(row.pk)
         model_admin.message_user(request, text, level)
     return queryset.filter(pk__in=ordinary)
+
+
+def _carry_out(start: Start, client: Client, job: str, actor: schedules.Actor) -> tuple[int, str]:
+    """Return the level and the text of the user's message."""
+    match start:
+        case Start.GUARDED:
+            return _trigger(client, job, actor)
+        case Start.ORDINARY:
+            text = f"No beat has read “{job}” as it is now, so this call is not guarded or recorded."
+            return messages.WARNING, text
+        case Start.NOT_YET:
+            text = f"No beat has read the last edit of “{job}”, so it was not started."
+            return messages.ERROR, f"{text} Try again in a few seconds."
 
 
 def _stored(client: Client, job: str) -> StoredSchedule | None:

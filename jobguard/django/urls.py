@@ -1,4 +1,4 @@
-"""The URLs that a project includes: `path("jobs/", include("jobguard.django.urls"))`."""
+"""The URLs that a project includes, best at `admin/jobguard/`, so that rules for the admin's path apply."""
 
 from django.urls import re_path
 

@@ -7,21 +7,16 @@ only from its own origin, and no cookie opens its API.
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any
-from urllib.parse import unquote
 
 from django.conf import global_settings, settings
 from django.contrib.auth.views import redirect_to_login
-from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
-from django.urls import NoReverseMatch, get_script_prefix, resolve, reverse
 from django.views.decorators.csrf import csrf_exempt
 
 from jobguard.django import project
-from jobguard.django.periodic_tasks import admins_of_rows
+from jobguard.django.rights import Refused, admin_site, admins_of_rows, role_of, url_of
 from jobguard.errors import ConfigurationError
-from jobguard.runs.records.operator import Role
 
 log = logging.getLogger(__name__)
 
@@ -40,15 +35,16 @@ def _with_own_checks(view: View) -> View:
 def for_staff(request: HttpRequest, path: str) -> HttpResponse:
     if not request.user.is_authenticated and request.method == "GET":
         return redirect_to_login(request.get_full_path(), _login_url())
-    if not _is_staff(request):
-        raise PermissionDenied
     try:
+        role = role_of(request)
         if not project.is_on():
             return _text(OFF, 404)
         web_ui = project.web_ui()
+    except Refused as refused:
+        return _text(str(refused), 403)
     except ConfigurationError as error:
         return _text(f"jobguard: {error}.", 500)
-    return web_ui.answer_user(request, path, _role(request.user), partial(_row_url, request))
+    return web_ui.answer_user(request, path, role, partial(_row_url, request))
 
 
 @_with_own_checks
@@ -63,48 +59,19 @@ def for_programs(request: HttpRequest, path: str) -> HttpResponse:
     return web_ui.answer(request, path)
 
 
-def _is_staff(request: HttpRequest) -> bool:
-    """Ask the admin, too, because a project may demand more there, such as a second factor."""
-    if not (request.user.is_active and getattr(request.user, "is_staff", False)):
-        return False
-    site = _admin_site()
-    return site is None or bool(site.has_permission(request))
-
-
-def _role(user: Any) -> Role:
-    if user.has_perm("jobguard.administer"):
-        return "admin"
-    return "operator" if user.has_perm("jobguard.operate") else "viewer"
-
-
-def _admin_site() -> Any:
-    """Return the admin site in the project's URLs, or None."""
-    if not (index := _url("admin:index")):
-        return None
-    return getattr(resolve("/" + unquote(index).removeprefix(get_script_prefix())).func, "admin_site", None)
-
-
 def _login_url() -> str:
     """Prefer the project's own login, because the admin's address may be a secret."""
     is_chosen = settings.LOGIN_URL != global_settings.LOGIN_URL
-    return str(settings.LOGIN_URL if is_chosen else _url("admin:login") or settings.LOGIN_URL)
+    return str(settings.LOGIN_URL if is_chosen else url_of("admin:login") or settings.LOGIN_URL)
 
 
 def _row_url(request: HttpRequest, job: str) -> str:
     """Return the admin's page of a periodic task. It is empty if there is none that this user may open."""
-    site = _admin_site()
-    for model_admin in admins_of_rows(site) if site else ():
+    for model_admin in admins_of_rows(admin_site()):
         row = model_admin.get_queryset(request).filter(name=job).first()
         if row and model_admin.has_view_or_change_permission(request, row):
-            return _url(f"admin:{row._meta.app_label}_{row._meta.model_name}_change", row.pk)
+            return url_of(f"admin:{row._meta.app_label}_{row._meta.model_name}_change", row.pk)
     return ""
-
-
-def _url(name: str, *args: object) -> str:
-    try:
-        return str(reverse(name, args=args))
-    except NoReverseMatch:
-        return ""
 
 
 def _text(text: str, status: int) -> HttpResponse:

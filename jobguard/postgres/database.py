@@ -22,7 +22,7 @@ from jobguard.etcd import wire
 from jobguard.etcd.http import AnswerLost, HttpAnswer, NotConnected
 from jobguard.postgres import installing
 from jobguard.postgres.crowd import Pace
-from jobguard.postgres.empty_store import empty_answer
+from jobguard.postgres.empty_store import empty_answer, is_plain_read
 from jobguard.postgres.facts import SERVER_QUERY
 from jobguard.postgres.installing import SchemaStep
 from jobguard.postgres.link import Failed, Parameters
@@ -180,7 +180,8 @@ class Database:
                     raise
                 self._doubts_schema = True
         found = msgspec.json.decode(self._run(parameters, INSTALLED_QUERY, deadline), type=Installed)
-        step = installing.next_step(found, gone_s=self._gone_s(found), only_reads=installing.only_reads())
+        only_reads = installing.only_reads(self._url, is_plain_read=is_plain_read(request))
+        step = installing.next_step(found, gone_s=self._gone_s(found), only_reads=only_reads)
         match step:
             case SchemaStep.USE:
                 pass

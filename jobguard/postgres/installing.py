@@ -68,5 +68,13 @@ def only_reading() -> Iterator[None]:
         _readers.pop()
 
 
-def only_reads() -> bool:
-    return bool(_readers)
+_visited: set[str] = set()
+
+
+def create_only_for_writes(url: str) -> None:
+    """Keep this process's reads from creating the schema there, because strangers can cause them."""
+    _visited.add(url)
+
+
+def only_reads(url: str, *, is_plain_read: bool) -> bool:
+    return bool(_readers) or (is_plain_read and url in _visited)

@@ -4,7 +4,7 @@ import json
 import re
 import socket
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from html import unescape
 
 import pytest
@@ -16,10 +16,10 @@ from jobguard.operate import people
 from jobguard.operate.holds import KeptHold
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.records.schedule import DJANGO_CELERY_BEAT
+from jobguard.runs.records.schedule import DJANGO_CELERY_BEAT, Identity
 from jobguard_webui import auth, create_app
 from tests.django.conftest import JOBS, ROWS, Browser, Server, Site
-from tests.harness.sample_records import done, ended, put
+from tests.harness.sample_records import NOT_SOON, done, ended, put
 from tests.harness.stores import eventually
 from tests.webui.test_schedule_pages import audits
 
@@ -30,7 +30,7 @@ ROLES = ("viewer", "operator", "admin")
 @pytest.fixture(scope="module", autouse=True)
 def jobs(site: Site) -> None:
     """Store the jobs as a beat has read them. Two rows have been edited since."""
-    for name in ("<b>billing", "digest", "paused", "manual", "edited", "disabled"):
+    for name in ("<b>billing", "digest", "paused", "manual", "edited", "disabled", "payroll"):
         args = ["former"] if name in ("edited", "disabled") else [name]
         definition = schedules.Definition(task="t.nightly", cron="0 0 29 2 *", args=args)
         schedules.add(site.client, name, definition, actor=ANN)
@@ -38,6 +38,9 @@ def jobs(site: Site) -> None:
         put(site.client, Keys(site.client.namespace).schedule(name), stored)
     ended(site.client, done("<b>billing", 10, Verdict.FAILED), done("digest", 10))
     schedules.pause(site.client, "paused", actor=ANN)
+    schedules.add(
+        site.client, "tidy", schedules.Definition(task="t.nightly", cron=NOT_SOON, args=[1]), actor=ANN
+    )
 
 
 @pytest.fixture(params=["wsgi", "asgi"])
@@ -54,8 +57,9 @@ def routes(client: Client) -> Iterator[tuple[str, str, str]]:
 
 def may(role: str, endpoint: str, method: str) -> bool:
     if role == "viewer":
-        return endpoint in auth.FOR_VIEWERS or (method == "GET" and endpoint not in auth.NOT_FOR_VIEWERS)
-    return role == "admin" or endpoint not in auth.ADMINS_ONLY
+        hidden = {*auth.NOT_FOR_VIEWERS, "definitions.new"}
+        return endpoint in auth.FOR_VIEWERS or (method == "GET" and endpoint not in hidden)
+    return role == "admin" or endpoint not in {*auth.ADMINS_ONLY, "definitions.new", "definitions.add"}
 
 
 def is_api(path: str) -> bool:
@@ -63,13 +67,14 @@ def is_api(path: str) -> bool:
 
 
 def triggered(client: Client) -> list[tuple[str, str]]:
-    return [(each.target, each.by) for each in audits(client) if each.action == "trigger"]
+    found = [(each.target, each.by) for each in audits(client) if each.action == "trigger"]
+    return [each for each in found if each[0] != "schedule payroll"]
 
 
 # --- who reaches the web UI ---
 
 
-@pytest.mark.parametrize("user", ["", "customer", "unverified"])
+@pytest.mark.parametrize("user", ["", "customer", "unverified", "editor", "tenant"])
 def test_no_route_opens_for_other_users(site: Site, servers: dict[str, Server], user: str) -> None:
     browser = servers["wsgi"].browser(user)
     for _, method, path in routes(site.client):
@@ -101,13 +106,107 @@ def test_each_route_obeys_the_role(site: Site, servers: dict[str, Server], role:
         assert (status not in (401, 403)) == may(role, endpoint, method), (method, path, status)
 
 
+def job_form(task: str, args: str, every: str = "300d") -> dict[str, str]:
+    return {"job": "new", "task": task, "args": args, "kind": "every", "every": every, "reason": "a test"}
+
+
+def abilities(browser: Browser) -> set[str]:
+    """Try each thing in the admin and on our pages. The row `payroll` is the eighth."""
+    job, found = f"{JOBS}/schedules/{observe.job_id('payroll')}", set()
+    if any(re.search("&(quot|#34);payroll", browser.get(each).text) for each in (f"{ROWS}8/change/", job)):
+        found.add("read")
+    browser.get("/login/")
+    browser.post_to_django(ROWS, action="run_tasks", _selected_action=8)
+    said = browser.get(ROWS).text
+    started = browser.ask("POST", f"{job}/trigger", {"warned": "yes"}).headers.get("Location", "")
+    if re.search("1 task was successfully run|A new run", said) or "/runs/" in started:
+        found.add("start")
+    preview = browser.ask("POST", f"{JOBS}/schedules/new", job_form("t.refund", "[4711]"))
+    if 200 in (browser.get(f"{ROWS}add/").status_code, preview.status_code):
+        found.add("choose a task")
+    return found
+
+
+def test_only_a_permission_of_ours_lets_a_user_read_or_start_more_than_without_the_app(
+    site: Site, servers: dict[str, Server]
+) -> None:
+    everything = {"read", "start", "choose a task"}
+    # What each user can do without the app, and what it adds.
+    expected: dict[str, tuple[set[str], set[str]]] = {
+        "": (set(), set()),
+        "customer": (set(), set()),
+        "unverified": (set(), set()),
+        "editor": (set(), set()),
+        "tenant": ({"choose a task"}, set()),
+        "reader": ({"read", "start"}, set()),
+        "planner": (everything, set()),
+        "zoë": (everything, set()),
+        "viewer": (set(), {"read"}),
+        "operator": (set(), {"read", "start"}),
+        "planning-operator": (everything, set()),
+        "admin": (set(), everything),
+    }
+    with site.served(SITE_HAS_NO_APP="1") as plain:
+        before = {user: abilities(plain.browser(user)) for user in expected}
+    after = {user: abilities(servers["wsgi"].browser(user)) for user in expected}
+    assert {user: (before[user], after[user] - before[user]) for user in expected} == expected
+    assert all(before[user] <= after[user] for user in expected)
+
+
+def test_an_operator_changes_a_jobs_times_but_not_its_call(site: Site, servers: dict[str, Server]) -> None:
+    operator, edit = servers["wsgi"].browser("operator"), f"{JOBS}/schedules/{observe.job_id('tidy')}/edit"
+    same = job_form("t.nightly", "[1]") | {"step": "save"}
+    for change in (
+        {"task": "t.refund"},
+        {"args": "[2]"},
+        {"kwargs": '{"a": 1}'},
+        {"options": '{"queue": "a"}'},
+    ):
+        refused = operator.ask("POST", edit, same | change)
+        assert (refused.status_code, "change_periodictask" in refused.text) == (403, True)
+    assert schedules.get(site.client, "tidy").cron == NOT_SOON
+    assert operator.ask("POST", edit, same).status_code == 303
+    assert "New job…" not in operator.get(f"{JOBS}/schedules/").text
+    planner = servers["wsgi"].browser("planning-operator")
+    assert "New job…" in planner.get(f"{JOBS}/schedules/").text
+    assert planner.ask("POST", edit, same | {"args": "[2]"}).status_code == 303
+    assert schedules.get(site.client, "tidy").args == [2]
+
+
+@pytest.mark.parametrize(
+    ("user", "lacks"),
+    [
+        ("customer", "is_staff"),
+        ("unverified", "sign in there"),
+        ("editor", "jobguard.view"),
+        ("reader", "jobguard.operate"),
+        ("operator", "jobguard.administer"),
+    ],
+)
+def test_a_refusal_says_what_is_missing(servers: dict[str, Server], user: str, lacks: str) -> None:
+    answer = servers["wsgi"].browser(user).ask("POST", f"{JOBS}/schedules/new")
+    assert (answer.status_code, lacks in answer.text) == (403, True)
+
+
+def test_the_admin_and_the_pages_link_to_each_other(servers: dict[str, Server]) -> None:
+    viewer, editor = (servers["wsgi"].browser(each) for each in ("viewer", "editor"))
+    assert re.search(rf'href="{JOBS}/"[^>]*>Scheduled jobs<', viewer.get("/admin/").text)
+    assert 'href="/admin/">Site admin<' in viewer.get(f"{JOBS}/").text
+    assert JOBS not in editor.get("/admin/").text
+
+
+def test_an_impossible_port_is_no_error_of_the_site(servers: dict[str, Server]) -> None:
+    assert servers["wsgi"].browser().get(f"{JOBS}/metrics", Host="127.0.0.1:99999").status_code == 401
+
+
 def test_pages_link_below_the_prefix(server: Server) -> None:
     browser = server.browser("viewer")
     page = browser.get(f"{JOBS}/schedules/?name=dig%C3%A9")
     assert "viewer, viewer" in page.text
     assert 'value="digé"' in page.text
     assert "default-src 'none'" in page.headers["Content-Security-Policy"]
-    assert all(each.startswith(f"{JOBS}/") for each in re.findall(r'(?:href|src)="(/[^"]*)', page.text))
+    links = re.findall(r'(?:href|src)="(/[^"]*)', page.text)
+    assert [each for each in links if not each.startswith(f"{JOBS}/")] == ["/admin/"]
     style = browser.get(f"{JOBS}/static/style.css")
     assert (style.status_code, style.headers["Content-Type"]) == (200, "text/css; charset=utf-8")
     assert (
@@ -156,9 +255,11 @@ def run_selected(browser: Browser, *names: str) -> str:
     return "\n".join(re.findall(r'<li class="(?:success|warning|error|info)">.*', browser.get(ROWS).text))
 
 
-def test_the_admin_shows_states_and_verdicts_with_links(server: Server) -> None:
+def test_the_admin_shows_states_and_verdicts_with_links(site: Site, server: Server) -> None:
     browser = server.browser("zoë")
-    found = eventually(lambda: (each := rows(browser)) and "> unknown<" not in each["digest"] and each)
+    eventually(lambda: ">no beat leads<" in rows(browser)["digest"])
+    with site.client.election("beat"):
+        found = eventually(lambda: (each := rows(browser)) and "> unknown<" not in each["digest"] and each)
     states = {
         name: re.sub("<.*?>", "", re.findall(r'job_state">(.*?)</td>', row)[0]) for name, row in found.items()
     }
@@ -169,7 +270,7 @@ def test_the_admin_shows_states_and_verdicts_with_links(server: Server) -> None:
     assert "worker-1" in browser.get(run).text
     (row,) = re.findall(r'href="([^"]*)">in the Django admin', browser.get(job).text)
     assert 'value="&lt;b&gt;billing"' in browser.get(row).text
-    assert "/admin/" not in server.browser("operator").get(job).text, "they may not open that row"
+    assert ROWS not in server.browser("operator").get(job).text, "they may not open that row"
 
 
 def test_the_button_starts_a_guarded_run_and_no_ordinary_call(site: Site, servers: dict[str, Server]) -> None:
@@ -200,6 +301,20 @@ def test_no_row_runs_with_former_arguments(site: Site, servers: dict[str, Server
     assert triggered(site.client) == before
 
 
+def test_a_review_app_that_has_inherited_the_store_starts_none_of_its_jobs(site: Site) -> None:
+    keys, broker, before = Keys(site.client.namespace), "redis://production:6379/0", triggered(site.client)
+    with site.client.session(600) as workers, site.served(JOBGUARD_TIMEOUT="60") as review:
+        owner = Identity(id="production", since=datetime.now(UTC), broker=broker)
+        put(site.client, keys.identity(), owner, workers.lease_id)
+        site.client.put(keys.consumer(broker, "w1", lease=1), b'{"v":1}', workers.lease_id)
+        browser = review.browser("zoë")
+        assert "belong to another environment" in run_selected(browser, "digest")
+        assert "an ordinary call with ['digest']" in review.log.read_text()
+        refused = browser.ask("POST", f"{JOBS}/schedules/{observe.job_id('digest')}/trigger")
+        assert (refused.status_code, "belong to another environment" in refused.text) == (403, True)
+    assert triggered(site.client) == before
+
+
 # --- the site is never worse for it ---
 
 
@@ -218,7 +333,9 @@ def test_the_admin_does_not_wait_as_long_as_the_workers_would(site: Site) -> Non
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
         with site.served("asgi", JOBGUARD_ENDPOINTS=url, JOBGUARD_TIMEOUT="1h") as server:
-            assert "the store does not answer in time" in rows(server.browser("zoë"))["digest"]
+            browser = server.browser("zoë")
+            assert "the store does not answer in time" in rows(browser)["digest"]
+            assert "No run of digest was started" in run_selected(browser, "digest")
 
 
 def test_with_jobguard_off_the_admin_is_as_it_was(site: Site) -> None:
@@ -226,6 +343,7 @@ def test_with_jobguard_off_the_admin_is_as_it_was(site: Site) -> None:
         browser = server.browser("zoë")
         assert re.findall(r"field-(\w+)", rows(browser)["digest"]) == ["name", "enabled", "own_column"]
         assert "1 task was successfully run" in run_selected(browser, "digest")
+        assert JOBS not in browser.get("/admin/").text
         assert "JOBGUARD_ENABLED=1" in browser.get(f"{JOBS}/").text
         assert server.browser().get(f"{JOBS}/metrics").status_code == 404
 

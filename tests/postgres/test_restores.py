@@ -1,6 +1,6 @@
 """A restore succeeds while jobguard's processes run, and what it leaves behind heals or gets a sentence."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from threading import Event
@@ -12,6 +12,10 @@ from jobguard import Client, observe
 from jobguard.errors import JobguardError
 from jobguard.postgres import installing
 from jobguard.postgres.schema import schema_sql
+from jobguard.settings import Settings
+from jobguard_webui import create_app
+from jobguard_webui.app import alarm_senders
+from tests.harness.ports import REFUSING
 from tests.harness.postgres import Postgres, tool
 from tests.harness.stores import eventually
 from tests.postgres.conftest import Admin, connections, value
@@ -155,6 +159,33 @@ def test_a_command_that_only_reads_creates_no_schema(url: str, admin: Admin, lin
     assert "Error" not in without.output
     assert "All is well" not in without.output
     assert line != "status" or "start nothing until that is done" in without.output
+
+
+def test_no_request_for_a_page_creates_the_schema_but_a_change_does(client: Client, admin: Admin) -> None:
+    browser, ours = create_app(client, token="right").test_client(), {"Sec-Fetch-Site": "same-origin"}
+    assert browser.get("/metrics", headers={"Authorization": "Bearer made-up"}).status_code == 401
+    browser.post("/sign-in", data={"token": "right"}, headers=ours)
+    pages = "readyz", "", "schedules/", "runs/", "workers/", "locks/", "audit/", "cluster/", "cluster/doctor"
+    assert {browser.get(f"/{page}").status_code for page in pages} == {200}
+    assert not has_schema(admin)
+    with client.lock("of the site's own code"):
+        assert "of the site" in browser.get("/locks/").text
+
+
+def test_the_web_uis_alarms_wait_for_the_schema(
+    client: Client, admin: Admin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[Callable[[], bool]] = []
+    monkeypatch.setattr("jobguard_webui.app.senders", lambda *given: asked.append(given[-1]))
+    alarm_senders(Settings(), client)
+    with Client(f"postgres://app@{REFUSING}/shop", timeout=0.1) as away:
+        alarm_senders(Settings(), away)
+        may_send, in_an_outage = asked
+        assert in_an_outage()
+    assert not may_send()
+    assert not has_schema(admin)
+    client.put("k", "v")
+    assert may_send()
 
 
 def test_a_command_that_writes_creates_the_schema(url: str) -> None:

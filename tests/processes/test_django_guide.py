@@ -29,10 +29,11 @@ EXAMPLE = ROOT / "examples" / "django"
 _, TRY, PRODUCTION, WEB_UI, EVERY_DAY = (ROOT / "docs" / "django.md").read_text().split("\n## ")
 OWN_SERVICES = {"shop-worker": "celery -A shop worker -c 1", "shop-beat": "celery -A shop beat"}
 ADD_PEOPLE_AND_BREAK_THE_JOB = """
-from django.contrib.auth.models import User
+from django.contrib.auth.models import Permission, User
 from django.db import connection
 for name in ("ann", "zoë", "customer"):
-    User.objects.create_user(name, password="secret", is_staff=name != "customer")
+    user = User.objects.create_user(name, password="secret", is_staff=name != "customer")
+    user.user_permissions.add(Permission.objects.get(codename="view_periodictask"))
 connection.cursor().execute("drop table shop_sent")
 """
 

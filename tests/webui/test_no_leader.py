@@ -11,7 +11,7 @@ from werkzeug.test import TestResponse
 from jobguard import Client, observe
 from jobguard_webui import create_app
 from jobguard_webui.app import STORE_TIMEOUT_S
-from jobguard_webui.reading import stale_because
+from jobguard_webui.reading import stale_because, store
 from tests.harness.ports import free_ports
 from tests.harness.sample_records import queue
 from tests.harness.stores import SURVIVES_KILLS, Cluster, Kind, eventually, running
@@ -45,7 +45,8 @@ def answered(ask: Callable[[], TestResponse], status: int = 200) -> TestResponse
 
 
 def marked(answer: Response) -> Response:
-    if stale_because():
+    outage = store().outage()
+    if stale_because() or (outage and outage.is_total):
         answer.headers[ONE_NODE_WAS_ASKED] = "yes"
     return answer
 
@@ -112,11 +113,7 @@ def test_two_of_three_nodes_die_and_come_back(cluster: Cluster, monkeypatch: pyt
         cluster.nodes[2].start()
         cluster.wait_healthy()
 
-        def current() -> bool:
-            app.extensions["jobguard_store"].failed_at = float("-inf")
-            return "The store has no leader" not in home()
-
-        eventually(current)
+        eventually(lambda: "The store has no leader" not in home())
         (now,) = observe.locks(patient).items
         assert now.revision == lock.revision
 

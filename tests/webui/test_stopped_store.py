@@ -4,6 +4,7 @@ import html
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from threading import get_ident
 from typing import Any
 
 import pytest
@@ -12,9 +13,11 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from jobguard import Client, cli, observe, schedules
+from jobguard.etcd.endpoints import Node
 from jobguard_webui import create_app
+from tests.harness.proxy import proxied
 from tests.harness.sample_records import NOT_SOON
-from tests.harness.stores import Cluster, Kind, running
+from tests.harness.stores import Cluster, Kind, eventually, running
 from tests.webui.conftest import OURS, TOKEN
 from tests.webui.test_schedule_pages import ANN, path_of
 
@@ -63,7 +66,7 @@ def test_a_form_is_kept_until_the_store_works_again(
     kept = fields(answer.text)
     assert kept["reason"] == ['the "mail" moves']
     store.nodes[0].start()
-    store.wait_healthy()
+    eventually(lambda: pages.get("/readyz").status_code == 200)
     assert pages.post(start, data=kept, headers=OURS).status_code == 303
     assert [run.trigger for run in observe.runs(client).items] == ["manual"]
 
@@ -89,7 +92,7 @@ def test_no_error_denies_a_change_that_was_made(
     assert (answer.status_code, answer.json["type"]) == (504, "urn:jobguard:problem:unknown-outcome")
     assert answer.json["detail"].startswith("one change was made, and then the store did not answer")
     node.start()
-    store.wait_healthy()
+    eventually(lambda: pages.get("/readyz").status_code == 200)
     jobs = [observe.job_id(job) for job in ("digest", "report")]
     form = {"job": jobs, "reason": "mail moves", "end": "resumed"}
     page = pages.post("/maintenance/pause", data=form, headers=OURS)
@@ -97,6 +100,38 @@ def test_no_error_denies_a_change_that_was_made(
     assert "Nothing was changed" not in page.text
     assert "One change was made, and then the store did not answer" in page.text
     assert fields(page.text)["job"] == jobs
+
+
+@pytest.mark.parametrize("how", ["refusing", "silent"])
+def test_after_one_failure_no_request_waits_for_the_store_until_it_is_back(
+    store: Cluster, client: Client, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A site's only web worker would otherwise keep the site's own visitors waiting."""
+    askers, exchange = set[int](), Node._send
+    monkeypatch.setattr(Node, "_send", lambda *given: askers.add(get_ident()) or exchange(*given))
+    monkeypatch.setattr("jobguard_webui.auth.NEW_S", 0.0)
+    monkeypatch.setattr("jobguard_webui.outages._GRACE_S", 3600.0)
+    with proxied(store.endpoints[0]) as proxy:
+        url = proxy.url if how == "silent" else store.endpoints[0]
+        tab = create_app(client.at([url], timeout=0.5), token=TOKEN).test_client()
+        eventually(lambda: tab.post("/sign-in", data={"token": TOKEN}, headers=OURS).status_code == 303)
+        proxy.freeze() if how == "silent" else store.nodes[0].kill()
+        assert tab.get("/runs/").status_code == 503
+        assert get_ident() in askers
+        askers.clear()
+        for path in ("/", "/runs/", "/cluster/", "/cluster/doctor", "/readyz"):
+            assert tab.get(path).status_code == 503
+        assert "Nothing was changed" in tab.post(f"{path_of('digest')}/trigger", headers=OURS).text
+        for token in (TOKEN, "made-up"):
+            assert tab.get("/metrics", headers={"Authorization": f"Bearer {token}"}).status_code in (401, 503)
+        assert tab.get("/livez").status_code == 200
+        assert (
+            tab.get("/api/v1/openapi.json", headers={"Authorization": f"Bearer {TOKEN}"}).status_code == 200
+        )
+        assert get_ident() not in askers
+        proxy.thaw() if how == "silent" else store.nodes[0].start()
+        eventually(lambda: tab.get("/runs/").status_code == 200)
+    assert observe.runs(client).items == []
 
 
 def test_a_command_says_that_nothing_was_changed(store: Cluster, client: Client) -> None:

@@ -3,35 +3,74 @@
 To serve them, run `jobguard web`, or give `jobguard_webui:create_app()` to any WSGI server.
 """
 
+import inspect
+import logging
+import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from flask import Flask
+    from flask import Flask, Request
 
     from jobguard import Client
 
 __all__ = ["create_app"]
 
 
-def create_app(client: "Client | None" = None, *, token: str | None = None) -> "Flask":
+def create_app(
+    client: "Client | None" = None,
+    *,
+    token: str | None = None,
+    user: "Callable[[Request], tuple[str, str] | None] | None" = None,
+) -> "Flask":
     """Return the WSGI application.
 
     Without `client`, it uses the store at JOBGUARD_ENDPOINTS. Without `token`, it takes JOBGUARD_WEB_TOKEN.
     JOBGUARD_CONFIG_DIR supplies both. If there is still no token, it generates a token and prints it once.
-    With JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK, this process sends the alarms while no beat does.
+
+    With `user`, your site's login opens the pages, and tokens open only the REST API and the metrics. That
+    function gets Flask's request. It returns None, or a name and a role: "viewer", "operator" or "admin".
+
+    With JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK, this process sends the alarms while no beat does. In a site,
+    that begins with the first request for these pages. With JOBGUARD_ENABLED=0, it sends none.
     """
     try:
-        from jobguard.alarms.sender import WEB, senders
         from jobguard.errors import ConfigurationError
-        from jobguard.settings import Settings
-        from jobguard_webui.app import build, send_alarms
+        from jobguard.settings import Settings, is_switched_off
+        from jobguard_webui.app import alarm_senders, build, send_alarms, send_alarms_once_asked
+        from jobguard_webui.auth import site_login
     except ModuleNotFoundError as missing:
         if missing.name != "flask":
             raise
         raise SystemExit('the web UI needs: pip install "/path/to/jobguard[ui]"') from None
+    if inspect.iscoroutinefunction(user):
+        raise TypeError("create_app(user=…) calls that function in a thread: define it without async")
+    is_own_server = any("jobguard_webui:create_app" in word for word in sys.argv)
+    is_off = False
     try:
-        app = build(client, token)
-        send_alarms(senders(Settings.from_environment(), WEB, client))
+        is_off = is_switched_off(ask_app=False)
+        app = build(client, token, site=site_login(user) if user else None)
+        senders = [] if is_off else alarm_senders(Settings.from_environment(), client)
     except ConfigurationError as error:
-        raise SystemExit(f"jobguard web: {error}") from None
+        if is_own_server or not (user or is_off):
+            raise SystemExit(f"jobguard web: {error}") from None
+        return _out_of_order(error)
+    if is_own_server:
+        send_alarms(senders)
+    else:
+        send_alarms_once_asked(app, senders)
+    return app
+
+
+def _out_of_order(error: Exception) -> "Flask":
+    """Return an application that only logs the error, because our settings must not keep a site down."""
+    from flask import Flask
+
+    app = Flask(__name__)
+
+    @app.before_request
+    def refuse() -> tuple[str, int]:
+        logging.getLogger(__name__).error("jobguard: %s", error)
+        return "The site's log says what is wrong.\n", 500
+
     return app

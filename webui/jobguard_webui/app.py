@@ -6,7 +6,9 @@ Everything that must outlive a request is in the store.
 import atexit
 import gzip
 from collections.abc import Iterable
+from functools import partial
 from importlib.metadata import version
+from threading import Lock
 from typing import Any
 
 from flask import Flask, g, request
@@ -14,14 +16,16 @@ from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.wrappers import Response
 
 from jobguard import Client
-from jobguard.alarms.sender import Sender
-from jobguard.errors import ConfigurationError
+from jobguard.alarms.sender import WEB, Sender, senders
+from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.inputs import config_dir
 from jobguard.inputs.variables import misspelt_variable, variable
 from jobguard.jobs.time_zones import zone_name
-from jobguard.settings import Settings
+from jobguard.postgres.installing import create_only_for_writes
+from jobguard.settings import Settings, is_switched_off
 from jobguard_webui import api, auth, charts, errors, formats, monitoring
-from jobguard_webui.auth import People, ProxySignOn, Visitor
+from jobguard_webui.auth import People, SiteLogin, Visitor
+from jobguard_webui.outages import Store
 from jobguard_webui.pages import (
     again,
     audit,
@@ -40,7 +44,7 @@ from jobguard_webui.pages import (
     time_zone,
     workers,
 )
-from jobguard_webui.reading import Store, expire_after_change, stale_because, store
+from jobguard_webui.reading import expire_after_change, stale_because, store
 from jobguard_webui.shared_token import configured_token, generate_token, print_once
 
 VERSION = version("jobguard")  # which is slow to find
@@ -69,23 +73,28 @@ HEADERS = {
 }
 
 
-def build(client: Client | None, token: str | None, *, site_secret: str = "") -> Flask:
-    """With `site_secret`, a site serves this application, signs people in, and deals with its own proxies."""
+def build(
+    client: Client | None, token: str | None, *, site: SiteLogin | None = None, secret: str = ""
+) -> Flask:
+    """With `site`, a site serves this application, signs people in, and deals with its own proxies.
+
+    `secret` signs the cookies in place of the token.
+    """
     if wrong := misspelt_variable("JOBGUARD_WEB_", VARIABLES):
         raise ConfigurationError(wrong)
     app = Flask("jobguard_webui")
     app.config.update(MAX_CONTENT_LENGTH=64 * 1024, TRAP_BAD_REQUEST_ERRORS=False)
-    store_client = client or client_for(Settings.from_environment())
-    app.extensions["jobguard_store"] = Store(store_client)
+    known = app.extensions["jobguard_store"] = Store(client or client_for(Settings.from_environment()))
+    # Not sooner, because a beat or a worker may import the site, too.
+    app.before_request(partial(create_only_for_writes, known.client.urls[0]))
     # Each trusted proxy adds an entry to the X-Forwarded headers. Only that many entries are believed.
-    if not site_secret and (proxies := _trusted_proxies()):
+    if not site and (proxies := _trusted_proxies()):
         app.wsgi_app = ProxyFix(  # type: ignore[method-assign]
             app.wsgi_app, x_for=proxies, x_proto=proxies, x_host=proxies, x_prefix=proxies
         )
-    people = People(store_client)
-    token = token or _token_from_environment()
-    auth.install(app, token, people, ProxySignOn.from_environment(), secret=site_secret or token)
-    if not site_secret:
+    token = token or _token_from_environment(is_needed=not site)
+    auth.install(app, token, People(known), site, secret=secret or token)
+    if not site:
         app.register_blueprint(login.bp)
     errors.install(app)
     app.extensions["jobguard_log_url"] = runs.log_url_from_environment()
@@ -127,11 +136,12 @@ def client_for(settings: Settings) -> Client:
     return client
 
 
-def _token_from_environment() -> str:
+def _token_from_environment(*, is_needed: bool) -> str:
     if configured := configured_token(variable(config_dir.VARIABLE)):
         return configured.value
     token = generate_token()
-    print_once(token)
+    if is_needed:
+        print_once(token)
     return token
 
 
@@ -173,7 +183,8 @@ def _values_for_every_page() -> dict[str, Any]:
         "store_title": store().client.endpoints.kind.title,
         "stale_because": stale_because(),
         "visitor": visitor,
-        "edit_url": site_user.edit_url if (site_user := auth.site_user()) else None,
+        "site_user": auth.site_user(),
+        "may_add": may_change and auth.may_choose("add"),
         "actor": visitor.name if visitor else "",
         "shown_zone": zone_name(formats.viewer_zone()),
         "may_change": may_change,
@@ -181,8 +192,39 @@ def _values_for_every_page() -> dict[str, Any]:
     }
 
 
-def send_alarms(senders: Iterable[Sender]) -> None:
-    """Send alarms while no beat does. Call it in the serving process, because no thread survives a fork."""
-    for sender in senders:
+# --- send alarms while no beat does ---------------------------------------------------------------
+
+
+def alarm_senders(settings: Settings, client: Client | None = None) -> list[Sender]:
+    """Return the senders of this process, not started yet. Raises ConfigurationError."""
+    own = client or Client.from_settings(settings)
+    return senders(settings, WEB, own, partial(_may_send, own))
+
+
+def _may_send(client: Client) -> bool:
+    """Wait for a database's schema. The senders' election would create it, and spoil a restore."""
+    create_only_for_writes(client.urls[0])
+    try:
+        return client.endpoints.kind.has_nodes or bool(client.cluster_id())
+    except JobguardError:
+        # The sender meets this error, too, and reports the outage.
+        return True
+
+
+def send_alarms_once_asked(app: Flask, waiting: Iterable[Sender]) -> None:
+    """Start the senders with the first request, because tests, scripts and workers also import a site."""
+    first = Lock()
+
+    def start() -> None:
+        if first.acquire(blocking=False) and not is_switched_off():
+            send_alarms(waiting)
+
+    # Before the login, which ends most first requests.
+    app.before_request_funcs[None].insert(0, start)
+
+
+def send_alarms(ready: Iterable[Sender]) -> None:
+    """Start the senders. Call it in the serving process, because no thread survives a fork."""
+    for sender in ready:
         sender.start()
         atexit.register(sender.close, _EXIT_S)

@@ -9,14 +9,15 @@ Invariant: only the paths in OPEN need no token, and the cookie does not open th
 """
 
 import hmac
-import logging
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from threading import Lock
+from typing import Literal
 from urllib.parse import urlsplit
 
 from flask import Flask, Request, current_app, g, redirect, request, session, url_for
@@ -25,15 +26,13 @@ from flask.typing import ResponseReturnValue
 from werkzeug.datastructures import WWWAuthenticate
 from werkzeug.exceptions import Forbidden, TooManyRequests, Unauthorized
 
-from jobguard import Client
 from jobguard.errors import ConfigurationError, OutcomeUnknown, Unavailable
 from jobguard.inputs.variables import variable
 from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor
 from jobguard.operate.people import digest
 from jobguard.runs.records.operator import Person, Role
-
-log = logging.getLogger(__name__)
+from jobguard_webui.outages import Store
 
 OPEN = frozenset(
     {"static", "session.sign_in", "session.open_session", "monitoring.livez", "monitoring.readyz"}
@@ -74,16 +73,30 @@ class Visitor:
         return self.role != "viewer"
 
 
+Choice = Literal["add", "change"]
+"""To choose the task and the arguments of a new job, or of an existing one."""
+
+
 @dataclass(frozen=True, slots=True)
 class SiteUser:
-    """A person whom the surrounding Django site has signed in."""
+    """A person whom the surrounding site has signed in.
+
+    Whoever chooses a task can do all that the site's tasks can. So an operator has only the `choices` that
+    the site gives them elsewhere, and an admin has all. `needs` names the site's permission for a role or a
+    choice. `edit_url` returns the site's page for editing a job, or an empty text.
+    """
 
     visitor: Visitor
-    edit_url: Callable[[str], str]  # of the site's page where they edit a job; empty if there is none
+    choices: frozenset[Choice] = frozenset()
+    needs: Mapping[str, str] = field(default_factory=dict)
+    admin_url: str = ""
+    edit_url: Callable[[str], str] | None = None
 
 
-SITE_USER = "jobguard.site_user"
-"""Its key in the WSGI environment. No header can set that."""
+SiteLogin = Callable[[Request], SiteUser | None]
+Who = Callable[[Request], tuple[str, str] | None]
+
+NOT_OF_THE_SITE = "Sign in to this site first, as a user who may see its jobs.\n"
 
 
 class SignedOut(Forbidden):
@@ -128,7 +141,7 @@ class People:
     minute. While the store does not answer, the last reading counts.
     """
 
-    client: Client
+    store: Store
     _known: dict[str, Person] | None = None
     _read_at: float = float("-inf")
     _reading: Lock = field(default_factory=Lock)
@@ -154,19 +167,15 @@ class People:
         never = self._read_at == float("-inf")
         if time.monotonic() - self._read_at > age and self._reading.acquire(blocking=never):
             try:
-                self._known = self._read()
-            except (Unavailable, OutcomeUnknown) as error:
-                log.warning("it is not known whether people were added or removed: %s", error)
+                with suppress(Unavailable, OutcomeUnknown):
+                    self._known = self._read()
             finally:
                 self._read_at = time.monotonic()
                 self._reading.release()
         return self._known or {}
 
     def _read(self) -> dict[str, Person]:
-        try:
-            found = Reader(self.client).records("people", Person)
-        except (Unavailable, OutcomeUnknown):
-            found = Reader(self.client, stale=True).records("people", Person)
+        found = self.store.read(lambda client, stale=False: Reader(client, stale).records("people", Person))
         return {each.name: each for each in found}
 
 
@@ -218,6 +227,23 @@ class ProxySignOn:
         return any(address in network for network in self.networks)
 
 
+def site_login(who: Who) -> SiteLogin:
+    """Adapt the function that a site gives to `create_app`."""
+
+    def user_of(asked: Request) -> SiteUser | None:
+        match who(asked):
+            case None:
+                return None
+            case (str(name), "viewer" | "operator" | "admin" as role) if name.strip():
+                return SiteUser(Visitor(name, role))
+        raise TypeError(
+            'the function in create_app(user=…) must return None, or a name and a role: "viewer", "operator" '
+            'or "admin"'
+        )
+
+    return user_of
+
+
 class Sessions(SecureCookieSessionInterface):
     def get_cookie_secure(self, app: Flask) -> bool:
         return request.is_secure
@@ -226,8 +252,8 @@ class Sessions(SecureCookieSessionInterface):
 # --- admit a request ------------------------------------------------------------------------------
 
 
-def install(app: Flask, token: str, people: People, sign_on: ProxySignOn | None, *, secret: str) -> None:
-    """Require the token on every path of `app` that is not in OPEN."""
+def install(app: Flask, token: str, people: People, login: SiteLogin | None, *, secret: str) -> None:
+    """Require a token on every path of `app` that is not in OPEN. With `login`, only that opens the pages."""
     # This key signs the cookies, so a new secret ends all sessions.
     app.secret_key = hmac.digest(secret.encode(), b"jobguard web session", sha256)
     # Browsers send cookies to all ports of a host, so two servers there need two names.
@@ -242,7 +268,8 @@ def install(app: Flask, token: str, people: People, sign_on: ProxySignOn | None,
     )
     app.extensions["jobguard_token"] = TokenCheck(token)
     app.extensions["jobguard_people"] = people
-    app.extensions["jobguard_sign_on"] = sign_on
+    app.extensions["jobguard_site_login"] = login
+    app.extensions["jobguard_sign_on"] = None if login else ProxySignOn.from_environment()
     app.before_request(_admit)
 
 
@@ -254,7 +281,12 @@ def _admit() -> ResponseReturnValue | None:
     _reject_forged(request)
     if request.endpoint in OPEN:
         return None
-    g.visitor = user.visitor if (user := site_user()) else _by_proxy() or _by_session()
+    if login := _site_login():
+        if (user := login(request)) is None:
+            return NOT_OF_THE_SITE, 403, {"Content-Type": "text/plain; charset=utf-8"}
+        g.site_user, g.visitor = user, user.visitor
+    else:
+        g.visitor = _by_proxy() or _by_session()
     if g.visitor is None:
         if request.method not in SAFE and request.endpoint not in FOR_VIEWERS:
             raise SignedOut
@@ -265,13 +297,33 @@ def _admit() -> ResponseReturnValue | None:
 
 def _require_role() -> None:
     if request.endpoint in NOT_FOR_VIEWERS and not g.visitor.may_change:
-        raise Forbidden(f"{g.visitor.name} has the role viewer, and only operators may see this")
+        only = f"only operators may see this{_by_permission('operator')}"
+        raise Forbidden(f"{g.visitor.name} has the role viewer, and {only}")
     if request.method in SAFE or request.endpoint in FOR_VIEWERS:
         return
     needed: Role = "admin" if request.endpoint in ADMINS_ONLY else "operator"
     if _RANKS.index(g.visitor.role) < _RANKS.index(needed):
         raise Forbidden(
             f"nothing was changed: {g.visitor.name} has the role {g.visitor.role}, and this needs {needed}"
+            + _by_permission(needed)
+        )
+
+
+def _by_permission(role: Role) -> str:
+    user = site_user()
+    return f"; ask for {user.needs[role]}" if user and role in user.needs else ""
+
+
+def may_choose(choice: Choice) -> bool:
+    user = site_user()
+    return user is None or user.visitor.role == "admin" or choice in user.choices
+
+
+def require_choice(choice: Choice) -> None:
+    if (user := site_user()) and not may_choose(choice):
+        raise Forbidden(
+            f"nothing was changed: {user.visitor.name} may not choose a job's task, arguments or options; "
+            f"ask for {user.needs.get(choice, 'the role admin')}"
         )
 
 
@@ -288,7 +340,13 @@ def _by_bearer_token() -> Visitor:
 
 
 def site_user() -> SiteUser | None:
-    return request.environ.get(SITE_USER)
+    found: SiteUser | None = g.get("site_user")
+    return found
+
+
+def _site_login() -> SiteLogin | None:
+    found: SiteLogin | None = current_app.extensions["jobguard_site_login"]
+    return found
 
 
 def _by_proxy() -> Visitor | None:
@@ -359,7 +417,7 @@ def _reject_forged(asked: Request) -> None:
         fix = "set JOBGUARD_WEB_PROXIES, and let the proxy send X-Forwarded-Host"
         raise Forbidden(
             "this request did not come from a page of this server; if a proxy is in front of it, "
-            + ("let the proxy pass the header Host on" if site_user() else fix)
+            + ("let the proxy pass the header Host on" if _site_login() else fix)
         )
 
 

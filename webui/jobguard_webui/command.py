@@ -8,11 +8,10 @@ from flask import Flask
 from gunicorn.app.base import BaseApplication
 from gunicorn.arbiter import Arbiter
 
-from jobguard.alarms.sender import WEB, senders
 from jobguard.cli.options import read_settings, store_options
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.variables import variable
-from jobguard_webui.app import build, client_for, send_alarms
+from jobguard_webui.app import alarm_senders, build, client_for, send_alarms
 from jobguard_webui.shared_token import configured_token, generate_token
 
 THREADS = 8
@@ -45,7 +44,7 @@ def web(bind: str, **options: str | None) -> None:
             token = generate_token()
             sign_in = f"Sign in with this token, which is valid until the next start: {token}"
         app = build(client_for(settings), token)
-        alarms = senders(settings, WEB)
+        alarms = alarm_senders(settings)
     except ConfigurationError as error:
         raise click.ClickException(f"{error}.") from None
 

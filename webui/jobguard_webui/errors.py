@@ -16,7 +16,7 @@ from jobguard.observe import NotFound, to_json
 from jobguard.operate import error_codes
 from jobguard.operate.audited import begin_request
 from jobguard.operate.error_codes import ErrorKind, error_to_report, kind_of
-from jobguard_webui.auth import OPEN, SAFE, SignedOut, is_api
+from jobguard_webui.auth import FOR_VIEWERS, OPEN, SAFE, SignedOut, is_api
 from jobguard_webui.hidden_fields import form_key
 from jobguard_webui.reading import sentence, store
 
@@ -25,16 +25,26 @@ TOO_LARGE = "nothing was changed, because a request may have 64 KiB at most"
 LONG_TEXTS = ("value", "args", "kwargs", "options", "reason")
 """Fields that take long to type. The page shows them, so people can copy them."""
 
+_WITHOUT_STORE = frozenset({None, *OPEN, *FOR_VIEWERS, "time_zone.show", "api.document.show"})
+
 
 def install(app: Flask) -> None:
     app.jinja_env.globals.update(STORE_IS_DOWN=STORE_IS_DOWN)
     app.before_request(begin_request)
+    app.before_request(_refuse_in_an_outage)
     app.register_error_handler(JobguardError, _library_error)
     app.register_error_handler(msgspec.DecodeError, _unreadable)
     app.register_error_handler(HTTPException, _http_error)
 
 
+def _refuse_in_an_outage() -> None:
+    if request.endpoint not in _WITHOUT_STORE:
+        store().refuse_if_down()
+
+
 def _library_error(first: JobguardError) -> ResponseReturnValue:
+    if isinstance(first, Unavailable | OutcomeUnknown):
+        store().note(first)
     error = error_to_report(first)
     kind, changes = kind_of(error), request.method not in SAFE
     if is_api(request):

@@ -40,7 +40,8 @@ def livez() -> ResponseReturnValue:
 def readyz() -> ResponseReturnValue:
     """Check that the store confirms a read."""
     try:
-        observe.confirm(store().client)
+        with store().with_leader() as client:
+            observe.confirm(client)
     except JobguardError:
         return "the store does not answer, or cannot confirm a read\n", 503, PLAIN
     return "ok\n", PLAIN
@@ -49,7 +50,8 @@ def readyz() -> ResponseReturnValue:
 @bp.get("/metrics")
 def metrics() -> Response:
     """Return the state of all jobs, in Prometheus's text format."""
-    return Response("".join(_lines(first_page(store().client))), content_type=CONTENT_TYPE)
+    with store().with_leader() as client:
+        return Response("".join(_lines(first_page(client))), content_type=CONTENT_TYPE)
 
 
 def _lines(view: observe.Overview) -> Iterator[str]:

@@ -1,15 +1,11 @@
 """Read the store for the pages: once for all who look, and from a single node if there is no leader.
 
 Invariant: no stale answer is shown as a current one.
-
-Without a leader, the store takes a while to reject a read. So after a rejected read, this server asks only a
-single node for a few seconds, and pages stay fast.
 """
 
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from threading import Lock, Thread
 from typing import Any, Generic, TypeVar
 
@@ -17,27 +13,18 @@ from flask import Flask, current_app, g
 from werkzeug.wrappers import Response
 
 from jobguard import Client, observe
-from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
+from jobguard.errors import JobguardError
 from jobguard.inputs.urls import DATABASE_SCHEME
 from jobguard.observe.health.check import HealthCheck
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.lateness import Late, Lateness
 from jobguard.operate.audited import changes_made
+from jobguard_webui.outages import Store
 
 T = TypeVar("T")
 
-NO_LEADER_REMEMBERED_S = 3.0
 FRESH_S = 1.0
 STILL_SHOWN_S = 2.0
-
-
-@dataclass
-class Store:
-    """The store's client, with the time and the reason of the last read that no leader confirmed."""
-
-    client: Client
-    failed_at: float = float("-inf")
-    failure: str = ""
 
 
 def store() -> Store:
@@ -47,16 +34,11 @@ def store() -> Store:
 
 def read(reading: Callable[..., T], *args: Any, **how: Any) -> T:
     """Call a function of jobguard.observe, with `stale=True` if the store has no leader."""
-    known = store()
-    if not known.client.endpoints.kind.has_nodes:  # it answers with current data, or not at all
-        return reading(known.client, *args, **how)
-    if time.monotonic() - known.failed_at > NO_LEADER_REMEMBERED_S:
-        try:
-            return reading(known.client, *args, **how)
-        except (Unavailable, OutcomeUnknown) as error:
-            known.failed_at, known.failure = time.monotonic(), sentence(str(error))
-    g.stale_because = known.failure
-    return reading(known.client, *args, **how, stale=True)
+    return store().read(lambda client, **stale: reading(client, *args, **how, **stale), _mark_as_stale)
+
+
+def _mark_as_stale(why: str) -> None:
+    g.stale_because = sentence(why)
 
 
 def stale_because() -> str:

@@ -8,6 +8,8 @@ from django.urls import path
 def jobguard_user(request):
     if not request.user.is_staff:
         return HttpResponse(status=401)
+    if not request.user.has_perm("django_celery_beat.view_periodictask"):
+        return HttpResponse(status=403)
     return HttpResponse(headers={"X-User": request.user.get_username().encode()})
 
 

@@ -12,7 +12,12 @@ if __name__ == "__main__":
     for name, permissions in {
         "customer": ["operate", "administer"],
         "unverified": ["operate"],
-        "viewer": [],
+        "editor": [],
+        "reader": ["view_periodictask"],
+        "tenant": ["view_periodictask", "add_periodictask", "change_periodictask"],
+        "planner": ["add_periodictask", "change_periodictask"],
+        "planning-operator": ["add_periodictask", "change_periodictask", "operate"],
+        "viewer": ["view"],
         "operator": ["operate"],
         "admin": ["administer"],
     }.items():
@@ -20,7 +25,7 @@ if __name__ == "__main__":
         user.user_permissions.set([Permission.objects.get(codename=each) for each in permissions])
     User.objects.create_superuser("zoë", password="secret")
     daily = IntervalSchedule.objects.create(every=1, period="days")
-    for name in ("<b>billing", "digest", "paused", "edited", "disabled", "unread", "manual"):
+    for name in ("<b>billing", "digest", "paused", "edited", "disabled", "unread", "manual", "payroll"):
         PeriodicTask.objects.create(
             name=name, task="t.nightly", interval=daily, enabled=name != "disabled", args=f'["{name}"]'
         )

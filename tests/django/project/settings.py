@@ -14,6 +14,8 @@ INSTALLED_APPS = [
     *(f"django.contrib.{each}" for each in ("admin", "auth", "contenttypes", "messages", "sessions")),
     "django_celery_beat",
 ]
+if "SITE_HAS_NO_APP" in os.environ:
+    INSTALLED_APPS.remove("jobguard.django")
 MIDDLEWARE = [
     "django.middleware.cache.UpdateCacheMiddleware",
     "django.contrib.sessions.middleware.SessionMiddleware",
@@ -44,6 +46,7 @@ ADMINS = ["ops@example.org"] if django.VERSION >= (6, 0) else [("Ops", "ops@exam
 EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 
 CELERY_TASK_ALWAYS_EAGER = True  # so the site's log shows an ordinary call
+CELERY_BROKER_URL = "memory://"
 CELERY_JOBGUARD_NAMESPACE = os.environ["SITE_NAMESPACE"]
 
 if "SITE_IMPORTS_NO_APP" not in os.environ:

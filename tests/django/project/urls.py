@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from django.apps import apps
 from django.contrib import admin
 from django.contrib.auth.views import LoginView
 from django.urls import include, path
@@ -18,6 +19,10 @@ class OwnAdmin(PeriodicTaskAdmin):
     def get_list_display(self, request: Any) -> tuple[str, ...]:
         return "name", "enabled", "own_column"
 
+    def get_queryset(self, request: Any) -> Any:
+        rows = super().get_queryset(request)
+        return rows.filter(name="digest") if request.user.username == "tenant" else rows
+
     def own_column(self, row: Any) -> str:
         return "own cell"
 
@@ -29,5 +34,6 @@ class OwnAdmin(PeriodicTaskAdmin):
 urlpatterns = [
     path("admin/", admin.site.urls),
     path("login/", LoginView.as_view(template_name="admin/login.html")),
-    path("ops/jobs/", include("jobguard.django.urls")),
 ]
+if apps.is_installed("jobguard.django"):
+    urlpatterns.append(path("ops/jobs/", include("jobguard.django.urls")))

@@ -15,9 +15,9 @@ from jobguard.jobs.preview import Fire, at_clock_changes, clock_changes, in_word
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, times_of
 from jobguard.operate.definition import likely_slips
-from jobguard.operate.schedules import definition_at, preview_add, preview_change, with_masks
+from jobguard.operate.schedules import Draft, definition_at, preview_add, preview_change, with_masks
 from jobguard.runs.records.schedule import HOSTS, RUN_TIME, StoredSchedule
-from jobguard_webui.auth import by_form
+from jobguard_webui.auth import by_form, may_choose, require_choice
 from jobguard_webui.formats import in_zone, viewer_zone, wall
 from jobguard_webui.hidden_fields import hidden_number, seen_revision
 from jobguard_webui.reading import read, store
@@ -45,11 +45,13 @@ class Outlook:
 @bp.get("/new")
 def new() -> ResponseReturnValue:
     """Show the form. With `job` and `back`, show how to bring back a job as it was at that revision."""
+    require_choice("add")
     return _preview(None, request.args) if "back" in request.args else _form(None, empty_fields())
 
 
 @bp.post("/new")
 def add() -> ResponseReturnValue:
+    require_choice("add")
     return _answer(None, request.form)
 
 
@@ -121,6 +123,7 @@ def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
         )
     except REJECTED as error:
         return _rejected(plan, form, error)
+    _require_rights_for(draft)
     before, after = draft.before, draft.after
     known = {each.task for each in observe.schedules(client, limit=JOBS_MAX).items}
     return render_template(
@@ -147,12 +150,22 @@ def _save(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
             now = schedules.add(client, job, wanted, actor=who)
             flash(f"{job} was added. A deploy does not remove it.", "good")
         else:
-            now = schedules.change(client, job, wanted, actor=who, revision=_revision(plan, form))
+            revision = _revision(plan, form)
+            if not may_choose("change"):
+                _require_rights_for(preview_change(client, job, wanted, actor=who, revision=revision))
+            now = schedules.change(client, job, wanted, actor=who, revision=revision)
             back = url_for("definitions.edit", id=now.id, back=now.revision - 1)
             flash(Markup('{} is changed. <a href="{}">Take it back…</a>').format(job, back), "good")
     except REJECTED as error:
         return _rejected(plan, form, error)
     return redirect(url_for("schedules.show", id=now.id), code=303)
+
+
+def _require_rights_for(draft: Draft) -> None:
+    """Let each operator change a job's times and policy. Options count as its call, because of `link`."""
+    before, after = draft.before, draft.after
+    if before and not (after.calls_the_same(before) and after.options == before.options):
+        require_choice("change")
 
 
 def _rejected(plan: observe.Schedule | None, form: Form, error: JobguardError) -> ResponseReturnValue:

@@ -1,0 +1,79 @@
+"""Decide what a user of the site may do on our pages, from their permissions and from what the admin allows.
+
+Invariant: without a permission of ours, a user changes nothing here. They read only if the admin shows them
+every periodic task.
+"""
+
+from typing import Any, Literal
+from urllib.parse import unquote
+
+from django.apps import apps
+from django.http import HttpRequest
+from django.urls import NoReverseMatch, get_script_prefix, resolve, reverse
+
+from jobguard.runs.records.operator import Role
+
+_ROLES: dict[str, Role] = {
+    "jobguard.administer": "admin",
+    "jobguard.operate": "operator",
+    "jobguard.view": "viewer",
+}
+_OF_ROWS = "django_celery_beat.{}_periodictask"
+
+NEEDS: dict[str, str] = {
+    **{str(role): f"the permission {name}" for name, role in _ROLES.items()},
+    **{each: f"the permission jobguard.administer or {_OF_ROWS.format(each)}" for each in ("add", "change")},
+}
+
+
+class Refused(Exception):
+    """The user may not see our pages. The text says what they lack."""
+
+
+def role_of(request: HttpRequest) -> Role:
+    """Raises Refused."""
+    user, site = request.user, admin_site()
+    if not (user.is_active and getattr(user, "is_staff", False)):
+        raise Refused("These pages are for signed-in users who have is_staff.")
+    # A project may demand more there, such as a second factor.
+    if site is not None and not site.has_permission(request):
+        raise Refused("These pages are for users whom the admin lets in, so sign in there first.")
+    for permission, role in _ROLES.items():
+        if user.has_perm(permission):
+            return role
+    if may_with_all_rows(request, "view") or may_with_all_rows(request, "change"):
+        return "viewer"
+    raise Refused(f"Ask for {NEEDS['viewer']}, or for {_OF_ROWS.format('view')} on all periodic tasks.")
+
+
+def may_with_all_rows(request: HttpRequest, action: Literal["view", "add", "change"]) -> bool:
+    """Ask the admin, which may allow less than the permission does, or only some rows, as a tenant's."""
+    if not (admins := admins_of_rows(admin_site())):
+        return bool(request.user.has_perm(_OF_ROWS.format(action)))
+    return any(
+        getattr(each, f"has_{action}_permission")(request) and not each.get_queryset(request).query.where
+        for each in admins
+    )
+
+
+def admin_site() -> Any:
+    """Return the admin site in the project's URLs, or None."""
+    if not (index := url_of("admin:index")):
+        return None
+    return getattr(resolve("/" + unquote(index).removeprefix(get_script_prefix())).func, "admin_site", None)
+
+
+def admins_of_rows(site: Any) -> list[Any]:
+    """Return the site's admins of periodic tasks, also of a project's own model that is built on them."""
+    if site is None or not apps.is_installed("django_celery_beat"):
+        return []
+    rows = apps.get_model("django_celery_beat", "PeriodicTask")
+    return [each for model, each in site._registry.items() if issubclass(model, rows)]
+
+
+def url_of(name: str, *args: object) -> str:
+    """Return an empty text if the project has no such URL."""
+    try:
+        return str(reverse(name, args=args))
+    except NoReverseMatch:
+        return ""
