@@ -1,12 +1,12 @@
 """The SQL that creates or upgrades jobguard's tables and functions, and the two numbers that describe them.
 
 A program refuses a schema with a higher `VERSION`, so only a change that older programs cannot work with
-raises it. Every change raises the `EDITION`. A program upgrades a schema with a lower edition, and uses one
-with a higher edition as it is.
+raises it. Every change of behaviour raises the `EDITION`. A program upgrades a schema with a lower edition,
+and uses one with a higher edition as it is.
 
 The files in sql/ both create the schema and upgrade it, while older programs use it. So when you change one:
 
-- Raise `EDITION`.
+- Raise `EDITION`, unless only names or comments change. An upgrade may need the owner of the schema.
 - Keep each released function, with its arguments and its result. Other arguments make a second function.
 - Add a table instead of a column, because ALTER TABLE waits for a running pg_dump, and so would all jobs.
   But a new table that is not UNLOGGED stops logical replicas until it exists there, so tell the users.

@@ -1,4 +1,8 @@
--- Carry out a transaction. flat_txn.py prepares its lists, and describes their rows.
+-- Carry out a transaction, which flat_txn.py has turned into lists. Each row of a list is a JSON array, and the
+-- query that reads it names its columns.
+--
+-- A request may have transactions inside transactions. Transaction n has the branches n (its compares hold) and
+-- -n (they do not), and the outermost one is in branch 0. Only the rows of the branches that are taken count.
 --
 -- A statement costs far more than a row. So one statement judges all compares, one gets single keys, and one
 -- carries out a series of writes.
@@ -29,12 +33,16 @@ BEGIN
             key, coalesce((before).create_revision, new_revision), new_revision,
             coalesce((before).version, 0) + 1, lease, value)::jobguard.keys END AS after
         FROM (
-            SELECT number, decode(op ->> 1, 'base64') AS key, decode(op ->> 2, 'base64') AS value,
-                (op -> 3)::bigint AS lease,
-                (SELECT k FROM jobguard.keys k WHERE key = decode(op ->> 1, 'base64')) AS before
-            FROM (SELECT number, writes -> number AS op FROM generate_series(first, last) number) listed
-            WHERE (op -> 0)::integer = ANY (taken)
-            OFFSET 0  -- so that each key is looked up once
+            SELECT number, key, value, lease, (SELECT k FROM jobguard.keys k WHERE k.key = write.key) AS before
+            FROM (
+                -- A write without a value deletes its key.
+                SELECT number, (item -> 0)::integer AS branch, decode(item ->> 1, 'base64') AS key,
+                    decode(item ->> 2, 'base64') AS value, (item -> 3)::bigint AS lease
+                FROM (SELECT number, writes -> number AS item FROM generate_series(first, last) number) listed
+            ) write
+            WHERE branch = ANY (taken)
+            -- This keeps the planner from copying the subquery, which would look each key up several times.
+            OFFSET 0
         ) found
         WHERE value IS NOT NULL OR (before).key IS NOT NULL
     ), put AS (
@@ -55,73 +63,99 @@ END $$;
 -- a refusal, which must then undo the writes before it.
 CREATE OR REPLACE FUNCTION jobguard.transact(request jsonb, latest bigint) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
-    writes   jsonb     := request -> 'writes';
-    parents  jsonb     := request -> 'parents';
-    failed   integer[] := '{}';   -- the transactions with a compare that does not hold
-    taken    integer[] := '{0}';  -- the branches
-    written  integer[] := '{}';
-    got      jsonb[]   := '{}';
-    answers  jsonb[]   := '{}';
-    answer   jsonb;
-    steps    jsonb;
-    step     jsonb;
-    reached  bigint    := latest;
-    done     integer   := 0;      -- how many writes
+    writes        jsonb     := request -> 'writes';
+    parents       jsonb     := request -> 'parents';
+    failed_txns   integer[] := '{}';
+    taken         integer[] := '{0}';
+    written       integer[] := '{}';
+    got           jsonb[]   := '{}';
+    answers       jsonb[]   := '{}';
+    reached       bigint    := latest;
+    writes_done   integer   := 0;
+    steps         jsonb;
+    step          jsonb;
+    step_branch   integer;
+    writes_before integer;
+    step_kind     text;
+    step_request  jsonb;
+    answer        jsonb;
 BEGIN
     -- As in etcd, the compares of inner transactions see none of the writes, and must hold for a whole range.
+    -- A compare holds for a key if the sign of "its field minus the operand" is one of the allowed signs.
     IF request ? 'compares' THEN
-        failed := ARRAY(
-            SELECT (c -> 0)::integer
-            FROM (SELECT jsonb_array_elements(request -> 'compares') AS c) compares
-            LEFT JOIN jobguard.keys ON key >= decode(c ->> 1, 'base64') AND key < decode(c ->> 2, 'base64')
-            WHERE NOT coalesce(c -> 5 ? (CASE c ->> 3
-                WHEN 'value' THEN btint4cmp(byteacmp(value, decode(c ->> 4, 'base64')), 0)
-                ELSE btint8cmp(CASE c ->> 3
-                    WHEN 'create_revision' THEN create_revision WHEN 'mod_revision' THEN mod_revision
-                    WHEN 'lease' THEN lease ELSE version END, (c -> 4)::bigint)
-                END)::text, (c -> 6)::boolean));
+        failed_txns := ARRAY(
+            SELECT txn
+            FROM (
+                SELECT (item -> 0)::integer AS txn,
+                    decode(item ->> 1, 'base64') AS low, decode(item ->> 2, 'base64') AS high,
+                    item ->> 3 AS field, item ->> 4 AS operand,
+                    item -> 5 AS allowed_signs, (item -> 6)::boolean AS holds_without_keys
+                FROM (SELECT jsonb_array_elements(request -> 'compares') AS item) listed
+            ) compares
+            LEFT JOIN jobguard.keys ON key >= low AND key < high,
+            LATERAL (
+                SELECT CASE field
+                    WHEN 'value' THEN btint4cmp(byteacmp(value, decode(operand, 'base64')), 0)
+                    WHEN 'create_revision' THEN btint8cmp(create_revision, operand::bigint)
+                    WHEN 'mod_revision' THEN btint8cmp(mod_revision, operand::bigint)
+                    WHEN 'lease' THEN btint8cmp(lease, operand::bigint)
+                    WHEN 'version' THEN btint8cmp(version, operand::bigint)
+                END AS sign
+            ) difference
+            WHERE NOT coalesce(allowed_signs ? sign::text, holds_without_keys));
     END IF;
-    FOR txn IN 1 .. jsonb_array_length(parents) LOOP
-        IF (parents -> txn - 1)::integer = ANY (taken) THEN
-            taken := taken || CASE WHEN txn = ANY (failed) THEN -txn ELSE txn END;
+    FOR txn_number IN 1 .. jsonb_array_length(parents) LOOP
+        IF (parents -> txn_number - 1)::integer = ANY (taken) THEN
+            taken := taken || CASE WHEN txn_number = ANY (failed_txns) THEN -txn_number ELSE txn_number END;
         END IF;
     END LOOP;
 
     IF request ? 'leases' THEN
-        PERFORM FROM (SELECT jsonb_array_elements(request -> 'leases') AS l) needed
-        WHERE (l -> 0)::integer = ANY (taken)
-            AND coalesce((SELECT ttl_s FROM jobguard.leases WHERE id = (l -> 1)::bigint), 0) = 0;
+        PERFORM FROM (
+            SELECT (item -> 0)::integer AS branch, (item -> 1)::bigint AS lease
+            FROM (SELECT jsonb_array_elements(request -> 'leases') AS item) listed
+        ) needed
+        WHERE branch = ANY (taken) AND coalesce((SELECT ttl_s FROM jobguard.leases WHERE id = needed.lease), 0) = 0;
         IF FOUND THEN
             RETURN '{"code": 5, "message": "etcdserver: requested lease not found"}';
         END IF;
     END IF;
     IF request ? 'gets' THEN
         got := ARRAY(
-            SELECT (SELECT jobguard.as_json(k, false) FROM jobguard.keys k WHERE key = decode(g ->> 1, 'base64'))
-            FROM (SELECT jsonb_array_elements(request -> 'gets') AS g) gets
-            WHERE (g -> 0)::integer = ANY (taken));
+            SELECT (SELECT jobguard.as_json(k, false) FROM jobguard.keys k WHERE k.key = gets.key)
+            FROM (
+                SELECT (item -> 0)::integer AS branch, decode(item ->> 1, 'base64') AS key
+                FROM (SELECT jsonb_array_elements(request -> 'gets') AS item) listed
+            ) gets
+            WHERE branch = ANY (taken));
     END IF;
 
+    -- A step reads or deletes a range, so it must see the writes that come before it.
     IF request ? 'steps' THEN
         steps := request -> 'steps';
         FOR i IN 0 .. jsonb_array_length(steps) - 1 LOOP
             step := steps -> i;
-            CONTINUE WHEN (step -> 0)::integer <> ALL (taken);
-            IF done < (step -> 1)::integer THEN
-                written := written || jobguard.write_keys(writes, done, (step -> 1)::integer - 1, taken, latest + 1);
-                done := step -> 1;
+            step_branch := (step -> 0)::integer;
+            CONTINUE WHEN step_branch <> ALL (taken);
+            writes_before := (step -> 1)::integer;
+            step_kind := step ->> 2;
+            step_request := step -> 3;
+            IF writes_done < writes_before THEN
+                written := written || jobguard.write_keys(writes, writes_done, writes_before - 1, taken, latest + 1);
+                writes_done := writes_before;
             END IF;
-            IF step ->> 2 = 'range' THEN
-                answer := jobguard.read_range(step -> 3, latest);
+            IF step_kind = 'range' THEN
+                answer := jobguard.read_range(step_request, latest);
             ELSE
-                answer := jobguard.delete_range(step -> 3, latest + 1);
+                answer := jobguard.delete_range(step_request, latest + 1);
                 reached := CASE WHEN answer -> 'deleted' = '0' THEN reached ELSE latest + 1 END;
             END IF;
             answers := answers || answer;
         END LOOP;
     END IF;
-    IF done < jsonb_array_length(writes) THEN
-        written := written || jobguard.write_keys(writes, done, jsonb_array_length(writes) - 1, taken, latest + 1);
+    IF writes_done < jsonb_array_length(writes) THEN
+        written := written
+            || jobguard.write_keys(writes, writes_done, jsonb_array_length(writes) - 1, taken, latest + 1);
     END IF;
     RETURN jsonb_build_object(
         'began', latest, 'reached', CASE WHEN cardinality(written) > 0 THEN latest + 1 ELSE reached END,
