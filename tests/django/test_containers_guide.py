@@ -71,6 +71,7 @@ def test_the_compose_file_has_the_procfiles_commands_and_the_probe() -> None:
     services = yaml.safe_load(*blocks(PAGE, "yaml"))["services"]
     (port,) = (each.partition(":")[2] for each in services["web"]["ports"])
     commands = dict(line.split(": ", 1) for line in PROCFILE.replace("$PORT", port).splitlines())
+    commands["release"] = shlex.join(["sh", "-c", commands["release"]])
     assert {name: each["command"] for name, each in services.items()} == commands
     assert {each["env_file"] for each in services.values()} == {".env"}
     assert services["beat"]["healthcheck"]["test"] == PROBE[0].replace("$", "$$")
@@ -243,7 +244,7 @@ def use_the_admin(site: str, page: Page) -> None:
 
 
 def deploy_while_a_job_runs(team: Team) -> None:
-    """The release step waits for the digest, and a job that is due meanwhile starts afterwards."""
+    """The release step waits for the digest, and a job that is due meanwhile starts after the restart."""
     shop, log = team.shop, team.shop / "release.log"
     (shop / "slow").touch()
     team.run("honcho run jobguard trigger digest")
@@ -258,5 +259,9 @@ def deploy_while_a_job_runs(team: Team) -> None:
     (shop / "slow").unlink()
     team.run("wait $!")
     assert shows(log.read_text(), [*HOLD.splitlines(), "Applying shop.0003_coupon... OK"])
+    team.wait_for("honcho run jobguard status", "until the old workers have stopped")
+    assert "Ran on" not in team.shell.run("honcho run jobguard runs list --job welcome")[1]
+    team.shell.run("kill $(jobs -p); wait")
+    team.run(*START)
     team.wait_for("honcho run jobguard runs list --job welcome", "Ran on celery@")
     team.wait_for("honcho run jobguard status", "All is well.")
