@@ -9,6 +9,7 @@ import errno
 import os
 import select
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -273,13 +274,16 @@ class _Output:
                 pass
             return
         os.set_blocking(pipe, True)
-        files = [
-            (os.POSIX_SPAWN_DUP2, pipe, 0),
-            (os.POSIX_SPAWN_DUP2, self._targets[pipe], 1),
-            (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
-        ]
-        program = (sys.executable, "-I", "-S", "-c", _RELAY)
-        os.posix_spawn(sys.executable, program, os.environ, file_actions=files, setsid=True)
+        # Not `os.posix_spawn`, which cannot begin a session in a Python that was built for an old C library.
+        relay = subprocess.Popen(
+            (sys.executable, "-I", "-S", "-c", _RELAY),
+            stdin=pipe,
+            stdout=self._targets[pipe],
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        # The relay is meant to outlive this process, so Python must not warn that it still runs.
+        relay.returncode = 0
 
     def _pass_on_some(self, pipe: int) -> bool:
         """Pass on what is in the pipe. Returns False if no more will come, or if it is not wanted."""
