@@ -62,7 +62,7 @@ def _is_enabled(app: Celery) -> bool:
 
 def _on_import_modules(sender: Celery, **_: object) -> None:
     if _is_enabled(sender):
-        from jobguard.celery.kept_scheduler.choose import serve_beats
+        from jobguard.celery.kept_scheduler.service import serve_beats
 
         install(sender)
         serve_beats()
@@ -80,7 +80,7 @@ def _on_beat_init(sender: Any, **_: object) -> None:
 
     ensure_output()
     if _is_enabled(sender.app):
-        from jobguard.celery.kept_scheduler.choose import GuardedService
+        from jobguard.celery.kept_scheduler.service import GuardedService
 
         if not isinstance(sender, GuardedService):
             raise SystemExit(

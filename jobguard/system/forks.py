@@ -11,6 +11,7 @@ import logging
 import os
 import threading
 import time
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -35,6 +36,14 @@ def no_fork() -> Iterator[None]:
         with _changed:
             _blocks = max(_blocks - 1, 0)
             _changed.notify_all()
+
+
+def allow_forks_beside_threads() -> None:
+    """Switch off Python's warning against forks in a process with threads, which our own threads would cause.
+
+    If warnings are errors, Python 3.15 raises it, and a worker would end when it replaces a pool process.
+    """
+    warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 
 
 def _before_fork() -> None:

@@ -9,22 +9,19 @@ takes no lock.
 """
 
 import inspect
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
 
-import celery.apps.beat
 import celery.beat
-from celery import Celery
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.compat import in_one_sentence
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, name_of
 from jobguard.celery.kept_scheduler.django_rows import DjangoRows, has_django_rows, with_all_rows
 from jobguard.celery.kept_scheduler.kept_jobs import KeptJobs
 from jobguard.celery.kept_scheduler.main_thread import MainThread
 from jobguard.errors import ConfigurationError
-from jobguard.settings import is_enabled
 
 _REPLACED = (
     "celery.beat.Scheduler",
@@ -61,31 +58,17 @@ def _cannot_serve(kind: Any, why: str) -> ConfigurationError:
     )
 
 
-class GuardedService(celery.beat.Service):  # type: ignore[misc]
-    """Celery's beat service, with jobguard in charge of what is due."""
-
-    app: Celery
-    scheduler_cls: Any
-
-    @in_one_sentence()
-    def get_scheduler(self, lazy: bool = False, **how: Any) -> Any:
-        if not is_enabled(self.app):
-            return super().get_scheduler(lazy=lazy, **how)
-        kind = scheduler_class(self.scheduler_cls)
-        if not is_kept(kind):
-            self.scheduler_cls = kind if issubclass(kind, Scheduler) else Scheduler
-            return super().get_scheduler(lazy=lazy, **how)
-        if lazy:  # it only prints the banner
-            return super().get_scheduler(lazy=True, **how)
-        self.scheduler_cls, started_at = with_all_rows(kind), datetime.now(UTC)
-        scheduler = super().get_scheduler(**how)
-        main = MainThread(
-            DjangoRows(scheduler) if has_django_rows(kind) else AnyScheduler(scheduler, started_at)
-        )
-        main.take_charge(Scheduler(self.app, job_source=KeptJobs(main)))
-        return scheduler
-
-
-def serve_beats() -> None:
-    """Make `celery beat` and `celery worker -B` use our service. Celery has no hook that comes in time."""
-    celery.beat.Service = celery.apps.beat.Beat.Service = GuardedService
+def guarded_scheduler(service: celery.beat.Service, create: Callable[[], Any], *, lazy: bool) -> Any:
+    """Choose the service's `scheduler_cls`, and return the scheduler that `create` makes of it."""
+    kind = scheduler_class(service.scheduler_cls)
+    if not is_kept(kind):
+        service.scheduler_cls = kind if issubclass(kind, Scheduler) else Scheduler
+        return create()
+    # A lazy scheduler only prints the banner.
+    if lazy:
+        return create()
+    service.scheduler_cls, started_at = with_all_rows(kind), datetime.now(UTC)
+    scheduler = create()
+    main = MainThread(DjangoRows(scheduler) if has_django_rows(kind) else AnyScheduler(scheduler, started_at))
+    main.take_charge(Scheduler(service.app, job_source=KeptJobs(main)))
+    return scheduler

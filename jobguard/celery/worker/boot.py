@@ -3,6 +3,8 @@
 Invariant: in a process that is no worker, this module starts no thread and opens no socket.
 """
 
+import atexit
+import gc
 import os
 import sys
 import time
@@ -31,6 +33,7 @@ from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.jobs.policy import policy_of
 from jobguard.settings import Settings, current_app
+from jobguard.system.forks import allow_forks_beside_threads
 
 _MAINTAIN_S = 0.5
 _BRPOP_S = 1.0
@@ -66,6 +69,20 @@ def _refuse_eventlet(pool: str) -> None:
         )
 
 
+def _share_memory_with_pool() -> None:
+    """Keep the garbage collector away from all that is loaded before the first fork.
+
+    A collection writes to each object that it visits, and so gives its process a copy of the shared page.
+    Celery collects before each fork, so each pool process would end up with its own copy of the app.
+
+    This happens only once. Later it would also freeze passing objects, whose cycles would never be freed.
+    """
+    gc.collect()
+    gc.freeze()
+    # Python's last collection must still finalize these objects, which may flush the app's files.
+    atexit.register(gc.unfreeze)
+
+
 class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
     """The boot step that guards the tasks. It starts first and stops last.
 
@@ -90,7 +107,9 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         pool = worker.pool_cls.__module__.rpartition(".")[2]
         _refuse_eventlet(pool)
         starts = getattr(worker, "pool_start_method", "fork"), billiard.get_start_method(allow_none=True)
-        directory = WorkerDirectory.make(spawns=sys.platform != "linux" or not {*starts} <= {"fork", None})
+        spawns = sys.platform != "linux" or not {*starts} <= {"fork", None}
+        self._forks = pool == "prefork" and not spawns
+        directory = WorkerDirectory.make(spawns=spawns)
         self._guard = TaskGuard(app)
         entry = advertisement(worker.hostname, pool, worker.concurrency or 0, app)
         main = MainProcess(Shared(settings, directory, worker.hostname, self._guard.reports), entry)
@@ -132,6 +151,9 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
             look_at_tasks()
 
         worker.consumer.update_strategies = guard_them_first
+        allow_forks_beside_threads()
+        if self._forks:
+            _share_memory_with_pool()
 
     def close(self, worker: Any) -> None:
         """Let resumable bodies end. Celery sends no `worker_shutting_down` for `control shutdown`."""

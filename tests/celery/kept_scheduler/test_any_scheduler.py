@@ -10,8 +10,8 @@ import time_machine
 from celery import Celery
 from celery.schedules import crontab
 
-from jobguard.celery.kept_scheduler.choose import GuardedService
 from jobguard.celery.kept_scheduler.main_thread import MainThread
+from jobguard.celery.kept_scheduler.service import GuardedService
 from jobguard.runs.records.run import Verdict
 from tests.celery.stage import START, Kept, Stage, problems, work
 from tests.harness.ports import REFUSING

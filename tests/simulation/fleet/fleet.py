@@ -24,7 +24,7 @@ from kombu.asynchronous import hub
 
 import jobguard
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.kept_scheduler.choose import GuardedService
+from jobguard.celery.kept_scheduler.service import GuardedService
 from jobguard.celery.worker import remote_control
 from jobguard.etcd import client, endpoints
 from tests.simulation.fleet import addresses, broker, shortcuts, steps, store
@@ -52,6 +52,7 @@ for _name in (
     "celery.worker.pidbox",
     "celery.worker.strategy",
     "cronsim.explain",
+    "jobguard.celery.kept_scheduler.choose",
     "jobguard.celery.stock_beat",
     "jobguard.celery.worker.boot",
     "jobguard.doctor.store",
