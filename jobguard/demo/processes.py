@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.parse import urlsplit
 from urllib.request import urlopen
 
@@ -218,8 +219,12 @@ class DemoSystem:
 
     def _await_url(self, name: str, url: str) -> None:
         def answers() -> bool:
-            with urlopen(url, timeout=2.0) as answer:
-                return bool(answer.status == 200)
+            try:
+                with urlopen(url, timeout=2.0) as answer:
+                    return bool(answer.status == 200)
+            except HTTPError as refusal:
+                refusal.close()
+                raise
 
         self._await(name, answers, f"{url} to answer")
 

@@ -133,7 +133,7 @@ async def test_a_cancelled_wait_has_left_the_queue_when_the_await_returns(
             await task
         assert waiting(client) == 0
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(wait(), 0.2)
+            await asyncio.wait_for(asyncio.create_task(wait()), 0.2)
         assert waiting(client) == 0
     assert held(client) == 0
 

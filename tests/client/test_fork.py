@@ -6,6 +6,7 @@ import socket
 import threading
 import time
 import traceback
+import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -18,13 +19,16 @@ from jobguard.errors import LeaseExpired, NotHolder
 from jobguard.etcd.http import _open
 from jobguard.runs.keys import Keys
 from jobguard.session import State, spare_sessions
-from jobguard.system.forks import no_fork
+from jobguard.system.forks import allow_forks_beside_threads, no_fork
 
 
 def in_child(work: Callable[[], None]) -> None:
     """Run `work` in a forked child, and fail with the exception that it raised there."""
     reader, writer = os.pipe()
-    child = os.fork()
+    # Forks in a process with threads are the subject of these tests.
+    with warnings.catch_warnings():
+        allow_forks_beside_threads()
+        child = os.fork()
     if child == 0:
         os.close(reader)
         try:

@@ -8,6 +8,7 @@ import os
 from hypothesis import HealthCheck, core, settings
 from hypothesis.internal.conjecture import providers
 from hypothesis.internal.constants_ast import Constants
+from hypothesis.internal.entropy import deterministic_PRNG
 
 SEED = int(os.environ.get("JOBGUARD_TEST_SEED", "20261124"))
 
@@ -26,3 +27,7 @@ def seed_hypothesis() -> None:
     # Hypothesis also draws the literals of all modules that are loaded, and those depend on which tests have
     # run in this process. It has no setting for that.
     providers._get_local_constants = Constants
+    # Hypothesis makes its generator at the first use, and warns unless the garbage collector sees an owner.
+    # After tests/conftest.py has frozen all objects, the collector would see none.
+    with deterministic_PRNG():
+        pass

@@ -11,6 +11,7 @@ import ssl
 import sys
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -110,6 +111,9 @@ class Node:
         try:
             with urllib.request.urlopen(f"{self.url}/health", timeout=5, context=self.context) as answer:
                 return bool(json.load(answer)["health"] == "true")
+        except urllib.error.HTTPError as refusal:
+            refusal.close()
+            return False
         except (OSError, HTTPException):
             return False
 

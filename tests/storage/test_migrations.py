@@ -13,7 +13,7 @@ from alembic import command
 from alembic.autogenerate import compare_metadata
 from alembic.config import Config
 from alembic.runtime.migration import MigrationContext
-from sqlalchemy import create_engine
+from sqlalchemy import NullPool, create_engine
 
 from jobguard_store.errors import DatabaseDamaged
 from jobguard_store.machine.commands import AlarmKind, Compact, DeleteRange, GrantLease, Put, RaiseAlarm
@@ -73,7 +73,7 @@ def migrate(path: Path, revision: str) -> None:
     """Run the migrations one after the other, up to this one."""
     config = Config()
     config.set_main_option("script_location", str(files("jobguard_migrations")))
-    with create_engine(f"sqlite:///{path}").begin() as tx:
+    with create_engine(f"sqlite:///{path}", poolclass=NullPool).begin() as tx:
         config.attributes["connection"] = tx
         command.upgrade(config, revision)
 

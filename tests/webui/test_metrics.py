@@ -190,11 +190,15 @@ def firing(prometheus: str) -> set[tuple[str, str | None]]:
 
 
 def ask(prometheus: str, path: str) -> dict[str, Any]:
+    """Return the data of Prometheus's answer, which is empty while it starts."""
     try:
         with urlopen(f"{prometheus}/{path}", timeout=10) as answer:
             data: dict[str, Any] = json.load(answer)["data"]
             return data
-    except OSError as error:
-        if isinstance(error, HTTPError) and error.code != 503:
+    except HTTPError as refusal:
+        refusal.close()
+        if refusal.code != 503:
             raise
-        return {}  # it is still starting
+        return {}
+    except OSError:
+        return {}

@@ -80,7 +80,8 @@ class Project:
         return json.loads(self._shell.stdout.readline())
 
     def sql(self, *statements: str) -> list[Any]:
-        with closing(sqlite3.connect(self.variables["TEST_DATABASE"], 60, isolation_level=None)) as database:
+        path = self.variables["TEST_DATABASE"]
+        with closing(sqlite3.connect(path, timeout=60, isolation_level=None)) as database:
             return [database.execute(each).fetchall() for each in statements][-1]
 
     def close(self) -> None:

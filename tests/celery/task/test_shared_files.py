@@ -33,7 +33,7 @@ def test_a_spawned_process_reads_what_was_written(
     with monkeypatch.context() as patched:
         patched.setattr(tempfile, "tempdir", str(tmp_path))
         if system != "Linux":
-            patched.delattr(os, "memfd_create")
+            patched.delattr(os, "memfd_create", raising=False)
             patched.setattr(os, "access", lambda *_: False)
         if system == "macOS":
             patched.setattr(os.path, "isdir", lambda _: False)
