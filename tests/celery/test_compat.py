@@ -99,7 +99,7 @@ def test_no_other_module_uses_a_private_name_of_celery() -> None:
     assert found.pop("celery/compat.py") >= {"_context", "_orig_run", "__trace__"}
     # Settings are also read without Celery, so they cannot import compat. It checks these names, too.
     assert found.pop("settings.py") == {"_state", "_tls"}
-    assert found.pop("django/periodic_tasks.py") == {"_registry"}  # of Django's admin site
+    assert found.pop("django/rights.py") == {"_registry"}  # of Django's admin site
     assert {module: names for module, names in found.items() if names} == {}
 
 
