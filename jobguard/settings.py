@@ -392,12 +392,16 @@ def with_namespace_in_use(settings: Settings) -> Settings:
     if not (written := _untrimmed(settings.namespace)):
         return settings
     from jobguard.etcd.client import EtcdClient
+    from jobguard.postgres.installing import only_reading
 
     if (key := (written, settings.endpoints)) not in _namespaces:
         _namespaces[key] = settings.namespace
         login = {name: getattr(settings, name) for name in _LOGIN}
         try:
-            with EtcdClient(settings.endpoints, timeout=min(settings.timeout, 2.0), **login) as client:
+            with (
+                EtcdClient(settings.endpoints, timeout=min(settings.timeout, 2.0), **login) as client,
+                only_reading(),
+            ):
                 _namespaces[key] = former_namespace(client, settings.namespace) or settings.namespace
         except JobguardError as error:  # a beat asks again before it leads
             logger.info("jobguard: cannot tell whether the namespace %r has data: %s", written, error)

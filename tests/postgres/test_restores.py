@@ -172,6 +172,16 @@ def test_no_request_for_a_page_creates_the_schema_but_a_change_does(client: Clie
         assert "of the site" in browser.get("/locks/").text
 
 
+def test_reading_the_settings_creates_no_schema(
+    url: str, admin: Admin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Quotes around the namespace make a process ask whether an older release has its data there."""
+    monkeypatch.setenv("JOBGUARD_ENDPOINTS", url)
+    monkeypatch.setenv("JOBGUARD_NAMESPACE", '"shop"')
+    assert Settings.from_environment().namespace == "shop"
+    assert not has_schema(admin)
+
+
 def test_the_web_uis_alarms_wait_for_the_schema(
     client: Client, admin: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,7 +13,7 @@ import pytest
 import requests
 import uvicorn
 from fastapi import FastAPI
-from flask import Flask, current_app, request
+from flask import Flask, abort, current_app, redirect, request
 from werkzeug.local import LocalProxy
 
 from jobguard import Client, observe
@@ -103,6 +103,11 @@ def test_a_wrong_answer_of_the_site_admits_no_one(
 ) -> None:
     assert create_app(client, token=TOKEN, user=lambda _: answer).test_client().get("/").status_code == 500
     assert "must return None, or a name and a role" in caplog.text
+
+
+def test_the_site_may_send_a_visitor_to_its_login(client: Client) -> None:
+    browser = create_app(client, token=TOKEN, user=lambda _: abort(redirect("/login"))).test_client()
+    assert browser.get("/runs/").location == "/login"
 
 
 def test_a_coroutine_is_refused_in_words(client: Client) -> None:
