@@ -3,6 +3,7 @@
 import errno
 import fcntl
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
@@ -303,6 +304,26 @@ def test_a_journal_that_has_forgotten_a_lost_claim_proves_nothing(
     assert worker.journal.entries() == [export]
     if not is_lost:
         stop_replicating(admin)
+    promote(admin)
+    worker.get_lease()
+    assert (RollCall(stage.client).past() is None) is is_lost
+
+
+@pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "replicated"])
+def test_a_worker_whose_journal_has_vanished_warns_and_begins_a_new_one(
+    stage: Stage, worker: Worker, admin: Admin, caplog: pytest.LogCaptureFixture, is_lost: bool
+) -> None:
+    """The new journal proves nothing about a claim from the time without one."""
+    lead(stage, 2 * 60)
+    shutil.rmtree(worker.journal.folder)
+    if is_lost:
+        stop_replicating(admin)
+    worker.finish(worker.start(1))
+    worker.replay.keep_up()
+    assert "was gone. It has begun a new one" in caplog.text
+    if not is_lost:
+        stop_replicating(admin)
+    assert [worker.start(2)] == worker.journal.entries()
     promote(admin)
     worker.get_lease()
     assert (RollCall(stage.client).past() is None) is is_lost

@@ -43,10 +43,22 @@ class ClaimJournal:
         """Make a journal that counts as in use while this process or a fork of it lives. Raises OSError."""
         store = hashlib.sha256(f"{url} {namespace}".encode()).hexdigest()[:16]
         folder = tempfile.mkdtemp(prefix=f"{_PREFIX}{store}-", dir=ROOT)
-        fcntl.flock(os.open(folder, os.O_RDONLY), fcntl.LOCK_EX)
         made = cls(Path(folder))
+        made._lock()
         made._write("coverage", Coverage())
         return made
+
+    def begin_again(self) -> None:
+        """Make an empty folder under the same name, which the pool processes know. Raises OSError.
+
+        The journal is incomplete until `cover` is called.
+        """
+        self.remove()
+        self.folder.mkdir(mode=0o700)
+        self._lock()
+
+    def _lock(self) -> None:
+        fcntl.flock(os.open(self.folder, os.O_RDONLY), fcntl.LOCK_EX)
 
     def note(self, entry: JournalEntry) -> None:
         self._write_or_give_up(_name(entry), entry)
@@ -57,10 +69,11 @@ class ClaimJournal:
     def _write_or_give_up(self, name: str, record: Record) -> None:
         try:
             self._write(name, record)
-        except FileNotFoundError:  # it was given up before
+        except FileNotFoundError:
+            # It was given up before, or has vanished. The worker's main process begins a new one.
             pass
         except OSError as error:
-            logger.warning("jobguard: this worker keeps no journal of its claims any more: %s", error)
+            logger.warning("jobguard: this worker's journal of its claims cannot be written: %s", error)
             self.remove()
 
     def _write(self, name: str, record: Record) -> None:

@@ -31,6 +31,8 @@ logger = get_logger(__name__)
 _ROUND_S = 300.0  # an ended claim stays in the journal for at least one round
 _FILES_MAX = 500  # with more, a round ends early
 _JOINS_MAX = 100
+# A full disk must not fill the log, too.
+_RENEW_S = 60.0
 _ANSWER_S = 1.0
 _REPLAYED_FOR = timedelta(minutes=10)  # after a failover; the store keeps each report for as long
 
@@ -40,6 +42,7 @@ class ClaimReplay:
         self._shared, self._coverage = shared, Coverage()
         self._failover: Failover | None = None
         self._round: tuple[float, int, list[str]] = (time.monotonic(), 0, [])  # its start, revision, files
+        self._renew_at = 0.0
         self.journal: ClaimJournal | None = None
         try:
             remove_old_journals()
@@ -65,6 +68,7 @@ class ClaimReplay:
         if self.journal is None:
             return
         client, key = self._shared.client, self._shared.keys.joins()
+        self._renew(self.journal)
         answer = client.range(key)
         seen = {cluster_name(answer.cluster_id): int(kv.version) for kv in answer.kvs}
         self._cover(latest_joins=self._coverage.latest_joins | seen)
@@ -77,6 +81,23 @@ class ClaimReplay:
             self._round = time.monotonic(), int(client.range(key).revision), ended
         self._replay_dead_workers()
 
+    def _renew(self, journal: ClaimJournal) -> None:
+        """Begin a new journal if this one is gone, as after systemd has cleaned /dev/shm at a logout."""
+        if time.monotonic() < self._renew_at or journal.coverage():
+            return
+        self._renew_at = time.monotonic() + _RENEW_S
+        try:
+            journal.begin_again()
+        except OSError as error:
+            logger.warning("jobguard: this worker's journal of its claims is gone, and stays so: %s", error)
+            return
+        # Ask for the revision after the folder is back, so that it covers each claim that was not noted.
+        revision = int(self._shared.client.range(self._shared.keys.joins()).revision)
+        self._coverage = replace(self._coverage, forgotten=revision)
+        self._round = time.monotonic(), revision, []
+        journal.cover(self._coverage)
+        logger.warning("jobguard: this worker's journal %s was gone. It has begun a new one", journal.folder)
+
     def _ended(self, journal: ClaimJournal) -> list[str]:
         """Return the files of the claims for which nothing more will be written."""
         nonces, busy = journal.names(), {report.nonce for report in self._shared.reports()}
@@ -86,7 +107,7 @@ class ClaimReplay:
     def _cover(self, **changes: object) -> None:
         if (coverage := replace(self._coverage, **changes)) != self._coverage:
             self._coverage = coverage
-            if self.journal:
+            if self.journal and self.journal.coverage():
                 self.journal.cover(coverage)
 
     def close(self) -> None:
