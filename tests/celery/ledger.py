@@ -47,6 +47,8 @@ from tests.harness.redis_broker import PATIENCE_S, is_running
 from tests.harness.stores import CHAOS_STORES, Cluster, eventually, leader_of, running
 
 TTL_S = 3.0
+RAN_MIN = 0.1
+"""More than this share of the runs must have run. A failover that loses writes may cost the others."""
 BACKLOG_MAX = 100  # copies of copies would drown whatever else there is to do
 CALM_S = 130.0  # without a fault, and nothing ends: a message that was lost twice is sent again after 120 s
 DATABASE_CALM_S = 8.0  # after a failover, the database serves nothing for five seconds
@@ -62,6 +64,7 @@ class Report:
     release: str | None = None
     faults: Counter[str] = field(default_factory=Counter)
     verdicts: Counter[str] = field(default_factory=Counter)
+    reasons: Counter[str] = field(default_factory=Counter)
     attempts: int = 0
     effects: int = 0
     copies: int = 0
@@ -79,6 +82,7 @@ class Report:
                 f"faults       {self.faults.total()} in {self.seconds:.0f} s: {faults}",
                 f"copies       {self.copies} of messages",
                 f"occurrences  {self.verdicts.total()}: {verdicts}",
+                *(f"  {count} {reason}" for reason, count in self.reasons.most_common()),
                 f"attempts     {self.attempts} started, {self.effects} effects",
                 *(f"  {error}" for error in self.errors[:20]),
                 f"calm         {self.calm_s:.0f} s until all had ended",
@@ -475,7 +479,9 @@ class Ledger:
 
     def judge(self, last: datetime, report: Report) -> None:
         dones = [done for done in self._dones() if done.job in JOBS and done.nominal <= last]
-        report.verdicts.update(str(done.verdict) for done in dones)
+        report.verdicts.update(str(done.verdict) for done in dones for _ in range(done.count))
+        report.reasons = reasons(dones)
+        report.violations += too_little_ran(dones)
         failed = [done for done in dones if done.verdict is Verdict.FAILED]
         report.errors += [f"{name_of(done)}: {done.error or done.reason}" for done in failed]
         report.violations += [f"{each} has no verdict" for each in self._open(last)]
@@ -491,6 +497,18 @@ class Ledger:
 
 def name_of(done: Done) -> str:
     return f"{done.job} {done.nominal.isoformat()}"
+
+
+def reasons(dones: Sequence[Done]) -> Counter[str]:
+    """Count the runs that did not run, by their verdict and its ground."""
+    others = (done for done in dones if done.verdict is not Verdict.RAN)
+    return Counter(f"{done.verdict}: {done.read_reason()[0]}" for done in others for _ in range(done.count))
+
+
+def too_little_ran(dones: Sequence[Done]) -> list[str]:
+    """A run that never starts cannot have an effect twice, so it proves nothing."""
+    ran, due = sum(done.verdict is Verdict.RAN for done in dones), sum(done.count for done in dones)
+    return [f"only {ran} of {due} runs ran, which proves too little"] if ran <= RAN_MIN * due else []
 
 
 def missing(dones: Sequence[Done], periods: dict[str, float]) -> list[str]:
@@ -550,7 +568,7 @@ def wrong_starts(starts: Sequence[dict[str, Any]]) -> list[str]:
 def main(
     seconds: float, seed: int | None, plant: str | None, keep: Path | None, store: str, release: str | None
 ) -> None:
-    """Beats and workers of two hosts in trouble; exits with 1 if an effect happened twice or never."""
+    """Beats and workers of two hosts in trouble; exits with 1 on any violation, or if little ran."""
     chosen = random.randrange(1 << 32) if seed is None else seed
     print(f"seed         {chosen}", flush=True)
     folder = keep or Path(tempfile.mkdtemp(prefix="jobguard-ledger-"))

@@ -6,8 +6,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from jobguard.runs.records.run import Done, Verdict
-from tests.celery.ledger import missing, run, wrong_effects, wrong_starts
+from jobguard.runs.records.run import Done, Ground, Verdict
+from tests.celery.ledger import missing, reasons, run, too_little_ran, wrong_effects, wrong_starts
 from tests.celery.ledger_outbox import STEPS, Effect
 
 NOON = datetime(2026, 11, 24, 12, tzinfo=UTC)
@@ -77,3 +77,10 @@ def test_an_attempt_that_started_twice() -> None:
     first, again = {"occurrence": "x", "n": 1}, {"occurrence": "x", "n": 2}
     assert wrong_starts([first, again]) == []
     assert wrong_starts([first, again, first]) == ["x attempt 1 started 2 times"]
+
+
+def test_a_ledger_in_which_little_ran_proves_nothing_and_says_why() -> None:
+    missed = msgspec.structs.replace(done(1, Verdict.MISSED), ground=Ground.RESTORED, count=19)
+    assert too_little_ran([done(0), missed]) == ["only 1 of 20 runs ran, which proves too little"]
+    assert reasons([done(0), missed]) == {"missed: restored": 19}
+    assert too_little_ran([done(0), done(1, Verdict.SKIPPED)]) == []
