@@ -43,11 +43,17 @@ def with_all_rows(kind: Any) -> Any:
                 raise
             raise ValueError(error) from error  # the scheduler skips a row only for this error
 
+    def disable(self: Any, model: Any) -> None:
+        # A row that is switched off for its arguments would look as if a person had disabled it.
+        if isinstance(error := sys.exception(), ValueError):
+            raise ValueError(f"its args or kwargs are not JSON ({error})")
+        kind.Entry._disable(self, model)
+
     # This class goes beneath the project's own, whose query may narrow `super().enabled_models_qs()`.
     stock = sys.modules[_LIBRARY].DatabaseScheduler
     all_rows = _subclass(stock, enabled_models_qs=lambda self: self.Model.objects.enabled())
     bases = (all_rows,) if kind is stock else (kind, all_rows)
-    return _subclass(*bases, Entry=_subclass(kind.Entry, __init__=entry))
+    return _subclass(*bases, Entry=_subclass(kind.Entry, __init__=entry, _disable=disable))
 
 
 def _subclass(base: type, *more: type, **members: Any) -> type:

@@ -286,14 +286,16 @@ def test_a_bad_row_is_named_and_affects_no_other(project: Make) -> None:
     shop.leading_beat()
     shop.wait_for_runs("work")
 
-    assert until(lambda: shop.concern("not sent"), "status says so").headline == "No beat sends 2 entries"
-    assert shop.django("row('no json').get().enabled") is False  # by django-celery-beat itself
+    assert until(lambda: shop.concern("not sent"), "status says so").headline == "No beat sends 3 entries"
+    assert "its args or kwargs are not JSON" in shop.concern("not sent").text
+    assert observe.status(shop.client).state == "trouble"
     code, said = shop.command("doctor")
     assert (code, " bad: " in said, " odd: " in said) == (1, True, True)
 
     shop.django("CrontabSchedule.objects.update(hour='23'), row('odd').update(headers='{}')")
+    shop.django("row('no json').update(kwargs='{}')")
     until(lambda: not shop.concern("not sent"), "status is content")
-    assert set(shop.stored()) == {"bad", "odd", "work"}
+    assert set(shop.stored()) == {"bad", "no json", "odd", "work"}
 
 
 def test_while_the_database_is_down_the_jobs_keep_running_also_under_the_next_leader(project: Make) -> None:
