@@ -10,6 +10,8 @@ follow this state machine:
 A job also looks healthy while its late run has only just started, after an operator has stopped its hanging
 run, while its late run waits for another one, and while it is paused. None of that is a recovery.
 
+Invariant: an alarm covers only the jobs that its messages have named.
+
 Invariant: an incident about jobs ends only when each has succeeded, has been disabled or removed, or an
 operator has closed its problem. If the jobs fail often, it ends with their episodes (`health.episode`).
 """
@@ -22,6 +24,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from jobguard.observe.health.attention import narrowed
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.lateness import LATE
@@ -29,10 +32,13 @@ from jobguard.observe.ids import occurrence_of
 from jobguard.observe.problems import ALARM, DISMISSIBLE, FAILURES, KINDS, STORE, Kind
 from jobguard.runs.keys import REPEATS
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Sighting
+from jobguard.runs.records.run import Verdict
 
 QUIET = timedelta(seconds=5)
 """A new cause is reported when no job has joined it for so long, or else after `GATHER_MAX`."""
 GATHER_MAX = timedelta(minutes=1)
+JOINED = timedelta(minutes=2)
+"""Jobs that join a reported cause get a message of their own, but not sooner than this after the last one."""
 RESTART = timedelta(seconds=30)
 """A problem of the beats or the store must last so long, because a deploy restarts them."""
 REMIND = timedelta(days=1)
@@ -42,6 +48,7 @@ AGAIN = timedelta(hours=1)
 
 
 _CLOCKS = timedelta(seconds=2)  # how exactly two processes know the store's time
+_NOT_YET = (*LATE, Kind.STOPPED.state)
 _CLOSED_AT_ONCE = 20  # so that a step fits into a transaction
 
 
@@ -91,12 +98,8 @@ def changes(
     """
     lasting = {}
     for key, last in reported.items():
-        recovered = (
-            has_recovered(jobs[name], seen, unended) and not (last.fails_often and _still_fails(jobs[name]))
-            for name, seen in last.jobs.items()
-            if name in jobs
-        )
-        if not last.is_hidden and (all(recovered) if last.jobs else key not in present):
+        recovered = _have_recovered(last.jobs, jobs, unended, fails_often=last.fails_often)
+        if not last.is_hidden and (recovered if last.jobs else key not in present):
             yield key, Transition.RECOVERED
         else:
             lasting[key] = last
@@ -125,7 +128,8 @@ def event_of(job: JobHealth) -> str:
 def is_alarming(job: JobHealth) -> bool:
     """Whether a job has a problem that is worth an alarm. `alert_after` counts only runs that have ended."""
     is_tolerated = job.kind and job.kind.is_verdict and max(job.failed_in_a_row, 1) < job.about.alert_after
-    return bool(event_of(job)) and not is_tolerated and not job.silenced_until
+    can_wait = (is_tolerated or job.kind is Kind.STOPPED) and not job.must_alarm
+    return bool(event_of(job)) and not can_wait and not job.silenced_until
 
 
 def has_recovered(job: JobHealth, seen: Sighting, unended: Container[str]) -> bool:
@@ -145,8 +149,14 @@ def has_recovered(job: JobHealth, seen: Sighting, unended: Container[str]) -> bo
     return job.succeeded_at is not None and job.succeeded_at > seen.at
 
 
-def _still_fails(job: JobHealth) -> bool:
-    return job.fails_often and not job.disabled
+def _have_recovered(
+    seen: Mapping[str, Sighting], jobs: Mapping[str, JobHealth], unended: Container[str], *, fails_often: bool
+) -> bool:
+    return all(
+        has_recovered(job, seen[job.job], unended)
+        and not (fails_often and job.fails_often and not job.disabled)
+        for job in (jobs[name] for name in seen if name in jobs)
+    )
 
 
 def is_closed(job: JobHealth, reported_at: datetime) -> bool:
@@ -173,7 +183,7 @@ class Alert:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """Report that a cause is over."""
+    """Report that a cause is over for the jobs of this alarm."""
 
     alarm: Alarm
 
@@ -198,13 +208,11 @@ class Causes:
     """Decides the steps for the cards of the first page, and remembers those that are not reported yet.
 
     A new cause is reported once no more jobs are joining it, so that the message names them all. Jobs that
-    join later add no message, but they must recover, too. If their problem outlasts that of the reported jobs
-    by a minute, it is a new cause.
+    join later get a message of their own. The jobs of each message get their all-clear together.
     """
 
     def __init__(self) -> None:
         self._gathering: dict[str, _Gathering] = {}
-        self._ending: dict[str, datetime] = {}  # since when only newcomers have had each cause
 
     def steps(
         self,
@@ -223,8 +231,7 @@ class Causes:
         before, self._gathering = self._gathering, {}
         alarming = {concern.cause: (concern, names) for concern, names in _alarming(concerns, jobs)}
         system = [each for each, names in alarming.values() if not names and each.kind not in DISMISSIBLE]
-        troubled = {name for _, names in alarming.values() for name in names}
-        ending = {cause: _without_newcomers(each, troubled) for cause, each in alarms.items()}
+        alarms = {cause: _only_named(each) for cause, each in alarms.items()}
         reported = {
             cause: Reported(
                 each.at,
@@ -234,34 +241,32 @@ class Causes:
                 is_hidden=_is_hidden(each, system, settled),
                 fails_often=each.kind == Kind.FAILS_OFTEN,
             )
-            for cause, each in ending.items()
+            for cause, each in alarms.items()
         }
         present = {
             cause: Present(cause, _runs(names, jobs), _is_muted(concern, names, jobs))
             for cause, (concern, names) in alarming.items()
         }
         found = list(changes(reported, present, jobs, unended, now, REMIND))
-        # After a backlog, the newcomers recover a moment after the others. They need no alarm of their own.
-        self._ending = {
-            cause: self._ending.get(cause, now)
-            for cause, change in found
-            if change is Transition.RECOVERED
-            and cause in alarming
-            and ending[cause].jobs != alarms[cause].jobs
-        }
-        awaited = {cause for cause, since in self._ending.items() if now - since < GATHER_MAX}
-        found = [(cause, change) for cause, change in found if cause not in awaited]
-        over = {cause: ending[cause] for cause, change in found if change is Transition.RECOVERED}
+        over = {cause: alarms[cause] for cause, change in found if change is Transition.RECOVERED}
         lingering = [each for cause, each in alarms.items() if cause not in alarming and cause not in over]
         steps = list(_recoveries([*over.values()]))
+        for cause in (each for each in alarms if each not in over and not reported[each].is_hidden):
+            if step := _partial_recovery(alarms[cause], jobs, unended):
+                steps.append(step)
+        changed = {step.keep.cause for step in steps if step.keep}
         for cause, change in found[len(over) :]:
             concern, names = alarming[cause]
-            if change is not Transition.NEW:
-                steps += _follow_up(
-                    alarms[cause], concern, names, jobs, now, again=change is Transition.REPEATED
-                )
-            elif (settled or concern.state not in LATE) and self._has_gathered(before, concern, names, now):
-                steps += _first_report(concern, names, jobs, lingering, now)
+            if cause in changed or not (settled or concern.state not in _NOT_YET):
+                continue
+            if change is Transition.NEW:
+                if self._has_gathered(before, concern, names, now):
+                    steps += _first_report(concern, names, jobs, lingering, now)
+            elif new := _newcomers(alarms[cause], concern, names, jobs):
+                if self._has_gathered(before, concern, new, now) and now - _last_at(alarms[cause]) >= JOINED:
+                    steps.append(_joined(alarms[cause], concern, new, jobs, now))
+            elif change is Transition.REPEATED:
+                steps.append(_reminder(alarms[cause], concern, names, jobs, now))
         return steps
 
     def _has_gathered(
@@ -323,6 +328,7 @@ def _first_report(
         at=now,
         runs=_runs(names, jobs),
         jobs=_sightings(names[:JOBS_KEPT], jobs, now),
+        entries=concern.jobs if concern.kind is Kind.NOT_SENT else [],
     )
     yield AlarmChange(alarm, [each.cause for each in replaced], Alert(concern, names, again=False))
 
@@ -332,42 +338,91 @@ def _stands_for(alarm: Alarm, job: JobHealth, now: datetime) -> bool:
 
     A job may fail with two errors in turn, or with another one each time. Only a new error is news.
     """
-    if job.job not in alarm.jobs:
+    if not _covers(alarm, job):
         return False
     if not (job.episode and job.kind in FAILURES):
         return now - alarm.at < AGAIN
     return now - alarm.at < REMIND and (job.episode.new_since or alarm.at) <= alarm.at
 
 
-def _follow_up(
-    alarm: Alarm,
-    concern: Concern,
-    names: Sequence[str],
-    jobs: Mapping[str, JobHealth],
-    now: datetime,
-    *,
-    again: bool,
-) -> Iterator[AlarmChange]:
-    """Add the jobs that have joined a reported cause, and repeat its message if that is due."""
-    new = _sightings(
-        [name for name in names if name not in alarm.jobs][: JOBS_KEPT - len(alarm.jobs)], jobs, now
-    )
-    grown = replace(alarm, jobs=alarm.jobs | new) if new else alarm
-    if again:
-        reported = replace(grown, at=now, runs=_runs(names, jobs), headline=concern.headline)
-        yield AlarmChange(reported, report=Alert(concern, names, again=True))
-    elif grown is not alarm:
-        yield AlarmChange(grown)
+def _covers(alarm: Alarm, job: JobHealth) -> bool:
+    """Whether an alarm has named a job's present problem, and not one from which the job has recovered."""
+    if (seen := alarm.jobs.get(job.job)) is None:
+        return False
+    is_another = job.since and job.succeeded_at and seen.at < job.succeeded_at <= job.since
+    return alarm.kind == Kind.FAILS_OFTEN or not is_another
 
 
-def _sightings(names: Sequence[str], jobs: Mapping[str, JobHealth], now: datetime) -> dict[str, Sighting]:
-    return {name: Sighting(at=now, run_id=jobs[name].run_id, since=jobs[name].since) for name in names}
+def _newcomers(
+    alarm: Alarm, concern: Concern, names: Sequence[str], jobs: Mapping[str, JobHealth]
+) -> list[str]:
+    """Return the jobs with an alarm's cause that it does not cover. A full alarm stands for all jobs."""
+    if concern.kind is Kind.NOT_SENT:
+        return [name for name in concern.jobs if name not in alarm.entries]
+    return [name for name in names if len(alarm.jobs) < JOBS_KEPT and not _covers(alarm, jobs[name])]
 
 
-def _without_newcomers(alarm: Alarm, troubled: set[str]) -> Alarm:
-    """Leave out the `troubled` jobs that joined after the last message. They can get their own."""
-    jobs = {name: seen for name, seen in alarm.jobs.items() if seen.at <= alarm.at or name not in troubled}
-    return replace(alarm, jobs=jobs)
+def _last_at(alarm: Alarm) -> datetime:
+    return max([alarm.at, *(each.at for each in alarm.jobs.values())])
+
+
+def _joined(
+    alarm: Alarm, concern: Concern, new: Sequence[str], jobs: Mapping[str, JobHealth], now: datetime
+) -> AlarmChange:
+    if not concern.is_about_jobs:
+        grown = replace(alarm, at=now, headline=concern.headline, entries=concern.jobs)
+        return AlarmChange(grown, report=Alert(concern, [], again=False))
+    theirs = narrowed(concern, [jobs[name] for name in new])
+    seen = _sightings(new[: JOBS_KEPT - len(alarm.jobs)], jobs, now, theirs.headline)
+    return AlarmChange(replace(alarm, jobs=alarm.jobs | seen), report=Alert(theirs, new, again=False))
+
+
+def _reminder(
+    alarm: Alarm, concern: Concern, names: Sequence[str], jobs: Mapping[str, JobHealth], now: datetime
+) -> AlarmChange:
+    headline = alarm.headline if any(each.headline for each in alarm.jobs.values()) else concern.headline
+    reminded = replace(alarm, at=now, runs=_runs(names, jobs), headline=headline)
+    return AlarmChange(reminded, report=Alert(concern, names, again=True))
+
+
+def _partial_recovery(
+    alarm: Alarm, jobs: Mapping[str, JobHealth], unended: Container[str]
+) -> AlarmChange | None:
+    """End an alarm for the jobs of one of its messages, if they have recovered before the others."""
+    messages: dict[datetime | None, dict[str, Sighting]] = {}
+    for name, seen in alarm.jobs.items():
+        messages.setdefault(seen.at if seen.headline else None, {})[name] = seen
+    fails_often = alarm.kind == Kind.FAILS_OFTEN
+    for named in messages.values():
+        if len(messages) > 1 and _have_recovered(named, jobs, unended, fails_often=fails_often):
+            rest = {name: seen for name, seen in alarm.jobs.items() if name not in named}
+            return AlarmChange(replace(alarm, jobs=rest), report=Recovery(_about(alarm, named)))
+    return None
+
+
+def _about(alarm: Alarm, named: dict[str, Sighting]) -> Alarm:
+    """Return an alarm as it was sent for the first of these jobs."""
+    first = min(named.values(), key=lambda each: each.at, default=None)
+    if first is None or not first.headline:
+        return replace(alarm, jobs=named)
+    subject = f"{len(named)} jobs" if len(named) > 1 else min(named)
+    return replace(alarm, jobs=named, headline=first.headline, subject=subject, began=first.at)
+
+
+def _sightings(
+    names: Sequence[str], jobs: Mapping[str, JobHealth], now: datetime, headline: str = ""
+) -> dict[str, Sighting]:
+    def sighting(job: JobHealth) -> Sighting:
+        before = job.ended.get(Verdict.SKIPPED, 0) - job.skipped
+        return Sighting(at=now, run_id=job.run_id, since=job.since, headline=headline, skipped=before)
+
+    return {name: sighting(jobs[name]) for name in names}
+
+
+def _only_named(alarm: Alarm) -> Alarm:
+    """Leave out the jobs that a build before 0.6.0 has added to an alarm without a message."""
+    named = {name: seen for name, seen in alarm.jobs.items() if seen.headline or seen.at <= alarm.at}
+    return replace(alarm, jobs=named or alarm.jobs)
 
 
 def _is_muted(concern: Concern, names: Sequence[str], jobs: Mapping[str, JobHealth]) -> bool:
@@ -397,7 +452,9 @@ def _recoveries(over: Sequence[Alarm]) -> Iterator[AlarmChange]:
         # A dismissed warning ends although nothing may have been fixed.
         is_news = alarm.state not in DISMISSIBLE and not (len(alarm.jobs) == 1 and covered >= {*alarm.jobs})
         covered |= {*alarm.jobs}
-        yield AlarmChange(close=[alarm.cause], report=Recovery(alarm) if is_news else None)
+        yield AlarmChange(
+            close=[alarm.cause], report=Recovery(_about(alarm, alarm.jobs)) if is_news else None
+        )
 
 
 def _runs(names: Sequence[str], jobs: Mapping[str, JobHealth]) -> str:

@@ -16,20 +16,18 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from jobguard.alarms.incidents import Alert, Recovery, is_closed
-from jobguard.alarms.plain_text import LONG_LINE_MAX, pasteable, plain, plain_url
-from jobguard.alarms.reports import Report, Undone
+from jobguard.alarms.plain_text import pasteable, plain, plain_url
+from jobguard.alarms.reports import Report, usual_zone
 from jobguard.alarms.shell import Shell
-from jobguard.observe.health.attention import NAME_MAX, as_argument
+from jobguard.alarms.undone_text import account_lines, how_to_repeat, runs_text, what_stays_undone
+from jobguard.observe.health.attention import NAME_MAX
 from jobguard.observe.health.concern import Acknowledged, Concern
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.undone import described
 from jobguard.observe.ids import job_id
 from jobguard.observe.problems import ANY_APP, NEVER_RECOVER, Kind
-from jobguard.observe.wording import clock, duration
-from jobguard.runs.keys import stamp
+from jobguard.observe.wording import clock, duration, in_zone
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Message
 from jobguard.runs.records.schedule import NAME_BYTES_MAX
-from jobguard.runs.setbacks import What
 from jobguard.system.manual import manual_folder
 
 PAGE = "docs/when-an-alarm-comes.md"
@@ -37,7 +35,7 @@ NO_STORE = "no store"
 """The page has a section for each kind of problem, and this one for a sender that cannot use the store."""
 
 _TITLE_MAX = 200
-_JOBS_NAMED, _OTHERS_NAMED, _MESSAGES_NAMED = 12, 3, 30
+_JOBS_NAMED, _OTHERS_NAMED, _MESSAGES_NAMED, _NOTED = 12, 3, 30, 6
 
 
 def link(ui_url: str | None, job: str = "", run_id: str = "") -> str:
@@ -56,42 +54,43 @@ class Writer:
     ui_url: str | None
     shell: Shell | None = None
 
-    def message(
-        self,
-        report: Alert | Recovery,
-        jobs: Mapping[str, JobHealth],
-        now: datetime,
-        undone: Undone | None = None,
-    ) -> Message:
+    def message(self, report: Alert | Recovery, jobs: Mapping[str, JobHealth], now: datetime) -> Message:
         if isinstance(report, Recovery):
-            seen = report.alarm.jobs
+            seen, undone = report.alarm.jobs, what_stays_undone(report.alarm, jobs)
             by_operator = any(name in jobs and is_closed(jobs[name], seen[name].at) for name in seen)
             if by_operator or _never_recovers(report.alarm):
                 closed = self.closed(report.alarm, now, by_operator=by_operator)
-                return replace(closed, body="\n".join((closed.body, *_undone(undone or {}, jobs))))
+                return replace(closed, body=f"{closed.body}\n{undone}".strip(), gist=undone)
             ending = "Recovered" if _has_succeeded(report.alarm, jobs) else "Disabled or removed"
             title = f"{ending}: {_headline(report.alarm)}"
-            lines = self._recovery(report.alarm, undone or {}, jobs, now)
-            return self._message(report.alarm.cause, "success", title, lines, now)
+            lines = self._recovery(report.alarm, undone, jobs, now)
+            return replace(self._message(report.alarm.cause, "success", title, lines, now), gist=undone)
         concern = report.concern
         title = f"Still: {concern.headline}" if report.again else concern.headline
         message = self._message(concern.cause, "failure", title, self._problem(report, jobs), now)
-        return replace(message, link=link(self.ui_url, concern.job, concern.run_id))
+        gist = f"Jobs: {_some(concern.jobs, _JOBS_NAMED)}" if concern.jobs and not concern.job else ""
+        return replace(message, link=link(self.ui_url, concern.job, concern.run_id), gist=gist)
 
     def report(self, report: Report, jobs: Mapping[str, JobHealth], now: datetime) -> Message:
-        undone = [each for setbacks in report.undone.values() for each in setbacks]
-        whose = next(iter(report.undone)) if len(report.undone) == 1 else f"{len(report.undone):,} jobs"
-        if not report.is_daily:
-            missed = sum(each.runs for each in undone if each.what == What.MISSED)
-            title = f"The beat plans jobs again, but has missed {_runs(missed)} of {whose}"
+        accounts, zone = report.accounts, usual_zone(jobs)
+        whose = accounts[0].job if len(accounts) == 1 else f"{len(accounts):,} jobs"
+        undone = sum(each.undone for each in accounts)
+        if report.period is None:
+            title = f"The beat plans jobs again, but has missed {runs_text(undone)} of {whose}"
         elif undone:
-            title = f"Daily report: {_runs(sum(each.runs for each in undone))} of {whose} went wrong"
+            title = f"Daily report: {runs_text(undone)} of {whose} {'is' if undone == 1 else 'are'} undone"
+        elif accounts:
+            title = f"Daily report: {whose} needed a rerun"
         else:
             title = f"Daily report: {report.concerns[0].headline}"
-        lines = [*_undone(report.undone, jobs), *(_noted(each) for each in report.concerns[:_JOBS_NAMED])]
-        lines += ["There is more. See: jobguard status"] if report.concerns[_JOBS_NAMED:] else []
-        lines += _how_to_repeat(report.undone, jobs)
-        return self._message(f"report {now.isoformat()}", "info", title, [*lines, *self._link("Web UI")], now)
+        lines = [
+            *account_lines(report, jobs, zone),
+            *(_noted(each, zone) for each in report.concerns[:_NOTED]),
+        ]
+        lines += ["There is more. See: jobguard status"] if report.concerns[_NOTED:] else []
+        lines += how_to_repeat({each.job: each.setbacks for each in accounts}, jobs)
+        lines += self._link("Web UI")
+        return replace(self._message(f"report {now.isoformat()}", "info", title, lines, now), is_report=True)
 
     def acknowledged(self, alarm: Alarm, seen: Acknowledged, now: datetime) -> Message:
         lines = [f"Acknowledged by {plain(seen.by, 100)}. This alarm is not repeated."]
@@ -114,7 +113,9 @@ class Writer:
         """Sum up the rest of a burst, by the latest title of each subject. Open problems come first."""
         latest = sorted({each.subject: each for each in messages}.values(), key=lambda m: m.kind != "failure")
         lines = ["These came too quickly to be sent one by one. See: jobguard status", *self._link("Web UI")]
-        lines += [each.title for each in latest[:_MESSAGES_NAMED]]
+        lines += [
+            f"{each.title}. {each.gist}" if each.gist else each.title for each in latest[:_MESSAGES_NAMED]
+        ]
         lines += [f"and {len(latest) - _MESSAGES_NAMED} more"] if latest[_MESSAGES_NAMED:] else []
         title, now = f"{len(messages)} more messages", max(each.at for each in messages)
         return replace(self._message("burst", latest[0].kind, title, lines, now), id=messages[0].id)
@@ -162,7 +163,9 @@ class Writer:
     def _problem(self, report: Alert, jobs: Mapping[str, JobHealth]) -> Iterator[str]:
         concern = report.concern
         named = [jobs[name] for name in report.jobs]
-        yield f"What happened: {plain(concern.text)}"
+        zones = {jobs[name].zone for name in concern.jobs if name in jobs}
+        zone = min(zones) if len(zones) == 1 else usual_zone(jobs)
+        yield f"What happened: {plain(in_zone(concern.text, zone, zones, keep=concern.error))}"
         if concern.fix:
             app = f"celery -A {shlex.quote(self.shell.app)} " if self.shell and self.shell.app else ANY_APP
             yield f"What to do: {pasteable(concern.fix.replace(ANY_APP, app))}"
@@ -186,12 +189,13 @@ class Writer:
         for each in [job for job in named if job.about.description][:_OTHERS_NAMED]:
             yield f"About {plain(each.job, NAME_BYTES_MAX)}: {plain(each.about.description)}"
         if concern.since:
-            zones = {jobs[name].zone for name in concern.jobs if name in jobs}
-            yield f"Since: {clock(concern.since, zones.pop() if len(zones) == 1 else 'UTC', with_date=True)}"
+            yield f"Since: {clock(concern.since, zone, with_date=True)}"
         if self.ui_url:
             yield f"Acknowledge: {link(self.ui_url)}problems/{quote(concern.cause, safe='')}"
         else:
             yield from self._help(concern.kind)
+        if others := [name[:NAME_MAX] for name in report.jobs if name not in concern.jobs[:_JOBS_NAMED]]:
+            yield f"The other jobs: {_some(others, JOBS_KEPT)}"
 
     def _help(self, section: str) -> Iterator[str]:
         if shell := self.shell:
@@ -202,26 +206,24 @@ class Writer:
         yield f"Manual: {plain(str(page))}#{section.replace(' ', '-')}"
 
     def _recovery(
-        self, alarm: Alarm, undone: Undone, jobs: Mapping[str, JobHealth], now: datetime
+        self, alarm: Alarm, undone: str, jobs: Mapping[str, JobHealth], now: datetime
     ) -> Iterator[str]:
         took = duration((now - alarm.began).total_seconds())
-        repeat = [*_how_to_repeat(undone, jobs)]
         if not _has_succeeded(alarm, jobs):
             yield f"This is no recovery: no run has succeeded. The alarm ends {took} after it began."
         elif alarm.kind == Kind.FAILS_OFTEN:
             yield "No run has failed for a day."
-        elif repeat:
+        elif undone:
             yield f"{'Later runs succeed' if alarm.jobs else 'Jobs run again'}, {took} after the first alarm."
         else:
             yield f"The problem is over, {took} after the first alarm."
-        if repeat:
-            yield "This work is still undone:"
-        yield from (*_undone(undone, jobs), *repeat)
+        if undone:
+            yield undone
         if disabled := [name for name in alarm.jobs if name in jobs and jobs[name].disabled]:
             yield f"Disabled: {_some(disabled, _JOBS_NAMED)}"
         succeeded = [name for name in alarm.jobs if name in jobs and not jobs[name].disabled]
-        if succeeded and not (repeat and len(alarm.jobs) == 1):  # that would read as if its work was done
-            label = "Later runs have succeeded" if repeat else "Succeeded"
+        if succeeded and not (undone and len(alarm.jobs) == 1):  # that would read as if its work was done
+            label = "Later runs have succeeded" if undone else "Succeeded"
             label += ", among others" * (len(alarm.jobs) >= JOBS_KEPT)
             yield f"{label}: {_some(succeeded, _JOBS_NAMED)}"
         if removed := [name for name in alarm.jobs if name not in jobs]:
@@ -233,45 +235,10 @@ class Writer:
             yield f"{label}: {link(self.ui_url, job, run_id)}"
 
 
-def _undone(undone: Undone, jobs: Mapping[str, JobHealth]) -> Iterator[str]:
-    """Yield a line for each job. Jobs with few setbacks come first, because a flaky job's are no surprise."""
-    names = sorted(undone, key=lambda job: (sum(each.runs for each in undone[job]), job))
-    for job in names[:_MESSAGES_NAMED]:
-        yield f"{plain(job, NAME_BYTES_MAX)}: {plain(described(undone[job], jobs[job].zone), LONG_LINE_MAX)}."
-    if others := names[_MESSAGES_NAMED:]:
-        yield f"Also: {_some(others, _MESSAGES_NAMED)}"
-
-
-def _how_to_repeat(undone: Undone, jobs: Mapping[str, JobHealth]) -> Iterator[str]:
-    left = [(job, each) for job, setbacks in undone.items() for each in setbacks if each.what != What.RERUN]
-    if not left:
-        return
-    (job, first), *others = left
-    name, due = as_argument(job), stamp(first.due)
-    if all(jobs[each].by_hosts for each, _ in left):  # no beat can repeat their runs
-        steps = "start the work again on a host, a command with --again"
-    elif others or first.runs > 1:
-        name = name if len(undone) == 1 else "JOB"
-        steps = f"jobguard runs list --job {name.removeprefix('-- ')} has the runs, and "
-        steps += f"jobguard runs again {name} DUE repeats one"
-    elif first.what in (What.SUBTASKS, What.UNKNOWN):  # a repeat could do some work twice
-        steps = f"jobguard runs show {name} {due} has the details"
-    else:
-        steps = f"jobguard runs again {name} {due}"
-    yield f"If later runs do not make up for it: {pasteable(steps)}"
-
-
-def _noted(concern: Concern) -> str:
+def _noted(concern: Concern, zone: str) -> str:
     if seen := concern.acknowledged:
         return f"Still open, and acknowledged by {plain(seen.by, 100)}: {plain(concern.headline)}."
-    if concern.kind is Kind.FAILS_OFTEN:  # the lines of its jobs have the error
-        names = "" if concern.job else f": {_some(concern.jobs, _JOBS_NAMED)}"
-        return f"{plain(concern.headline)}{names}."
-    return f"{plain(concern.headline)}. {plain(concern.text)}"
-
-
-def _runs(count: int) -> str:
-    return f"{count:,} run{'s' * (count != 1)}"
+    return f"{plain(concern.headline)}. {plain(in_zone(concern.text, zone, keep=concern.error))}"
 
 
 def _headline(alarm: Alarm) -> str:

@@ -7,6 +7,7 @@ import re
 import socket
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, time
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -15,7 +16,7 @@ from jobguard.alarms import reports
 from jobguard.alarms.incidents import AlarmChange, Alert, Causes, Recovery
 from jobguard.alarms.message_text import Writer
 from jobguard.alarms.outbox import BURST, BURST_WINDOW, Outbox, write
-from jobguard.alarms.reports import Report, Undone
+from jobguard.alarms.reports import Report
 from jobguard.alarms.services import services
 from jobguard.alarms.shell import own_shell
 from jobguard.alarms.silence import without_silenced
@@ -27,9 +28,10 @@ from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import END_IF_ACKNOWLEDGED, Kind
 from jobguard.observe.reader import Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
+from jobguard.observe.views.accounts import Period, accounts
 from jobguard.observe.views.overview import Overview
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.alarm import NOTIFY, Alarm, Message, Named
+from jobguard.runs.records.alarm import NOTIFY, Alarm, LastReports, Message
 from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.transaction_parts import TOGETHER, Fence
 from jobguard.settings import Settings
@@ -50,7 +52,7 @@ class Notify:
         self._client, self._keys = client, Keys(client.namespace)
         self._stored = RecordsByJob(self._keys, "alarms", Alarm)
         self._open: dict[str, Alarm] = {}  # the same, with the changes of the current round
-        self._named_key, self._named = self._keys.key("named-setbacks"), Named(reported_at=datetime.now(UTC))
+        self._reports_key = self._keys.key("named-setbacks")
         self._report_at = settings.daily_report
         self._writer = Writer(client.namespace, settings.ui_url, own_shell(settings, client))
         self._causes, self._fence = Causes(), Fence(b"", 0)
@@ -67,15 +69,12 @@ class Notify:
     def write_news(self, view: Overview, fence: Fence, *, settled: bool) -> None:
         if fence != self._fence:  # what this process saw in an earlier term may have ended since
             self._causes, self._fence = Causes(), fence
-        (named,) = read_again(Reader(self._client), [self._stored], self._named_key).ranges
+        (reported,) = read_again(Reader(self._client), [self._stored], self._reports_key).ranges
         self._open = {  # 0.2.0 sent each alarm to all receivers, and named no incident
             cause: each if each.incident else replace(each, incident=cause, receivers=[*self._tags])
             for cause, each in self._stored.records.items()
         }
         concerns, jobs = view.attention, {each.job: each for each in view.health}
-        due = reports.last_due(self._report_at or time(), jobs, view.at)
-        stored = first_readable(named, Named)
-        self._named = stored or Named(reported_at=due)
         for step in without_silenced([*self._open.values()], jobs):
             self._write(self._carry_out(step, jobs, view.at))
         for step in self._causes.steps(
@@ -84,18 +83,25 @@ class Notify:
             self._write(self._carry_out(step, jobs, view.at))
         for concern in concerns:
             if concern.cause in self._open:
-                self._write(self._notify_new_owners(concern, jobs, view.at))
                 self._write(self._announce_acknowledgement(concern, view.at))
-        if not settled or any(each.kind is Kind.ALL_GONE for each in concerns):
-            return  # a report would lack the jobs, which may come back
-        alarms = self._open.values()
-        if report := reports.after_outage(self._named, jobs, alarms, view.at):
-            self._write(self._send_report(report, jobs, view.at))  # first, or the daily one would bury it
-        elif self._named.reported_at < due:
-            report = reports.daily(self._named, concerns, jobs, alarms) if self._report_at else None
-            self._write(self._send_report(report or Report({}, is_daily=True), jobs, view.at))
-        elif stored is None:  # so that the next report is due, also after a restart
-            self._write([self._note_named({}, view.at)])
+        # Otherwise a report would take the jobs for removed, although they may come back.
+        if settled and not any(each.kind is Kind.ALL_GONE for each in concerns):
+            self._write(self._reports(first_readable(reported, LastReports), view, jobs))
+
+    def _reports(self, stored: LastReports | None, view: Overview, jobs: Jobs) -> Iterator[RequestOp]:
+        due = reports.last_due(self._report_at or time(), jobs, view.at)
+        last = stored or LastReports(reported_at=due)
+        if report := reports.after_outage(jobs, last.outage_at or last.reported_at, view.at):
+            yield from self._send_report(report, jobs, view.at)
+            last = replace(last, outage_at=view.at)
+        elif last.reported_at < due:
+            period, revision = Period(last.reported_at, due, last.revision), view.revision
+            if self._report_at:
+                found, revision = accounts(Reader(self._client), period, partial(reports.is_reported, jobs))
+                yield from self._send_report(reports.daily(period, found, view.attention), jobs, view.at)
+            last = replace(last, reported_at=due, revision=revision)
+        if last != stored:
+            yield put_op(self._reports_key, encode(last))
 
     def report_store(self, error: str) -> None:
         self._send_unstored(self._writer.about_store(socket.gethostname(), error, datetime.now(UTC)))
@@ -116,16 +122,16 @@ class Notify:
                 chosen = self._chosen_by(step.report.jobs, jobs)
                 alarm = replace(alarm, receivers=sorted({*alarm.receivers, *chosen}))
                 yield from self._put(self._writer.message(step.report, jobs, now), alarm, chosen)
+            elif isinstance(step.report, Recovery):
+                # Other jobs still have the problem, so its incident stays open.
+                chosen = self._chosen_by([*step.report.alarm.jobs], jobs)
+                readers = [name for name in chosen if name in alarm.receivers and name not in self._on_call]
+                yield from self._put(self._writer.message(step.report, jobs, now), alarm, readers)
             yield self._keep(alarm)
         for each in closed:
             notified = self._notified(each)
             if isinstance(step.report, Recovery):
-                undone = reports.left_by(step.report.alarm, self._named, jobs, self._open.values())
-                yield from self._put(self._writer.message(step.report, jobs, now, undone), each, notified)
-                # What only an on-call service has got, or only other owners, stays for the report.
-                told = {job: undone[job] for job in undone if {*self._readers_of(job, jobs)} <= {*notified}}
-                if told:
-                    yield self._note_named(told, now)
+                yield from self._put(self._writer.message(step.report, jobs, now), each, notified)
             else:  # that is no news for people, but its incidents must be resolved
                 on_call = [name for name in notified if name in self._on_call]
                 yield from self._put(self._writer.closed(each, now), each, on_call)
@@ -141,26 +147,13 @@ class Notify:
             for name in self._readers_of(job, jobs):
                 theirs.setdefault(name, set()).add(job)
         for name, names in theirs.items():
-            yield self._outboxes[name].put(self._writer.report(report.about(names), jobs, now))
-        yield self._note_named(report.undone, now, is_daily=report.is_daily)
+            if (part := report.about(names)).is_worth_sending:
+                yield self._outboxes[name].put(self._writer.report(part, jobs, now))
 
     def _readers_of(self, job: str, jobs: Jobs) -> list[str]:
         """Return the receivers of a job's reports. No report wakes a person who is on call."""
         tags = {name: tags for name, tags in self._tags.items() if name not in self._on_call}
         return receivers_of([jobs[job].about.owner] if job in jobs else (), tags)
-
-    def _note_named(self, undone: Undone, now: datetime, *, is_daily: bool = False) -> RequestOp:
-        self._named = reports.including(self._named, undone, now, is_daily=is_daily)
-        return put_op(self._named_key, encode(self._named))
-
-    def _notify_new_owners(self, concern: Concern, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
-        """Send an open alarm to the receivers of jobs that have joined it since its last message."""
-        alarm = self._open[concern.cause]
-        names = [name for name in concern.jobs if name in alarm.jobs]
-        new = [name for name in self._chosen_by(names, jobs) if name not in alarm.receivers]
-        if names and new:
-            yield from self._put(self._writer.message(Alert(concern, names, False), jobs, now), alarm, new)
-            yield self._keep(replace(alarm, receivers=sorted([*alarm.receivers, *new])))
 
     def _announce_acknowledgement(self, concern: Concern, now: datetime) -> Iterator[RequestOp]:
         alarm, seen = self._open[concern.cause], concern.acknowledged

@@ -151,7 +151,10 @@ class Outbox(Generic[Item]):
                 continue
             if now - self._combined_at >= _COMBINED_EVERY_S:
                 items, self._combined_at = list(chain([item], due)), now
-                yield self._combine(items) if items[1:] else item, items
+                listed = [each for each in items if not _is_report(each)]
+                if listed:
+                    yield self._combine(listed) if listed[1:] else listed[0], listed
+                yield from ((each, [each]) for each in items if _is_report(each))
             return
 
     def _due(self) -> Iterator[Item]:
@@ -199,6 +202,10 @@ class Outbox(Generic[Item]):
         if self._failure is None:
             logger.warning("jobguard: %s is not accepting alarms: %s", self.name, error)
         self._failure = Receipt(at=self._failure.at if self._failure else now, error=str(error))
+
+
+def _is_report(item: JobEvent | Message) -> bool:
+    return isinstance(item, Message) and item.is_report
 
 
 def delivered(keys: Keys, name: str) -> tuple[RequestOp, RequestOp]:

@@ -96,7 +96,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
         "from": _origin(schedule),
         "policy": _policy(schedule),
         "last success": utc(health.succeeded_at) + of_what,
-        "usually takes": duration(health.usual_seconds),
+        "usually takes": duration(health.usual_total_seconds),
     }
     for name, value in facts.items():
         if value:
@@ -104,9 +104,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
     click.echo()
     last = job.runs[-_LAST_RUNS:]
     latest = [*(run for run in job.in_progress if run.id not in {each.id for each in last}), *last]
-    rows = [
-        (stamp(run.nominal_time), run.shown_as, duration(run.duration_seconds), run.why) for run in latest
-    ]
+    rows = [(stamp(run.nominal_time), run.shown_as, duration(run.total_seconds), run.why) for run in latest]
     print_table(("DUE", "VERDICT", "TOOK", "WHY"), rows[::-1], "No runs yet.")
     if health.run_id:
         click.echo(f"For details: jobguard runs show {quote(schedule.job)}", err=True)

@@ -264,6 +264,10 @@ class Kind(StrEnum):
         "blocked", URGENT, "missed", "All runs of {job} are skipped", "All runs of {jobs} are skipped",
         fix="{show}; jobguard locks list shows what is in its way. If it should not run, pause it",
     )
+    STOPPED = _job(
+        "stopped", URGENT, "missed", "{job} has stopped working", "{jobs} have stopped working",
+        fix="jobguard jobs {name} shows what has become of its runs. If it should not run, pause it",
+    )
     CLEAN_UP_IDLE = _job(
         "clean-up idle", ADVICE, "", "No worker runs Celery's clean-up job", "",
         fix="if your task results are in a database or in files, let a worker consume its queue. Otherwise "
@@ -274,7 +278,11 @@ class Kind(StrEnum):
         "fails often", JOB, ADVICE, "{job} fails often: {share}", "{jobs} fail often for one reason",
         fix="jobguard runs list --job {name} shows them. More such failures go to the daily report. You get "
         "another alarm for a new error, or if the job stops succeeding",
-        told_by=ALARM | REPORT,
+        told_by=ALARM,
+    )
+    OVERLAPPING = _job(
+        "overlapping", ADVICE, "", "{job} loses many runs to overlaps", "{jobs} lose many runs to overlaps",
+        fix='nothing, if the next run does their work. Otherwise make it faster, or set the policy "overlap"',
     )
     SLOWER = _job(
         "slower", ADVICE, "", "{job} has become slower", "{jobs} have become slower",

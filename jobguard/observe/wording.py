@@ -1,6 +1,8 @@
 """Put values into text: durations, times, lists of names, and the sentence that explains a run."""
 
+import re
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import datetime
 
 import msgspec
@@ -10,6 +12,10 @@ from jobguard.runs.records.run import Active, Done, Ground, Open, Retries, Verdi
 from jobguard.runs.records.schedule import Outage
 from jobguard.runs.recovery import with_send_error
 from jobguard.runs.state import Phase
+
+_CLOCK = re.compile(
+    r"(?<![\d:])(?P<day>\d{4}-\d\d-\d\d )?(?P<time>\d\d:\d\d(?::\d\d)?) (?P<zone>[A-Z]\w+|[+-]\d+)"
+)
 
 
 def to_json(value: object) -> bytes:
@@ -45,6 +51,30 @@ def clock(moment: datetime, zone: str = "UTC", *, with_date: bool = False) -> st
     local = moment.astimezone(zone_or_utc(zone))
     is_today = local.date() == datetime.now(local.tzinfo).date()
     return f"{local:%H:%M:%S %Z}" if is_today and not with_date else f"{local:%Y-%m-%d %H:%M:%S %Z}"
+
+
+def in_zone(text: str, zone: str, written_in: Iterable[str] = (), *, keep: str = "") -> str:
+    """Put the times that a sentence has in UTC, or in a zone that it was `written_in`, into one `zone`.
+
+    The part `keep` stays as it is. It is what a user has written, such as an error.
+    """
+    sources, target = [zone_or_utc(each) for each in ("UTC", *written_in)], zone_or_utc(zone)
+
+    def moved(found: re.Match[str]) -> str:
+        for source in sources:
+            day = found["day"] or f"{datetime.now(source).date()} "
+            with suppress(ValueError, OverflowError):
+                wall = datetime.fromisoformat(day + found["time"]).replace(tzinfo=source)
+                for moment in (
+                    each for each in (wall, wall.replace(fold=1)) if each.tzname() == found["zone"]
+                ):
+                    local = moment.astimezone(target)
+                    has_day = found["day"] or local.date() != datetime.now(target).date()
+                    time = "%H:%M:%S %Z" if found["time"].count(":") > 1 else "%H:%M %Z"
+                    return local.strftime(f"%Y-%m-%d {time}" if has_day else time)
+        return found[0]
+
+    return keep.join(_CLOCK.sub(moved, part) for part in (text.split(keep) if keep else [text]))
 
 
 def sentence(text: str) -> str:

@@ -13,6 +13,7 @@ import msgspec
 
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest, int64
+from jobguard.runs.hours import Hours, counted
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record
 from jobguard.runs.records.run import NOT_STARTED, Done, Ground, Verdict
@@ -87,6 +88,10 @@ class JobSummary(Record, frozen=True, kw_only=True):
     ended: dict[str, int] = {}  # how many runs have ended with each verdict since the job's first run
     pace: Pace | None = None  # of the days before `today`
     recent: Recent | None = None
+    # A beat before 0.6.0 drops these two.
+    hours: Hours | None = None
+    # When a run was last skipped because the task's option `once` was met already.
+    unneeded_at: datetime | None = None
 
 
 class JobDays(Record, frozen=True, kw_only=True):
@@ -96,6 +101,41 @@ class JobDays(Record, frozen=True, kw_only=True):
 
     def followed_by(self, days: Sequence[Day]) -> "JobDays":
         return JobDays(days=[*self.days, *days][-DAYS:])
+
+
+class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How long a job's successful runs took until their last subtask had ended. A summary cannot know that.
+
+    `took` has two durations for each of the latest runs with subtasks: as in `JobSummary.took`, and in total.
+    The other fields are like the summary's, but count only runs with subtasks.
+    """
+
+    took: list[tuple[float, float]] = []
+    today: Today | None = None
+    days: list[Day] = []
+    pace: Pace | None = None
+
+    def plus(self, done: Done, last_ended: datetime) -> "Totals":
+        whole = msgspec.structs.replace(done, finished=max(done.finished, last_ended))
+        own_s, total_s = _seconds(done), _seconds(whole)
+        if own_s is None or total_s is None:
+            return self
+        today, days, found = _add_to_day(self.today, whole), self.days, self.pace
+        if self.today and self.today.date != today.date:
+            days = [*days, self.today.closed()][-DAYS:]
+            found = pace(days, today.date)
+        return Totals(took=[*self.took, (own_s, total_s)][-LATEST:], today=today, days=days, pace=found)
+
+    def of(self, summary: JobSummary) -> list[float]:
+        """Return the total durations of a job's latest runs. Empty unless most of them have subtasks."""
+        waiting, found = list(self.took), list[float]()
+        for own_s in reversed(summary.took):
+            # A run is known by its own duration. Runs from before this record are left out.
+            if pair := next((each for each in reversed(waiting) if each[0] == own_s), None):
+                waiting.remove(pair)
+            if pair or waiting:
+                found.append(pair[1] if pair else own_s)
+        return found if 2 * (len(self.took) - len(waiting)) >= len(found) else []
 
 
 class Summarised(Record, frozen=True, kw_only=True):
@@ -116,21 +156,22 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
     today, recent = _add_to_day(summary.today, done), after_verdict(_recent(summary), done)
     verdict = str(done.verdict)
     ended = {**summary.ended, verdict: summary.ended.get(verdict, 0) + done.count}
+    counts = {"today": today, "ended": ended, "recent": recent, "hours": counted(summary.hours, done)}
     if done.verdict is Verdict.SKIPPED:
         return msgspec.structs.replace(
             summary,
             skipped=summary.skipped + done.count,
             blocked=_blocked(summary.blocked, done),
-            today=today,
-            ended=ended,
-            recent=recent,
+            unneeded_at=done.finished if done.read_reason()[0] is Ground.NOT_WANTED else summary.unneeded_at,
+            **counts,
         )
     if summary.last and _came_too_late(done, summary.last):
-        return msgspec.structs.replace(summary, today=today, ended=ended, recent=recent)
+        return msgspec.structs.replace(summary, **counts)
     bad = not done.is_fine
     ran = done.verdict is Verdict.RAN
     seconds, began = _seconds(done), done.nominal if done.verdict is Verdict.LATE else done.finished
-    return JobSummary(
+    return msgspec.structs.replace(
+        summary,
         last=msgspec.structs.replace(
             done,
             result=None,
@@ -147,10 +188,8 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         took=summary.took if seconds is None else [*summary.took, seconds][-LATEST:],
         longest=_longest(summary.longest, today.date, seconds),
         retried=with_retried(summary.retried, done.retried_s) if ran else summary.retried,
-        today=today,
-        ended=ended,
-        pace=summary.pace,
-        recent=recent,
+        blocked=None,
+        **counts,
     )
 
 

@@ -1,14 +1,15 @@
 """Keep a job's recent record: which of its runs have gone wrong lately, and how its failures are spread.
 
 A later success hides a bad verdict, but it does not do that run's work. So the record has two parts. The
-`setbacks` say what is undone, for the daily report and for the end of an alarm. The `failures` are the facts
-from which `health/episode` tells a job that is broken from a job that fails now and then.
+`setbacks` count what is undone, for `status`, and for the daily report if the verdicts were trimmed. The
+`failures` are the facts from which `health/episode` tells a broken job from one that fails now and then.
 
 A job's summary has the record of its verdicts, and `FailedDays` has the record of its subtasks. A build
 before 0.5.0 drops either when it writes. Then the next failure is a first one, and raises an alarm.
 """
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from enum import StrEnum
 from hashlib import sha256
@@ -26,11 +27,13 @@ QUIET = timedelta(days=1)
 TOO_LONG = timedelta(hours=3)
 """A job that goes without a success for so long cannot count on its next run."""
 CAUSES_MAX = 3
-"""If a job has more causes than these in a day, its error differs each time, and a new one is no news."""
+"""With more causes than these in a day, a job's errors vary, and only a new class of exception is news."""
 KEPT = timedelta(days=2)
 """For how long setbacks are kept. That is longer than from one report to the next, which may be delayed."""
 
-_FEW, _SETBACKS_MAX, _ERROR_MAX = 3, 40, 200
+_CLASSES_MAX, _REPEATED_MAX, _ERROR_MAX, _SHORT_ERROR_MAX = 20, 100, 200, 100
+_BY_THE_HOUR = timedelta(hours=36)
+_CLASS = re.compile(r"(?:\w+\.)*[A-Z]\w{0,79}(?=[:(]|$)")
 
 
 class What(StrEnum):
@@ -69,7 +72,8 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Some `runs` of a job that have gone wrong in the same way, and that no repeat has made up for.
 
     `what` is failed, lost, dropped, missed, paused, held, stopped, unknown, subtasks or rerun. The first run
-    was `due` at that time, and the last one at `until`. `at` is when the last one went wrong.
+    was `due` at that time, and the last one at `until`. `at` is when the last one went wrong. `repeated` has
+    the planned times of the runs in between that a repeat has made up for, which `runs` does not count.
     """
 
     what: str
@@ -80,10 +84,21 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_more: bool = False  # than `runs`, because a beat has missed too many to count
     subtasks: int = 0
     error: str = ""  # only a job's latest setback of each kind keeps it
+    repeated: tuple[datetime, ...] = ()
 
     @property
     def last_due(self) -> datetime:
         return self.until or self.due
+
+    @property
+    def is_one(self) -> bool:
+        """Whether it is exactly the run that was `due` at that time."""
+        return self.last_due == self.due and not self.is_more
+
+    def has(self, run: Occurrence) -> bool:
+        """Whether a run, or the run that it repeats, is among these."""
+        first, planned = Occurrence(run.job, self.due).original.nominal, run.original.nominal
+        return self.what != What.RERUN and first <= planned <= self.last_due and planned not in self.repeated
 
     def and_then(self, later: "Setback") -> "Setback":
         return Setback(
@@ -95,6 +110,7 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             is_more=self.is_more or later.is_more,
             subtasks=self.subtasks + later.subtasks,
             error=later.error or self.error,
+            repeated=self.repeated + later.repeated,
         )
 
 
@@ -115,13 +131,16 @@ class Failures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     usual_cause: str = ""  # of the first relapse
     usual_error: str = ""
     causes: dict[str, tuple[datetime, datetime]] = {}  # when each was first and last seen; the latest is last
+    classes: dict[str, tuple[datetime, datetime]] = {}  # likewise
 
     def is_over(self, now: datetime) -> bool:
         return self.succeeded_after > 0 and now - self.at >= QUIET
 
     @property
-    def has_varying_causes(self) -> bool:
-        return len(self.causes) > CAUSES_MAX
+    def new_since(self) -> datetime | None:
+        """When the latest failure's cause was first seen, or its class of exception if the causes vary."""
+        seen = self.classes if len(self.causes) > CAUSES_MAX else self.causes
+        return [*seen.values()][-1][0] if seen else None
 
 
 class Recent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -132,57 +151,66 @@ class Recent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     succeeded_at: datetime | None = None
 
 
+def setback_of(done: Done) -> Setback | None:
+    """Return what has gone wrong in a run, by its verdict."""
+    ground, detail = done.read_reason()
+    what = _BY_GROUND.get(ground, _BY_VERDICT.get(done.verdict))
+    if (what := What.RERUN if done.verdict is Verdict.RAN and done.lost else what) is None:
+        return None
+    return Setback(
+        what=what,
+        due=done.nominal,
+        at=done.finished,
+        until=done.until,
+        runs=max(done.count, 1),
+        is_more=not done.count,
+        error=(done.error or detail)[:_ERROR_MAX] if what in (What.FAILED, What.LOST) else "",
+    )
+
+
+def is_repeat(done: Done) -> bool:
+    """Whether an operator has started a run to do the work of a planned time that has passed."""
+    return done.occurrence != done.occurrence.original or done.trigger == "backfill"
+
+
+def made_up(setbacks: Sequence[Setback], repeat: Occurrence) -> list[Setback]:
+    """Return the setbacks without the one run whose work a `repeat` has done."""
+    found = min((each for each in setbacks if each.has(repeat)), key=lambda each: each.runs, default=None)
+    if found is None or len(found.repeated) >= _REPEATED_MAX:
+        return list(setbacks)
+    rest = replace(found, runs=found.runs - 1, repeated=(*found.repeated, repeat.original.nominal))
+    others = {found.due, found.last_due} - {repeat.original.nominal}
+    if rest.runs == len(others) == 1 and not (found.repeated or found.is_more):
+        rest = replace(rest, due=others.pop(), until=None)
+    return [rest if each is found else each for each in setbacks if each is not found or rest.runs]
+
+
 def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
     """Return the record with one more verdict."""
-    run = _as_repeat(recent, done)
     if done.verdict is Verdict.RAN:
-        recent = after_success(recent, run, done.finished)
-        what = What.RERUN if done.lost else None
-    else:
-        what = _BY_GROUND.get(done.read_reason()[0], _BY_VERDICT.get(done.verdict))
-    if what is None:
+        recent = after_success(recent, done.finished, done.occurrence if is_repeat(done) else None)
+    if (new := setback_of(done)) is None:
         return recent
-    recent, error = recent or Recent(), ""
-    if what in (What.FAILED, What.LOST):
-        detail = done.read_reason()[1]
-        error = done.error or detail
+    recent = recent or Recent()
+    if new.what in (What.FAILED, What.LOST):
+        ground, detail = done.read_reason()
         # The detail of a run that has waited for its subtasks has only their counts.
-        cause = error if done.read_reason()[0] is Ground.SUBTASKS else detail
-        recent = after_failure(recent, done.job, f"{what} {cause}", error, done.finished)
-    if repeats_setback(recent, run):
+        cause = done.error or detail if ground is Ground.SUBTASKS else detail
+        recent = after_failure(recent, done.job, f"{new.what} {cause}", new.error, done.finished)
+    # A repeat that goes wrong, too, leaves no more work undone.
+    if is_repeat(done) and any(each.has(done.occurrence) for each in recent.setbacks):
         return recent
-    new = Setback(what=what, due=done.nominal, at=done.finished, until=done.until, error=error)
-    new = replace(new, runs=max(done.count, 1), is_more=not done.count)
-    for last in recent.setbacks[-1:]:  # a job that always fails needs only one setback for each hour
-        is_unbroken = not recent.succeeded_at or recent.succeeded_at < last.at
-        # A job that runs each second would fill the record, which is written again after each verdict.
-        is_crowded = len(recent.setbacks) >= _FEW and new.at - last.at < timedelta(minutes=1)
-        if last.what == what and (is_unbroken or is_crowded) and _hour(last) == _hour(new):
-            recent, new = replace(recent, setbacks=recent.setbacks[:-1]), last.and_then(new)
     return with_setback(recent, new)
 
 
-def _as_repeat(recent: Recent | None, done: Done) -> Occurrence:
-    """Take a run that an operator has started after a bad one for its repeat. It is meant to do that work."""
-    run = done.occurrence
-    if recent and recent.setbacks and done.trigger == "manual" and run == run.original:
-        last = recent.setbacks[-1]
-        if last.what != What.RERUN and not (recent.succeeded_at and recent.succeeded_at >= last.at):
-            return Occurrence(run.job, last.last_due + timedelta.resolution)
-    return run
-
-
-def after_success(recent: Recent | None, run: Occurrence, at: datetime) -> Recent | None:
-    """Return the record after a run has done its work. If it is a repeat, that work is no longer undone."""
+def after_success(recent: Recent | None, at: datetime, repeat: Occurrence | None) -> Recent | None:
+    """Return the record after a run has done its work. If it is a `repeat`, that work is no longer undone."""
     if recent is None:
         return None
-    setbacks, failures = recent.setbacks, recent.failures
-    if (made_up := _setback_of(recent, run)) is not None:
-        left = [replace(made_up, runs=made_up.runs - 1)] if made_up.runs > 1 else []
-        setbacks = [new for each in setbacks for new in (left if each is made_up else [each])]
-    # By the success before this one, so that the end of a monthly job's alarm can still name its runs.
-    if recent.succeeded_at and all(recent.succeeded_at - each.at > KEPT for each in setbacks):
-        setbacks = []
+    setbacks, failures = made_up(recent.setbacks, repeat) if repeat else recent.setbacks, recent.failures
+    # By the success before this one, so that the end of a monthly job's alarm can still count its runs.
+    if recent.succeeded_at:
+        setbacks = [each for each in setbacks if recent.succeeded_at - each.at <= KEPT]
     if failures:
         failures = replace(failures, succeeded_after=failures.succeeded_after + 1)
         failures = None if failures.is_over(at) else failures
@@ -195,9 +223,10 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
     if was is None or was.is_over(at):
         was = Failures(since=at, at=at, streak_since=at)
     cause = sha256(error_pattern(cause, job).encode(errors="replace")).hexdigest()[:12]
-    causes = {
-        each: seen for each, seen in was.causes.items() if at - seen[1] < QUIET or not was.succeeded_after
-    }
+    causes, classes = (
+        {name: seen for name, seen in each.items() if at - seen[1] < QUIET or not was.succeeded_after}
+        for each in (was.causes, was.classes)
+    )
     if was.succeeded_after or not was.streaks:
         is_frequent = bool(was.streaks and recent.succeeded_at and at - recent.succeeded_at < TOO_LONG)
         if is_frequent and (cause in causes or len(causes) >= CAUSES_MAX):
@@ -207,6 +236,8 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
         was = replace(was, longest=sorted(earlier)[-2:])
         was = replace(was, streaks=was.streaks + 1, streak=0, streak_since=at, is_frequent=is_frequent)
     causes[cause] = causes.pop(cause, (at, at))[0], at
+    if found := _CLASS.match(error):
+        classes[found[0]] = classes.pop(found[0], (at, at))[0], at
     failures = replace(
         was,
         at=at,
@@ -215,47 +246,24 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
         succeeded_after=0,
         streak=was.streak + 1,
         causes=dict(list(causes.items())[-CAUSES_MAX - 2 :]),
+        classes=dict(list(classes.items())[-_CLASSES_MAX:]),
     )
     return replace(recent, failures=failures)
 
 
 def with_setback(recent: Recent, new: Setback) -> Recent:
+    """Add a setback. The earlier ones are added up by their kind and hour."""
     setbacks = [replace(each, error="") if each.what == new.what else each for each in recent.setbacks]
-    setbacks.append(replace(new, error=new.error[:_ERROR_MAX]))
-    return replace(recent, setbacks=_folded(setbacks) if len(setbacks) > _SETBACKS_MAX else setbacks)
+    sums: dict[tuple[str, int], Setback] = {}
+    for each in setbacks:
+        key = each.what, hour_of(max(each.at, new.at - _BY_THE_HOUR))
+        sums[key] = sums[key].and_then(each) if key in sums else each
+    error = new.error if len(new.error) <= _SHORT_ERROR_MAX else f"{new.error[:_SHORT_ERROR_MAX]}…"
+    return replace(recent, setbacks=[*sums.values(), replace(new, error=error)])
 
 
-def repeats_setback(recent: Recent, run: Occurrence) -> bool:
-    """Whether a run repeats a setback. If it goes wrong, too, it leaves no more work undone."""
-    return _setback_of(recent, run) is not None
-
-
-def _setback_of(recent: Recent, run: Occurrence) -> Setback | None:
-    """Return the setback that a run repeats, if it is a repeat."""
-    original = run.original.nominal
-    if original == run.nominal:
-        return None
-    undone = (each for each in recent.setbacks if each.what != What.RERUN)
-    found = (each for each in undone if each.due <= original <= each.last_due)
-    return min(found, key=lambda each: each.runs, default=None)
-
-
-def _folded(setbacks: list[Setback]) -> list[Setback]:
-    """Make one of two setbacks. Choose those whose times a report needs least: old ones, or of one hour."""
-    before: dict[str, int] = {}
-    pairs = []
-    for position, each in enumerate(setbacks):
-        if (earlier := before.get(each.what)) is not None:
-            is_old = setbacks[-1].at - each.at > KEPT * 0.6
-            pairs.append((not is_old, _hour(each) != _hour(setbacks[earlier]), earlier, position))
-        before[each.what] = position
-    *_, earlier, later = min(pairs)
-    both = setbacks[earlier].and_then(setbacks[later])
-    return [both if n == later else each for n, each in enumerate(setbacks) if n != earlier]
-
-
-def _hour(setback: Setback) -> float:
-    return setback.at.timestamp() // 3600
+def hour_of(moment: datetime) -> int:
+    return int(moment.timestamp() // 3600)
 
 
 def by_kind(setbacks: Iterable[Setback]) -> list[Setback]:

@@ -5,8 +5,9 @@ from uuid import uuid4
 import pytest
 
 from jobguard import Client
-from jobguard.alarms import incidents, sender
+from jobguard.alarms import incidents, reports, sender
 from tests.alarms.desk import Desk
+from tests.alarms.team import Team
 from tests.harness.mailbox import Mailbox, mailbox
 from tests.harness.receiver import Receiver, receiver
 from tests.harness.stores import Cluster, Kind
@@ -43,5 +44,18 @@ def desk(client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Desk]:
     monkeypatch.setattr(incidents, "RESTART", timedelta())
     monkeypatch.setattr(sender, "SETTLED_S", 0.0)
     found = Desk(client)
+    monkeypatch.setattr(reports, "last_due", lambda *_: found.report_due)
     yield found
     found.close()
+
+
+@pytest.fixture
+def due_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the desk's jobs count as frequent, although none is ever due during a test."""
+    monkeypatch.setattr("jobguard.observe.health.episode.TOO_LONG", timedelta.max)
+
+
+@pytest.fixture
+def team(desk: Desk, service: Receiver, due_soon: None) -> Team:
+    desk.add("poll", "digest")
+    return Team(desk, service)

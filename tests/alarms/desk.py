@@ -1,6 +1,7 @@
 """Jobs in a real store, and senders whose rounds the test makes itself."""
 
 import json
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from typing import Any
 
@@ -26,6 +27,10 @@ class Desk:
         self.beat.campaign()
         self._senders: list[Sender] = []
         self._seconds_ago = count(1000, -1)
+        self.report_due = datetime.now(UTC) - timedelta(days=1)
+
+    def next_morning(self) -> None:
+        self.report_due = datetime.now(UTC)
 
     def add(self, *jobs: str, **about: Any) -> None:
         for job in jobs:

@@ -13,7 +13,7 @@ from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import KINDS
 from jobguard.observe.views.overview import Trouble
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.alarm import JOBS_KEPT, Alarm
+from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Sighting
 from tests.harness.sample_records import health
 
 NIGHT = datetime(2026, 12, 24, 2, 30, tzinfo=UTC)
@@ -42,6 +42,7 @@ class Person:
     def __init__(self) -> None:
         self.causes = Causes()
         self.alarms: dict[str, Alarm] = {}
+        self.headlines: list[str] = []
 
     def gets(self, second: float, *facts: JobHealth | Trouble, **how: Any) -> list[str]:
         jobs = {each.job: each for each in facts if isinstance(each, JobHealth)}
@@ -58,6 +59,7 @@ class Person:
                     found.append(f"{'still ' * again}{concern.cause} {len(names)}")
                 case Recovery(alarm):
                     found.append(f"recovered {alarm.cause} {len(alarm.jobs)}")
+                    self.headlines.append(alarm.headline)
         return found
 
     def learns(self, second: float, *facts: JobHealth | Trouble) -> list[str]:
@@ -85,41 +87,54 @@ def test_a_job_has_not_recovered_while_its_late_run_waits_for_another_one() -> N
     assert person.gets(200, well("a", 90)) == ["recovered queue 1"]
 
 
-def test_a_job_that_joins_later_adds_no_message_but_must_recover_too() -> None:
+def test_a_job_that_joins_minutes_later_is_news_and_gets_its_own_all_clear() -> None:
     person = Person()
     assert person.learns(0, bad("a")) == ["database 1"]
-    assert person.learns(100, bad("a"), bad("b", 100)) == []
-    stopped = health("b", "well", last_run=at(150))
-    assert person.learns(200, well("a", 150), stopped) == []
-    assert person.learns(300, well("a", 150), well("b", 250)) == ["recovered database 2"]
+    assert person.learns(60, bad("a"), bad("b", 60)) == []
+    assert person.learns(150, bad("a"), bad("b", 60), bad("c", 150)) == ["database 2"]
+    assert person.learns(300, bad("a"), well("b", 290), bad("c", 150)) == []
+    assert person.learns(400, bad("a"), well("b", 290), well("c", 390)) == ["recovered database 2"]
+    assert person.learns(500, well("a", 490)) == ["recovered database 1"]
     assert person.alarms == {}
 
 
-def test_a_job_that_joined_gets_its_own_message_once_the_reported_ones_have_recovered() -> None:
-    for cause in ("database", "another"):
-        person = Person()
-        assert person.learns(0, bad("a"), bad("b")) == ["database 2"]
-        assert person.learns(100, well("a", 90), bad("b"), bad("c", 100)) == []
-        now = well("a", 90), well("b", 190), bad("c", 190, cause)
-        assert person.learns(200, *now) + person.learns(260, *now) == ["recovered database 2", f"{cause} 1"]
-        assert person.learns(400, *now[:2], well("c", 390)) == [f"recovered {cause} 1"]
-
-
-def test_a_job_that_joined_and_recovers_a_moment_after_the_others_gets_no_alarm_of_its_own() -> None:
+def test_the_first_jobs_get_their_all_clear_although_one_that_joined_stays_broken() -> None:
     person = Person()
-    assert person.learns(0, bad("a")) == ["database 1"]
-    assert person.learns(100, bad("a"), bad("b", 100)) == []
-    assert person.learns(200, well("a", 190), bad("b", 100)) == []
-    assert person.gets(240, well("a", 190), well("b", 235)) == ["recovered database 2"]
+    assert person.learns(0, bad("a")) + person.learns(200, bad("a"), bad("b", 200)) == ["database 1"] * 2
+    assert person.learns(400, well("a", 390), bad("b", 200)) == ["recovered database 1"]
+    assert person.learns(500, well("a", 390), well("b", 490)) == ["recovered database 1"]
+    assert person.headlines[-1] == "b failed"
+
+
+def test_a_job_that_has_recovered_and_fails_again_is_news_although_its_alarm_is_still_open() -> None:
+    person = Person()
+    assert person.learns(0, bad("a"), bad("b")) == ["database 2"]
+    assert person.learns(HOUR, bad("a"), well("b", HOUR)) == []
+    assert person.learns(5 * HOUR, bad("a"), bad("b", 5 * HOUR, succeeded_at=at(4 * HOUR))) == ["database 1"]
+
+
+def test_a_job_that_release_0_5_has_added_in_silence_is_news() -> None:
+    person = Person()
+    person.learns(0, bad("a"))
+    alarm = person.alarms["database"]
+    person.alarms["database"] = replace(alarm, jobs=alarm.jobs | {"b": Sighting(at=at(100))})
+    assert person.learns(HOUR, bad("a"), bad("b", 100)) == ["database 1"]
+
+
+def test_a_further_entry_that_no_beat_sends_is_news() -> None:
+    person, card = Person(), replace(system("rows", "not sent", "The schedule"), jobs=["sync"])
+    assert person.learns(0, card) == ["rows 0"]
+    assert person.learns(HOUR, replace(card, jobs=["reminder", "sync"])) == ["rows 0"]
+    assert person.learns(2 * HOUR, card) == []
 
 
 def test_a_recovery_has_the_headline_that_was_reported() -> None:
     person, card = Person(), system("database", "failed", "a")
     person.learns(0, replace(card, headline="a failed"), bad("a"))
-    person.learns(100, replace(card, headline="2 jobs failed"), bad("a"), bad("b", 100))
+    person.learns(100, replace(card, headline="a failed (2 bad runs in a row)"), bad("a"))
     assert person.alarms["database"].headline == "a failed"
-    assert person.gets(2 * DAY, replace(card, headline="2 jobs failed"), bad("a"), bad("b", 100))
-    assert person.alarms["database"].headline == "2 jobs failed"
+    assert person.gets(2 * DAY, replace(card, headline="a failed (9 bad runs in a row)"), bad("a"))
+    assert person.alarms["database"].headline == "a failed (9 bad runs in a row)"
 
 
 def test_a_problem_is_repeated_once_a_day_however_many_runs_fail() -> None:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from celery import Celery
@@ -365,9 +366,10 @@ def test_an_owner_gets_the_alarms_of_its_jobs_also_if_they_join_later(
     assert (len(service.requests), len(mail.mails)) == (0, 3)
     for job in ("digest", "invoices"):
         desk.fail(job)
-        work(beat, beat)
+        with mock.patch("jobguard.alarms.incidents.JOINED", timedelta()):
+            work(beat, beat)
     assert titles(service) == ["digest failed"]
-    assert [each.partition(": ")[2] for each in mail.subjects[3:]] == ["2 jobs failed for one reason"]
+    assert [each.partition(": ")[2] for each in mail.subjects[3:]] == ["invoices failed"]
     desk.succeed("digest", "invoices")
     work(beat)
     assert (len(service.requests), len(mail.mails)) == (2, 5)

@@ -9,11 +9,9 @@ from jobguard.errors import ConfigurationError
 from jobguard.history.notes import forget_old_notes
 from jobguard.operate.acknowledge import acknowledge, unacknowledge
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.alarm import Named
 from tests.alarms.desk import ANN, Desk, chat_texts, chat_url, titles, work
 from tests.alarms.stand_ins import PAGERDUTY, stand_ins
 from tests.harness.receiver import Receiver
-from tests.harness.sample_records import NOW, put
 
 DAY = timedelta(days=1)
 
@@ -93,7 +91,7 @@ def test_a_silenced_job_that_fails_often_is_only_in_the_daily_report(desk: Desk,
         work(beat, beat)
     assert observe.health_of(desk.client, "poll").fails_often
     assert titles(service) == []
-    put(desk.client, Keys(desk.client.namespace).key("named-setbacks"), Named(reported_at=NOW - 2 * DAY))
+    desk.next_morning()
     work(beat, beat)
     (report,) = chat_texts(service)
     assert "poll is silenced. Silenced by ann until" in report

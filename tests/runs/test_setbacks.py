@@ -68,12 +68,18 @@ def test_only_a_repeat_that_succeeds_makes_up_for_a_run() -> None:
     assert undone(*twice, repeat(5, of=1), repeat(6, of=0)) == {}
 
 
-def test_a_run_by_hand_stands_in_for_the_latest_bad_run_unless_the_job_has_succeeded_since() -> None:
-    by_hand = run(5, trigger="manual")
-    assert undone(run(0, FAILED), run(4, FAILED, trigger="manual"), by_hand) == {}
-    assert undone(run(0, FAILED), run(1, FAILED), by_hand) == {"failed": 1}
-    assert undone(run(0, FAILED), run(1), by_hand) == {"failed": 1}
-    assert undone(run(4, FAILED, trigger="manual"), run(5)) == {"failed": 1}
+def test_a_repeat_makes_up_for_exactly_its_own_run() -> None:
+    recent = record(run(0, FAILED), run(1, FAILED), repeat(5, of=0))
+    assert recent
+    assert [(each.due, each.is_one) for each in recent.setbacks] == [(at(1), True)]
+    recent = record(*(run(minute, FAILED) for minute in range(3)), repeat(5, of=0))
+    assert recent
+    assert [each.due for each in recent.setbacks if each.is_one] == [at(1), at(2)]
+    once_more = run(41, nominal=at(3) + 2 * timedelta.resolution, trigger="manual")
+    assert undone(*(run(minute, FAILED) for minute in range(30)), repeat(40, of=3), once_more) == {
+        "failed": 29
+    }
+    assert undone(run(0, FAILED), run(5, trigger="manual")) == {"failed": 1}
 
 
 def test_the_record_ends_after_two_good_days_but_not_before_the_first_success() -> None:
@@ -96,4 +102,4 @@ def test_a_job_that_fails_now_and_then_keeps_a_small_record_with_exact_counts_fo
 def test_a_job_that_loses_every_other_run_of_each_second_keeps_a_short_record() -> None:
     recent = record(*(run(second / 60, Verdict.LATE if second % 2 else RAN) for second in range(600)))
     assert recent
-    assert [each.runs for each in recent.setbacks] == [1, 1, 298]
+    assert [each.runs for each in recent.setbacks] == [299, 1]

@@ -132,7 +132,7 @@ def test_finished_one_offs_and_jobs_that_an_operator_removed_are_not_gone(scene:
 def test_a_cancelled_one_off_does_not_count_as_a_lost_schedule(scene: Scene) -> None:
     scene.job(times=At(NOW + DAY).fingerprint, source="rows")
     withdraw(scene, "digest")
-    assert judged(scene) == ("well", ["empty", "gone"], [])
+    assert judged(scene) == ("well", ["empty"], [])
 
 
 @pytest.mark.parametrize("left", [{}, {"name": CLEAN_UP}, {"name": "added", "source": RUN_TIME}])

@@ -1,14 +1,25 @@
-"""On the pages, a job takes as long as its subtasks do. The REST API keeps the task's own time."""
+"""A job takes as long as its subtasks do, wherever it is shown. Released fields keep the task's own time."""
 
 from datetime import timedelta
 
+import pytest
+from click.testing import CliRunner
 from flask.testing import FlaskClient
 from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
+from jobguard.cli import main
+from jobguard.history.summarise import catch_up
+from jobguard.observe.views.jobs import LastDays
+from jobguard.runs.job_summary import Day, JobSummary, Totals, add
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.subtasks import Series, Tally
-from tests.harness.sample_records import done, ended, put
+from jobguard.runs.records.subtasks import Origin, Series, Subtask
+from jobguard.runs.subtasks import transactions
+from jobguard.runs.subtasks.counting import Report, SubtaskEnd
+from tests.alarms.test_stopped_jobs import facts, judged
+from tests.harness.sample_records import done, ended
+from tests.runs.test_setbacks import DAY, at
+from tests.runs.test_setbacks import run as run_at
 from tests.webui.test_people import ANN
 
 
@@ -16,10 +27,13 @@ def digest(client: Client, seconds_ago: int, took_s: int, succeeded: int = 20) -
     """A run's task ends after two seconds, and its latest subtask after `took_s`. Return the run's id."""
     run = done("digest", seconds_ago)
     last = run.nominal + timedelta(seconds=took_s)
-    senders = {"a": Series(sent=20)}
-    tally = Tally(sent=20, succeeded=succeeded, senders=senders, last_ended=last, reported_at=last)
-    put(client, Keys(client.namespace).subtasks(run.occurrence), tally)
     ended(client, run)
+    keys = Keys(client.namespace)
+    origin = Origin(ns=client.namespace, job="digest", nominal=run.occurrence.stamp)
+    subtasks = (Subtask(origin=origin, n=1, task_id=str(n), sender="a", number=n) for n in range(succeeded))
+    report = Report({"a": Series(sent=20)}, ended=[SubtaskEnd(each, "mail", last, "") for each in subtasks])
+    seen = transactions.look(keys, run.occurrence, last).send(client)
+    assert transactions.store(keys, origin, seen, report).send(client)
     return observe.run_id(run.occurrence)
 
 
@@ -40,3 +54,34 @@ def test_a_duration_includes_the_subtasks(client: Client, pages: FlaskClient, ap
 
     assert api.get(f"/api/v1/runs/{first}").get_json()["duration_seconds"] == 2
     assert observe.health_of(client, "digest").usual_seconds == 2
+    assert observe.health_of(client, "digest").usual_total_seconds == 45
+    assert 'jobguard_run_total_duration_seconds{schedule="digest"} 45' in api.get("/metrics").text
+    catch_up(client)
+    history = observe.job(client, "digest").history
+    assert history
+    assert history.total_days[-1].median == pytest.approx(45, rel=0.15)
+    environment = {"JOBGUARD_ENDPOINTS": ",".join(client.urls), "JOBGUARD_NAMESPACE": client.namespace}
+    shown = CliRunner(env=environment).invoke(main, ["jobs", "digest"]).stdout
+    assert ("usually takes: 45 s" in shown, " 49 s " in shown) == (True, True)
+
+
+def test_a_job_is_slower_if_its_subtasks_are() -> None:
+    summary, totals = JobSummary(), Totals()
+    for day in range(20):
+        verdict = run_at(day * DAY, started=at(day * DAY))
+        summary, totals = add(summary, verdict), totals.plus(verdict, at(day * DAY + (1 if day < 12 else 5)))
+    health = judged(facts("poll", DAY, summary, 19 * DAY + 9, totals=totals), 19 * DAY + 9)
+    assert (health.state, health.usual_seconds, health.usual_total_seconds) == ("slower", 6, 300)
+    days = LastDays(
+        today=at(19 * DAY).date(), days=[Day(date=totals.days[-1].date, median=6)], total_days=totals.days
+    )
+    assert days.in_total.days[0].median == pytest.approx(300, rel=0.1)
+
+
+def test_a_job_that_seldom_sends_subtasks_usually_takes_its_own_time() -> None:
+    summary, totals = JobSummary(), Totals()
+    for minute in range(0, 300, 10):
+        verdict = run_at(minute, started=at(minute - minute / 1000))
+        summary = add(summary, verdict)
+        totals = totals if minute % 50 else totals.plus(verdict, at(minute + 5))
+    assert totals.of(summary) == []

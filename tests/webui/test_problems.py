@@ -50,6 +50,7 @@ from jobguard.runs.records.run import Active, Checkpoint, Ground, Open, Retries,
 from jobguard.runs.records.schedule import (
     CLEAN_UP,
     HOSTS,
+    Cursor,
     Gone,
     Obstacle,
     Outage,
@@ -195,6 +196,12 @@ class Scene:
     def skips(self, *seconds_ago: float, reason: str = "another call of the task holds its lock") -> None:
         ended(self.client, *(done("digest", each, Verdict.SKIPPED, reason) for each in seconds_ago))
 
+    def stops(self) -> None:
+        """Let the job be due each hour since nine hours ago. An operator has stopped its latest run."""
+        self.job(times=HOURLY)
+        self.put(self.keys.cursor("digest"), Cursor(nominal=NOW + HOUR, nonce="n"))
+        self.ends(Verdict.RELEASED)
+
     def is_refused(self) -> None:
         sender = json.dumps({"host": "a", "value": "beat slack"})
         self.client.put(self.client.key("elections", NOTIFY, "1", "a"), sender)
@@ -261,6 +268,8 @@ CASES = {
     ),
     Kind.CRASHING: Case(lambda s: s.runs(5, n=4, lost=3), "lost"),
     Kind.BLOCKED: Case(lambda s: s.skips(300, 200, 100), "missed"),
+    Kind.STOPPED: Case(lambda s: s.stops(), "missed"),
+    Kind.OVERLAPPING: advice(lambda s: (s.skips(*range(3600, 8 * 3600, 3600)), s.ends(Verdict.RAN))),
     Kind.NOT_PLANNED: Case(lambda s: s.job(times=HOURLY), "late"),
     Kind.NOT_PUBLISHED: Case(lambda s: s.waits(send_error="refused"), "late"),
     Kind.UNCONFIRMED: Case(lambda s: s.waits(planner="gone"), "late"),

@@ -10,7 +10,6 @@ from flask.testing import FlaskClient
 from msgspec.structs import replace
 
 from jobguard import Client, observe
-from jobguard.alarms import reports
 from jobguard.alarms.incidents import Causes, Recovery, is_alarming
 from jobguard.alarms.message_text import Writer
 from jobguard.alarms.webhook import news
@@ -21,7 +20,6 @@ from jobguard.operate.release_holders import Then, release
 from jobguard.runs import recovery, trimming
 from jobguard.runs.job_summary import Day, JobDays
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.alarm import Named
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Open, Verdict
 from jobguard.runs.records.subtasks import Holding, Lookout, Origin, Series, Subtask, Tally, WorkflowEnd
@@ -501,9 +499,8 @@ def test_a_recovery_names_the_subtasks_that_a_later_run_has_not_done(scene: Scen
     assert step.keep
     fan_out(scene, 600, good=5)
     jobs = {"digest": health(scene)}
-    undone = reports.left_by(step.keep, Named(reported_at=NOW), jobs, ())
-    body = Writer("default", None).message(Recovery(step.keep), jobs, NOW, undone).body
-    assert "This work is still undone:\ndigest: 32 subtasks of the run due at" in body
+    body = Writer("default", None).message(Recovery(step.keep), jobs, NOW).body
+    assert "Still undone: subtasks of the run of digest due at" in body
     assert "32 subtasks of the run" in scene.paste("jobguard status").stdout
 
 

@@ -1,8 +1,10 @@
 """Format times, durations and sizes for the pages. Times are in the viewer's time zone."""
 
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta, tzinfo
 
 from flask import Flask, g, request
+from msgspec.structs import replace
 from werkzeug.wrappers import Response
 
 from jobguard.config import editable_text
@@ -10,12 +12,13 @@ from jobguard.inputs.masking import MASK, masked
 from jobguard.jobs.policy import ABOUT
 from jobguard.jobs.preview import by_the_clock
 from jobguard.jobs.time_zones import zone_called, zone_name
-from jobguard.observe import ConfigEntry, Run, Schedule, job_id, to_json
+from jobguard.observe import Concern, ConfigEntry, Overview, Run, Schedule, job_id, to_json
 from jobguard.observe.facts.schedules import about_facts
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.lateness import LATE
 from jobguard.observe.wording import clock as utc_clock
 from jobguard.observe.wording import duration
+from jobguard.observe.wording import in_zone as text_in_zone
 from jobguard_webui.durations import has_more_to_do, seconds_taken, usual_seconds
 from jobguard_webui.hidden_fields import form_key
 from jobguard_webui.reading import sentence
@@ -30,6 +33,7 @@ def install(app: Flask) -> None:
         here,
         clock,
         with_local_time,
+        local,
         own_zone,
         by_the_clock,
         wall,
@@ -114,6 +118,23 @@ def clock(moment: datetime | None) -> str:
 def with_local_time(sentence: str, moment: datetime | None) -> str:
     """Put the `moment` that a sentence names in UTC into the viewer's zone. Other text stays as it is."""
     return sentence.replace(utc_clock(moment), clock(moment), 1) if moment else sentence
+
+
+def local(text: str, error: str = "", written_in: Iterable[str] = ()) -> str:
+    """Put all times of a sentence into the viewer's zone. A task's `error` stays as it is."""
+    return text_in_zone(text, zone_name(viewer_zone()), written_in, keep=error)
+
+
+def in_viewer_zone(view: Overview) -> Overview:
+    """Return the first page with the times of its problems in the viewer's zone."""
+    zones = {each.zone for each in view.health} if view.attention else set()
+
+    def moved(concern: Concern) -> Concern:
+        # Two zones may have one abbreviation, so those of its own jobs come first.
+        written_in = [*{each.zone for each in view.jobs_of(concern)}, *zones]
+        return replace(concern, text=local(concern.text, concern.error, written_in))
+
+    return replace(view, attention=[moved(each) for each in view.attention])
 
 
 def own_zone(schedule: Schedule) -> str:

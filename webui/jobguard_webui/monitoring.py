@@ -110,6 +110,11 @@ def _lines(view: observe.Overview) -> Iterator[str]:
         "How long the latest successful runs of the job took.",
         [({"schedule": job, "quantile": "0.5"}, seconds) for job, seconds in took],
     )
+    yield from _by_job(
+        "jobguard_run_total_duration_seconds",
+        "How long the job's runs usually take, until their last subtask has ended.",
+        {each.job: each.usual_total_seconds for each in jobs if each.usual_total_seconds is not None},
+    )
     yield from _family(
         "jobguard_runs_total",
         "counter",

@@ -18,7 +18,7 @@ from jobguard.celery.task.message_fate import Death, Fate, MessageFacts, NotRun,
 from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
-from jobguard.celery.task.time_limit import time_limit_s
+from jobguard.celery.task.time_limit import own_time_limit_s, time_limit_s
 from jobguard.inputs.masking import arguments_text, error_text
 from jobguard.runs import claims
 from jobguard.runs.keys import Keys, Occurrence, run_key
@@ -126,6 +126,7 @@ class Delivery:
         arguments = None if self.r else arguments_text(self.request.args, self.request.kwargs)
         call: dict[str, Any] = {"task_id": self.request.id, "arguments": arguments, "spared_s": spared_s}
         call["time_limit_s"] = time_limit_s(self.task, self.request)
+        call["own_time_limit_s"] = own_time_limit_s(self.task, self.request)
         return Attempt(**self._fields(), **call, pid=pid, child=child, since=datetime.now(UTC))
 
     def done_without_claim(self, verdict: Verdict, reason: str, **more: Any) -> Done:

@@ -31,6 +31,7 @@ from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import (
     FINE,
     NOT_STARTED,
+    Active,
     Attempt,
     Checkpoint,
     Done,
@@ -117,7 +118,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     is where its message went. It is known for a run that has not ended or was late. `waits_for` is
     "subtasks" or "workflow" if its task has ended, and the run stays open for these. `output` has the last
     lines that a command has printed, and is empty for viewers. If its subtasks made the run fail or be lost,
-    `subtasks_at_end` has their counts at that time, in a few words.
+    `subtasks_at_end` has their counts at that time, in a few words. `own_time_limit_seconds` is like
+    `time_limit_seconds`, but leaves out a limit that the app sets for all tasks.
 
     Only a single run has the fields from `history` on. `arguments` are those that it was sent with, like
     JSON. If they were not recorded, they are the job's, or null if that has changed since, and
@@ -149,6 +151,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     finished_at: datetime | None = None
     duration_seconds: float | None = None
     time_limit_seconds: float | None = None  # while it is running, if its task or command has one
+    own_time_limit_seconds: float | None = None
     error: str = ""
     output: str = ""
     count: int = 1
@@ -180,6 +183,14 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def where(self) -> str:
         return f"{self.host} pid {self.pid}" if self.host else ""
+
+    @property
+    def total_seconds(self) -> float | None:
+        """The time from its start until its task and its latest subtask had ended."""
+        last = self.subtasks.last_ended_at if self.subtasks else None
+        if self.duration_seconds is None or self.started_at is None or last is None:
+            return self.duration_seconds
+        return max(self.duration_seconds, (last - self.started_at).total_seconds())
 
     @property
     def moment(self) -> datetime | None:
@@ -401,8 +412,13 @@ def _open_run(keys: Keys, state: RunState, record: Open) -> Run:
         queue=record.queue,
         started_at=holder.since if holder else None,
         time_limit_seconds=holder.time_limit_s if holder else None,
+        own_time_limit_seconds=_own_time_limit_s(holder) if holder else None,
         lock_id=lock_id(keys, keys.active(record.occurrence)) if holder else None,
     )
+
+
+def _own_time_limit_s(holder: Active) -> float | None:
+    return holder.time_limit_s if holder.own_time_limit_s is None else holder.own_time_limit_s or None
 
 
 def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValue]) -> Iterator[Run]:
@@ -443,6 +459,7 @@ def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None, 
         fencing_token=int(held.create_revision) if held else None,
         started_at=holder.since if holder else None,
         time_limit_seconds=holder.time_limit_s if holder else None,
+        own_time_limit_seconds=holder.time_limit_s if holder else None,
         lock_id=lock_id(keys, held.key) if held else None,
     )
 

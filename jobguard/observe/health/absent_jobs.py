@@ -33,7 +33,9 @@ def absent_jobs(
 
     `gone` has the withdrawn jobs that are not back. `is_empty` says that the beats' own schedule has no job.
     """
-    if is_empty and any(each.recurring for each in gone.values()):
+    # Builds before 0.6.0 also record one-offs that were cancelled.
+    gone = {job: each for job, each in gone.items() if each.recurring}
+    if is_empty and gone:
         yield _gone(Kind.ALL_GONE, gone)
     elif recent := {job: each for job, each in gone.items() if now - each.at < GONE_FOR}:
         yield _gone(Kind.GONE, recent)
@@ -61,7 +63,9 @@ def _own(jobs: Sequence[JobHealth]) -> list[JobHealth]:
 def _gone(kind: Kind, gone: Mapping[str, Gone]) -> Concern:
     last = max(gone.values(), key=lambda each: each.at)
     concern = system_concern(kind, since=last.at, jobs=sorted(gone), host=last.by, **_names([*gone]))
-    return _with_subject(concern) if kind is Kind.GONE else concern
+    if kind is not Kind.GONE:
+        return concern
+    return replace(_with_subject(concern), is_routine=all(each.was_row for each in gone.values()))
 
 
 def _paused(jobs: Sequence[JobHealth], of: int, now: datetime) -> Concern:

@@ -48,7 +48,7 @@ _AGAIN_ON_A_HOST = {
 
 # The text of these has figures that differ from job to job.
 _OWN_FIGURES = (
-    *(Kind.SLOWER, Kind.FAILS_OFTEN, Kind.REPLACED),
+    *(Kind.SLOWER, Kind.FAILS_OFTEN, Kind.REPLACED, Kind.STOPPED, Kind.OVERLAPPING),
     *(Kind.RETRYING, Kind.KEEPS_RETRYING, Kind.SUBTASKS_KEEP_RETRYING),
 )
 
@@ -100,7 +100,7 @@ def attention(
         *(_not_delivered(each) for each in receivers if each.error),
         *(undone_runs(jobs, now) if now else ()),
         *_schedule(sources, jobs, held_up),
-        *_job_concerns(each for each in jobs if each.state not in blocked),
+        *job_concerns(each for each in jobs if each.state not in blocked),
         *absent,
     ]
     if any(each.kind is Kind.ALL_GONE for each in found):
@@ -255,7 +255,7 @@ def _schedule(
 # --- the jobs' own problems, grouped by cause -----------------------------------------------------
 
 
-def _job_concerns(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
+def job_concerns(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
     causes: dict[str, list[JobHealth]] = {}
     for each in jobs:
         if each.troubled:
@@ -264,6 +264,13 @@ def _job_concerns(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
             often = failing_often(each)
             causes.setdefault(cause_of(often), []).append(often)
     return (_concern(cause, together) for cause, together in causes.items())
+
+
+def narrowed(concern: Concern, jobs: Sequence[JobHealth]) -> Concern:
+    """Return a concern as if only these of its jobs had it."""
+    return _concern(
+        concern.cause, [failing_often(each) if concern.kind is Kind.FAILS_OFTEN else each for each in jobs]
+    )
 
 
 def cause_of(job: JobHealth) -> str:

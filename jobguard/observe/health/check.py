@@ -100,7 +100,7 @@ class HealthCheck:
         behind = late_runs(reader.keys, self.jobs, opened, running, elections, now=now, hold=hold)
         late, summaries = _by_job(behind.late), self._summaries.found(mark)
         find = self._route_finder(reader)
-        items = list(self._judge_all(summaries, _by_job(runs), late, find, now))
+        items = list(self._judge_all(summaries, _by_job(runs), late, find, hold, now))
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
         gone = (late.keys() | summaries.keys() | self._failing.records.keys()) - {each.job for each in items}
         retired = gone.union(each.job for each in items if each.disabled) - {CLEAN_UP}
@@ -152,13 +152,14 @@ class HealthCheck:
         runs: Mapping[str, list[Run]],
         late: Mapping[str, list[Late]],
         find: FindRoute,
+        hold: HoldState,
         now: datetime,
     ) -> Iterator[JobHealth]:
         """Yield the health of each job.
 
         A job is at rest if it has no open or late run, no pause and no subtasks to report. Then its health
         follows from its summary, its next time and its definition, and is kept until one of them is replaced.
-        An episode also changes with time, so a job that has a recent record is judged at least once a minute.
+        Its health also changes with time if runs went wrong or were skipped. Then it is judged once a minute.
         """
         jobs, failing, unreported = self.jobs, self._failing.records, self._unreported.records
         accounts, closed = _by_job(self._accounts.records.values()), self._closed.records
@@ -166,20 +167,26 @@ class HealthCheck:
         of_subtasks = {job: each.recent for job, each in self._days.records.items() if each.recent}
         if (period := (now.timestamp() // 60, len(jobs.schedules.revisions))) != self._period:
             self._period = period
-            busy.update(job for job, each in summaries.items() if each.recent)
+            busy.update(
+                job
+                for job, each in summaries.items()
+                if each.recent or (each.hours and each.hours.overlapped)
+            )
             if (zone := _usual_zone(jobs)) != self._zone:
                 self._zone, self._at_rest = zone, {}
         busy.update(of_subtasks)
         before, self._at_rest = self._at_rest, {}
         for job in (*jobs.schedules.revisions, *jobs.by_hosts()):
-            basis = summaries.get(job, _NO_SUMMARY), jobs.due_next(job), jobs.definition(job)
+            own = summaries.get(job, _NO_SUMMARY), jobs.due_next(job), jobs.definition(job)
+            days = self._days.records.get(job)
+            basis = (*own, days)
             known, health = before.get(job, ((), None))
             if job in busy or health is None or not all(map(is_, known, basis)):
                 by_hosts = job not in jobs.schedules.revisions
                 at_hosts = jobs.of_hosts.records.get(job) if by_hosts else None
                 facts = JobFacts(
                     job,
-                    *basis,
+                    *own,
                     by_hosts=by_hosts,
                     started_by=at_hosts.started_by if at_hosts else "",
                     left_by_hosts=jobs.left_by_hosts(job),
@@ -192,6 +199,8 @@ class HealthCheck:
                     closed=closed.get(job),
                     of_subtasks=of_subtasks.get(job),
                     usual_zone=self._zone,
+                    hold=hold,
+                    totals=days.totals if days else None,
                 )
                 health = judge(facts, find, now)
             if job not in busy and not health.route:  # a route changes with the workers

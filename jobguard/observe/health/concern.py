@@ -36,7 +36,7 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
     what the tasks of these jobs or the verdicts of their runs say. `lock_id` releases the run that is in the
     way. If `by_hosts`, hosts start these jobs themselves, so no beat can start them again. `started_by`,
     `route` and `repeat_warning` are as in JobHealth. `fix` says what to do. The `paused_` fields are set if
-    all of its jobs are paused.
+    all of its jobs are paused. If it `is_routine`, it is no reason for a daily report by itself.
 
     `cause` identifies the concern for as long as its cause lasts, also while jobs join and leave it. Programs
     should go by `kind`, or by the coarser `state`, because the sentences may change.
@@ -64,6 +64,7 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
     fix: str = ""
     repeat_warning: str = ""
     acknowledged: Acknowledged | None = None
+    is_routine: bool = False
 
     @property
     def is_about_jobs(self) -> bool:

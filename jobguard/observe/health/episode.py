@@ -23,7 +23,7 @@ class Episode(msgspec.Struct, frozen=True, kw_only=True):
 
     If `is_routine`, the latest failure is like earlier ones after which the job recovered by itself. `error`
     is the one with which the job `fails_often`, and `cause` is the same for jobs with a like error. The
-    latest failure's own cause was first seen at `new_since`, which is null if the job's error always differs.
+    latest failure's cause was first seen at `new_since`. If errors vary, its class of exception counts.
     """
 
     since: datetime
@@ -44,7 +44,7 @@ def episode_of(
     failures = recent.failures if recent else None
     if failures is None or failures.is_over(now):
         return None
-    first_seen = None if failures.has_varying_causes else [*failures.causes.values()][-1][0]
+    first_seen = failures.new_since
     is_new = first_seen is not None and first_seen >= failures.streak_since
     is_too_long = max(now, due_next or now) - failures.streak_since >= TOO_LONG
     return Episode(

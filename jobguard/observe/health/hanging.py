@@ -31,10 +31,16 @@ def hangs_from(
     if schedule and (allowed := schedule.about.alert_if_running):
         return run.started_at + timedelta(seconds=allowed)
     unusual = _unusual_from(schedule, summary, run, held_up_until or run.started_at)
-    if run.time_limit_seconds is None:
+    if not run.own_time_limit_seconds:
         return unusual
     # Some pools do not enforce the limit, so a job may usually take longer than that.
-    return max(unusual, run.started_at + timedelta(seconds=run.time_limit_seconds) + _STOPPING)
+    return max(unusual, run.started_at + timedelta(seconds=run.own_time_limit_seconds) + _STOPPING)
+
+
+def far_longer(summary: JobSummary) -> timedelta:
+    """Return a time that is far longer than a job's runs take."""
+    longest_s = max((*summary.took, *summary.longest.values()), default=0.0)
+    return max(timedelta(seconds=FAR_LONGER * longest_s), SHORTEST_HANG)
 
 
 def _unusual_from(
@@ -43,8 +49,7 @@ def _unusual_from(
     """Return when a run has taken far too long. Each checkpoint gives it as much time as its start did."""
     moved = max(started_at, run.progress.at) if run.progress else started_at
     if len(summary.took) >= KNOWN_MIN:
-        usual_at_most = timedelta(seconds=FAR_LONGER * max(*summary.took, *summary.longest.values()))
-        return moved + max(usual_at_most, SHORTEST_HANG)
+        return moved + far_longer(summary)
     times = schedule.times if schedule else None
     following = next(times.after(run.nominal_time), None) if times else None
     if following is None:

@@ -15,7 +15,8 @@ from jobguard.observe.health.episode import Episode
 from jobguard.observe.health.lateness import Late
 from jobguard.observe.ids import run_id
 from jobguard.observe.problems import FAILURES, URGENT, Kind
-from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.holds import NO_HOLD, HoldState
+from jobguard.runs.job_summary import JobSummary, Totals
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.alarm import Acknowledgement
 from jobguard.runs.records.schedule import Control, StoredSchedule
@@ -38,6 +39,12 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     `started_by` is then "command", "function" or "apscheduler", if it is known. `route` explains why no
     worker starts a run, or has started it. `kind` names the problem more exactly than `state`. `detail` is
     the part of the error that other jobs can share.
+
+    The state is "stopped" if the job was due three times without a success, and no other problem says so. If
+    that has lasted for three hours, it `must_alarm`, whatever its problem is.
+
+    `usual_total_seconds` is how long a run usually takes until its last subtask has ended. `usual_seconds`
+    counts only until the run's verdict.
     """
 
     job: str
@@ -83,12 +90,14 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     ended: dict[str, int] = {}  # how many runs have ended with each verdict
     succeeded_at: datetime | None = None
     usual_seconds: float | None = None
+    usual_total_seconds: float | None = None
     due_next: datetime | None = None  # the first run that is not planned yet; null if paused or not known
     delay_seconds: float = 0.0  # by which `spread` holds back each run
     zone: str = "UTC"  # of the times in `why`: its crontab's, or else the zone of most crontabs
     about: About = NOTHING
     episode: Episode | None = None
     setbacks: list[Setback] = []
+    must_alarm: bool = False
 
     @property
     def starts_next(self) -> datetime | None:
@@ -106,7 +115,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     def has_routine_failure(self) -> bool:
         """Whether its problem is a failure like earlier ones. If it has `alert_after`, only that decides."""
         is_routine = self.episode is not None and self.episode.is_routine
-        return is_routine and self.kind in FAILURES and self.about.alert_after == 1
+        return is_routine and self.kind in FAILURES and self.about.alert_after == 1 and not self.must_alarm
 
     def having(self, kind: Kind, why: str, run: Occurrence | None = None, **facts: Any) -> "JobHealth":
         """Return this job with a problem, whose cause may be a `run`."""
@@ -145,6 +154,13 @@ class JobFacts:
     closed: Acknowledgement | None
     of_subtasks: Recent | None = None
     usual_zone: str = "UTC"  # of the other jobs
+    hold: HoldState = NO_HOLD
+    totals: Totals | None = None
+
+    @property
+    def total_durations(self) -> list[float]:
+        """How long the latest runs took with their subtasks; empty unless most of them have any."""
+        return self.totals.of(self.summary) if self.totals else []
 
 
 def need_beat(jobs: Sequence[JobHealth]) -> bool:

@@ -1,7 +1,7 @@
 """Decide whether a job is healthy, from the facts that `check` has read.
 
 A job shows only the first of its problems. `judge` has their order: a run that has not ended, then how the
-last runs have ended, then advice.
+last runs have ended, then advice. Whatever these find, a job that has `stopped` is not well.
 """
 
 from collections.abc import Sequence
@@ -17,7 +17,9 @@ from jobguard.observe.health.lateness import Late
 from jobguard.observe.health.lesser_problems import lesser_problem
 from jobguard.observe.health.open_run_problems import is_overdue, problem_of_open_runs
 from jobguard.observe.health.retrying import retrying
-from jobguard.observe.problems import CLOSABLE, Kind
+from jobguard.observe.health.stopped import Stopped, stopped
+from jobguard.observe.problems import ADVICE, CLOSABLE, Kind
+from jobguard.observe.wording import clock
 from jobguard.runs.job_summary import usual
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import CLEAN_UP
@@ -32,11 +34,21 @@ def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
     found = problem_of_open_runs(job, facts, overdue, find, now)
     if not job.disabled:  # otherwise no run will come that could end the problem
         found = found or problem_of_ended_runs(job, facts, find, now) or lesser_problem(job, facts, find, now)
-    if (found := _with_retries(job, facts, found)) is None:
-        return job
+    found = _with_retries(job, facts, found) or job
     if found.kind in CLOSABLE:
         found = replace(found, episode=_episode_of_subtasks(facts, now))
-    return _idle_clean_up(found) if job.job == CLEAN_UP else found
+    if job.job == CLEAN_UP:
+        return _idle_clean_up(found)
+    return _having_stopped(job, found, stop) if (stop := stopped(facts, now)) else found
+
+
+def _having_stopped(job: JobHealth, found: JobHealth, stop: Stopped) -> JobHealth:
+    """Keep the problem that was `found` if it makes `status` fail, and raises an alarm when one is due."""
+    row = found.kind.row if found.kind else None
+    if row and row.level is not ADVICE and (row.event or not stop.must_alarm):
+        return replace(found, must_alarm=stop.must_alarm)
+    why = f"The job has had no success since it was due at {clock(stop.since, job.zone)}. {found.why}".strip()
+    return job.having(Kind.STOPPED, why, since=stop.since, must_alarm=stop.must_alarm)
 
 
 def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now: datetime) -> JobHealth:
@@ -72,6 +84,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         else summary.succeeded_at,
         closed_at=facts.closed.at if facts.closed else None,
         usual_seconds=usual(summary.took),
+        usual_total_seconds=usual(facts.total_durations or summary.took),
         due_next=None if paused else facts.due_next,
         delay_seconds=definition.delay.total_seconds() if definition else 0.0,
         zone=definition.zone if definition and definition.has_zone else facts.usual_zone,

@@ -1,4 +1,4 @@
-"""Find a job's problem that is not urgent: a run waits, subtasks are silent, it fails often or is slower."""
+"""Find a job's problem that is not urgent: a run waits, subtasks are silent, or runs often go wrong."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -8,13 +8,17 @@ from jobguard.observe.health.job_health import FindRoute, JobFacts, JobHealth
 from jobguard.observe.health.open_run_problems import with_late_run
 from jobguard.observe.problems import Kind
 from jobguard.observe.wording import clock, duration
+from jobguard.runs.hours import Hours
 from jobguard.runs.job_summary import Pace
 from jobguard.runs.keys import Occurrence
+from jobguard.runs.setbacks import hour_of
 from jobguard.runs.subtasks.patience import GIVEN_UP_WITHIN
 from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
 
 FAR_SLOWER, SLOWER_BY_S = 2, 10.0
 """A job is slower by this factor and these seconds. Short jobs vary by a factor, which does not matter."""
+OVERLAPS, OVERLAPS_SHARE, OVERLAPS_HOURS = 6, 0.25, 3
+"""A job loses many runs to overlaps if these are so many in a day, such a share, and in so many hours."""
 QUIET = timedelta(minutes=1)
 """Subtasks that are due are mentioned if none of their run has reported for so long."""
 
@@ -29,11 +33,24 @@ def lesser_problem(job: JobHealth, facts: JobFacts, find: FindRoute, now: dateti
         return quiet
     if job.fails_often and not job.paused:
         return failing_often(job)
-    if (pace := facts.summary.pace) and is_slower(pace) and not job.paused:
+    if not job.paused and (why := _many_overlaps(facts.summary.hours or Hours(), now)):
+        return job.having(Kind.OVERLAPPING, why)
+    pace = facts.totals.pace if facts.totals and facts.total_durations else facts.summary.pace
+    if pace and is_slower(pace) and not job.paused:
         lately, before = duration(pace.lately), duration(pace.before)
         why = f"A run takes {lately} this week. In the month before, it took {before}."
         return job.having(Kind.SLOWER, why)
     return None
+
+
+def _many_overlaps(hours: Hours, now: datetime) -> str:
+    if len(hours.overlapped) < OVERLAPS_HOURS:
+        return ""
+    day = [(worked, lost) for hour, worked, lost in hours.each() if hour_of(now) - hour < 24]
+    lost, runs = sum(each[1] for each in day), sum(map(sum, day))
+    if lost < max(OVERLAPS, OVERLAPS_SHARE * runs) or sum(bool(each[1]) for each in day) < OVERLAPS_HOURS:
+        return ""
+    return f"{lost:,} of {runs:,} runs in the last day were skipped, because an earlier run had not ended."
 
 
 def failing_often(job: JobHealth) -> JobHealth:
@@ -62,7 +79,7 @@ def _quiet_subtasks(job: JobHealth, facts: JobFacts, now: datetime) -> JobHealth
         return None
     known = first.origin.occurrence.nominal, first.text, first.quiet_since
     if now >= first.look_at + GIVEN_UP_WITHIN:
-        why = "they are overdue, and no beat of 0.4.0 has been able to find out whether they are lost"
+        why = "they are overdue, and no beat has been able to find out whether they are lost"
         return having(Kind.SUBTASKS_NOT_REPORTED, *known, why)
     return having(Kind.SUBTASKS_OUTSTANDING, *known) if now >= first.quiet_since + QUIET else None
 

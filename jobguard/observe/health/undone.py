@@ -19,7 +19,6 @@ _PHRASES: dict[str, str] = {
     What.MISSED: "{runs} {were} missed",
     What.PAUSED: "{runs} {were} skipped in a pause",
     What.HELD: "{runs} {were} skipped while a deploy held all jobs",
-    What.STOPPED: "{runs} {were} stopped by an operator",
     What.UNKNOWN: "{runs} may not have taken place",
     What.SUBTASKS: "{subtasks} of {runs} did not succeed",
     What.RERUN: "{runs} {were} interrupted, and then finished by a rerun",
@@ -36,22 +35,18 @@ def undone_runs(jobs: Iterable[JobHealth], now: datetime) -> Iterator[Concern]:
     if not found:
         return
     found.sort(key=lambda each: each[1][-1].at, reverse=True)
-    text = " ".join(f"{job.job}: {described(each, job.zone)}." for job, each in found[:_JOBS_DESCRIBED])
+    zone = found[0][0].zone
+    text = " ".join(f"{job.job}: {described(each, zone)}." for job, each in found[:_JOBS_DESCRIBED])
     if others := [job.job for job, _ in found[_JOBS_DESCRIBED:]]:
         text += f" Also: {named(others, 10)}."
     yield system_concern(Kind.UNDONE_RUNS, text=text)
 
 
 def _not_shown(job: JobHealth, now: datetime) -> list[Setback]:
-    recent = [each for each in job.setbacks if now - each.at < _SHOWN_FOR and is_news(each)]
+    recent = [each for each in job.setbacks if now - each.at < _SHOWN_FOR and each.what != What.STOPPED]
     if job.kind and job.kind.is_verdict and job.since:
         return [each for each in recent if each.at < job.since and each.last_due != job.nominal_time]
     return recent
-
-
-def is_news(setback: Setback) -> bool:
-    """Whether people may not know of it. They do if one of them has stopped the run."""
-    return setback.what != What.STOPPED
 
 
 def described(setbacks: Sequence[Setback], zone: str) -> str:
@@ -59,12 +54,13 @@ def described(setbacks: Sequence[Setback], zone: str) -> str:
 
 
 def _phrase(setback: Setback, zone: str) -> str:
-    is_one, due = setback.runs == 1 and not setback.is_more, clock(setback.due, zone)
+    is_one, due = setback.is_one, clock(setback.due, zone)
     span = (clock(each, zone, with_date=True) for each in (setback.due, setback.last_due))
-    several = f"{'far more than ' * setback.is_more}{setback.runs:,} runs due between {' and '.join(span)}"
+    several = f"{'far more than ' * setback.is_more}{setback.runs:,} run{'s' * (setback.runs != 1)}"
+    several += f" due between {' and '.join(span)}"
     text = _PHRASES.get(setback.what, "{runs} went wrong").format(
         runs=f"the run due at {due}" if is_one else several,
-        were="was" if is_one else "were",
+        were="was" if setback.runs == 1 and not setback.is_more else "were",
         them="it" if is_one else "them",
         subtasks=f"{setback.subtasks:,} subtask{'s' * (setback.subtasks != 1)}",
     )

@@ -40,12 +40,25 @@ _OVERLAP = {
 
 
 class LastDays(msgspec.Struct, frozen=True, kw_only=True):
-    """The days on which runs of a job have ended, the oldest first, up to `today`."""
+    """The days on which runs of a job have ended, the oldest first, up to `today`.
+
+    `days` and `pace` count a run until its verdict. If most runs have subtasks, `total_days` and `total_pace`
+    count these runs until their last subtask had ended.
+    """
 
     today: date
     days: list[Day] = []
     pace: Pace | None = None
     failed_subtasks: dict[date, int] = {}  # runs with too many of them, which `days` count by their verdict
+    total_days: list[Day] = []
+    total_pace: Pace | None = None
+
+    @property
+    def in_total(self) -> "LastDays":
+        """The same days, with durations that include subtasks."""
+        totals = {each.date: {"median": each.median, "slow": each.slow} for each in self.total_days}
+        days = [msgspec.structs.replace(each, **totals.get(each.date, {})) for each in self.days]
+        return msgspec.structs.replace(self, days=days, pace=self.total_pace) if totals else self
 
     @property
     def longest(self) -> float:
@@ -157,9 +170,13 @@ def _last_days(reader: Reader, job: str) -> LastDays:
     keys = reader.keys
     ended, summary, failed = reader.read(keys.days(job), keys.summary(job), keys.subtask_days(job)).ranges
     days = (first_readable(ended, JobDays) or JobDays()).days
-    latest = (first_readable(summary, JobSummary) or JobSummary()).today
-    found = compared(days, latest, datetime.now(UTC).date())
-    failed_on = (first_readable(failed, FailedDays) or FailedDays()).runs
+    own = first_readable(summary, JobSummary) or JobSummary()
+    found = compared(days, own.today, datetime.now(UTC).date())
+    of_subtasks = first_readable(failed, FailedDays) or FailedDays()
+    if (totals := of_subtasks.totals) and totals.of(own):
+        total = compared(totals.days, totals.today, found.today)
+        found = msgspec.structs.replace(found, total_days=total.days, total_pace=total.pace)
+    failed_on = of_subtasks.runs
     runs = {day: count for day, count in failed_on.items() if (found.today - day).days < DAYS}
     # Subtasks may fail on a day on which no run has ended.
     every = {day: Day(date=day) for day in runs} | {day.date: day for day in found.days}

@@ -20,11 +20,17 @@ JOBS_KEPT = 300
 
 
 class Sighting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """When a job was first seen with a cause, and its run then. Its recovery is judged by these."""
+    """When a job was first reported with a cause, and its run then. Its recovery is judged by these.
+
+    If the job has joined an open alarm, `headline` is that of the message which said so. Before its problem
+    began, so many of its runs had been `skipped` in all.
+    """
 
     at: datetime
     run_id: str = ""
     since: datetime | None = None
+    headline: str = ""
+    skipped: int | None = None
 
 
 class Alarm(Record, frozen=True, kw_only=True):
@@ -42,6 +48,8 @@ class Alarm(Record, frozen=True, kw_only=True):
     receivers: list[str] = []  # those that were sent the alarm
     incident: str = ""  # its name for on-call services; several alarms may share one
     acknowledged_at: datetime | None = None  # of the acknowledgement that its receivers know of
+    # The entries that its messages have named, if it is about entries that no beat sends.
+    entries: list[str] = []
 
 
 class Message(Record, frozen=True, kw_only=True):
@@ -55,6 +63,9 @@ class Message(Record, frozen=True, kw_only=True):
     body: str  # the most important lines come first
     link: str = ""  # to the page with the details
     acknowledges: bool = False
+    # In a burst, messages become one list. It has each title and `gist`, and leaves out a report.
+    gist: str = ""
+    is_report: bool = False
 
     @property
     def summary(self) -> str:
@@ -81,17 +92,16 @@ class Acknowledgement(Record, frozen=True, kw_only=True):
     jobs: list[str] = []
 
 
-class Named(Record, frozen=True, kw_only=True):
-    """Which undone runs people have heard of, stored under the key named-setbacks.
+class LastReports(Record, frozen=True, kw_only=True):
+    """How far the reports have come, stored under the key named-setbacks.
 
-    The last daily report has named those before `reported_at`. `jobs` has the time of the latest one that any
-    message has named, for the jobs where that is later. If they are too many, it lacks those with times up to
-    `left_out_until`.
+    The last daily report ends at `reported_at`, and has read the store at `revision`. The last message about
+    an outage of the beats was sent at `outage_at`. Release 0.5.0 stores only the first of these.
     """
 
     reported_at: datetime
-    jobs: dict[str, datetime] = {}
-    left_out_until: datetime | None = None
+    revision: int = 0
+    outage_at: datetime | None = None
 
 
 class Silence(Record, frozen=True, kw_only=True):

@@ -120,6 +120,8 @@ class Active(Record, frozen=True, kw_only=True):
     # The body may outlive its lease, at most until its worker has been silent for so long.
     spared_s: float = 0.0
     time_limit_s: float | None = None  # how long its task may take; workers before 0.5.0 do not say
+    # Without the app's limit, or 0. It is None for a command, and from workers before 0.6.0.
+    own_time_limit_s: float | None = None
 
     @property
     def holder(self) -> str:

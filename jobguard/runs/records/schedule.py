@@ -172,20 +172,21 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
 class Gone(Record, frozen=True, kw_only=True):
     """A deploy or an edit has taken a job out of the beats' schedule, stored under gone/<job>.
 
-    It means nothing while a job of that name is planned again.
+    It means nothing while a job of that name is planned again. If it `was_row` in a table, the
+    application's own code may have removed it.
     """
 
     at: datetime
     by: str  # the host of the beat
     recurring: bool = True
+    was_row: bool = False
 
     @classmethod
     def of(cls, schedule: StoredSchedule, at: datetime, by: str) -> "Gone | None":
-        """Return the record for a withdrawn job; None if it had finished, or is Celery's own."""
-        once = schedule.times if isinstance(schedule.times, At) else None
-        if not schedule.fills_the_schedule or (once and once.moment <= at):
+        """Return the record for a withdrawn job; None for a one-off, a finished job, or Celery's own."""
+        if not schedule.fills_the_schedule or isinstance(schedule.times, At):
             return None
-        return cls(at=at, by=by, recurring=once is None)
+        return cls(at=at, by=by, was_row=bool(schedule.row))
 
 
 class Imported(Record, frozen=True, kw_only=True):

@@ -10,6 +10,7 @@ from typing import Annotated
 
 import msgspec
 
+from jobguard.runs.job_summary import Totals
 from jobguard.runs.keys import Occurrence, moment
 from jobguard.runs.records.encoding import Record, decode
 from jobguard.runs.records.run import Retries
@@ -269,6 +270,7 @@ class FailedDays(Record, frozen=True, kw_only=True):
     runs: dict[date, int] = {}
     retried: list[float] = []  # as in JobSummary, but of the subtasks
     recent: Recent | None = None
+    totals: Totals | None = None
 
 
 class Outstanding(Record, frozen=True, kw_only=True):

@@ -20,7 +20,7 @@ from jobguard.runs.setbacks import (
     What,
     after_failure,
     after_success,
-    repeats_setback,
+    made_up,
     with_setback,
 )
 from jobguard.runs.subtasks.counting import (
@@ -202,11 +202,14 @@ def recorded(
     error = next((each.error for each in reasons(tally)), "")
     if not before.is_problem:
         recent = after_failure(recent, run.job, f"{is_loss(tally)} {error}", error, now)
-    own = next((each for each in recent.setbacks if each.due == run.nominal and each.runs == 1), None)
+    own = next((each for each in recent.setbacks if each.due == run.nominal and each.is_one), None)
     if own and tally.is_problem and own.subtasks == count:
         return recent
+    if before.is_problem and not tally.is_problem and run == run.original:
+        return replace(recent, setbacks=made_up(recent.setbacks, run))
     others = replace(recent, setbacks=[each for each in recent.setbacks if each is not own])
-    is_first = not (before.is_problem or fails_itself or repeats_setback(recent, run))
+    repeats_setback = run != run.original and any(each.has(run) for each in recent.setbacks)
+    is_first = not (before.is_problem or fails_itself or repeats_setback)
     if not tally.is_problem or not (own or is_first):
         return others
     at = own.at if own and count < own.subtasks else now
@@ -220,7 +223,8 @@ def recorded_success(
 ) -> Recent | None:
     """Return the job's recent record after a run's account was settled without too many failures."""
     is_left = failing and any(each.nominal == run.original.nominal for each in runs_of(failing))
-    return after_success(recent, run, now) if tally.succeeded and not is_left else recent
+    repeat = run if run != run.original else None
+    return after_success(recent, now, repeat) if tally.succeeded and not is_left else recent
 
 
 def _fewer(runs: list[Undone]) -> list[Undone]:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, prefix_end, put_op
 from jobguard.etcd.wire import RangeRequest, RequestOp, TxnResponse, int64
-from jobguard.runs.job_summary import DAYS, with_retried
+from jobguard.runs.job_summary import DAYS, Totals, with_retried
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable, readable
 from jobguard.runs.records.run import Done, Open, Verdict
@@ -40,6 +40,7 @@ class Stored:
     unreported: Seen[Failing] | None
     days: Seen[FailedDays] | None
     now: datetime
+    verdict: Done | None = None
 
     @property
     def is_known(self) -> bool:
@@ -67,6 +68,7 @@ def look(keys: Keys, run: Occurrence, now: datetime, *, may_fail: bool = False) 
             unreported=see(unreported, Failing),
             days=see(days, FailedDays),
             now=now,
+            verdict=verdict,
         )
 
     of_run = keys.open(run), keys.done(run), keys.subtasks(run), keys.open_account(run)
@@ -114,6 +116,9 @@ def store(
     is_settled_now = account is None and (seen.account or not seen.tally)
     if is_settled_now and (retried := with_retried(usual, tally.retried_s)) != usual:
         days = replace(days or FailedDays(), retried=retried)
+    if is_settled_now and seen.verdict and tally.last_ended and tally.succeeded == tally.sent - tally.failed:
+        totals = ((days.totals if days else None) or Totals()).plus(seen.verdict, tally.last_ended)
+        days = replace(days or FailedDays(), totals=totals)
     changes: list[tuple[bytes, Seen[Any] | None, Record | None]] = [
         (keys.subtasks(run), seen.tally, tally),
         (keys.open_account(run), seen.account, account),

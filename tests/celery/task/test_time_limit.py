@@ -6,7 +6,7 @@ import pytest
 from celery import Celery
 from celery.app.task import Context
 
-from jobguard.celery.task.time_limit import time_limit_s
+from jobguard.celery.task.time_limit import own_time_limit_s, time_limit_s
 
 
 @pytest.mark.parametrize(
@@ -33,3 +33,23 @@ def test_the_message_overrides_the_task_and_the_task_overrides_the_app(
         def work() -> None: ...
 
         assert time_limit_s(work, Context(timelimit=sent)) == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "sent", "expected"),
+    [
+        ({}, None, 0),
+        ({}, [1800, 1500], 0),
+        ({"time_limit": 600}, None, 600),
+        ({"soft_time_limit": 60}, None, 60),
+        ({}, [7200, None], 7200),
+    ],
+)
+def test_the_apps_limit_is_not_the_tasks_own(options: dict[str, Any], sent: Any, expected: float) -> None:
+    with Celery(broker="memory://", set_as_current=False) as app:
+        app.conf.update(task_time_limit=1800, task_soft_time_limit=1500)
+
+        @app.task(shared=False, **options)
+        def work() -> None: ...
+
+        assert own_time_limit_s(work, Context(timelimit=sent)) == expected

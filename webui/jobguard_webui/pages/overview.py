@@ -11,7 +11,7 @@ from jobguard.observe.facts.locks import as_shown
 from jobguard.observe.problems import WITHDRAWN, Kind
 from jobguard.operate.acknowledge import acknowledge, close, unacknowledge
 from jobguard_webui.auth import by_form
-from jobguard_webui.formats import viewer_zone
+from jobguard_webui.formats import in_viewer_zone, viewer_zone
 from jobguard_webui.reading import first_page, read, sentence, stale_because, store
 from jobguard_webui.schedule_form import end_of_silence, in_words, pause_ends
 
@@ -37,7 +37,7 @@ def _content(view: observe.Overview) -> Markup:
         rendered = {}
         current_app.extensions["jobguard_first_page"] = (view, rendered)
     if about not in rendered:
-        shown = replace(view, locks=as_shown(view.locks, arguments=g.visitor.may_change))
+        shown = replace(in_viewer_zone(view), locks=as_shown(view.locks, arguments=g.visitor.may_change))
         rendered[about] = Markup(render_template("overview_content.html", view=shown, is_new=_is_new(view)))
     return Markup(rendered[about])
 
@@ -47,7 +47,7 @@ def _content(view: observe.Overview) -> Markup:
 
 @bp.get("/problems/<cause>")
 def ask(cause: str) -> ResponseReturnValue:
-    found = [each for each in read(observe.overview).attention if each.cause == cause]
+    found = [each for each in in_viewer_zone(read(observe.overview)).attention if each.cause == cause]
     return render_template("alarms/acknowledge.html", concern=found[0], **pause_ends()) if found else _over()
 
 

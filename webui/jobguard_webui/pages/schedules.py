@@ -19,7 +19,7 @@ from jobguard.observe.views.jobs import JOBS_MAX
 from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard.operate.silence import end_silence, silence
 from jobguard_webui.auth import by_form
-from jobguard_webui.durations import usual_seconds
+from jobguard_webui.formats import in_viewer_zone
 from jobguard_webui.hidden_fields import SENT_BEFORE, is_sent_first, seen_revision
 from jobguard_webui.reading import first_page, read, sentence, store
 from jobguard_webui.schedule_form import end_of_pause, end_of_silence, in_words, pause_ends
@@ -32,15 +32,13 @@ def index() -> ResponseReturnValue:
     name, state = request.args.get("name", "").strip(), request.args.get("state", "")
     cursor, sort = request.args.get("cursor"), request.args.get("sort", "")
     sort = sort if sort in ORDERS else "state"
-    view = read(first_page)
+    view = in_viewer_zone(read(first_page))
     named = [each for each in view.health if name.casefold() in each.job.casefold()]
     shown, next_cursor = page_of(named, state=state, sort=sort, cursor=cursor)
     details = {
         each.schedule.job: each for each in read(observe.jobs, among={each.job for each in shown}).items
     }
     jobs = [(details[each.job], each) for each in shown if each.job in details]
-    if sort == "duration":  # subtasks are known only for the jobs on this page
-        jobs.sort(key=lambda each: -(usual_seconds(*each) or 0.0))
     unsent = read(schedulers).unsent
     rows = [each for each in unsent.disabled if name.casefold() in each.casefold()]
     rows_count = len(rows) if name else unsent.disabled_count
@@ -126,7 +124,7 @@ def trigger(id: str) -> ResponseReturnValue:
 
 def _page(id: str, given: Mapping[str, str] | None = None, *, refused: str = "") -> str:
     name = observe.job_of(id)
-    job, view = read(observe.job, name), read(first_page)
+    job, view = read(observe.job, name), in_viewer_zone(read(first_page))
     health = next((each for each in view.health if each.job == name), None)
     concern = view.problem_of(name)
     return render_template(
@@ -165,7 +163,7 @@ ORDERS: dict[str, Callable[[JobHealth], float]] = {
     "state": lambda job: 0 if job.urgent else 1 if job.troubled else 2 if job.paused or job.disabled else 3,
     "name": lambda job: 0,
     "next": lambda job: job.starts_next.timestamp() if job.starts_next else inf,
-    "duration": lambda job: inf if job.usual_seconds is None else -job.usual_seconds,
+    "duration": lambda job: inf if job.usual_total_seconds is None else -job.usual_total_seconds,
 }
 
 

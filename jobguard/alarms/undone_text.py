@@ -1,0 +1,140 @@
+"""Word undone work: the lines of a report, and the line with which an alarm ends. See `message_text`."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime, tzinfo
+
+from jobguard.alarms.plain_text import pasteable, plain
+from jobguard.alarms.reports import Jobs, Report
+from jobguard.jobs.time_zones import zone_or_utc
+from jobguard.observe.health.account import Account
+from jobguard.observe.health.attention import NAME_MAX, as_argument
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.problems import BEATS, SCHEDULE
+from jobguard.observe.wording import clock, some_of
+from jobguard.runs.keys import stamp
+from jobguard.runs.records.alarm import Alarm, Sighting
+from jobguard.runs.records.run import Verdict
+from jobguard.runs.setbacks import Setback, What
+
+_IN_FULL, _COUNTED, _NAMED = 5, 20, 50
+"""The worst jobs have their times and errors, the next ones their counts, and further ones their names."""
+_ERROR_MAX = 80
+
+_CAUSES: dict[str, str] = {
+    What.FAILED: "failed",
+    What.LOST: "lost",
+    What.DROPPED: "dropped as late",
+    What.MISSED: "missed",
+    What.PAUSED: "skipped in a pause",
+    What.HELD: "skipped in a hold",
+    What.STOPPED: "stopped by an operator",
+    What.UNKNOWN: "may not have run",
+    What.SUBTASKS: "with failed subtasks",
+    What.RERUN: "of the successes needed a rerun",
+}
+
+Undone = Mapping[str, Sequence[Setback]]
+
+
+def runs_text(count: int) -> str:
+    return f"{count:,} run{'s' * (count != 1)}"
+
+
+def account_lines(report: Report, jobs: Jobs, zone: str) -> Iterator[str]:
+    """Yield one line for each job, and then say which time they cover."""
+    local = zone_or_utc(zone)
+    for position, each in enumerate(report.accounts[:_COUNTED]):
+        causes = [_cause(setback, local, in_full=position < _IN_FULL) for setback in each.setbacks]
+        causes += [f"{each.overlapped:,} skipped behind another run"] * bool(each.overlapped)
+        total = [f"{each.worked:,} of {runs_text(each.due)} succeeded"] * bool(report.period)
+        yield f"{_title(each, jobs)}: {'; '.join((*total, *causes))}."
+    if others := report.accounts[_COUNTED:]:
+        counts = [f"{plain(each.job, NAME_MAX)} ({each.undone:,})" for each in others[:_NAMED]]
+        yield f"Also undone: {some_of(counts, len(others))}."
+    if report.period and report.accounts:
+        since, until = (_short(each, local) for each in (report.period.since, report.period.until))
+        yield f"These runs ended between {since} and {until} {report.period.until.astimezone(local):%Z}."
+    elif report.accounts:
+        yield f"Times are in {zone}."
+
+
+def _title(account: Account, jobs: Jobs) -> str:
+    job = jobs.get(account.job)
+    return plain(account.job, NAME_MAX) + (
+        " (removed)" if job is None else " (fails often)" * job.fails_often
+    )
+
+
+def _cause(setback: Setback, zone: tzinfo, *, in_full: bool) -> str:
+    text = f"{'far more than ' * setback.is_more}{setback.runs:,} {_CAUSES.get(setback.what, 'went wrong')}"
+    if not in_full:
+        return text
+    first, last = _short(setback.due, zone), _short(setback.last_due, zone)
+    due = first if first == last else f"{first} to {last}"
+    error = f", {'' if setback.is_one else 'last '}with {plain(setback.error, _ERROR_MAX)}" * bool(
+        setback.error
+    )
+    return f"{text} (due {due}{error})"
+
+
+def _short(moment: datetime, zone: tzinfo) -> str:
+    local = moment.astimezone(zone)
+    return f"{local.day} {local:%b %H:%M}"
+
+
+def what_stays_undone(alarm: Alarm, jobs: Jobs) -> str:
+    """Say in one line which runs of an alarm that ends have not been made up for; empty if none."""
+    began = {name: min(seen.since or seen.at, seen.at) for name, seen in alarm.jobs.items() if name in jobs}
+    if not alarm.jobs and alarm.subject in (BEATS, SCHEDULE):
+        began = dict.fromkeys(jobs, alarm.began)
+    undone = {
+        name: left
+        for name, since in began.items()
+        if (left := [each for each in jobs[name].setbacks if each.at >= since and each.what != What.RERUN])
+    }
+    overlapped = {
+        name: count
+        for name, seen in alarm.jobs.items()
+        if name in jobs and (count := _overlapped(jobs[name], seen, undone.get(name, ())))
+    }
+    if not (names := sorted({*undone, *overlapped})):
+        return ""
+    every = [each for setbacks in undone.values() for each in setbacks]
+    runs = sum(each.runs for each in every) + sum(overlapped.values())
+    whose = plain(names[0], NAME_MAX) if len(names) == 1 else f"{len(names):,} jobs"
+    which = f"{runs_text(runs)} of {whose}"
+    if overlapped:
+        which += f", {sum(overlapped.values()):,} of them skipped"
+    elif runs == 1 and every[0].is_one:
+        due = clock(every[0].due, jobs[names[0]].zone)
+        which = f"{'subtasks of ' * bool(every[0].subtasks)}the run of {whose} due at {due}"
+    return " ".join((f"Still undone: {which}.", *how_to_repeat(undone, jobs)))
+
+
+def _overlapped(job: JobHealth, seen: Sighting, setbacks: Sequence[Setback]) -> int:
+    """Count the runs that were skipped during a problem, and are no setbacks."""
+    if seen.skipped is None:
+        return 0
+    by_order = sum(each.runs for each in setbacks if each.what in (What.PAUSED, What.HELD))
+    return max(job.ended.get(Verdict.SKIPPED, 0) - seen.skipped - by_order, 0)
+
+
+def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:
+    left = [(job, each) for job in undone if job in jobs for each in undone[job] if each.what != What.RERUN]
+    if not left:
+        return
+    (job, first), *others = left
+    name, due = as_argument(job), stamp(first.due)
+    # No beat can repeat the runs of hosts.
+    if all(jobs[each].by_hosts for each, _ in left):
+        steps = "start the work again on a host, a command with --again"
+    elif others or not first.is_one:
+        name = name if len(undone) == 1 else "JOB"
+        steps = f"jobguard runs list --job {name.removeprefix('-- ')} has the runs, and "
+        steps += f"jobguard runs again {name} DUE repeats one"
+    # A repeat of these could do some work twice.
+    elif first.what in (What.SUBTASKS, What.UNKNOWN):
+        steps = f"jobguard runs show {name} {due} has the details"
+    else:
+        steps = f"jobguard runs again {name} {due}"
+    yield f"If later runs do not make up for it: {pasteable(steps)}"

@@ -1,0 +1,69 @@
+"""Read the accounts of the jobs that have left work undone in a day, also of removed jobs."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from msgspec.structs import replace
+
+from jobguard.observe.health.account import Account, account_of
+from jobguard.observe.reader import KeyValues, Reader, last_written
+from jobguard.observe.records_by_job import JobSummaries, RecordsByJob, read_again
+from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.records.encoding import readable
+from jobguard.runs.records.run import Done
+from jobguard.runs.records.schedule import CLEAN_UP
+from jobguard.runs.records.subtasks import FailedDays
+
+_JOBS_READ, _VERDICTS_READ = 50, 1500
+"""For other jobs and older runs, the summaries have the counts. An outage may concern 100,000 jobs."""
+_STRAGGLERS = timedelta(minutes=5)
+"""A verdict may reach the store so long after its time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Period:
+    """The runs that ended from `since` on and before `until`. The period before was read at `revision`."""
+
+    since: datetime
+    until: datetime
+    revision: int = 0
+
+
+def accounts(
+    reader: Reader, period: Period, is_wanted: Callable[[Account], bool]
+) -> tuple[list[Account], int]:
+    """Return the wanted accounts, the worst first, and the revision for the next period."""
+    summaries, days = JobSummaries(reader.keys), RecordsByJob(reader.keys, "subtask-days", FailedDays)
+    while True:
+        snapshot = read_again(reader, [summaries.written, days], *summaries.asked(reader))
+        if summaries.learn(snapshot.ranges[-1], snapshot.cluster, snapshot.revision):
+            break
+    found = summaries.found(snapshot.ranges[0])
+    of_subtasks = {job: each.recent.setbacks for job, each in days.records.items() if each.recent}
+
+    def account(job: str, since: datetime, kvs: KeyValues = ()) -> Account:
+        summary, verdicts = found.get(job, JobSummary()), _verdicts(kvs, period)
+        return account_of(job, summary, of_subtasks.get(job, ()), verdicts, since, period.until)
+
+    names = {job for job, each in found.items() if each.recent or each.skipped}.union(of_subtasks) - {
+        CLEAN_UP
+    }
+    rough = filter(is_wanted, (account(job, period.since - _STRAGGLERS) for job in names))
+    worst = sorted(rough, key=lambda each: each.rank)
+    for position, each in enumerate(worst[:_JOBS_READ]):
+        kvs = reader.read_one(last_written(reader.keys.prefix("done", each.job), _VERDICTS_READ))
+        worst[position] = account(each.job, period.since, kvs)
+    return sorted(filter(is_wanted, worst), key=lambda each: each.rank), snapshot.revision
+
+
+def _verdicts(newest_first: KeyValues, period: Period) -> list[Done]:
+    """Return the verdicts, the oldest first. Those that came too late for the period before count in this."""
+    found = []
+    for kv in reversed(newest_first):
+        for done in readable([kv], Done):
+            is_late = (
+                kv.mod_revision > period.revision and timedelta() < period.since - done.finished < _STRAGGLERS
+            )
+            found.append(replace(done, finished=period.since) if is_late else done)
+    return found
