@@ -1,7 +1,7 @@
 """Score the alarms in simulated weeks of one team (`make sim ARGS="--truth --weeks 200"`).
 
-It counts incidents without a timely alarm, undone runs that no message names within a day, and surplus
-messages. It fails if one of the first two counts is above zero, or if a hold lets a task run during a
+It counts incidents without a timely alarm, faults of the daily reports, and all
+alarms. It fails if one of the first two counts is above zero, or if a hold lets a task run during a
 migration or loses a daily run. A week depends only on its seed and the code.
 """
 
@@ -70,7 +70,7 @@ def _live(play: Callable[[team.Week], Ledger], seed: int) -> tuple[Score, list[t
     score = judge(week, ledger)
     story = [(step.at, f"--- {when(step.at)}  {step.act.name} {step.of}") for step in week.steps]
     story += [(each.at, f"--- {when(each.at)}  INCIDENT: {each.kind}") for each in week.incidents]
-    story += [(each.at, "\n" + "SURPLUS " * (each in score.surplus) + f"{each}\n") for each in ledger.mails]
+    story += [(each.at, f"\n{each}\n") for each in ledger.mails]
     return score, sorted(story)
 
 
@@ -85,16 +85,17 @@ def _summary(scores: list[Score]) -> Iterator[str]:
     incidents = sum(each.incidents for each in scores)
     yield f"incidents without a timely alarm: {untimely.total():,} of {incidents:,}"
     yield from (f"    {kind}: {count:,}" for kind, count in untimely.most_common())
-    unnamed = Counter(run.outcome for each in scores for run in each.unnamed)
-    yield f"undone runs that no message names: {unnamed.total():,} of {sum(each.undone for each in scores):,}"
-    yield from (f"    {outcome}: {count:,}" for outcome, count in unnamed.most_common())
+    accounts = [each.accounts for each in scores]
+    reports, runs = sum(each.reports for each in accounts), sum(each.runs for each in accounts)
+    wrong = sum(len(each.wrong) for each in accounts)
+    yield f"faults of the reports: {wrong:,}, in {reports:,} with {runs:,} runs"
     migrations, holds = sum(each.migrations for each in scores), sum(each.holds for each in scores)
     harmed = sum(len(each.harmed) for each in scores)
     yield f"runs that a hold has not protected: {harmed:,}, in {holds:,} holds with {migrations:,} migrations"
-    surplus, messages = [len(each.surplus) for each in scores], [each.messages for each in scores]
-    yield f"surplus messages in the median week: {median(surplus):g} of {median(messages):g}"
-    for kind, name in (("failure", "alarms"), ("success", "all-clears"), ("info", "reports")):
-        yield f"    {name}: {median(sum(mail.kind == kind for mail in each.surplus) for each in scores):g}"
+    repeats, acknowledged = sum(each.repeats for each in scores), sum(each.acknowledged for each in scores)
+    yield f"the team has repeated {repeats:,} runs, and has acknowledged {acknowledged:,} alarms"
+    alarms, messages = median(each.alarms for each in scores), median(each.messages for each in scores)
+    yield f"alarms in the median week: {alarms:g}, of {messages:g} messages"
 
 
 def main() -> None:
@@ -129,9 +130,10 @@ def main() -> None:
             *(f"seed {seed}: {each}" for each in findings(score)),
         ):
             print(line, flush=True)
+        print(f"seed {seed} has {score.alarms} alarms, and lacks {len(score.untimely)}", flush=True)
     print(f"{asked.weeks} weeks from seed {asked.first} on; {sum(os.times()[:4]):.0f} s of CPU time")
     print(*_summary(scores), sep="\n")
-    sys.exit(any(each.untimely or each.unnamed or each.harmed for each in scores))
+    sys.exit(any(each.untimely or each.accounts.wrong or each.harmed for each in scores))
 
 
 if __name__ == "__main__":

@@ -5,14 +5,15 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from tests.simulation.truth.week.team import DAY, Act, Run, Week, moment
+from tests.simulation.truth.week.team import DAY, MINUTE, Act, Run, Week, moment
 
 
 class Outcome(StrEnum):
     DONE = "done"
     OVERLAPPED = "skipped for another run"
     STOPPED = "stopped by a person"
-    FAILED = "failed"  # or some of its subtasks did
+    FAILED = "failed"
+    SUBTASKS = "with failed subtasks"
     LOST = "lost"
     MISSED = "missed"
     DROPPED = "dropped as late"
@@ -25,11 +26,14 @@ class End(NamedTuple):
     outcome: Outcome
 
 
-class Undone(NamedTuple):
-    end: float
+class Ended(NamedTuple):
+    """How a run has ended. If no worker started it, the ledger knows only between which times that was."""
+
     job: str
     due: int
     outcome: Outcome
+    earliest: float
+    latest: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,12 +56,14 @@ def when(at: float) -> str:
 class Ledger:
     ends: dict[Run, End] = field(default_factory=dict)  # of the runs that reached a worker in time
     mails: list[Mail] = field(default_factory=list)
+    repeats: dict[Run, End] = field(default_factory=dict)
+    acknowledged: int = 0
     holds: list[tuple[float, float]] = field(default_factory=list)
     migrations: int = 0  # the other holds have given up waiting
     beside_migration: set[Run] = field(default_factory=set)  # their tasks or subtasks ran during one
 
-    def undone(self, week: Week) -> Iterator[Undone]:
-        """Yield the runs whose work was wanted and was not done. A job that is gone has no runs."""
+    def ended(self, week: Week) -> Iterator[Ended]:
+        """Yield how each planned run has ended. A job that is gone has no runs."""
         every_s = {job.name: job.every_s for job in week.jobs}
         pauses = list(week.periods(Act.PAUSE, Act.RESUME))
         outages = list(week.periods(Act.STOP_BEAT, Act.START_BEAT))
@@ -66,15 +72,16 @@ class Ledger:
         for run in week.runs:
             job, due = run
             if end := self.ends.get(run):
-                if end.outcome in (Outcome.FAILED, Outcome.LOST):
-                    yield Undone(end.at, job, due, end.outcome)
+                # A run that was killed is lost only when its lease has expired.
+                yield Ended(job, due, end.outcome, end.at, end.at + MINUTE * (end.outcome is Outcome.LOST))
             elif any(since <= due < until for since, until in gone):
                 continue
             elif any(since <= due < until for since, until in pauses):
-                yield Undone(due, job, due, Outcome.PAUSED)
-            elif back := [until for since, until in self.holds if since <= due < until - every_s[job]]:
-                yield Undone(back[0], job, due, Outcome.HELD)
+                yield Ended(job, due, Outcome.PAUSED, due, due + MINUTE)
+            elif back := [until for since, until in self.holds if since <= due + every_s[job] < until]:
+                yield Ended(job, due, Outcome.HELD, due, back[0] + MINUTE)
+            # A beat catches up on the last run only.
             elif back := [until for since, until in outages if since <= due < until - every_s[job]]:
-                yield Undone(back[0], job, due, Outcome.MISSED)  # a beat catches up on the last run only
+                yield Ended(job, due, Outcome.MISSED, back[0], back[0] + MINUTE)
             else:
-                yield Undone(due + min(every_s[job], DAY), job, due, Outcome.DROPPED)
+                yield Ended(job, due, Outcome.DROPPED, due, due + min(every_s[job], DAY) + 5 * MINUTE)

@@ -25,6 +25,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
@@ -36,7 +37,7 @@ from unittest import mock
 from celery import Celery
 from msgspec.structs import replace
 
-from jobguard import schedules
+from jobguard import observe, schedules
 from jobguard.alarms.sender import BEAT, Sender, senders
 from jobguard.celery.beat import term
 from jobguard.celery.beat.leader_store import LeaderStore
@@ -50,6 +51,8 @@ from jobguard.etcd.txn import prefix_end
 from jobguard.history import summarise
 from jobguard.history.trim import HistoryLimits
 from jobguard.observe.views import overview
+from jobguard.operate.acknowledge import acknowledge
+from jobguard.operate.manual_runs import run_again
 from jobguard.operate.release_holders import run_to_stop, stop_run
 from jobguard.runs import claim_endings, claims, recovery
 from jobguard.runs.keys import Keys, Occurrence
@@ -66,11 +69,13 @@ from jobguard.settings import Settings
 from jobguard_store.machine.commands import DeleteRange, Put, Txn
 from tests.simulation.fleet import standard_library, store
 from tests.simulation.fleet.kernel import Host, Kernel
-from tests.simulation.truth.week import project
+from tests.simulation.truth.week import people, project
 from tests.simulation.truth.week.direct import DirectClient
 from tests.simulation.truth.week.ledger import End, Ledger, Outcome
 from tests.simulation.truth.week.project import now, seconds, task_of, utc
 from tests.simulation.truth.week.team import (
+    APP_TIME_LIMIT_S,
+    DAY,
     HOLD_TIMEOUT_S,
     HOUR,
     MAIN,
@@ -96,6 +101,7 @@ granted for longer than a week, to save their renewals."""
 _MOMENT_S = 0.02
 _SILENT = (Kind.HANG, Kind.RETRYING, Kind.DEAD_QUEUE, Kind.NO_JOBS)  # no verdict marks their beginning
 _ANN = schedules.Actor(by="ann", via="cli", reason="database migration")
+_BOB = schedules.Actor(by="bob", via="cli", reason="I am on it")
 
 
 def _thread(work: Callable[..., None], *arguments: Any) -> None:
@@ -161,6 +167,7 @@ class Model:
         self._unwritten: list[tuple[float, Run, float]] = []  # end, run and start of the shortcut's runs
         self._cursors: dict[str, int] = {}  # up to where the shortcut has planned each job
         self._seen: list[object] = []  # by the last look
+        self._calm_until = 0.0
         self._pids = iter(range(4000, 1_000_000, 7))
 
     def play(self) -> Ledger:
@@ -197,8 +204,9 @@ class Model:
             while steps[-1].at < run.due:
                 time.sleep(steps[-1].at - now())
                 self._take(steps.pop())
+            self._calm_until = steps[-1].at
             time.sleep(run.due - now())
-            self._on_due(run, calm_until=steps[-1].at)
+            self._on_due(run)
         time.sleep(HOUR)
 
     def _every_half_hour(self) -> None:
@@ -233,14 +241,19 @@ class Model:
                 self._switch_pause()
             case Act.HOLD if find_spec("jobguard.operate.holds"):
                 _thread(self._migrate_in_hold)
+            case Act.SILENCE:
+                acknowledge(self._client, step.of, actor=_BOB, until=utc(now() + 1.5 * DAY))
             case Act.STOP_RUN:
                 run = run_to_stop(self._client, step.of)
                 stop_run(self._client, run, actor=schedules.Actor(by="ann", via="cli", reason="it hangs"))
                 self._note(Run(step.of, round(seconds(run.nominal_time))), Outcome.STOPPED)
-        self._changed.set()
-        self._changed = threading.Event()
+        self._announce_change()
         self._ticks.at(now() + _MOMENT_S)
         self._looks.at(now() + 1, *((now() + 20, now() + 40) if not step.of else ()))
+
+    def _announce_change(self) -> None:
+        self._changed.set()
+        self._changed = threading.Event()
 
     def _wait_for(self, condition: Callable[[], object]) -> None:
         while self._is_store_down or not condition():
@@ -249,21 +262,65 @@ class Model:
     def _note(self, run: Run, outcome: Outcome) -> None:
         self.ledger.ends[run] = End(now(), outcome)
 
+    # --- the people ---
+
+    def _answer(self, answer: people.Paste | people.Acknowledge) -> None:
+        time.sleep(answer.after_s)
+        if isinstance(answer, people.Paste):
+            self._paste(answer.job, answer.due)
+            return
+        self._wait_for(lambda: True)
+        with suppress(observe.NotFound):
+            acknowledge(self._client, answer.cause, actor=_BOB)
+            self.ledger.acknowledged += 1
+            self._looks.at(now() + 1)
+
+    def _paste(self, name: str, due: datetime) -> None:
+        """Repeat a run at a calm moment, if one comes within ten minutes."""
+        job = self._jobs[name]
+        for _ in range(30):
+            is_calm = self._is_ready(job) and now() + MINUTE < self._calm_until
+            if is_calm and not job.subtasks and not job.times(now() - 5, now() + 10):
+                self._write_verdicts()
+                run_again(self._client, observe.run_id(Occurrence(name, due)), actor=_BOB)
+                self._ticks.at(now() + _MOMENT_S, now() + 5)
+                return
+            time.sleep(20)
+
+    def _repeat(self, run: Run, record: Open) -> None:
+        """Work for a second. It fails if its job has a fault that is not fixed yet."""
+        worker = self._workers[self._jobs[run.job].queue]
+        attempt = self._attempt_of(worker, record, 0)
+        claim = claims.claim(KEYS, record.occurrence, attempt, lease=worker.lease).send(self._client)
+        assert isinstance(claim, claims.Claimed), claim
+        time.sleep(1)
+        faults = (each for each in self.week.incidents if each.jobs == (run.job,) and each.error)
+        error = next((each.error for each in faults if each.at <= now() < each.until), "")
+        self._finish(claim, attempt, Verdict.FAILED if error else Verdict.RAN, error=error)
+        self.ledger.repeats[run] = End(now(), Outcome.FAILED if error else Outcome.DONE)
+
     # --- the shortcut for healthy runs ---
 
-    def _on_due(self, run: Run, calm_until: float) -> None:
+    def _is_ready(self, job: Job) -> bool:
+        """Whether a run of the job would start at once."""
+        return (
+            not (self._is_paused or self._is_held or self._is_store_down)
+            and self._is_served(job.queue)
+            and self._beat is not None
+            and job.name in self._beat.term.definitions.planned
+            and not self.store.machine.keys.count(*_keys_of("open", job.name))
+        )
+
+    def _on_due(self, run: Run) -> None:
         fate, job = self.week.runs[run], self._jobs[run.job]
         start = run.due + 2 * _MOMENT_S
         end = start + fate.work_s
         if (
-            not (fate.error or fate.is_long or self._is_paused or self._is_held or self._is_store_down)
-            and end + SUBTASKS_S < calm_until
+            not (fate.error or fate.is_long)
+            and end + SUBTASKS_S < self._calm_until
             and self._verdicts[run.job][0] is Verdict.RAN
             and run.job not in self._subtasks_failed
-            and self._is_served(job.queue)
-            and self._beat
-            and run.job in self._beat.term.definitions.planned
-            and not self.store.machine.keys.count(*_keys_of("open", run.job))
+            and self._is_ready(job)
         ):
             self._cursors[run.job] = run.due
             self._unwritten.append((end, run, start))
@@ -366,6 +423,7 @@ class Model:
         self._tell_beat_of_hold()
         self._tick()
         self._is_held = False
+        self._announce_change()
         self._looks.at(now() + 1, now() + 35)
 
     def _tell_beat_of_hold(self) -> None:
@@ -378,10 +436,13 @@ class Model:
         if self._beat and not self._is_store_down:
             self._write_verdicts()
             summarise._count_stored(self._client, lambda: True)
-            sender = self._beat.sender
+            sender, read = self._beat.sender, len(self.ledger.mails)
             sender.round(timeout=0)
             for outbox in sender.channel.outboxes:
                 outbox.round(sender.fence)
+            for mail in self.ledger.mails[read:] if self.week.has_people else ():
+                for answer in people.answers(mail):
+                    _thread(self._answer, answer)
 
     def _write_news(self, write_news: Callable[..., None], view: Any, *args: Any, **kwargs: Any) -> None:
         seen = [(each.cause, each.kind, each.jobs) for each in view.attention]
@@ -435,6 +496,9 @@ class Model:
         run = Run(record.job, round(seconds(record.nominal)))
         fate, queue = self.week.runs[run], self._jobs[run.job].queue
         time.sleep(_MOMENT_S)
+        if record.trigger == "manual":
+            self._repeat(run, record)
+            return
         for retry in range(fate.retries + 1):
             self._wait_for(lambda: self._is_served(queue))
             if not self._attempt(run, fate, record, retry, self._workers[queue]):
@@ -443,19 +507,27 @@ class Model:
                 self._looks.at(now() + RETRY_S - 3 * _LOOK_S)
             time.sleep(RETRY_S)
 
-    def _attempt(self, run: Run, fate: Fate, record: Open, retry: int, worker: _Worker) -> bool:
-        """Claim a run, work, and record the end. Return whether a retry follows."""
-        entry, occurrence = worker.entry, record.occurrence
+    def _attempt_of(self, worker: _Worker, record: Open, retry: int) -> Attempt:
+        entry, own = worker.entry, self._jobs[record.job].time_limit
         who = {
             "host": entry.host,
             "pid": entry.pid + 1,
             "worker": entry.worker,
             "nonce": secrets.token_hex(8),
         }
-        limit = _if_known(Attempt, time_limit_s=self._jobs[run.job].time_limit)
-        attempt = Attempt(n=record.n, r=retry, since=datetime.now(UTC), **who, **limit)
+        limits = _if_known(Attempt, time_limit_s=own or APP_TIME_LIMIT_S, own_time_limit_s=own or 0)
+        return Attempt(n=record.n, r=retry, since=datetime.now(UTC), **who, **limits)
+
+    def _attempt(self, run: Run, fate: Fate, record: Open, retry: int, worker: _Worker) -> bool:
+        """Claim a run, work, and record the end. Return whether a retry follows."""
+        occurrence, attempt = record.occurrence, self._attempt_of(worker, record, retry)
+        who = {name: getattr(attempt, name) for name in ("host", "pid", "worker", "nonce")}
         claim = claims.claim(KEYS, occurrence, attempt, lease=worker.lease).send(self._client)
         if isinstance(claim, claims.Rejected):
+            if claim.reason == "held":
+                queue = self._jobs[run.job].queue
+                self._wait_for(lambda: self._is_served(queue) and not self._is_held)
+                return self._attempt(run, fate, record, retry, self._workers[queue])
             if claim.reason is claims.RejectionReason.OVERLAP:
                 how = {"reason": claim.text, "blocked_by": claim.other.nominal, "finished": attempt.since}
                 how |= _if_known(Done, ground=Ground.IN_THE_WAY, detail=f"running on {claim.holder.holder}")
@@ -528,7 +600,7 @@ class Model:
             )
         seen = accounts.look(KEYS, occurrence, at, may_fail=bool(fate.error)).send(self._client)
         accounts.store(KEYS, origin, seen, report).send(self._client)
-        self._note(run, Outcome.FAILED if fate.error else Outcome.DONE)
+        self._note(run, Outcome.SUBTASKS if fate.error else Outcome.DONE)
         if fate.error or self._subtasks_failed.get(job.name):
             self._subtasks_failed[job.name] = bool(fate.error)
             self._looks.at(now() + 1, now() + 1 + _LOOK_S)

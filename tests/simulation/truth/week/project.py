@@ -13,7 +13,7 @@ from celery.schedules import crontab
 from jobguard.alarms import notify
 from tests.simulation.fleet import standard_library
 from tests.simulation.truth.week.ledger import Ledger, Mail
-from tests.simulation.truth.week.team import DAY, MONDAY, MONTH, WEEK, ZONE, Job, moment
+from tests.simulation.truth.week.team import APP_TIME_LIMIT_S, DAY, MONDAY, MONTH, WEEK, ZONE, Job, moment
 
 DAWN_S = -30  # when virtual time begins, and the processes start
 _MONDAY_S = MONDAY.timestamp()
@@ -57,6 +57,7 @@ def settings(jobs: Iterable[Job]) -> dict[str, Any]:
         "beat_schedule": entries,
         "timezone": ZONE.key,
         "result_expires": None,
+        "task_time_limit": APP_TIME_LIMIT_S,
         "jobguard_notify": ["mailto://relay.example?to=ops@example.org"],
         "jobguard_ui_url": "https://jobs.example.org",
     }

@@ -104,9 +104,10 @@ def play(*, real: bool) -> dict[str, Any]:
     place = _Fleet() if real else Model(SCENE)
     place.play()
     ended = (decode(each.value, Done) for each in records(place.store.machine, "done"))
-    attempts = (decode(each.value, Attempt) for each in records(place.store.machine, "attempts"))
+    attempts = [decode(each.value, Attempt) for each in records(place.store.machine, "attempts")]
     return {
-        "unfinished": [(each.outcome, each.error, each.time_limit_s) for each in attempts if each.outcome],
+        "unfinished": [(each.outcome, each.error) for each in attempts if each.outcome],
+        "limits": sorted({(each.time_limit_s, each.own_time_limit_s) for each in attempts}),
         "verdicts": [
             (each.job, project.seconds(each.nominal), each.verdict, each.count, each.read_reason()[0].name)
             for each in ended

@@ -1,7 +1,8 @@
-"""One ordinary team: its 25 jobs, and a week of theirs that is drawn from a seed.
+"""One ordinary team: its 27 jobs, and a week of theirs that is drawn from a seed.
 
 A week is a script. It says how each run goes if it starts, and what happens to the beat, the workers and the
-store. It does not depend on any message, so all builds live through the same week.
+store. It does not depend on any message, so all builds live through the same week. `people.py` has what the
+team does about its messages.
 
 Times are seconds since Monday, 00:00 in the team's zone. An eighth day follows, for the last day's news.
 """
@@ -23,6 +24,8 @@ MONDAY = datetime(2026, 9, 28, tzinfo=ZONE)  # Thursday is the first of a month,
 MAIN, MAIL, SLOW, PARTNERS = QUEUES = ("celery", "mail", "slow", "partners")
 """Each queue has one worker. That of MAIN shares its host with the only beat."""
 RETRY_S = 180  # Celery's default
+APP_TIME_LIMIT_S = DAY
+TIMED_OUT = "SoftTimeLimitExceeded: the task took too long"
 HOLD_TIMEOUT_S, MIGRATION_S = 180, 90  # together less than the five minutes between two events
 
 
@@ -43,19 +46,23 @@ class Job:
     uneven: float = 0.0  # this share of its runs works for minutes
     time_limit: int | None = None
     subtasks: int = 0
+    other_errors: tuple[str, ...] = ()
 
     def times(self, start: float, end: float) -> range:
         """Return the planned times from `start` on, and before `end`."""
         return range(int(start + (self.at_s - start) % self.every_s), int(end), self.every_s)
 
 
+_OF_PARTNER = ("HTTPError: Service Unavailable", "HTTPError: Gateway Timeout", "ConnectTimeout: no answer")
 JOBS = (
     Job("send-outbox", MINUTE),
     Job("check-payments", 5 * MINUTE),
     Job("sync-stock", 5 * MINUTE, fails=0.02, error="ReadTimeout: the warehouse did not answer"),
     Job("expire-carts", 10 * MINUTE),
     Job("push-orders", 10 * MINUTE, retries=0.03, error="RateLimited: too many requests"),
-    Job("poll-feeds", 15 * MINUTE, fails=0.2, error="HTTPError: Bad Gateway"),
+    Job("poll-feeds", 15 * MINUTE, fails=0.2, error="HTTPError: Bad Gateway", other_errors=_OF_PARTNER),
+    Job("make-thumbnails", 30 * MINUTE),
+    Job("pay-sellers", 15 * MINUTE),
     Job("clear-sessions", HOUR),
     Job("refresh-rates", HOUR, fails=0.02, error="JSONDecodeError: Expecting value"),
     Job("fetch-reviews", HOUR, fails=0.2, error="RemoteDisconnected: no response"),
@@ -108,6 +115,7 @@ class Act(Enum):
     PAUSE = auto()  # all jobs
     RESUME = auto()
     STOP_RUN = auto()
+    SILENCE = auto()
     HOLD = auto()  # all jobs, for a migration. A build without holds migrates beside its jobs
 
 
@@ -131,6 +139,9 @@ class Kind(StrEnum):
     KILL = "a worker is killed"
     NEW_IN_FLAKY = "a flaky job fails for a new reason"
     NEW_IN_BROKEN = "a broken job fails for a new reason"
+    NEGLECTED = "a job stays broken all week"
+    SHARED = "a job fails like the one that stays broken"
+    SHARED_AGAIN = "that job fails so again, days later"
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +163,7 @@ class Week:
     runs: dict[Run, Fate] = field(default_factory=dict)
     steps: list[Step] = field(default_factory=list)
     incidents: list[Incident] = field(default_factory=list)
+    has_people: bool = False
 
     def periods(self, begins: Act, *ends: Act) -> Iterator[tuple[float, float]]:
         """Yield the time of each step that `begins` something, and that of the next one that `ends` it."""
@@ -166,7 +178,7 @@ def draw(seed: int) -> Week:
 
 class _Draw:
     def __init__(self, chance: Random) -> None:
-        self._chance, self._week = chance, Week()
+        self._chance, self._week = chance, Week(has_people=True)
         self._taken: list[tuple[float, float]] = []
 
     def week(self) -> Week:
@@ -192,7 +204,8 @@ class _Draw:
     def _fate(self, job: Job) -> Fate:
         fate, chance = self._work(job), self._chance
         if job.fails and chance.random() < job.fails:
-            return fate._replace(error=job.error, failed_subtasks=chance.randint(1, 3) if job.subtasks else 0)
+            error = chance.choice((job.error, *job.other_errors))
+            return fate._replace(error=error, failed_subtasks=chance.randint(1, 3) if job.subtasks else 0)
         if job.retries and chance.random() < job.retries:
             return fate._replace(error=job.error, retries=chance.choice((1, 1, 2)))
         return fate
@@ -230,6 +243,12 @@ class _Draw:
 
     def _plant_in_jobs(self) -> None:
         chance, soon = self._chance, 30 * MINUTE
+        at = self._reserve(soon, "make-thumbnails", end=6 * HOUR)
+        self._fail(Kind.NEGLECTED, "make-thumbnails", at, END, TIMED_OUT)
+        for kind, day in ((Kind.SHARED, 1), (Kind.SHARED_AGAIN, 4)):
+            at = self._reserve(soon, "pay-sellers", day * DAY, (day + 1) * DAY)
+            self._fail(kind, "pay-sellers", at, at + self._minutes(1, 90), TIMED_OUT)
+
         job = chance.choice(("send-outbox", "check-payments", "expire-carts", "clear-sessions"))
         at = self._reserve(soon, job, end=WEEK - 2 * DAY)
         change = self._reserve(soon, job, at + 35 * MINUTE, at + chance.choice((4, 4, 36)) * HOUR)
@@ -298,6 +317,9 @@ class _Draw:
         chance, steps = self._chance, self._week.steps
         for day in range(8):
             self._deploy(self._in_office_hours(day, MINUTE))
+        job = chance.choice(("refresh-rates", "make-thumbnails"))
+        steps.append(Step(self._in_office_hours(chance.randrange(1, 6), MINUTE), Act.SILENCE, job))
+
         lasts_s = self._minutes(3, 20)
         at = self._in_office_hours(chance.randrange(7), lasts_s)
         steps += Step(at, Act.PAUSE), Step(at + lasts_s, Act.RESUME)
