@@ -1,4 +1,4 @@
-"""Beats and workers of 0.4.0 share a database with today's, while its schema is upgraded and afterwards."""
+"""Released beats and workers share a database with today's, while its schema is upgraded and later."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -47,3 +47,10 @@ def test_an_upgrade_and_a_roll_back_lose_and_repeat_no_run(
         upgrade_and_roll_back(project, releases.build("c577a33b"), store, first=migrate)
         assert edition(admin) == EDITION
         assert observe.cluster(store).notices == []
+
+
+def test_an_upgrade_from_0_5_and_a_roll_back_lose_and_repeat_no_run(tmp_path: Path, server: Postgres) -> None:
+    url = server.url_of("app", "app")
+    with server.admin() as admin, Client(url, timeout=60) as store, project_on(tmp_path, url) as project:
+        upgrade_and_roll_back(project, releases.build("e7558f93"), store)
+        assert edition(admin) == EDITION

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tarfile
 from collections.abc import Callable, Iterator, Mapping
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -14,14 +15,17 @@ import psycopg
 import pytest
 
 from jobguard import Client, observe, schedules
+from jobguard.celery.task.claim_journal import ClaimJournal
 from jobguard.celery.task.saved_results import decode_result, kept_result
+from jobguard.operate.holds import hold_state
 from jobguard.runs.call_limits import Completed
-from jobguard.runs.keys import Keys
-from jobguard.runs.records.alarm import Acknowledgement, Alarm, Message, Receipt
+from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.keys import HOLD, Keys
+from jobguard.runs.records.alarm import Acknowledgement, Alarm, LastReports, Message, Receipt, Silence
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import Header
 from jobguard.runs.records.run import Done, Open
-from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.schedule import Gone, StoredSchedule
 from jobguard.runs.records.subtasks import (
     FailedDays,
     Failing,
@@ -32,7 +36,7 @@ from jobguard.runs.records.subtasks import (
     read_subtask,
 )
 from tests.harness.postgres import Postgres
-from tests.harness.releases import RELEASES, SINCE_0_2, SINCE_0_3, SINCE_0_4
+from tests.harness.releases import RELEASES, SINCE_0_2, SINCE_0_3, SINCE_0_4, SINCE_0_5
 from tests.harness.stores import Cluster, Kind, make
 from tests.released.readings import FLAGS, keys_of, readings
 
@@ -124,6 +128,43 @@ def test_alarms_are_read_whole(client: Client) -> None:
 @pytest.mark.parametrize("recorded", SINCE_0_4, indirect=True)
 def test_open_and_closed_incidents_are_read_whole(client: Client) -> None:
     assert_read_whole(client, Keys("mail"), {"alarms": Alarm, "closed-subtasks": Acknowledgement})
+
+
+@pytest.mark.parametrize("recorded", SINCE_0_5, indirect=True)
+def test_holds_silences_and_setbacks_are_read_whole(client: Client) -> None:
+    keys = Keys("night")
+    kinds = {"silenced": Silence, "gone": Gone, "summaries": JobSummary}
+    assert_read_whole(client, keys, kinds)
+    with Client(client.urls, namespace="night", timeout=30) as night:
+        hold = hold_state(night).active(night.store_time())
+    stored = client.get(keys.key(HOLD, "record"))
+    assert hold
+    assert stored
+    assert json.loads(encode(hold)) == json.loads(stored.value)
+
+
+@pytest.mark.parametrize("recorded", SINCE_0_5, indirect=True)
+def test_the_time_of_the_last_daily_report_is_read(client: Client) -> None:
+    stored = client.get(Keys("night").key("named-setbacks"))
+    assert stored
+    before = datetime.fromisoformat(json.loads(stored.value)["reported_at"])
+    assert decode(stored.value, LastReports).reported_at == before
+
+
+@pytest.mark.parametrize("release", SINCE_0_5)
+def test_a_claim_journal_is_read_whole(release: str) -> None:
+    """The next worker on the host replays it, if the database fails over during the upgrade."""
+    folder = HERE / release / "postgres" / "journal"
+    journal = ClaimJournal(folder)
+    records = [journal.coverage(), *journal.entries()]
+    files = [
+        folder / "coverage",
+        *sorted(folder.glob("[0-9]*"), key=lambda each: int(each.name.split("-")[0])),
+    ]
+    assert len(records) > 1
+    for record, file in zip(records, files, strict=True):
+        before = json.loads(file.read_bytes())
+        assert without_more(json.loads(encode(record)), before) == before
 
 
 @pytest.mark.parametrize("release", SINCE_0_4)
