@@ -246,7 +246,7 @@ class _Deploy:
                     kept.renew()
                     renew_at = time.monotonic() + kept.ttl.total_seconds() / 6
                 found = kept.standstill()
-                lines = [str(each) for each in found.awaited]
+                lines = _by_job(found.awaited)
             except (Unavailable, OutcomeUnknown) as error:
                 lines = [f"the store, which does not answer: {error}"]
             child.check_signals()
@@ -266,7 +266,7 @@ class _Deploy:
     def _use(self, kept: KeptHold, found: Standstill, child: HeldCommand) -> int:
         if not found.has_beat:
             _say("no beat is running. If one should be, check that this is its store and its namespace.")
-        _list("not waiting for:", [str(each) for each in found.work])
+        _list("not waiting for:", _by_job(found.work))
         if not self.argv:
             kept.detach(self.lasts)
             ending = _as_pasted("hold", "--end")
@@ -303,6 +303,14 @@ class _Deploy:
         _say(f"{text}. {'The command was not run' if self.argv else 'This hold is not in place'}.")
         if isinstance(error, _GaveUp):
             _list(error.advice, error.commands)
+
+
+def _by_job(work: Sequence[Work]) -> list[str]:
+    """Describe the first run of each job, so that the backlog of a frequent job does not hide the others."""
+    jobs: dict[str, list[Work]] = {}
+    for each in work:
+        jobs.setdefault(each.run.job, []).append(each)
+    return [f"{first} ({len(others):,} more)" if others else str(first) for first, *others in jobs.values()]
 
 
 def _stopping(awaited: Sequence[Work]) -> list[str]:

@@ -150,6 +150,14 @@ def test_the_command_is_not_run_while_work_is_running_or_about_to(
     assert "The command was not run." in result.stderr
 
 
+def test_the_backlog_of_one_job_takes_one_line(run: Run, client: Client) -> None:
+    for minutes in range(12):
+        opened(client, "often", nominal=NOW - timedelta(minutes=minutes))
+    opened(client, "seldom")
+    often, seldom = (each for each in run("hold", "--", "true").stderr.splitlines() if each.startswith("  "))
+    assert (often.endswith("(11 more)"), seldom.startswith("  seldom of ")) == (True, True)
+
+
 def paste(run: Run, line: str) -> Result:
     program, *words = shlex.split(line)
     assert program == "jobguard"
