@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum, auto
 from hashlib import sha256
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -373,8 +374,10 @@ def _joined(
         grown = replace(alarm, at=now, headline=concern.headline, entries=concern.jobs)
         return AlarmChange(grown, report=Alert(concern, [], again=False))
     theirs = narrowed(concern, [jobs[name] for name in new])
-    seen = _sightings(new[: JOBS_KEPT - len(alarm.jobs)], jobs, now, theirs.headline)
-    return AlarmChange(replace(alarm, jobs=alarm.jobs | seen), report=Alert(theirs, new, again=False))
+    seen = alarm.jobs | _sightings(new, jobs, now, theirs.headline)
+    return AlarmChange(
+        replace(alarm, jobs=dict(islice(seen.items(), JOBS_KEPT))), report=Alert(theirs, new, again=False)
+    )
 
 
 def _reminder(

@@ -27,6 +27,7 @@ _CAUSES: dict[str, str] = {
     What.MISSED: "missed",
     What.PAUSED: "skipped in a pause",
     What.HELD: "skipped in a hold",
+    What.REFUSED: "skipped for a lock or by a hook",
     What.STOPPED: "stopped by an operator",
     What.UNKNOWN: "may not have run",
     What.SUBTASKS: "with failed subtasks",
@@ -115,8 +116,8 @@ def _overlapped(job: JobHealth, seen: Sighting, setbacks: Sequence[Setback]) -> 
     """Count the runs that were skipped during a problem, and are no setbacks."""
     if seen.skipped is None:
         return 0
-    by_order = sum(each.runs for each in setbacks if each.what in (What.PAUSED, What.HELD))
-    return max(job.ended.get(Verdict.SKIPPED, 0) - seen.skipped - by_order, 0)
+    counted = sum(each.runs for each in setbacks if each.what in (What.PAUSED, What.HELD, What.REFUSED))
+    return max(job.ended.get(Verdict.SKIPPED, 0) - seen.skipped - counted, 0)
 
 
 def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:

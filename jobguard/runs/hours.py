@@ -9,7 +9,7 @@ from datetime import timedelta
 import msgspec
 
 from jobguard.runs.records.run import Done, Ground, Verdict
-from jobguard.runs.setbacks import KEPT, hour_of
+from jobguard.runs.setbacks import KEPT, hour_of, is_overlapped
 from jobguard.system.struct_types import build_decoders, structs_in
 
 _HOURS = KEPT // timedelta(hours=1)
@@ -36,11 +36,6 @@ def has_worked(done: Done) -> bool:
     if done.verdict in (Verdict.RAN, Verdict.UNRECORDED):
         return True
     return done.read_reason()[0] in (Ground.BROADCAST, Ground.NOT_WANTED)
-
-
-def is_overlapped(done: Done) -> bool:
-    deliberate = Ground.PAUSED, Ground.HELD, Ground.NOT_WANTED
-    return done.verdict is Verdict.SKIPPED and done.read_reason()[0] not in deliberate
 
 
 def counted(hours: Hours | None, done: Done) -> Hours:

@@ -45,6 +45,8 @@ class What(StrEnum):
     MISSED = "missed"  # no beat led, or no host started it
     PAUSED = "paused"
     HELD = "held"  # skipped in a deploy's hold
+    # Another call has held the task's lock, or a hook has rejected the run.
+    REFUSED = "refused"
     STOPPED = "stopped"  # by an operator
     UNKNOWN = "unknown"  # it may have run
     SUBTASKS = "subtasks"  # some of them failed or were lost
@@ -56,6 +58,7 @@ _BY_GROUND = {
     Ground.HELD: What.HELD,
     Ground.RESTORED: What.UNKNOWN,
     Ground.BROADCAST: None,
+    Ground.NOT_WANTED: None,
 }
 _BY_VERDICT = {
     Verdict.FAILED: What.FAILED,
@@ -63,6 +66,7 @@ _BY_VERDICT = {
     Verdict.LATE: What.DROPPED,
     Verdict.EXPIRED: What.DROPPED,
     Verdict.MISSED: What.MISSED,
+    Verdict.SKIPPED: What.REFUSED,
     Verdict.RELEASED: What.STOPPED,
     Verdict.UNCLAIMED: What.UNKNOWN,
 }
@@ -71,9 +75,9 @@ _BY_VERDICT = {
 class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Some `runs` of a job that have gone wrong in the same way, and that no repeat has made up for.
 
-    `what` is failed, lost, dropped, missed, paused, held, stopped, unknown, subtasks or rerun. The first run
-    was `due` at that time, and the last one at `until`. `at` is when the last one went wrong. `repeated` has
-    the planned times of the runs in between that a repeat has made up for, which `runs` does not count.
+    `what` is failed, lost, dropped, missed, paused, held, refused, stopped, unknown, subtasks or rerun. The
+    first run was `due` at that time, and the last one at `until`. `at` is when the last one went wrong.
+    `repeated` has the planned times in between that a repeat has made up for, which `runs` does not count.
     """
 
     what: str
@@ -154,7 +158,7 @@ class Recent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def setback_of(done: Done) -> Setback | None:
     """Return what has gone wrong in a run, by its verdict."""
     ground, detail = done.read_reason()
-    what = _BY_GROUND.get(ground, _BY_VERDICT.get(done.verdict))
+    what = None if is_overlapped(done) else _BY_GROUND.get(ground, _BY_VERDICT.get(done.verdict))
     if (what := What.RERUN if done.verdict is Verdict.RAN and done.lost else what) is None:
         return None
     return Setback(
@@ -166,6 +170,11 @@ def setback_of(done: Done) -> Setback | None:
         is_more=not done.count,
         error=(done.error or detail)[:_ERROR_MAX] if what in (What.FAILED, What.LOST) else "",
     )
+
+
+def is_overlapped(done: Done) -> bool:
+    """Whether a run was skipped behind another run of its job. That alone is no setback."""
+    return done.verdict is Verdict.SKIPPED and done.read_reason()[0] in (Ground.IN_THE_WAY, Ground.LOCKED)
 
 
 def is_repeat(done: Done) -> bool:

@@ -100,6 +100,13 @@ def test_the_end_of_an_alarm_counts_the_runs_that_were_skipped_meanwhile(team: T
     assert "Still undone: 3 runs of poll, 2 of them skipped." in team.last
 
 
+def test_a_run_that_was_skipped_for_a_lock_is_no_harmless_overlap(team: Team) -> None:
+    team.end("digest", Verdict.SKIPPED, 5, reason="another call of the task holds its lock")
+    team.end("digest")
+    assert team.next_morning() == ["Daily report: 1 run of digest is undone"]
+    assert lines(team) == ["digest: 1 of 2 runs succeeded; 1 skipped for a lock or by a hook."]
+
+
 def test_the_report_has_a_job_that_was_removed_since(team: Team) -> None:
     team.end("poll", FAILED, 5)
     team.end("poll")

@@ -11,10 +11,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from jobguard.runs.hours import Hours, has_worked, is_overlapped
+from jobguard.runs.hours import Hours, has_worked
 from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.setbacks import Setback, What, by_kind, hour_of, is_repeat, made_up, setback_of
+from jobguard.runs.setbacks import (
+    Setback,
+    What,
+    by_kind,
+    hour_of,
+    is_overlapped,
+    is_repeat,
+    made_up,
+    setback_of,
+)
 
 FREQUENT = 8
 """A job with so many runs in a day can spare one, because the next comes within three hours."""

@@ -11,6 +11,8 @@ from jobguard.runs.setbacks import Setback, What, by_kind
 
 _SHOWN_FOR = timedelta(days=1)
 _JOBS_DESCRIBED = 5
+_CHOSEN = (What.STOPPED, What.REFUSED)
+"""An operator or the task's own code has decided against these runs. Only the daily report has them."""
 
 _PHRASES: dict[str, str] = {
     What.FAILED: "{runs} failed",
@@ -43,7 +45,7 @@ def undone_runs(jobs: Iterable[JobHealth], now: datetime) -> Iterator[Concern]:
 
 
 def _not_shown(job: JobHealth, now: datetime) -> list[Setback]:
-    recent = [each for each in job.setbacks if now - each.at < _SHOWN_FOR and each.what != What.STOPPED]
+    recent = [each for each in job.setbacks if now - each.at < _SHOWN_FOR and each.what not in _CHOSEN]
     if job.kind and job.kind.is_verdict and job.since:
         return [each for each in recent if each.at < job.since and each.last_due != job.nominal_time]
     return recent
