@@ -97,7 +97,7 @@ def test_jobs_continue_after_a_crash_of_the_database(
 
 
 def test_jobs_continue_after_a_platform_has_rotated_the_password(
-    tmp_path: Path, own_server: Postgres, redis_url: str
+    tmp_path: Path, own_server: Postgres, redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A platform changes only DATABASE_URL, and restarts the processes."""
     database = own_server.new_database(owner="guarded")
@@ -107,6 +107,8 @@ def test_jobs_continue_after_a_platform_has_rotated_the_password(
             admin.execute(f"ALTER ROLE guarded PASSWORD '{password}'")
         settings = GUARDED | {"TEST_STORE": "$DATABASE_URL", "DATABASE_URL": url}
         (folder := tmp_path / f"with-{len(password)}").mkdir()
+        # The beat leaves its pulse there.
+        monkeypatch.setattr("tempfile.tempdir", str(folder))
         with fleet(folder, own_server, url, redis_url) as (bench, stage):
             worker, beat = bench.worker(app=APP, **settings), stage.start(**settings)
             wait_for_runs(bench, 3)
