@@ -218,9 +218,13 @@ def private_engine(path: Path) -> Engine:
 
     def connect() -> sqlite3.Connection:
         dbapi = _own_transactions(sqlite3.connect(path, check_same_thread=False))
-        for setting in ("auto_vacuum = INCREMENTAL", "journal_mode = OFF", "synchronous = OFF"):
-            dbapi.execute(f"PRAGMA {setting}")
-        dbapi.execute("PRAGMA cell_size_check = ON")
+        try:
+            for setting in ("auto_vacuum = INCREMENTAL", "journal_mode = OFF", "synchronous = OFF"):
+                dbapi.execute(f"PRAGMA {setting}")
+            dbapi.execute("PRAGMA cell_size_check = ON")
+        except BaseException:
+            dbapi.close()
+            raise
         return dbapi
 
     return _engine("BEGIN IMMEDIATE", connect, poolclass=StaticPool)
