@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import Context
 from itertools import count
 from math import inf
@@ -30,6 +31,20 @@ class Task(asyncio.Task[Any]):
 
     def __hash__(self) -> int:
         return self._number
+
+
+@contextmanager
+def _outside_the_current_task() -> Iterator[None]:
+    """Let another loop run its tasks. Since Python 3.14, a thread has only one current task for all loops."""
+    loop = asyncio._get_running_loop()
+    if loop is None or (task := asyncio.current_task(loop)) is None:
+        yield
+        return
+    asyncio._leave_task(loop, task)
+    try:
+        yield
+    finally:
+        asyncio._enter_task(loop, task)
 
 
 class Loop(asyncio.AbstractEventLoop):
@@ -65,9 +80,10 @@ class Loop(asyncio.AbstractEventLoop):
     def run_dead(self, last: asyncio.Task[None]) -> None:
         """Run until `last` is done, although the process is dead. No other process notices anything of it."""
         self.dead = True
-        while not last.done():
-            self._ahead += max(self.next_at - self.world.now, 0.0)
-            self.run_next()
+        with _outside_the_current_task():
+            while not last.done():
+                self._ahead += max(self.next_at - self.world.now, 0.0)
+                self.run_next()
 
     # -- asyncio's side
 
