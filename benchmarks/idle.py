@@ -31,7 +31,7 @@ class WithAlarms(JobguardOnPostgresql):
 def measure(session: Session, seconds: float) -> str:
     with ExitStack() as stack:
         deployment = WithAlarms(System("an idle jobguard", WithAlarms, nodes=1), session, stack)
-        deployment.receiver = stack.enter_context(_receiver())
+        deployment.receiver = stack.enter_context(receiver())
         network = stack.enter_context(delayed(deployment.database.url, 0.0))
         deployment.configure(jobs=JOBS, due=int(time.time() + seconds) + 3600, store=[network.url])
         deployment.start_scheduler()
@@ -70,7 +70,7 @@ def measure(session: Session, seconds: float) -> str:
 
 
 @contextmanager
-def _receiver() -> Iterator[str]:
+def receiver() -> Iterator[str]:
     """Return the URL of a receiver of alarms, to which a healthy system sends nothing."""
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
         threading.Thread(target=server.serve_forever).start()

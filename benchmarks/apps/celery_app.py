@@ -3,11 +3,13 @@
 Run as a module, it is the floor: a bare loop that sends the messages when they are due.
 """
 
+import gc
 import os
 import signal
 import sys
 import time
 from datetime import timedelta, timezone
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +20,8 @@ from redis import Redis
 from benchmarks.apps.scenario import Scenario
 
 scenario = Scenario.of_this_process()
+for module in scenario.imports:
+    import_module(module)
 app = Celery("benchmark", broker=f"{scenario.server}/0")
 app.conf.broker_connection_retry_on_startup = True
 app.conf.task_default_queue = scenario.queue
@@ -50,6 +54,13 @@ if scenario.store:
 @signals.worker_ready.connect  # type: ignore[untyped-decorator]
 def say_ready(**_: Any) -> None:
     Path(scenario.folder, f"ready-{os.getpid()}").touch()
+
+
+@signals.celeryd_after_setup.connect  # type: ignore[untyped-decorator]
+def freeze(**_: Any) -> None:
+    if scenario.freezes:
+        gc.collect()
+        gc.freeze()
 
 
 @app.task(name="benchmark.body")  # type: ignore[untyped-decorator]

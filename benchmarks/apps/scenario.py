@@ -26,6 +26,8 @@ class Entry(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
+    """A Celery app loads the modules in `imports`. If it `freezes`, its worker calls `gc.freeze` itself."""
+
     folder: str
     server: str  # the URL of Redis or PostgreSQL
     store: Sequence[str] = ()
@@ -37,6 +39,8 @@ class Scenario:
     jobs: int = 0  # in each wave
     every_s: float = 0.0  # the jobs' interval, if they have no crontab
     crash: bool = False  # the first wave is long, and a second wave of short jobs follows
+    imports: Sequence[str] = ()
+    freezes: bool = False
 
     @classmethod
     def of_this_process(cls) -> Self:
