@@ -16,6 +16,7 @@ from click.testing import CliRunner, Result
 
 from jobguard import Client
 from jobguard.inputs.urls import is_database
+from tests.harness.file_costs import longest_first
 from tests.harness.folders import ON_DISK, prefer_memory
 from tests.harness.leftovers import process_restored, threads_ended
 from tests.harness.members import run
@@ -44,59 +45,6 @@ TESTS = Path(__file__).parent
 LOG_LINES = 30
 OTHER_STORES = {*get_args(Kind)} - {"jobguard"}
 MOSTLY_IDLE = ("--heartbeat-interval", "200")  # thirty shared stores wait, and each wakes at every heartbeat
-
-# The files that take longest. No worker of xdist shall begin one when the others are about to end.
-LONGEST = (
-    "celery/kept_scheduler/test_django_rows.py",
-    "processes/test_ten_hosts.py",
-    "parity/test_generated.py",
-    "celery/test_ledger.py",
-    "celery/scenarios/test_scenarios.py",
-    "webui/test_no_leader.py",
-    "webui/browser/test_every_page.py",
-    "webui/browser/test_forms.py",
-    "processes/test_the_wheel.py",
-    "processes/test_auth.py",
-    "simulation/test_histories.py",
-    "celery/worker/test_pools.py",
-    "processes/test_drills.py",
-    "simulation/whole/test_whole.py",
-    "client/test_failover.py",
-    "processes/test_tls.py",
-    "processes/test_the_demo.py",
-    "processes/test_chaos.py",
-    "celery/test_rabbitmq.py",
-    "celery/kept_scheduler/test_two_variables.py",
-    "celery/test_resume.py",
-    "celery/beat/test_lost_messages.py",
-    "celery/test_old_schedules.py",
-    "processes/test_single_faults.py",
-    "processes/test_production.py",
-    "processes/test_deployments.py",
-    "simulation/days/test_days.py",
-    "simulation/beat_faults/test_beat_faults.py",
-    "simulation/fleet/test_delays.py",
-    "celery/beat/test_processes.py",
-    "celery/doctor/test_findings.py",
-    "celery/task/test_canvas.py",
-    "processes/test_catching_up.py",
-    "celery/test_real_etcd.py",
-    "celery/worker/test_deaths.py",
-    "parity/test_concurrent.py",
-    "storage/test_snapshots.py",
-    "simulation/test_planted_bugs.py",
-    "webui/browser/test_scenes.py",
-    "webui/browser/test_runs.py",
-    "webui/browser/test_now.py",
-    "released/test_upgrade.py",
-    "simulation/fleet/test_fleet.py",
-    "simulation/test_builds.py",
-    "storage/test_giving_back.py",
-    "storage/test_history.py",
-    "storage/test_restart.py",
-    "webui/test_generated_token.py",
-    "test_testing.py",
-)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -135,12 +83,12 @@ def _uses_postgres(item: pytest.Item) -> bool:
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Drop the cases that need nodes on PostgreSQL. Sort the longest files first, since xdist may not."""
     items[:] = [item for item in items if not (_uses_postgres(item) and item.get_closest_marker("of_nodes"))]
     if IN_PLACE_OF_OURS:
         items[:] = filter(_uses_postgres, items)
-    rank = {TESTS / name: place for place, name in enumerate(LONGEST)}
+    rank = {path: place for place, path in enumerate(longest_first(config))}
     items.sort(key=lambda item: rank.get(item.path, len(rank)))
 
 

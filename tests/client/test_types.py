@@ -85,7 +85,7 @@ def test_mypy_is_content_with_a_strict_program(tmp_path: Path) -> None:
         "--strict",
         "--config-file=",
         "--cache-dir",
-        str(tmp_path / "cache"),
+        str(Path(sys.prefix, "mypy-cache")),
     ]
     checked = subprocess.run(
         [*command, *map(str, programs)],

@@ -1,27 +1,22 @@
 """A pytest plugin that measures what each file of tests costs: `make test ARGS="-p tests.harness.costs"`.
 
 CPU time includes the processes that a test starts. The rest of its time is waiting, also for a free core.
-The summary names the most expensive files, and build/costs.tsv has every test.
+The summary names the longest files, and build/costs.tsv has every test. A whole run that passes also rewrites
+its list in tests/costs.
 """
 
 import os
 import time
 from collections import defaultdict
 from collections.abc import Generator
-from pathlib import Path
 
 import pytest
 
-from tests.harness.process_tree import family
+from benchmarks.session import cpu_s
+from tests.harness import file_costs
 
-TABLE = Path(__file__).parents[2] / "build" / "costs.tsv"
+TABLE = file_costs.ROOT / "build" / "costs.tsv"
 SHOWN = 40
-
-
-def cpu_seconds() -> float:
-    """Return the CPU time of this process and all below it, including those that have been reaped."""
-    ticks = sum(int(each) for fields in family().values() for each in fields[11:15])
-    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -32,24 +27,31 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    cpu, wall = cpu_seconds(), time.monotonic()
+    cpu, wall = cpu_s(os.getpid()), time.monotonic()
     try:
         return (yield)
     finally:
+        used, took = max(cpu_s(os.getpid()) - cpu, 0), time.monotonic() - wall
         with TABLE.open("a") as table:
-            table.write(f"{max(cpu_seconds() - cpu, 0):.2f}\t{time.monotonic() - wall:.2f}\t{item.nodeid}\n")
+            table.write(f"{used:.2f}\t{took:.2f}\t{item.nodeid}\n")
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+def pytest_terminal_summary(
+    terminalreporter: pytest.TerminalReporter, exitstatus: int, config: pytest.Config
+) -> None:
+    if hasattr(config, "workerinput"):
+        return
     cpu, wall = defaultdict[str, float](float), defaultdict[str, float](float)
     for line in TABLE.read_text().splitlines():
         used, took, test = line.split("\t", 2)
         file = test.partition("::")[0]
         cpu[file] += float(used)
         wall[file] += float(took)
-    terminalreporter.section("seconds of CPU time and of waiting")
-    for file in sorted(cpu, key=cpu.__getitem__, reverse=True)[:SHOWN]:
-        terminalreporter.line(f"{cpu[file]:6.0f} {max(wall[file] - cpu[file], 0):6.0f}  {file}")
-    terminalreporter.line(
-        f"{sum(cpu.values()):6.0f} {sum(wall.values()) - sum(cpu.values()):6.0f}  all files"
-    )
+    lines = file_costs.lines(cpu, wall)
+    terminalreporter.section("seconds of CPU time, and in all")
+    for line in (*lines[:SHOWN], f"{sum(cpu.values()):6.0f} {sum(wall.values()):6.0f}  all files"):
+        terminalreporter.line(line)
+    options = config.option
+    is_whole = not (options.file_or_dir or options.keyword or options.ignore or options.collectonly)
+    if is_whole and exitstatus == 0 and options.markexpr in file_costs.LISTS:
+        file_costs.LISTS[options.markexpr].write_text("".join(f"{line}\n" for line in lines))

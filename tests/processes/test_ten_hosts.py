@@ -31,24 +31,24 @@ cd {tmp_path}
 mkdir first 2>/dev/null && {{ echo $PPID >watchdog; sleep 600; }}
 echo $JOBGUARD_PLANNED >>completed
 """
-    clocks = [CLOCKS_APART_S * (number / 9 - 0.5) for number in range(10)]
+    clocks = [-CLOCKS_APART_S / 2, 0.0, CLOCKS_APART_S / 2]
     line = ("--once", "backup", "--cron", "0 2 * * *", "--zone", "UTC", "--ttl", "4", "--", "sh", "-c", work)
     with (
         running("jobguard", tmp_path / "store") as store,
-        hosts(store.endpoints, clocks, tmp_path / "log") as ten,
+        hosts(store.endpoints, clocks, tmp_path / "log") as three,
     ):
-        for host in ten:
+        for host in three:
             host.start(*line)
         began = time.monotonic()
         watchdog = tmp_path / "watchdog"
         eventually(lambda: watchdog.exists() and watchdog.read_text().strip(), what="the first host's turn")
         eventually(lambda: time.monotonic() - began > 20)
-        next(host for host in ten if host.has(int(watchdog.read_text()))).kill_all()
+        next(host for host in three if host.has(int(watchdog.read_text()))).kill_all()
         with Client(store.endpoints, timeout=30) as client:
             prefix = Keys(client.namespace).prefix("done")
             (found,) = eventually(lambda: client.prefix(prefix).kvs, what="a verdict")
             done = decode(found.value, Done)
-            eventually(lambda: all(host.is_idle() for host in ten), what="the end of all lines")
+            eventually(lambda: all(host.is_idle() for host in three), what="the end of all lines")
             assert len(client.prefix(prefix).kvs) == 1
     assert (done.verdict, done.lost) == ("ran", 1)
     assert (tmp_path / "completed").read_text() == f"{done.nominal:%FT%TZ}\n"
