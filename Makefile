@@ -3,12 +3,19 @@
 # The system's own Python, if it has the version of python3. One that pyenv has built takes a quarter longer.
 SYSTEM  = /usr/bin/python$(shell python3 -c 'import sysconfig; print(sysconfig.get_python_version())')
 PYTHON ?= $(shell $(SYSTEM) -c 'import ensurepip' 2>/dev/null && echo $(SYSTEM) || echo python3)
-VENV   := .venv
+# ON=3.15 runs a target on that Python, in an environment of its own.
+ON     :=
+VENV   := .venv$(if $(ON),/$(ON))
 BIN    := $(VENV)/bin
 READY  := $(VENV)/.ready
 PACK   := $(VENV)/.release
 PYTEST := $(BIN)/python -m tests.harness.process_tree $(BIN)/python -m pytest
 SIDE_BY_SIDE := --numprocesses 8 --dist loadfile --no-loadscope-reorder
+# The tests whose subject is the code in store/ and alembic/.
+OF_THE_STORE := api cluster grpc machine node raft serving snapshots storage tls simulation/whole simulation/test_*.py \
+	$(addprefix fuzz/test_,commands.py frames.py http.py json.py rows.py) \
+	$(addprefix parity/test_,auth.py concurrent.py etcd3gw*.py etcdctl.py generated.py probes.py streams.py) \
+	$(addprefix processes/test_,a_*.py auth.py catching_up.py drills.py fsync.py isolation.py the_store_survives.py tls.py)
 ARGS   ?=
 SECONDS ?= 60
 TIMES  ?= 20
@@ -17,7 +24,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo quick programs test test-long test-postgres systemd setups bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots up bench failover isolation scale viewers subtasks rows schedules database release clean help
+.PHONY: demo quick programs test test-plugin test-long test-postgres systemd setups bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots up bench failover isolation scale viewers subtasks footprint rows schedules database release clean help
 
 help:
 	@echo "Try it"
@@ -32,6 +39,7 @@ help:
 	@echo "  make quick         run the tests that need no Debian package and no broker, within a minute"
 	@echo "  make test          test every feature on our own store (ARGS=tests/raft for a part)"
 	@echo "                     (ARGS=\"--numprocesses 0 -s\" shows their output, ARGS=\"-p tests.harness.costs\" each file's CPU time)"
+	@echo "  make test-plugin   the same without the tests of the store's own code"
 	@echo "  make test-long     run the other tests: repetitions on real etcd, endurance tests, and upgrades from each release"
 	@echo "  make test-postgres run the tests of parity, the plugin and the locks on PostgreSQL, directly and through PgBouncer"
 	@echo "                     (JOBGUARD_TEST_POSTGRES=DIR takes the server's programs from there, for all targets)"
@@ -58,6 +66,7 @@ help:
 	@echo "  make late-writers  suspend holders for longer than their leases, and let them write to a guarded database 200 times"
 	@echo "  make release       build the wheel, the sdist and the Helm chart of the last commit in dist, and check them"
 	@echo "  make clean         remove .venv and caches"
+	@echo "  ON=3.15 runs a target on that Python, which micromamba fetches if the machine lacks it"
 	@echo "  SECONDS=600 lets sim, fuzz, chaos and chaos-celery run longer than a minute"
 	@echo ""
 	@echo "Measure it"
@@ -71,13 +80,19 @@ help:
 	@echo "  make viewers       how long the first page of the web UI takes with 25 viewers, 5,000 jobs and 100,000 runs"
 	@echo "  make schedules     what 100,000 run-time schedules cost: adding them, one change, a takeover, the first page, memory"
 	@echo "  make subtasks      how fast a fan-out runs, compared with plain Celery; takes under three minutes"
+	@echo "  make footprint     the memory and the start of a worker and a beat, compared with plain Celery"
 	@echo "  make database      a store in PostgreSQL against Procrastinate, also 2 ms away, and its idle CPU time (ARGS=--help for more)"
 	@echo "  make rows          what 5,000 rows of django-celery-beat cost an idle beat, and how soon an edit takes effect"
 
 $(READY): pyproject.toml constraints.txt
 	@echo "Setting up $(VENV): jobguard with its extras, a broker and the test tools (about half a minute, once)"
+ifeq ($(ON),)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "jobguard needs Python 3.11 or newer; set PYTHON=/path/to/python3.11")'
 	@$(PYTHON) -m venv $(VENV)
+else
+	@python=$$($(PYTHON) -m tests.harness.pythons $(ON)) && "$$python" -m venv $(VENV)
+	@mkdir -p .venv/debian && ln -sf ../debian ../helm $(VENV)
+endif
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable ".[dev]"
 	@touch $@
 	@echo "Ready"
@@ -90,7 +105,7 @@ demo: $(READY)
 	@$(BIN)/jobguard demo $(ARGS)
 
 # The order of a set must not decide a result. tests/harness/seeds.py seeds the rest.
-quick test test-long test-postgres bounds: export PYTHONHASHSEED = 0
+quick test test-plugin test-long test-postgres bounds: export PYTHONHASHSEED = 0
 
 quick: $(READY)
 	@$(PYTEST) -p tests.harness.quick --quiet --numprocesses 4 --dist loadfile $(ARGS)
@@ -103,6 +118,9 @@ programs: $(READY)
 test: programs
 	@echo "Running the tests (real nodes, workers and brokers are started and killed)"
 	@$(PYTEST) -m "not long" $(SIDE_BY_SIDE) $(ARGS)
+
+test-plugin: programs
+	@$(PYTEST) -m "not long" $(SIDE_BY_SIDE) $(addprefix --ignore=,$(wildcard $(addprefix tests/,$(OF_THE_STORE)))) $(ARGS)
 
 test-long: programs
 	@echo "Running the long tests"
@@ -182,6 +200,9 @@ viewers: $(READY)
 
 subtasks: $(READY)
 	@$(BIN)/python -m benchmarks.subtasks $(ARGS)
+
+footprint: $(READY)
+	@$(BIN)/python -m benchmarks.footprint $(ARGS)
 
 database: $(READY)
 	@$(BIN)/python -m benchmarks.database $(ARGS)

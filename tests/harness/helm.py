@@ -11,6 +11,7 @@ from typing import Any
 
 import yaml
 
+from tests.harness import conda_forge
 from tests.harness.missing import MissingProgram
 
 CHART = Path(__file__).resolve().parents[2] / "examples" / "deploy" / "chart"
@@ -53,17 +54,10 @@ def by_name(manifests: str) -> dict[str, Any]:
 @cache
 def _fetch(target: Path) -> str:
     """Try once in this process, and return why that failed, or an empty string."""
-    if shutil.which("micromamba") is None:
-        return "this machine has no micromamba"
-    print("Fetching helm from conda-forge, which the tests need (once)", flush=True)
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=".fetching-") as workplace:
         prefix = Path(workplace, "helm")
-        create = ["micromamba", "create", "--yes", "--quiet", "--root-prefix", workplace, "--prefix", prefix]
-        create += ["--override-channels", "--channel", "conda-forge", "kubernetes-helm>=3.17"]
-        try:
-            subprocess.run(create, check=True, capture_output=True, text=True, timeout=280)
-        except subprocess.SubprocessError as error:
-            return " ".join(str(getattr(error, "stderr", None) or error).split())
+        if failure := conda_forge.install("kubernetes-helm>=3.17", prefix):
+            return failure
         (prefix / "bin" / "helm").replace(target)  # it needs no other file
     return ""
 

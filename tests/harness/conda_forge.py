@@ -1,0 +1,24 @@
+"""Install a package from conda-forge into a folder, if the machine has micromamba."""
+
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+
+def install(package: str, prefix: Path) -> str:
+    """Install a package, such as "python=3.15". Return why that failed, or an empty string."""
+    if shutil.which("micromamba") is None:
+        return "this machine has no micromamba"
+    print(f"Fetching {package} from conda-forge, which the tests need (once)", file=sys.stderr, flush=True)
+    prefix.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=prefix.parent, prefix=".fetching-") as downloads:
+        create = ["micromamba", "create", "--yes", "--quiet", "--root-prefix", downloads, "--prefix", prefix]
+        create += ["--override-channels", "--channel", "conda-forge", package]
+        try:
+            subprocess.run(create, check=True, capture_output=True, text=True, timeout=280)
+        except subprocess.SubprocessError as error:
+            shutil.rmtree(prefix, ignore_errors=True)
+            return " ".join(str(getattr(error, "stderr", None) or error).split())
+    return ""
