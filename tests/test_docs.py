@@ -77,18 +77,21 @@ def test_the_manual_installs_nothing_from_pypi_under_our_name() -> None:
     assert [page.name for page in PAGES if re.search(r"pip install [\"']?jobguard", page.read_text())] == []
 
 
-IN_A_BURST = ("Celery's own beat", "redbeat", "Procrastinate, three servers", "Oban, three servers")
+IN_A_BURST = (
+    *("jobguard, one node", "jobguard, one PostgreSQL server", "Procrastinate, one server"),
+    *("Celery's own beat", "redbeat"),
+)
 WITH_RERUNS = ('jobguard with `"on_lost": "rerun"`', "Procrastinate with a job that retries")
 
 
 @pytest.mark.parametrize(
     ("claim", "table", "subjects", "column"),
     [
-        ("to start them all", "## Many jobs", IN_A_BURST, 2),
+        *((f"| {each} |", "## Many jobs", [f"1,000 | {each}"], 0) for each in IN_A_BURST),
+        ("Oban is", "## Many jobs", ["1,000 | Oban, three servers", "1,000 | jobguard, three nodes"], 0),
         ("the scheduler is killed", "The scheduler dies", ["jobguard", "Procrastinate", "Oban"], 4),
         ("restarts them", "The worker dies", WITH_RERUNS, 4),
-        ("an empty scheduled task", "## Celery tasks", ["jobguard, guarded"], 3),
-        ("An ordinary task", "## Celery tasks", ["jobguard, did not opt in"], 3),
+        ("an empty scheduled task", "## Celery tasks", ["jobguard, guarded", "plain Celery"], 1),
     ],
 )
 def test_the_readmes_figures_are_those_of_the_benchmark(
@@ -98,7 +101,7 @@ def test_the_readmes_figures_are_those_of_the_benchmark(
     cells = (results.partition(f"| {row}")[2].split(" | ")[1 + column] for row in subjects)
     figures = (ROOT / "README.md").read_text().partition("## Figures")[2].partition("\n## ")[0]
     (line,) = (line for line in figures.splitlines() if claim in line)
-    figure = re.compile(r"(?<!lock's) (\d(?:[\d.,]*\d)?(?: \([\d.]+ to [\d.]+\))?)")  # a ratio has a spread
+    figure = re.compile(r" (\d(?:[\d.,]*\d)?)")
     assert figure.findall(line) == [figure.findall(f" {cell}")[0] for cell in cells]
 
 

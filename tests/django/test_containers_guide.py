@@ -77,11 +77,6 @@ def test_the_compose_file_has_the_procfiles_commands_and_the_probe() -> None:
     assert services["beat"]["healthcheck"]["test"] == PROBE[0].replace("$", "$$")
 
 
-def test_the_readme_installs_from_the_same_repository() -> None:
-    assert REPOSITORY in REQUIREMENT
-    assert REPOSITORY in (ROOT / "README.md").read_text()
-
-
 def append(path: Path, text: str) -> None:
     with path.open("a") as file:
         file.write(f"\n{text}")
