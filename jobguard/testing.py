@@ -40,6 +40,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError, LockLost
 from jobguard.runs.checkpoints import Position
 from jobguard.runs.keys import Occurrence, run_key
+from jobguard.system.extras import install_command
 
 __all__ = ["FakeRun", "fake_run", "jobguard_client", "jobguard_run", "jobguard_store", "node"]
 
@@ -55,7 +56,7 @@ def node() -> Iterator[str]:
     It takes half a second to start. Raises ConfigurationError if the extra `store` is not installed.
     """
     if find_spec("jobguard_store") is None:
-        raise ConfigurationError('a node needs the store: pip install "/path/to/jobguard[store]"')
+        raise ConfigurationError(f"a node needs the store: {install_command('store')}")
     with tempfile.TemporaryDirectory(prefix="jobguard-testing-") as folder:
         client_url, peer_url = _free_urls(2)
         command = [sys.executable, "-m", "jobguard_store", "--data-dir", folder]

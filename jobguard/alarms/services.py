@@ -16,6 +16,7 @@ from jobguard.alarms.call_url import NotTaken, libraries_silenced
 from jobguard.alarms.plain_text import fitted
 from jobguard.errors import ConfigurationError
 from jobguard.runs.records.alarm import Message
+from jobguard.system.extras import install_command
 
 _STATUS = re.compile(r"\berror=([1-5]\d\d)\b")
 _RECIPIENTS = ("targets", "channels", "topics")  # what Apprise's plugins call their list of recipients
@@ -34,9 +35,7 @@ class Service:
         try:
             import apprise
         except ModuleNotFoundError:
-            raise ConfigurationError(
-                'jobguard_notify needs: pip install "/path/to/jobguard[notify]"'
-            ) from None
+            raise ConfigurationError(f"jobguard_notify needs: {install_command('notify')}") from None
         self.name, self.tags, self._url = name, tags, url
         asset = apprise.AppriseAsset(async_mode=False, interpret_emojis=False)
         asset.app_id = asset.app_desc = "jobguard"

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from jobguard.inputs.harmful_text import escaped, escaped_output
+from jobguard.system.extras import install_command
 
 # For each command: its module, or None if an extra brings the command, and its line in `jobguard --help`.
 COMMANDS = {
@@ -107,9 +108,7 @@ def _from_extra(name: str) -> object:
         if (missing.name or "").startswith("jobguard"):
             raise
         extra = "ui" if name == "web" else name
-        raise click.ClickException(
-            f'jobguard {name} needs: pip install "/path/to/jobguard[{extra}]"'
-        ) from None
+        raise click.ClickException(f"jobguard {name} needs: {install_command(extra)}") from None
 
 
 @click.command(

@@ -17,6 +17,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.operate import members
 from jobguard.settings import Settings
+from jobguard.system.extras import install_command
 
 OUT = click.option(
     "--out",
@@ -32,9 +33,7 @@ def _provisioning() -> Iterator[None]:
     """Say how to install the extra if it is missing, and print an error of jobguard as a sentence."""
     if not (find_spec("cryptography") and find_spec("bcrypt")):
         name = click.get_current_context().info_name
-        raise click.ClickException(
-            f'jobguard cluster {name} needs: pip install "/path/to/jobguard[certificates]"'
-        )
+        raise click.ClickException(f"jobguard cluster {name} needs: {install_command('certificates')}")
     try:
         yield
     except JobguardError as error:

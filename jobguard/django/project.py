@@ -8,6 +8,7 @@ from celery import Celery
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.django_tests import in_django_tests
 from jobguard.settings import Settings, current_app, is_enabled
+from jobguard.system.extras import install_command
 
 if TYPE_CHECKING:
     from jobguard.client import Client
@@ -45,7 +46,7 @@ def web_ui() -> "WebUI":
     except ModuleNotFoundError as missing:
         if missing.name not in ("flask", "werkzeug"):
             raise
-        raise ConfigurationError('the site needs: pip install "/path/to/jobguard[django]"') from None
+        raise ConfigurationError(f"the site needs: {install_command('django')}") from None
     return WebUI(Settings.from_app(celery_app()), _another_environment)
 
 

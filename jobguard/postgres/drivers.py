@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from jobguard.errors import ConfigurationError
 from jobguard.postgres import libpq
+from jobguard.system.extras import install_command
 
 
 class Driver(NamedTuple):
@@ -58,5 +59,5 @@ def installed() -> Driver:
     if faults:
         raise ConfigurationError(f"the PostgreSQL driver cannot be loaded: {'; '.join(faults)}")
     raise ConfigurationError(
-        'a store in PostgreSQL needs psycopg2 or psycopg 3: pip install "/path/to/jobguard[postgres]"'
+        f"a store in PostgreSQL needs psycopg2 or psycopg 3: {install_command('postgres')}"
     )

@@ -422,7 +422,7 @@ def test_a_wrong_url_is_refused_without_being_shown(
         Settings.from_environment()
     assert TOKEN not in f"{unknown.value} {no_url.value} {caplog.text}"
     monkeypatch.setitem(sys.modules, "apprise", None)
-    with pytest.raises(ConfigurationError, match=r"pip install \"/path/to/jobguard\[notify\]\""):
+    with pytest.raises(ConfigurationError, match=r"pip install \"jobguard\[notify\]\""):
         services(["json://127.0.0.1"])
 
 

@@ -17,6 +17,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from jobguard.cli import main
+from jobguard.system.extras import install_command
 from tests.harness.stores import Cluster, Kind
 
 EXTRAS = sorted({*metadata("jobguard").get_all("Provides-Extra", ())} - {"dev", "bench", "release"})
@@ -76,7 +77,7 @@ def help_lines(command: click.Command | None, *words: str) -> Iterator[str]:
 
 
 def needs(command: str, extra: str) -> str:
-    return f'Error: jobguard {command} needs: pip install "/path/to/jobguard[{extra}]"'
+    return f"Error: jobguard {command} needs: {install_command(extra)}"
 
 
 @pytest.mark.parametrize("extra", ["", *EXTRAS], ids=lambda extra: extra or "none")

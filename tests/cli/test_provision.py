@@ -14,6 +14,7 @@ from click.testing import CliRunner, Result
 from jobguard.cli import main, provision
 from jobguard.provision import certificates, files, folders
 from jobguard.settings import Settings
+from jobguard.system.extras import install_command
 from jobguard_store import __main__ as node_program
 from jobguard_store.config import NodeConfig
 
@@ -141,9 +142,7 @@ def test_wrong_hosts_are_explained(hosts: str, said: str, tmp_path: Path) -> Non
 def test_a_missing_extra_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(provision, "find_spec", lambda name: None)
     done = jobguard("cluster", "init", "db1", "--out", tmp_path)
-    assert (
-        done.stderr == 'Error: jobguard cluster init needs: pip install "/path/to/jobguard[certificates]"\n'
-    )
+    assert done.stderr == f"Error: jobguard cluster init needs: {install_command('certificates')}\n"
 
 
 def test_renew_replaces_expired_certificates_and_nothing_else(

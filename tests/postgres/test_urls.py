@@ -14,6 +14,7 @@ from jobguard.errors import ConfigurationError, Unavailable
 from jobguard.inputs.urls import ignored_schema
 from jobguard.postgres.link import parameters_of
 from jobguard.settings import Settings
+from jobguard.system.extras import install_command
 from tests.harness.postgres import PASSWORD, Postgres
 
 
@@ -188,7 +189,7 @@ def test_the_password_and_sslmode_reach_the_server(server: Postgres) -> None:
         (["psycopg2"], "psycopg works"),
         (
             ["psycopg", "psycopg2"],
-            'a store in PostgreSQL needs psycopg2 or psycopg 3: pip install "/path/to/jobguard[postgres]"',
+            f"a store in PostgreSQL needs psycopg2 or psycopg 3: {install_command('postgres')}",
         ),
     ],
 )

@@ -9,6 +9,8 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from jobguard.system.extras import install_command
+
 if TYPE_CHECKING:
     from flask import Flask, Request
 
@@ -42,7 +44,7 @@ def create_app(
     except ModuleNotFoundError as missing:
         if missing.name != "flask":
             raise
-        raise SystemExit('the web UI needs: pip install "/path/to/jobguard[ui]"') from None
+        raise SystemExit(f"the web UI needs: {install_command('ui')}") from None
     if inspect.iscoroutinefunction(user):
         raise TypeError("create_app(user=…) calls that function in a thread: define it without async")
     is_own_server = any("jobguard_webui:create_app" in word for word in sys.argv)

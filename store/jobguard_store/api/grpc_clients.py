@@ -25,7 +25,7 @@ log = logging.getLogger("jobguard_store.api")
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"  # the first bytes of a client that speaks HTTP/2
 
-NOT_INSTALLED = b"this node of the store needs an extra for gRPC: pip install '/path/to/jobguard[grpc]'"
+NOT_INSTALLED = b"this node of the store cannot speak gRPC: install jobguard's extra [grpc] in its venv"
 NOT_STARTED = b"this node of the store cannot start its gRPC process: see its log"
 
 GRPC_SOCKET = "grpc.sock"  # where the process serves the node
