@@ -266,7 +266,7 @@ class Causes:
             elif new := _newcomers(alarms[cause], concern, names, jobs):
                 if self._has_gathered(before, concern, new, now) and now - _last_at(alarms[cause]) >= JOINED:
                     steps.append(_joined(alarms[cause], concern, new, jobs, now))
-            elif change is Transition.REPEATED:
+            elif change is Transition.REPEATED and now - _last_at(alarms[cause]) >= REMIND:
                 steps.append(_reminder(alarms[cause], concern, names, jobs, now))
         return steps
 
@@ -316,7 +316,9 @@ def _first_report(
 ) -> Iterator[AlarmChange]:
     event = concern.kind.row.event
     alike = [each for each in lingering if event and _event(each) == event]
-    if names and all(any(_stands_for(each, jobs[name], now) for each in alike) for name in names):
+    # Any alarm about a job says more than that the job has stopped.
+    others = [each for each in lingering if _event(each)] if concern.kind is Kind.STOPPED else alike
+    if names and all(any(_stands_for(each, jobs[name], now) for each in others) for name in names):
         return
     replaced = [each for each in alike if {*each.jobs} <= {*names}][:_CLOSED_AT_ONCE]
     alarm = Alarm(
@@ -342,7 +344,7 @@ def _stands_for(alarm: Alarm, job: JobHealth, now: datetime) -> bool:
     if not _covers(alarm, job):
         return False
     if not (job.episode and job.kind in FAILURES):
-        return now - alarm.at < AGAIN
+        return now - alarm.at < (REMIND if job.kind is Kind.STOPPED else AGAIN)
     return now - alarm.at < REMIND and (job.episode.new_since or alarm.at) <= alarm.at
 
 

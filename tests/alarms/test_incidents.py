@@ -113,6 +113,20 @@ def test_a_job_that_has_recovered_and_fails_again_is_news_although_its_alarm_is_
     assert person.learns(5 * HOUR, bad("a"), bad("b", 5 * HOUR, succeeded_at=at(4 * HOUR))) == ["database 1"]
 
 
+def test_no_reminder_follows_at_once_on_the_message_about_a_job_that_has_joined() -> None:
+    person = Person()
+    assert person.learns(0, bad("a")) == ["database 1"]
+    assert person.learns(2 * DAY, bad("a"), bad("b", 2 * DAY)) == ["database 1"]
+    assert person.learns(2 * DAY + 60, bad("a"), bad("b", 2 * DAY)) == []
+    assert person.gets(3 * DAY + 60, bad("a"), bad("b", 2 * DAY)) == ["still database 2"]
+
+
+def test_a_job_that_has_stopped_needs_no_second_alarm_on_the_day_of_its_first() -> None:
+    person, stopped = Person(), bad("a", 0, "idle", "stopped", must_alarm=True)
+    assert person.learns(0, bad("a", 0, "stuck", "hanging")) == ["stuck 1"]
+    assert [person.learns(second, stopped) for second in (3 * HOUR, DAY + 60)] == [[], ["idle 1"]]
+
+
 def test_a_job_that_release_0_5_has_added_in_silence_is_news() -> None:
     person = Person()
     person.learns(0, bad("a"))

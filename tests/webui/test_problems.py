@@ -202,6 +202,11 @@ class Scene:
         self.put(self.keys.cursor("digest"), Cursor(nominal=NOW + HOUR, nonce="n"))
         self.ends(Verdict.RELEASED)
 
+    def overlaps(self) -> None:
+        skipped = (done("digest", hours * 3600, Verdict.SKIPPED) for hours in range(7, 0, -1))
+        ended(self.client, *(msgspec.structs.replace(each, ground=Ground.IN_THE_WAY) for each in skipped))
+        self.ends(Verdict.RAN)
+
     def is_refused(self) -> None:
         sender = json.dumps({"host": "a", "value": "beat slack"})
         self.client.put(self.client.key("elections", NOTIFY, "1", "a"), sender)
@@ -269,7 +274,7 @@ CASES = {
     Kind.CRASHING: Case(lambda s: s.runs(5, n=4, lost=3), "lost"),
     Kind.BLOCKED: Case(lambda s: s.skips(300, 200, 100), "missed"),
     Kind.STOPPED: Case(lambda s: s.stops(), "missed"),
-    Kind.OVERLAPPING: advice(lambda s: (s.skips(*range(3600, 8 * 3600, 3600)), s.ends(Verdict.RAN))),
+    Kind.OVERLAPPING: advice(lambda s: s.overlaps()),
     Kind.NOT_PLANNED: Case(lambda s: s.job(times=HOURLY), "late"),
     Kind.NOT_PUBLISHED: Case(lambda s: s.waits(send_error="refused"), "late"),
     Kind.UNCONFIRMED: Case(lambda s: s.waits(planner="gone"), "late"),
