@@ -100,6 +100,8 @@ def test_no_other_module_uses_a_private_name_of_celery() -> None:
     # Settings are also read without Celery, so they cannot import compat. It checks these names, too.
     assert found.pop("settings.py") == {"_state", "_tls"}
     assert found.pop("django/rights.py") == {"_registry"}  # of Django's admin site
+    # That one is django-celery-beat's. `test_a_bad_row_is_named_and_affects_no_other` checks it.
+    assert found.pop("celery/kept_scheduler/django_rows.py") == {"_disable"}
     assert {module: names for module, names in found.items() if names} == {}
 
 

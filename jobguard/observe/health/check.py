@@ -184,6 +184,7 @@ class HealthCheck:
             if job in busy or health is None or not all(map(is_, known, basis)):
                 by_hosts = job not in jobs.schedules.revisions
                 at_hosts = jobs.of_hosts.records.get(job) if by_hosts else None
+                cursor = jobs.cursors.records.get(job)
                 facts = JobFacts(
                     job,
                     *own,
@@ -200,6 +201,7 @@ class HealthCheck:
                     of_subtasks=of_subtasks.get(job),
                     usual_zone=self._zone,
                     hold=hold,
+                    sent_by_other=cursor.sent_by_other if cursor else None,
                     totals=days.totals if days else None,
                 )
                 health = judge(facts, find, now)

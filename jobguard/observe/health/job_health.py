@@ -156,6 +156,7 @@ class JobFacts:
     usual_zone: str = "UTC"  # of the other jobs
     hold: HoldState = NO_HOLD
     totals: Totals | None = None
+    sent_by_other: datetime | None = None
 
     @property
     def total_durations(self) -> list[float]:

@@ -67,7 +67,7 @@ def _not_before(fingerprint: str, minute: datetime) -> datetime:
 
 
 def _worked_at(facts: JobFacts, definition: StoredSchedule) -> datetime:
-    """Return since when the job owes work. A checkpoint is work, too."""
+    """Return since when the job owes work. Checkpoints count, as do runs while jobguard was off."""
     summary, failing = facts.summary, facts.failing
     succeeded_at = failing.succeeded_at if failing and failing.in_a_row >= DUE_TIMES else summary.succeeded_at
     last = summary.last
@@ -75,8 +75,8 @@ def _worked_at(facts: JobFacts, definition: StoredSchedule) -> datetime:
         last.finished if last and (last.is_broadcast or last.verdict is Verdict.UNRECORDED) else None
     )
     checkpoints = (run.progress.at for run in facts.runs if run.progress)
-    known = succeeded_at, unclaimed_at, summary.unneeded_at, facts.control.until, *checkpoints
-    return max((definition.since, *filter(None, known)))
+    known = succeeded_at, unclaimed_at, summary.unneeded_at, facts.control.until, facts.sent_by_other
+    return max((definition.since, *filter(None, known), *checkpoints))
 
 
 def _due(facts: JobFacts, definition: StoredSchedule, after: datetime, now: datetime) -> list[datetime]:

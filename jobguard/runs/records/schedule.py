@@ -344,6 +344,8 @@ class Cursor(Record, frozen=True, kw_only=True):
     nonce: str  # of the transaction that wrote it, so that its sender recognises it after a lost answer
     cluster: str = ""  # where it was written; in another cluster it comes from a backup
     not_due_at: datetime | None = None  # a polled schedule was not due from `nominal` until then
+    # A beat without jobguard has sent the runs up to then, so they have no verdicts. Older builds drop this.
+    sent_by_other: datetime | None = None
 
 
 build_decoders(*structs_in(globals()))

@@ -12,6 +12,7 @@ from typing import Any
 import gevent
 import msgspec
 import pytest
+from celery import Celery
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded, Terminated, WorkerLostError
 from msgspec.structs import replace
@@ -181,7 +182,7 @@ class Worker:
         task = SimpleNamespace(
             name="t", backend=backend, ignore_result=False, acks_late=message.unacknowledged
         )
-        task.app, task.time_limit, task.soft_time_limit = SimpleNamespace(conf=None), 60, 50
+        task.app, task.time_limit, task.soft_time_limit = Celery(set_as_current=False), 60, 50
         task.reject_on_worker_lost, task.acks_on_timeout = (
             message.celery_requeues,
             not message.celery_requeues,

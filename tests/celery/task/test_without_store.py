@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import gevent
 import pytest
+from celery import Celery
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry
 
@@ -38,7 +39,7 @@ from tests.harness.beats import beats
 from tests.harness.stores import Node, etcd
 from tests.harness.workers import Bench, until
 
-LIMITS = {"app": SimpleNamespace(conf=None), "time_limit": 60, "soft_time_limit": 50}
+LIMITS = {"app": Celery(set_as_current=False), "time_limit": 60, "soft_time_limit": 50}
 
 pytestmark = pytest.mark.covers("no_quorum", "P12")
 

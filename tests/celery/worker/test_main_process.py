@@ -84,7 +84,7 @@ def claim(bench: Bench, main: MainProcess, report: ReportFile, child: str = "") 
     return occurrence
 
 
-TASK = SimpleNamespace(name="run_once", app=SimpleNamespace(conf=None), time_limit=60, soft_time_limit=50)
+TASK = SimpleNamespace(name="run_once", app=Celery(set_as_current=False), time_limit=60, soft_time_limit=50)
 SOME_RUN = Occurrence("work", datetime(2026, 11, 24, 2, tzinfo=UTC))
 
 

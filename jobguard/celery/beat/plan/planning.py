@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from jobguard.celery.beat.schedule.job import Job
 from jobguard.jobs.polled import Polled
-from jobguard.jobs.times import Due, Missed, period_after
+from jobguard.jobs.times import Due, Missed, next_look, period_after
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor
@@ -53,6 +53,12 @@ def find_due(facts: JobFacts) -> tuple[Due, Cursor]:
         until = unsure_until or until
     elif facts.last_sent and after < facts.last_sent <= facts.now:
         after = facts.last_sent  # jobguard was switched off, and the scheduler's own beat has sent those runs
+        if (
+            not isinstance(job.times, Polled)
+            and (due := next_look(job.times, cursor.nominal))
+            and due <= after
+        ):
+            cursor = replace(cursor, sent_by_other=after)
     polled = job.times if isinstance(job.times, Polled) else None
     if polled:
         polled.resume(after, cursor.not_due_at)
