@@ -467,11 +467,16 @@ class Database:
     @contextmanager
     def _reading(self) -> Iterator[Connection]:
         with self._switching:  # SQLite opens a file step by step, and it must not be replaced meanwhile
-            connection = self._readers.connect()
+            pool, connection = self._readers.pool, self._readers.connect()
             connection.begin()
             connection.exec_driver_sql("SELECT id FROM meta").all()
-        with connection:
-            yield connection
+        try:
+            with connection:
+                yield connection
+        finally:
+            # If a snapshot has replaced the file meanwhile, this connection would keep the old one open.
+            if pool is not self._readers.pool:
+                pool.dispose()
 
     def close(self) -> None:
         if self._writer.closed:
