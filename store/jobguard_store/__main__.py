@@ -34,7 +34,8 @@ log = logging.getLogger("jobguard_store")
 INTRODUCTION_S = 5.0
 
 VARIABLES = "JOBGUARD_STORE_"
-UMASK = 0o077  # our files hold keys, values and hashes of passwords
+# Only the owner may read the node's files, because they hold keys, values and password hashes.
+UMASK = 0o077
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -63,7 +64,8 @@ def switch(name: str, help: str) -> Callable[[F], F]:
         envvar=_variable(name),
         type=bool,
         default=False,
-        is_flag=False,  # as in etcd, `--client-cert-auth=true` is allowed, too
+        # As in etcd, the switch may have a value: `--client-cert-auth=true`.
+        is_flag=False,
         flag_value="true",
         metavar="",
         help=help,
@@ -141,7 +143,8 @@ def store(context: click.Context, /, **flags: Any) -> None:
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     log.setLevel(logging.INFO)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)  # each client's connection takes one
+    # Each client's connection takes an open file, so allow as many as possible.
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -160,7 +163,8 @@ async def run(config: NodeConfig) -> None:
     stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
-    ports = bind(config)  # first, so that a port that is in use does not cost the other members an election
+    # Bind before the node starts, so that a port that is in use does not cost the other members an election.
+    ports = bind(config)
     try:
         node = await Node.start(config)
     except BaseException:

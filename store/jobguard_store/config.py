@@ -23,22 +23,24 @@ DEFAULT_NAME = "default"
 DEFAULT_CLIENT_URL = "http://127.0.0.1:2379"
 DEFAULT_PEER_URL = "http://127.0.0.1:2380"
 DEFAULT_TOKEN = "etcd-cluster"
-NEW, EXISTING = "new", "existing"  # values of --initial-cluster-state
+# These are the values of --initial-cluster-state.
+NEW, EXISTING = "new", "existing"
 HEARTBEAT_INTERVAL_MS = 100
 ELECTION_TIMEOUT_MS = 1000
 ELECTION_TIMEOUT_MS_MAX = 50_000
-# How much history stays for those that read or watch the past. The limit that is reached first counts.
+# These limit the history that is kept for reads and watches of the past. The limit reached first counts.
 AUTO_COMPACTION_RETENTION = "1h"
 AUTO_COMPACTION_REVISIONS = 1_000_000
 QUOTA_BACKEND_BYTES = 2 << 30
-# Half of them stay after trimming, as many as etcd keeps for a member that lags.
+# Half of these log entries stay after trimming, as many as etcd keeps for a member that lags.
 SNAPSHOT_COUNT = 10_000
 # With less than five heartbeats in an election timeout, one late packet would depose a healthy leader. etcd
 # demands the same.
 HEARTBEATS_PER_ELECTION_MIN = 5
 BACKUP_INTERVAL = "12h"
 BACKUP_COUNT = 14
-REQUEST_TIMEOUT_S = 5.0  # and two election timeouts on top, as in etcd
+# As in etcd, a request gets two election timeouts on top of this.
+REQUEST_TIMEOUT_S = 5.0
 LEADER_WAIT_ELECTIONS = 3
 _BCRYPT_HASH = re.compile(r"\$2[aby]\$\d\d\$[./A-Za-z0-9]{53}")
 _DURATION = re.compile(r"(?:(\d+(?:\.\d+)?)h)?(?:(\d+(?:\.\d+)?)m)?(?:(\d+(?:\.\d+)?)s)?")
@@ -57,7 +59,8 @@ class RequestLimits:
     # How often the node has been started. This is part of each request's number, so that no number is used
     # again after a restart.
     boot: int
-    leader_wait_s: float  # after this long without any leader a request fails with NoLeader
+    # After this long without any leader, a request fails with NoLeader.
+    leader_wait_s: float
     timeout_s: float
 
 
@@ -82,11 +85,14 @@ class NodeConfig:
     cors: frozenset[str] = frozenset()
     client_tls: TlsFiles = NO_TLS
     peer_tls: TlsFiles = NO_TLS
-    initial_users: Mapping[str, bytes] = field(default_factory=dict, repr=False, hash=False)  # their hashes
-    backup_dir: Path | None = None  # None: the folder backups in data_dir
-    backup_interval_s: float = 0.0  # 0: no backups
+    # This maps each user to the hash of the password.
+    initial_users: Mapping[str, bytes] = field(default_factory=dict, repr=False, hash=False)
+    # Without a `backup_dir`, backups go to `data_dir`/backups. An interval of 0 turns them off.
+    backup_dir: Path | None = None
+    backup_interval_s: float = 0.0
     backup_count: int = BACKUP_COUNT
-    level: int = LEVEL  # of log commands that this build can read; not a flag, but tests play older builds
+    # This build reads log commands up to this level. It is no flag, but tests lower it to play older builds.
+    level: int = LEVEL
 
     @property
     def database_path(self) -> Path:
@@ -232,7 +238,8 @@ class NodeConfig:
         ):
             for url in urls:
                 try:
-                    address(url).host.encode("idna")  # binding does so too, and would not raise an OSError
+                    # Binding encodes the host like this too, and the UnicodeError would not be caught there.
+                    address(url).host.encode("idna")
                 except UnicodeError:
                     raise StartupError(f"{flag} {url}: {address(url).host} is not a host name.") from None
         # Clients may be given https URLs although this node listens on http: a proxy may handle TLS.
@@ -335,7 +342,8 @@ def _check_own_voter(
 
 def _seconds(flag: str, text: str) -> float:
     if text.isdecimal():
-        return 3600.0 * int(text)  # as in etcd, a number without a unit is in hours
+        # As in etcd, a number without a unit is in hours.
+        return 3600.0 * int(text)
     parts = _DURATION.fullmatch(text)
     if not text or parts is None:
         raise StartupError(f"{flag} {text!r} is not a duration such as 90s, 10m or 1h30m.")

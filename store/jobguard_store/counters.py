@@ -33,7 +33,8 @@ class Histogram:
 
     def __init__(self, first: float, bounds: int) -> None:
         self.bounds = [first * 2**power for power in range(bounds)]
-        self.buckets = [0] * (bounds + 1)  # the last one counts what exceeds every bound
+        # The last bucket counts the values that exceed every bound.
+        self.buckets = [0] * (bounds + 1)
         self.sum = 0.0
 
     def observe(self, value: float) -> None:
@@ -81,6 +82,10 @@ class Counts:
     """What this member has done since its start.
 
     As in etcd, every member counts each write, but only the member that answers a read counts it.
+
+    `received` and `sent` count the bytes of request and response bodies. `slow_applies` counts how often the
+    entries of one Ready took long to apply, and `late_heartbeats` how often this member ticked late as the
+    leader. `calls` has the counts of each API method.
     """
 
     ranges: int = 0
@@ -91,12 +96,12 @@ class Counts:
     revoked: int = 0
     healthy: int = 0
     unhealthy: int = 0
-    received: int = 0  # bytes of request bodies
-    sent: int = 0  # bytes of response bodies
-    slow_applies: int = 0  # how often the entries of one Ready took long to apply
-    late_heartbeats: int = 0  # while this member led
+    received: int = 0
+    sent: int = 0
+    slow_applies: int = 0
+    late_heartbeats: int = 0
     leaders_seen: int = 0
-    calls: dict[Hashable, Calls] = field(default_factory=dict)  # by method
+    calls: dict[Hashable, Calls] = field(default_factory=dict)
 
     def applied(self, applied: Applied) -> None:
         match applied.result:
@@ -133,13 +138,16 @@ class Counts:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """The numbers for this member's metrics: current ones, and counts since its start."""
+    """The numbers for this member's metrics: current ones, and counts since its start.
+
+    `slow_watchers` are behind, and read history. `pending_events` are queued for watchers.
+    """
 
     keys: int
     compact_revision: int
     watchers: int
-    slow_watchers: int  # watchers that read history, because they are behind
-    pending_events: int  # queued for watchers
+    slow_watchers: int
+    pending_events: int
     proposals: int
     proposals_failed: int
     reads_slow: int

@@ -30,7 +30,7 @@ class GrpcCode(IntEnum):
 class StoreError(Exception):
     """The request was not carried out, and will not be."""
 
-    code: GrpcCode  # each subclass has one, or inherits it
+    code: GrpcCode
     text = ""
 
     def __init__(self, text: str | None = None) -> None:
@@ -356,7 +356,8 @@ class InvalidAuthToken(StoreError):
 class OutcomeUnknown(Exception):
     """The request may or may not have been carried out."""
 
-    code = GrpcCode.UNAVAILABLE  # clients assume just that when a write ends with this code
+    # If a write ends with this code, clients assume that its outcome is unknown.
+    code = GrpcCode.UNAVAILABLE
 
 
 class RequestTimedOut(OutcomeUnknown):

@@ -22,18 +22,23 @@ from jobguard_store.errors import StartupError
 log = logging.getLogger("jobguard_store.doors")
 
 HANDSHAKE_S = 5.0
-HANDSHAKES_MAX = 1024  # one more ends the oldest, so clients that stay silent cannot block the port
+# One more handshake ends the oldest, so that clients that stay silent cannot block the port.
+HANDSHAKES_MAX = 1024
 ACCEPT_AGAIN_S = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFiles:
-    """The certificate files for connections with clients, or for those with peers."""
+    """The certificate files for connections with clients, or for those with peers.
+
+    If `cacert` is given, each client or peer needs a certificate that this authority has signed. If
+    `allowed_cn` is given, that certificate must have this common name.
+    """
 
     cert: str = ""
     key: str = ""
-    cacert: str = ""  # if given, whoever connects needs a certificate that this authority has signed
-    allowed_cn: str = ""  # if given, the common name that this certificate must have
+    cacert: str = ""
+    allowed_cn: str = ""
 
     def serving(self) -> Certificates:
         """Load the certificates for accepting connections. Raises StartupError."""
@@ -173,7 +178,8 @@ class TlsListener:
         self._certificates = certificates
         self._protocol = protocol
         self._handshakes_max = handshakes_max
-        self._handshakes: dict[asyncio.Task[None], None] = {}  # in the order in which they began
+        # This dict is a set that keeps the order in which the handshakes began.
+        self._handshakes: dict[asyncio.Task[None], None] = {}
         self._closed = False
         listener.setblocking(False)
         listener.listen(backlog)
@@ -199,7 +205,8 @@ class TlsListener:
             connection, remote = self._listener.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return
-        except OSError as error:  # probably too many open files; without a pause this would be a busy loop
+        # Probably too many files are open. Without a pause, this would be a busy loop.
+        except OSError as error:
             log.warning("cannot accept a connection: %s", error.strerror)
             self._loop.remove_reader(self._listener)
             self._loop.call_later(ACCEPT_AGAIN_S, self._listen)
@@ -213,7 +220,8 @@ class TlsListener:
 
     def _ended(self, connection: socket.socket, handshake: asyncio.Task[None]) -> None:
         del self._handshakes[handshake]
-        if handshake.cancelled():  # perhaps before the task started, so only this can close the connection
+        # The task may have been cancelled before it started, so it cannot close the connection itself.
+        if handshake.cancelled():
             connection.close()
 
     async def _shake_hands(self, connection: socket.socket, remote: str) -> None:
@@ -228,7 +236,8 @@ class TlsListener:
         except ssl.SSLError as error:
             log.warning("refused a connection from %s: %s", remote, explained(error))
             connection.close()
-        except OSError as error:  # it took too long or left, as the probes of load balancers do
+        # The client took too long, or left as the probes of load balancers do.
+        except OSError as error:
             log.info("a connection from %s ended before its handshake: %s", remote, error)
             connection.close()
 
@@ -252,7 +261,8 @@ class _Handshake(ssl.SSLObject):
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise
         except ssl.SSLError:
-            with contextlib.suppress(OSError):  # the client has left, or does not read
+            # The client may have left, or may not read.
+            with contextlib.suppress(OSError):
                 self.connection.send(self.outgoing.read())
             raise
 

@@ -12,7 +12,8 @@ down_revision = None
 branch_labels = None
 depends_on = None
 
-APPLICATION_ID = 0x6A6F6267  # "jobg": tells a node's file from any other SQLite database
+# These bytes spell "jobg". They distinguish a node's file from any other SQLite database.
+APPLICATION_ID = 0x6A6F6267
 
 
 def upgrade() -> None:

@@ -19,7 +19,8 @@ META = (
     "cluster_id, member_id, name, initial_members, boot, term, voted_for, base_index, base_term,"
     " applied_index, revision, compact_revision, swept_revision, disk, expelled"
 )
-REVISION = 10  # among these
+# This is the position of the column `revision` in META.
+REVISION = 10
 
 
 def upgrade() -> None:
@@ -36,8 +37,8 @@ def upgrade() -> None:
     op.execute(
         "INSERT INTO versions SELECT key, mod_revision, sub FROM history ORDER BY key, mod_revision, sub"
     )
-    # With triggers, no statement can forget this. A key's rows enter `versions` in order, and `live` keeps
-    # the last one. Rows that are deleted from history are also deleted from `versions`.
+    # Triggers keep the tables in step, so no statement can forget to. A key's rows enter `versions` in order,
+    # and `live` keeps the last one. Rows that are deleted from history are also deleted from `versions`.
     op.execute(
         "CREATE TRIGGER live_follows AFTER INSERT ON versions BEGIN"
         " DELETE FROM live WHERE key = NEW.key;"

@@ -14,7 +14,8 @@ down_revision = "0005"
 branch_labels = None
 depends_on = None
 
-SHORT = 512  # bytes; `live` repeats values up to this length
+# The table `live` has its own copy of values of up to this many bytes.
+SHORT = 512
 
 
 def upgrade() -> None:
@@ -57,7 +58,7 @@ def upgrade() -> None:
     )
     for table in ("history", "live"):
         op.drop_table(f"old_{table}")
-    # As in 0003, except for long values.
+    # These are the triggers of migration 0003, except that long values are not copied to `live`.
     op.execute(
         "CREATE TRIGGER live_follows AFTER INSERT ON versions BEGIN"
         " DELETE FROM live WHERE key = NEW.key;"

@@ -12,7 +12,7 @@ from jobguard_store.config import NodeConfig, open_to_other_hosts, without_certi
 from jobguard_store.errors import BadMemberURLs, StartupError
 from jobguard_store.node.node import Node
 
-# The etcd whose answers we give, and are compared with. Clients parse three integers, and adapt to them.
+# The store answers like this version of etcd. Clients parse its three integers, and adapt to them.
 ETCD_VERSION = "3.5.1"
 ETCD_CLUSTER_VERSION = "3.5.0"
 BUILD = version("jobguard")
@@ -52,7 +52,8 @@ async def member_promote(node: Node, body: bytes) -> Body:
 
 async def member_update(node: Node, body: bytes) -> Body:
     request = decode(body, wire.MemberUpdateRequest)
-    node.require_root()  # etcd checks this before the URLs here, but not where a member is added
+    # For an update, etcd checks the caller before the URLs. When it adds a member, it checks the URLs first.
+    node.require_root()
     await node.move_member(int(request.ID), _peer_urls(request.peerURLs))
     return _changed(node)
 

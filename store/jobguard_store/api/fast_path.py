@@ -31,11 +31,12 @@ log = logging.getLogger("jobguard_store.api")
 # Headers that ask something of the connection, or replace the Content-Length. Uvicorn handles such a request.
 SPECIAL_HEADERS = frozenset((b"expect", b"upgrade", b"transfer-encoding"))
 FAILURE = b"Internal Server Error"
-# Bytes that may arrive between two bodies: request line, headers, trailers. One read more is tolerated.
+# So many bytes of request line, headers and trailers may arrive between two bodies, plus one more read.
 HEAD_BYTES_MAX = 64 << 10
 NO_REQUEST = b"Invalid HTTP request received."
 TLS_GOODBYE_S = 0.2
-TRY_OUT_ROUNDS = 50  # of the event loop, until all answers of `try_out` are there; a request takes a few
+# `try_out` waits so many rounds of the event loop for its answers. One request takes a few rounds.
+TRY_OUT_ROUNDS = 50
 HEAD_TOO_LARGE = b"Request Header Fields Too Large"
 TOO_SLOW = b"Request Timeout"
 
@@ -78,7 +79,8 @@ class PlainCall:
         self.disconnected = False
         self.started = False
         self.response_complete = False
-        self.message_event = _UNUSED_EVENT  # uvicorn sets it when more of a body arrives; we have all of it
+        # Uvicorn sets this event when more of a body arrives, but a plain call has its whole body already.
+        self.message_event = _UNUSED_EVENT
         self.start: dict[str, Any] | None = None
 
     async def run(self, app: Any, scope: Scope) -> None:
@@ -109,7 +111,8 @@ class PlainCall:
         if message["type"] == "http.response.start":
             self.start = message
             return
-        if self.connection.flow.write_paused:  # answers that a client does not read must not fill our memory
+        # Wait for a client that does not read, or its answers would fill our memory.
+        if self.connection.flow.write_paused:
             await self.connection.flow.drain()
         if self.disconnected:
             return
@@ -173,15 +176,23 @@ class FastProtocol(HttpToolsProtocol):
         self._open_ended: frozenset[bytes] = cast(Any, self.app).open_ended
         self._connections_max: int = cast(Any, self.app).connections_max
         self._common: tuple[object, bytes] = (None, b"")
-        self._special = False  # the request that arrives has one of SPECIAL_HEADERS
-        self._any_request = False  # one has begun on this connection
-        self._preface = b""  # the connection's first bytes, while they may still begin HTTP/2
-        self._head_bytes = 0  # received since the last head or the last part of a body
-        self._arriving = True  # a request has begun and is not complete, or the first has not begun
-        self._late = False  # the last check found the same
-        self._running: Any = None  # the request being answered; uvicorn's `cycle` is the newest one
-        self._complete = True  # the newest request has arrived whole
-        self._lingering = False  # the last answer is sent, and the rest of its request is read and discarded
+        # Whether the arriving request has one of SPECIAL_HEADERS.
+        self._special = False
+        self._any_request = False
+        # The connection's first bytes are kept here while they may still be the preface of HTTP/2.
+        self._preface = b""
+        # This counts the bytes received since the last complete head, or the last part of a body.
+        self._head_bytes = 0
+        # Whether a request has begun and is incomplete, or the first request has not begun yet.
+        self._arriving = True
+        # Whether the last call of `close_if_slow` already waited for the same request.
+        self._late = False
+        # This is the request being answered, whereas uvicorn's `cycle` is the newest request.
+        self._running: Any = None
+        # Whether the newest request has arrived whole.
+        self._complete = True
+        # Whether the last answer is sent, and the rest of its request is being read and discarded.
+        self._lingering = False
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -192,20 +203,24 @@ class FastProtocol(HttpToolsProtocol):
             )
             transport.abort()
         connection = transport.get_extra_info("socket")
-        if connection is not None:  # plain calls set no timer, so the kernel has to notice clients that died
+        # Plain calls set no timer, so the kernel has to notice clients that died.
+        if connection is not None:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def shutdown(self) -> None:
         super().shutdown()
-        if self.transport.is_closing():  # TLS waits for the client's goodbye, and the node must not
+        # TLS would wait for the client's goodbye, which must not delay the node's stop.
+        if self.transport.is_closing():
             self.loop.call_later(TLS_GOODBYE_S, self.transport.abort)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._unset_keepalive_if_required()  # uvicorn leaves this timer behind after a reset
+        # Uvicorn leaves its keep-alive timer behind after a connection is reset.
+        self._unset_keepalive_if_required()
         self.pipeline.clear()
         running = self._running
-        if running is not None and not running.response_complete:  # uvicorn only handles the newest request
+        # Uvicorn notifies only the newest request of the disconnect.
+        if running is not None and not running.response_complete:
             running.disconnected = True
             running.message_event.set()
         if isinstance(running, PlainCall) and running.task is not None:
@@ -215,7 +230,8 @@ class FastProtocol(HttpToolsProtocol):
         if not self._any_request:
             data, self._preface = self._preface + data, b""
             if data.startswith(PREFACE):
-                self._arriving = False  # from now on, HTTP's time limits do not apply
+                # The time limits of HTTP requests do not apply to a gRPC connection.
+                self._arriving = False
                 cast(Any, self.app).grpc.take(self.transport, self, data, self.connections)
                 return
             if PREFACE.startswith(data):
@@ -287,7 +303,8 @@ class FastProtocol(HttpToolsProtocol):
         # Data that arrives at a closed socket makes the kernel reset the connection. Then a client that is
         # still sending would never see the answer.
         self._lingering = True
-        if self.transport.can_write_eof():  # TLS cannot
+        # A TLS connection cannot be half closed.
+        if self.transport.can_write_eof():
             self.transport.write_eof()
 
     @property
@@ -323,7 +340,8 @@ class FastProtocol(HttpToolsProtocol):
     def on_headers_complete(self) -> None:
         self._head_bytes = 0
         if self._special and self.parser.should_upgrade():
-            return  # the parser gets this head once more, without the upgrade
+            # The parser will get this head once more, without the upgrade.
+            return
         if self._is_plain():
             self.cycle = cast(Any, PlainCall(self, keep_alive=self.parser.should_keep_alive()))
             self._complete = False
@@ -347,7 +365,8 @@ class FastProtocol(HttpToolsProtocol):
         return (
             self.url in self._plain
             and not self._special
-            and (self.cycle is None or self.cycle.response_complete)  # uvicorn queues pipelined requests
+            # A pipelined request is left to uvicorn, which queues it.
+            and (self.cycle is None or self.cycle.response_complete)
             and self.parser.get_method() == b"POST"
             and self.parser.get_http_version() == "1.1"
         )
@@ -355,7 +374,8 @@ class FastProtocol(HttpToolsProtocol):
     def on_body(self, body: bytes) -> None:
         self._head_bytes = 0
         if self._arriving_is_answered:
-            self._late = False  # this may take long, because an idle connection costs as much
+            # The rest of an answered request may take long, because it costs no more than an idle connection.
+            self._late = False
             return
         call = cast(Any, self.cycle)
         if not isinstance(call, PlainCall):
@@ -363,11 +383,13 @@ class FastProtocol(HttpToolsProtocol):
         elif not call.begun:
             if call.body:
                 call.body = bytearray(call.body) if isinstance(call.body, bytes) else call.body
-                call.body += body  # in place, or each of many tiny chunks would copy all before it
+                # Append in place, or each of many tiny chunks would copy the whole body.
+                call.body += body
             else:
                 call.body = body
             if len(call.body) > BODY_BYTES_MAX:
-                self._begin(call)  # the app rejects it now, without the rest
+                # The app rejects a body of this size, so it need not wait for the rest.
+                self._begin(call)
 
     def on_message_complete(self) -> None:
         if self._special and self.parser.should_upgrade():
@@ -387,7 +409,8 @@ class FastProtocol(HttpToolsProtocol):
         waiting = len(self.pipeline)
         following = self.pipeline[-1][0] if waiting else None
         super().on_response_complete()
-        if len(self.pipeline) < waiting:  # uvicorn has started the next queued request
+        # If the queue has shrunk, uvicorn has started the next request.
+        if len(self.pipeline) < waiting:
             self._running = following
 
     def _begin(self, call: PlainCall) -> None:
@@ -409,7 +432,8 @@ class FastProtocol(HttpToolsProtocol):
     def head(self, start: dict[str, Any], keep_alive: bool, chunked: bool = False) -> bytes:
         """Encode the status line and headers of an answer. `start` is the ASGI message that has them."""
         default = self.server_state.default_headers
-        if self._common[0] is not default:  # there are new ones with each change of the date
+        # The default headers are a new list whenever the date changes.
+        if self._common[0] is not default:
             self._common = (default, _lines(default))
         last = b"\r\n" if keep_alive else b"connection: close\r\n\r\n"
         if chunked:
@@ -433,7 +457,8 @@ def _without_chunks(cycle: Any) -> None:
 
     async def send_plainly(message: dict[str, Any]) -> None:
         if message["type"] == "http.response.body":
-            cycle.expected_content_length = len(message["body"])  # or uvicorn would reject it as too long
+            # Without this, uvicorn would reject the body as too long.
+            cycle.expected_content_length = len(message["body"])
         elif all(name != b"content-length" for name, _ in message["headers"]):
             cycle.chunked_encoding = False
         await send(message)

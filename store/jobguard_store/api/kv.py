@@ -44,7 +44,8 @@ from jobguard_store.node.node import Node
 
 TXN_OPS_MAX = 128
 PROPOSAL_BYTES_MAX = 1536 * 1024
-PROPOSAL_OVERHEAD_BYTES = 16  # about what an entry adds to its command, in etcd as here
+# A log entry adds about so many bytes to its command, both here and in etcd.
+PROPOSAL_OVERHEAD_BYTES = 16
 
 # --- calls ----------------------------------------------------------------------------------------
 
@@ -196,7 +197,8 @@ class WrittenKeys:
 
     def __init__(self) -> None:
         self.puts: set[bytes] = set()
-        self.deletes: list[tuple[bytes, bytes]] = []  # sorted and disjoint
+        # The deleted intervals are sorted and disjoint.
+        self.deletes: list[tuple[bytes, bytes]] = []
 
     def put(self, key: bytes) -> None:
         if key in self.puts or self.deleted(key):
@@ -238,7 +240,8 @@ def written_keys(ops: Sequence[Op]) -> WrittenKeys:
 def _add_nested(found: WrittenKeys, success: WrittenKeys, failure: WrittenKeys) -> None:
     for key in success.puts:
         found.put(key)
-    for key in failure.puts - success.puts:  # both branches may put a key, because only one of them runs
+    # Both branches may put the same key, because only one of them runs.
+    for key in failure.puts - success.puts:
         found.put(key)
     found.delete([*success.deletes, *failure.deletes])
 
@@ -256,7 +259,8 @@ def only_serializable(request: wire.TxnRequest) -> bool:
 
 def check_proposal(command: Command, body_bytes: int) -> None:
     """Raise RequestTooLarge if `command` is too large for the log."""
-    if body_bytes <= PROPOSAL_BYTES_MAX:  # a body is in base64, and so is larger than its command
+    # A body is in base64, so it is always larger than its command.
+    if body_bytes <= PROPOSAL_BYTES_MAX:
         return
     if len(msgspec.msgpack.encode(command)) + PROPOSAL_OVERHEAD_BYTES > PROPOSAL_BYTES_MAX:
         raise RequestTooLarge

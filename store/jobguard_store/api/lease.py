@@ -76,8 +76,9 @@ async def leases(node: Node, body: bytes) -> Body:
 async def keepalive(node: Node, exchange: Exchange) -> None:
     """Renew a lease for each message of the request, and end the answer when the request ends."""
     async for request in exchange.messages(wire.LeaseKeepAliveRequest):
-        revision = node.header().revision  # from before the renewal, as in etcd
+        # As in etcd, the answer has the revision from before the renewal.
+        revision = node.header().revision
         ttl = await node.keepalive(int(request.ID))
         response = wire.LeaseKeepAliveResponse(header=header(node, revision), ID=request.ID, TTL=int64(ttl))
         await exchange.line(wire.stream_line(response))
-    await exchange.end()  # most clients send a single message, and wait for this
+    await exchange.end()

@@ -51,7 +51,8 @@ from jobguard_store.machine.results import ChangeKind, PutResult, RangeResult, R
 from jobguard_store.node.node import Answer, Node
 from jobguard_store.serving.watches import prefix_end
 
-LEASE_TTL_S = 60  # for callers without a lease of their own; they have to renew it themselves
+# A caller without a lease gets one with this TTL, and has to renew it.
+LEASE_TTL_S = 60
 _ERRORS_WITH_CODES = (
     InvalidRequest,
     LeaseNotFound,
@@ -69,10 +70,12 @@ class _QueuedKey(NamedTuple):
     prefix: bytes
     key: bytes
     lease: int
-    revision: int  # its create_revision, which is its place in the queue and the fencing token
-    answered: int  # the revision of the answer that gave it this place
+    # This is the key's create_revision, which is its place in the queue and its fencing token.
+    revision: int
+    # This is the revision of the txn that queued the key. `is_first` describes the queue at that revision.
+    answered: int
     value: bytes
-    is_first: bool  # at `answered`
+    is_first: bool
 
     async def wait_until_first(self, node: Node) -> int | None:
         """Wait until this key is the oldest in its queue. Returns a revision at which it was the oldest.
@@ -124,7 +127,8 @@ async def _enter_queue(node: Node, name: bytes, lease: int, value: bytes = b"") 
         except asyncio.CancelledError:
             with suppress(StoreError, OutcomeUnknown):
                 queued, is_new = await entering
-                if is_new:  # or callers behind it would wait for as long as the client renews its lease
+                # Otherwise the callers behind this key would wait for as long as the client renews its lease.
+                if is_new:
                     await queued.leave(node)
             raise
     return queued
@@ -298,7 +302,8 @@ async def observe(node: Node, exchange: Exchange) -> None:
     try:
         await exchange.while_there(_observe(node, exchange, request.name + b"/"))
     except (InvalidAuthToken, PermissionDenied, UserEmpty):
-        await exchange.end()  # a caller that may not read the key gets an empty answer
+        # A caller that may not read the key gets an empty answer.
+        await exchange.end()
 
 
 async def _observe(node: Node, exchange: Exchange, prefix: bytes) -> None:
@@ -307,7 +312,8 @@ async def _observe(node: Node, exchange: Exchange, prefix: bytes) -> None:
             async for revision, record in _values_of_leader(node, prefix):
                 await exchange.line(wire.stream_line(_leader_response(node, revision, record)))
         except Compacted:
-            pass  # the client reads more slowly than history is compacted, so it misses values in between
+            # The client reads more slowly than history is compacted, so it misses the values in between.
+            pass
 
 
 async def _values_of_leader(node: Node, prefix: bytes) -> AsyncIterator[tuple[int, Record]]:

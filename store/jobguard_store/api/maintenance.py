@@ -13,7 +13,8 @@ from jobguard_store.machine.commands import AlarmKind, LowerAlarm, RaiseAlarm
 from jobguard_store.machine.results import Alarm
 from jobguard_store.node.node import Node
 
-PART_TAKEN_S = 30.0  # for a client to take one part of a backup
+# A client has this long to take each part of a backup.
+PART_TAKEN_S = 30.0
 
 _VERSION = re.compile(r"\d+\.\d+(\.\d+)?")
 _KIND = by_name_and_number(AlarmKind)

@@ -18,7 +18,8 @@ from jobguard_store.node.node import Node
 
 PROMETHEUS = (b"content-type", b"text/plain; version=0.0.4; charset=utf-8")
 
-Series = tuple[str, float]  # labels without their braces, and the value
+# A series is its labels, without their braces, and its value.
+Series = tuple[str, float]
 
 _PAGE_BYTES = resource.getpagesize()
 _CODE_NAMES = {code: code.name.title().replace("_", "") for code in GrpcCode} | {GrpcCode.OK: "OK"}
@@ -76,7 +77,8 @@ def _network(node: Node) -> Iterator[str]:
     counts, traffic = node.counts, node.traffic()
     yield _counter("etcd_network_client_grpc_received_bytes_total", counts.received, "Bytes of requests.")
     yield _counter("etcd_network_client_grpc_sent_bytes_total", counts.sent, "Bytes of answers.")
-    if traffic:  # a member without peers leaves these out, as etcd does
+    # As in etcd, a member without peers leaves these metrics out.
+    if traffic:
         yield _labelled(
             "etcd_network_peer_sent_bytes_total",
             "counter",
@@ -192,7 +194,7 @@ def _process(node: Node) -> Iterator[str]:
 
 
 def _start_time() -> float:
-    # The process's name comes before, in brackets, and may itself contain spaces and brackets.
+    # The process's name precedes the numbers, in parentheses, and may itself contain spaces and parentheses.
     ticks_since_boot = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
     (booted,) = (
         line.split()[1] for line in Path("/proc/stat").read_text().splitlines() if line.startswith("btime ")

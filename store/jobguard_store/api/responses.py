@@ -185,7 +185,8 @@ async def _op_body(result: OpResult, give_way: GiveWay) -> tuple[bytes, Body]:
             raise AssertionError(f"the node left {type(result).__name__} in an answer")
 
 
-@lru_cache(maxsize=2)  # the operations of a txn have at most two revisions
+# The operations of a txn have at most two revisions.
+@lru_cache(maxsize=2)
 def _revision_only(revision: int) -> wire.ResponseHeader:
     return wire.ResponseHeader(revision=int64(revision))
 

@@ -83,7 +83,8 @@ _STREAMING: dict[str, tuple[Streaming, Rpc]] = {
     "/watch": (watch.watch, Rpc(_WATCH, "Watch", "bidi_stream")),
     "/lease/keepalive": (lease.keepalive, Rpc(_LEASE, "LeaseKeepAlive", "bidi_stream")),
     "/election/observe": (locks.observe, Rpc(_ELECTION, "Observe", "server_stream")),
-    # One answer each, which may take long. They end like streams, when the client leaves or the server stops.
+    # These calls have one answer, which may take long. Like streams, they end if the client leaves or we
+    # stop.
     "/lock/lock": (locks.lock, Rpc(_LOCK, "Lock")),
     "/election/campaign": (locks.campaign, Rpc(_ELECTION, "Campaign")),
     "/maintenance/snapshot": (maintenance.snapshot, Rpc(_MAINTENANCE, "Snapshot", "server_stream")),
@@ -94,5 +95,5 @@ STREAMING = {prefix + path: handler for prefix in API_PREFIXES for path, (handle
 RPCS = {
     prefix + path: rpc for prefix in API_PREFIXES for path, (_, rpc) in (*_UNARY.items(), *_STREAMING.items())
 }
-# Their clients keep sending while they are answered, so such a request is never too slow.
+# Clients keep sending on these paths while they are answered, so such a request is never too slow.
 OPEN_ENDED = [prefix + path for prefix in API_PREFIXES for path in ("/watch", "/lease/keepalive")]

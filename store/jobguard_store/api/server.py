@@ -65,12 +65,14 @@ BACKLOG = 4096
 # In each round, the event loop accepts one connection per listening socket. With a single socket, the last of
 # 256 new clients would wait for 256 rounds, each of which also serves the clients before it.
 ACCEPTED_AT_ONCE = 16
-# Files that clients' connections leave to the database, to peers, to listening sockets, and to connections
-# that are being accepted.
+# Clients may not use up these open files. They are for the database, peers, listening sockets, and
+# connections that are being accepted.
 FILES_RESERVED = 96
-SLOW_CHECK_S = 15.0  # a request must arrive within one to two of these
+# A request must arrive within one to two of these intervals.
+SLOW_CHECK_S = 15.0
 METRICS_REQUEST_S = 15.0
-LEADER_MISSED_MAX = 3  # election timeouts in a row without a leader, for a stream that requires one
+# A stream that requires a leader ends after more election timeouts than this without one.
+LEADER_MISSED_MAX = 3
 
 PAGES: dict[str, Callable[[Node, bytes], Awaitable[Page]]] = {
     "/version": health.version,
@@ -89,8 +91,8 @@ _UNIT_S = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e
 class Api:
     """The ASGI app that answers clients' HTTP requests. Uvicorn runs it on the node's own event loop."""
 
-    # The fast path takes these, because they can be answered once their body is complete. A keepalive is a
-    # stream by its protocol, but clients send one request in it.
+    # The fast path takes these paths, because they can be answered once their body is complete. A keepalive
+    # is a stream by its protocol, but clients send one request in it.
     plain = frozenset(
         path.encode() for path in (*UNARY, *(f"{prefix}/lease/keepalive" for prefix in API_PREFIXES))
     )
@@ -99,11 +101,13 @@ class Api:
     def __init__(self, node: Node, election_s: float, grpc: GrpcProcess) -> None:
         self.grpc = grpc
         self.connections_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - FILES_RESERVED
-        self._node = node  # without access control, for pages and leader checks
-        self._anonymous = GuardedNode(node)  # shared by all requests without a token
+        # Pages and leader checks use the node without access control.
+        self._node = node
+        self._anonymous = GuardedNode(node)
         self._election_s = election_s
         self._counts = node.counts
-        self._page_counts = Counts()  # of pages, which metrics leave out
+        # Pages get counts of their own, so that the metrics leave them out.
+        self._page_counts = Counts()
         # A method can have several paths, which then share one count.
         self._calls = {path: node.counts.calls.setdefault(rpc, Calls()) for path, rpc in RPCS.items()}
         self._streams: set[asyncio.Task[Any]] = set()
@@ -145,7 +149,8 @@ class Api:
             if not self._stopping:
                 raise
             code = GrpcCode.UNAVAILABLE
-            await exchange.refuse(RequestTimedOut())  # and not a definite error: it may still be committed
+            # The error must leave the outcome open, because the request may still be committed.
+            await exchange.refuse(RequestTimedOut())
         else:
             code = GrpcCode.OK
             await exchange.answer(200, (JSON, GRPC), answer, self._node.give_way)
@@ -371,11 +376,13 @@ class _Uvicorn(uvicorn.Server):
         return connection
 
     async def main_loop(self) -> None:
-        await self.stopping.wait()  # uvicorn's own loop would wake an idle node ten times a second
+        # Uvicorn's own loop would wake an idle node ten times a second.
+        await self.stopping.wait()
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
-        yield  # without uvicorn's signal handlers: `jobguard_store.__main__` has installed its own
+        # Skip uvicorn's signal handlers, because `jobguard_store.__main__` has installed its own.
+        yield
 
 
 class Server:
@@ -398,7 +405,8 @@ async def _close_slow_requests(server: uvicorn.Server) -> None:
     while True:
         await asyncio.sleep(SLOW_CHECK_S)
         for connection in tuple(server.server_state.connections):
-            if check := getattr(connection, "close_if_slow", None):  # only our fast path has it
+            # Only connections of the fast path have this method.
+            if check := getattr(connection, "close_if_slow", None):
                 check()
 
 
@@ -505,7 +513,8 @@ class MetricsPorts:
                 )
                 await writer.drain()
         except (OSError, EOFError, TimeoutError, ValueError, asyncio.LimitOverrunError):
-            pass  # the client left, was too slow, or did not send an HTTP request
+            # The client left, was too slow, or did not send an HTTP request.
+            pass
         finally:
             writer.close()
 

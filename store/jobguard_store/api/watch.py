@@ -21,7 +21,8 @@ from jobguard_store.machine.results import ChangeEvent
 from jobguard_store.node.node import Node
 from jobguard_store.serving.watches import Subscription
 
-NO_WATCHER = -1  # the id in messages about all watchers, or about a watcher that was not created
+# Messages about all watchers, or about a watcher that was not created, have this id.
+NO_WATCHER = -1
 DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE = "mvcc: watcher range is empty"
 NOT_PERMITTED = f"rpc error: code = PermissionDenied desc = {PermissionDenied.text}"
@@ -44,7 +45,8 @@ class Watcher:
         self.request = request
         self.subscription = subscription
         self.tasks: list[asyncio.Task[None]] = []
-        self.busy = False  # between taking events and having sent them
+        # A watcher is busy from taking events until it has sent them.
+        self.busy = False
         self.idle_since = asyncio.get_running_loop().time()
 
     def progress(self) -> int | None:
@@ -60,7 +62,8 @@ class WatchStream:
         self._exchange = exchange
         self._watchers: dict[int, Watcher] = {}
         self._next_id = 0
-        self._progress_due = 0  # progress requests that are not answered yet
+        # This counts the progress requests that are not answered yet.
+        self._progress_due = 0
         self._group = asyncio.TaskGroup()
 
     async def run(self) -> None:
@@ -153,7 +156,8 @@ class WatchStream:
                 await self._send_events(watcher, batch.revision, batch.events)
                 watcher.busy = False
                 watcher.idle_since = asyncio.get_running_loop().time()
-                if self._node.is_writing:  # a message for each write would slow down the writers
+                # A message for each write would slow down the writers.
+                if self._node.is_writing:
                     await watcher.subscription.gather()
         except Compacted as error:
             compacted = error.compact_revision
@@ -165,7 +169,8 @@ class WatchStream:
 
     async def _end(self, watcher: Watcher) -> None:
         self._watchers.pop(watcher.watch_id, None)
-        watcher.tasks.pop(0)  # the current task, which ends by itself; `_close` cancels the others
+        # The first task is the current one, which ends by itself. `_close` cancels the others.
+        watcher.tasks.pop(0)
         await _close(watcher)
 
     async def _send_events(self, watcher: Watcher, revision: int, events: Sequence[ChangeEvent]) -> None:
@@ -203,7 +208,8 @@ class WatchStream:
     async def _notify_of_progress(self, watcher: Watcher) -> None:
         """Regularly send an idle watcher's client the current revision, so that it can resume from there."""
         loop = asyncio.get_running_loop()
-        interval = PROGRESS_INTERVAL_S * random.uniform(1.0, 1.1)  # so that not all notify at once
+        # The interval varies, so that not all watchers notify at once.
+        interval = PROGRESS_INTERVAL_S * random.uniform(1.0, 1.1)
         while True:
             await asyncio.sleep(max(0.0, watcher.idle_since + interval - loop.time()))
             revision = watcher.progress()

@@ -39,7 +39,8 @@ from jobguard_store.storage.open_sqlite import SQLITE, owner_only, sync_folder
 from jobguard_store.tls import NO_TLS, TlsFiles
 
 CONNECT_S = 5.0
-SILENT_S = 60.0  # the node writes a snapshot before it sends anything
+# The node may be silent for long, because it writes a snapshot before it sends anything.
+SILENT_S = 60.0
 
 Progress = Callable[[int, int], None]
 """Called with the number of bytes that have just arrived, and of those that are still to come."""
@@ -123,7 +124,11 @@ def backup(
 
 
 def _account(in_urls: UrlLogin, username: str | None, file: Path | None) -> Account | None:
-    """Choose the login. One in the URLs comes before a config folder's, and if typed, before any variable."""
+    """Choose the login from the URLs, the flags, the variables and the config folder.
+
+    A login in the URLs overrides the config folder. If the URLs were typed with a password, and no user was
+    typed, it also overrides the variables.
+    """
     source = click.get_current_context().get_parameter_source
     password, weaker = variable("JOBGUARD_PASSWORD"), [ParameterSource.DEFAULT_MAP]
     is_typed = source("endpoints") is ParameterSource.COMMANDLINE and in_urls.password is not None
@@ -377,7 +382,8 @@ def _post(
         connection.request("POST", path, body, {"connection": "close", **headers})
     except OSError:
         if where.tls:
-            connection.sock.recv(1)  # raises the alert that says why the node rejected our certificate
+            # Reading raises the TLS alert that says why the node rejected our certificate.
+            connection.sock.recv(1)
         raise
     return connection.getresponse()
 

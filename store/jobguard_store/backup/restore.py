@@ -54,7 +54,8 @@ class NewCluster:
     revision: int
     keys: int
     leases: int
-    set_aside: Path | None = None  # the folder with the data that a restore has replaced
+    # If a restore has replaced data, the old data is in this folder.
+    set_aside: Path | None = None
 
 
 def restore(
@@ -99,7 +100,8 @@ def _set_aside(base: Path) -> Path | None:
     if not files:
         return None
     folder = Path(mkdtemp(prefix="replaced-", dir=base.parent))
-    for each in sorted(files, reverse=True):  # each write-ahead log before its database
+    # The reverse order moves each write-ahead log before its database.
+    for each in sorted(files, reverse=True):
         os.rename(each, folder / each.name)
     open_sqlite.sync_folder(folder / base.name)
     return folder
@@ -122,7 +124,8 @@ def _restore(backup: Path, config: NodeConfig, skipped: int) -> NewCluster:
             cluster_id=to_hex(identity.cluster_id),
             member_id=to_hex(identity.member_id),
             name=identity.name,
-            initial_members="[]",  # the configuration has them
+            # The members are in the Raft configuration instead.
+            initial_members="[]",
             term=staged.name.last.term,
             **meta.new_cluster_columns(name, revision),
         )
@@ -157,7 +160,10 @@ def _copy(backup: Path, target: Path) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """What a stopped member's data holds, for an operator who looks for the most advanced member."""
+    """What a stopped member's data holds, for an operator who looks for the most advanced member.
+
+    If the other members have rejected this member, `expelled` says why.
+    """
 
     name: str
     member_id: int
@@ -169,7 +175,7 @@ class Survivor:
     revision: int
     keys: int
     leases: int
-    expelled: str | None  # why the other members rejected it
+    expelled: str | None
 
 
 def examine(data_dir: Path) -> Survivor:
@@ -203,14 +209,15 @@ def recover(data_dir: Path, skipped: int = REVISIONS_SKIPPED) -> NewCluster:
         # Applying an entry that was never committed makes this member unfit for the old cluster. So it is
         # marked first, in case this is interrupted.
         database.expel(_UNFINISHED)
-        # All entries of the log, because any of them may have been committed.
+        # Apply all entries of the log, because any of them may have been committed.
         _apply_the_rest(loaded, Batch(), database)
         while database.index():
             pass
         configurations = _configurations(loaded)
         newest = configurations[-1]
         ours = [found for each in configurations if (found := each.member(identity.member_id)) is not None]
-        data = ours[-1].data if ours else b""  # has our peer URLs, also if we have been removed since
+        # The data has our peer URLs, even if this member has been removed since.
+        data = ours[-1].data if ours else b""
         gone = {*newest.removed, *newest.ids} - {identity.member_id}
         us = Member(identity.member_id, True, data)
         alone = Configuration((us,), tuple(sorted(gone)), newest.level)

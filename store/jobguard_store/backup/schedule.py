@@ -39,7 +39,8 @@ MARGIN_BYTES = 64 << 20
 
 @dataclass(frozen=True, slots=True)
 class BackupPart:
-    remaining: int  # bytes that follow this part, without the checksum
+    # So many bytes follow this part, not counting the checksum.
+    remaining: int
     data: bytes
 
 
@@ -62,7 +63,7 @@ class Backups:
             digest = sha256()
             try:
                 await cut_state(self._database, path, self._name_of)
-                # Opened here and not in a thread, which would leave the file open if this were cancelled
+                # The file is not opened in a thread, which would leave it open if this task were cancelled
                 # meanwhile.
                 with path.open("rb") as state:
                     remaining = os.fstat(state.fileno()).st_size
@@ -85,9 +86,10 @@ class BackupSchedule:
         self._cluster_id = cluster_id
         self._size_bytes = size_bytes
         self._began: float | None = None
-        self._last: float | None = None  # when the newest backup was made
+        # This is when the newest backup was made.
+        self._last: float | None = None
         self._error = ""
-        self._needs_operator = False  # whether that error will not go away by itself
+        self._needs_operator = False
 
     def status(self) -> wire.BackupStatus | None:
         """Report how the backups are going, or None if this node makes none."""
@@ -117,7 +119,8 @@ class BackupSchedule:
                 self._failed(str(error), needs_operator=False)
             except OSError as error:
                 self._failed(f"{folder} cannot be written: {error.strerror or error}", needs_operator=True)
-            except Exception as error:  # the jobs matter more than a backup, so the node keeps running
+            # The jobs matter more than a backup, so the node keeps running after any error.
+            except Exception as error:
                 log.exception("the backup failed")
                 self._failed(f"{type(error).__name__}: {error}", needs_operator=True)
             else:
@@ -147,7 +150,8 @@ class BackupSchedule:
             target = folder / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}{self._ending()}"
             await asyncio.to_thread(self._keep, unfinished, target)
         finally:
-            with contextlib.suppress(OSError):  # it has been renamed, or the folder is unusable
+            # The file may have been renamed, or the folder may be unusable.
+            with contextlib.suppress(OSError):
                 await asyncio.to_thread(unfinished.unlink)
         self._last = time.time()
         log.info("backed up to %s", target)

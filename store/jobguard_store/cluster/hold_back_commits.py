@@ -23,8 +23,9 @@ class Outgoing:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._loop = asyncio.get_running_loop()
-        self._held: dict[int, Commit] = {}  # by peer
-        self._awaited: dict[int, int] = {}  # by peer, the commit index that it waits for
+        # By peer, these hold the Commit that is held back, and the commit index that the peer waits for.
+        self._held: dict[int, Commit] = {}
+        self._awaited: dict[int, int] = {}
         self._timer_runs = False
 
     def awaited(self, peer: int, index: int) -> None:
@@ -36,11 +37,13 @@ class Outgoing:
             case Commit():
                 return self._post_or_hold(message)
             case AppendEntries():
-                self._held.pop(message.to, None)  # the append carries the commit index too
+                # The append carries the commit index too.
+                self._held.pop(message.to, None)
             case Heartbeat():
                 return self._post_and_time(message)
             case AskReply() if held := self._held.pop(message.to, None):
-                self._transport.post(held)  # the peer will wait until it knows that this index is committed
+                # The peer cannot use the reply until it knows that the reply's index is committed.
+                self._transport.post(held)
         return self._transport.post(message)
 
     def _post_and_time(self, heartbeat: Heartbeat) -> bool:

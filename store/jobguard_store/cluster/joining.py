@@ -63,7 +63,8 @@ async def join(config: NodeConfig) -> Identity:
             reason = place
             has_run = _with_our_urls(config, Configuration.decode(roster.configuration)) is not None
             if has_run and len(rosters) == len(config.initial_cluster) - 1:
-                raise StartupError(reason)  # no silent member is left that might know a newer member list
+                # All members have answered, so none can know a newer member list.
+                raise StartupError(reason)
         if loop.time() >= deadline:
             raise StartupError(reason)
         await asyncio.sleep(ASK_AGAIN_S)
@@ -88,7 +89,8 @@ def place_in(config: NodeConfig, roster: Roster) -> Identity | str:
     said = about(member)
     if not said.name:
         return Identity(roster.cluster_id, member.id, config.name, ())
-    if said.client_urls:  # a member announces them as soon as it runs
+    # A member announces its client URLs as soon as it runs.
+    if said.client_urls:
         return _has_run_before(config, member.id, said.name)
     if member.id == flagged.member_id and flagged.cluster_id in (roster.founders, roster.cluster_id):
         return replace(flagged, cluster_id=roster.cluster_id)
@@ -168,7 +170,7 @@ async def agree_on_id(config: NodeConfig, asked_by: Collection[str]) -> int:
         if (roster := newest(rosters)) is not None:
             return _id_to_adopt(config, roster)
         empty = {name: each for name, each in rosters.items() if each.founders == flagged.cluster_id}
-        # A founder that comes before this one may have drawn an id already, even if it is silent now.
+        # A founder whose name sorts before ours may have drawn an id already, even if it is silent now.
         heard.update(empty, asked_by)
         waited = loop.time() - began
         silent = [each.name for each in config.initial_cluster if each.name not in (config.name, *empty)]
@@ -183,7 +185,8 @@ async def agree_on_id(config: NodeConfig, asked_by: Collection[str]) -> int:
 
 
 def _majority_may_found(config: NodeConfig, empty: Mapping[str, Roster], waited: float) -> bool:
-    if config.initial_users:  # it would serve nobody, because turning authentication on needs all founders
+    # A majority could serve no client, because turning authentication on needs all founders.
+    if config.initial_users:
         return False
     if has_seen_a_cluster(config) or any(each.has_seen_a_cluster for each in empty.values()):
         return False
@@ -193,10 +196,12 @@ def _majority_may_found(config: NodeConfig, empty: Mapping[str, Roster], waited:
 def _id_to_adopt(config: NodeConfig, roster: Roster) -> int:
     place = place_in(config, roster)
     if isinstance(place, str):
-        with contextlib.suppress(OSError):  # the reason for the refusal matters more
+        # An error in writing the note must not hide the reason for the refusal.
+        with contextlib.suppress(OSError):
             _note(config).write_text(f"{roster.cluster_id:x}\n")
         raise StartupError(place)
-    if not place.initial_members:  # this process already runs under a founder's id
+    # This process already runs under a founder's id, and cannot switch to the id of an added member.
+    if not place.initial_members:
         raise StartupError(f"this node was added to cluster {place.cluster_id:x}: start it again to join.")
     return place.cluster_id
 

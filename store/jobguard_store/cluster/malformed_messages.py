@@ -37,7 +37,8 @@ from jobguard_store.raft.messages import (
     VoteRequest,
 )
 
-NUMBER_MAX = 2**63 - 1  # the largest integer in a column of SQLite
+# This is the largest integer that a column of SQLite holds.
+NUMBER_MAX = 2**63 - 1
 _NUMBERS = {
     kind: [field.name for field in dataclasses.fields(kind) if field.type in ("int", int)]
     for kind in CODES.values()
@@ -46,9 +47,8 @@ _NUMBERS = {
 
 def flaw(message: object) -> str | None:
     """Return what is wrong with a message, or None if it is valid."""
-    least = (
-        -1 if isinstance(message, AskReply) else 0
-    )  # -1 is REFUSED, or the remaining time of an unknown lease
+    # In an AskReply, -1 means REFUSED, or is the remaining time of an unknown lease.
+    least = -1 if isinstance(message, AskReply) else 0
     for name in _NUMBERS[type(message)]:
         if not least <= getattr(message, name) <= NUMBER_MAX:
             return f"a {name} of {getattr(message, name)}"

@@ -54,9 +54,12 @@ from jobguard_store.raft.next_configuration import (
     Update,
 )
 
-LEARNERS_MAX = 1  # permanent learners, as in etcd's default; they only serve reads, or were forgotten
-QUEUED = 0  # in place of a term: not sent to any leader yet
-HELD_BACK = -1  # rejected by a node that does not lead; queued again at the next tick
+# This is etcd's default limit for permanent learners, which only serve reads, or were forgotten.
+LEARNERS_MAX = 1
+# A change has QUEUED in place of a term until it is sent to a leader. If the receiver turns out not to lead,
+# the change is HELD_BACK until the next tick.
+QUEUED = 0
+HELD_BACK = -1
 
 REFUSALS: dict[MembershipRefusal, type[StoreError]] = {
     MembershipRefusal.UNKNOWN: MemberNotFound,
@@ -125,7 +128,8 @@ class WaitingChange:
     since: float
     future: asyncio.Future[None]
     term: int = QUEUED
-    index: int = 0  # at which the leader of that term appended it, once its answer has come
+    # Once the leader of `term` has answered, this is the index at which it appended the change.
+    index: int = 0
 
 
 class MemberChanges:
@@ -143,7 +147,8 @@ class MemberChanges:
         self._limits = limits
         self._numbers = numbers(limits.boot)
         self._waiting: dict[int, WaitingChange] = {}
-        self._received: list[Reconfigure] = []  # for us to append as the leader, our own included
+        # This node has to append these changes as the leader. They include its own.
+        self._received: list[Reconfigure] = []
         self._introduction: asyncio.Future[None] | None = None
 
     def ask(
@@ -182,7 +187,8 @@ class MemberChanges:
         self._introduction = asked
 
     def _introduced(self, asked: asyncio.Future[None]) -> None:
-        self._introduction = None  # if the request has failed, the next tick may send a new one
+        # If the request has failed, the next tick may send a new one.
+        self._introduction = None
         if not asked.cancelled():
             asked.exception()
 
@@ -214,7 +220,8 @@ class MemberChanges:
             self._answer(asked)
             return True
         if self._raft.log.configuration_index > self._raft.commit_index:
-            return False  # the newest configuration may still be lost, and is no reason to reject anything
+            # The newest configuration may still be lost, so it is no reason to reject a change.
+            return False
         try:
             change = change_of(self._raft.configuration, asked)
             appended = self._raft.change_membership(change)

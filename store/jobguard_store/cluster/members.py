@@ -29,12 +29,16 @@ class MemberInfo:
 
 
 class About(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What Raft's configuration stores about a member, as JSON that all later builds must be able to read."""
+    """What Raft's configuration stores about a member, as JSON that all later builds must be able to read.
 
-    name: str = ""  # the member reports its name and client URLs itself, once it runs
+    The member reports its name and client URLs itself, once it runs. If a learner `wants_vote`, the leader
+    makes it a voter as soon as it has caught up.
+    """
+
+    name: str = ""
     peer_urls: tuple[str, ...] = ()
     client_urls: tuple[str, ...] = ()
-    wants_vote: bool = False  # the leader makes it a voter as soon as it has caught up
+    wants_vote: bool = False
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)
@@ -76,7 +80,7 @@ class Members:
     """The current member list, and each peer's last known start, which shows if it has lost data since."""
 
     def __init__(self, configuration: Configuration, lives: Mapping[int, Life]) -> None:
-        self.configuration = configuration  # the one applied last, which is committed
+        self.configuration = configuration
         self._lives = dict(lives)
 
     def list(self) -> list[MemberInfo]:

@@ -17,7 +17,8 @@ from itertools import count
 from jobguard_store.raft.configuration import FIRST_LEVEL
 from jobguard_store.raft.messages import MESSAGES, Message, SnapshotOffer
 
-REFUSED = -1  # the index in an answer from a node that does not lead
+# A node that does not lead answers with this in place of an index.
+REFUSED = -1
 
 
 def numbers(boot: int) -> Iterator[int]:
@@ -33,34 +34,46 @@ class Hello:
     """The first message on a connection, in which the member that opened it introduces itself.
 
     `disk`, `boot` and `nonce` show whether the sender has lost its data, or runs on an old copy of it.
+
+    `disk` is drawn at random when the sender's database is created, `boot` counts the starts with that
+    database, and `nonce` is drawn at each start. The receiver connects back to `peer_urls` if its log does
+    not name the sender yet. The sender can read log commands up to `level`, a field that old builds do not
+    send.
     """
 
     cluster_id: int
     sender: int
     to: int
-    boot: int  # counts the sender's starts with its database
-    nonce: int  # random, drawn at the sender's latest start
+    boot: int
+    nonce: int
     name: str
-    disk: int = 0  # random, drawn when the sender's database was created
-    peer_urls: tuple[str, ...] = ()  # to connect back, if the receiver's log does not name the sender yet
-    level: int = FIRST_LEVEL  # up to which the sender can read log commands; old builds do not send it
+    disk: int = 0
+    peer_urls: tuple[str, ...] = ()
+    level: int = FIRST_LEVEL
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
-    """The answer to a Hello or SnapshotHello that accepts the connection."""
+    """The answer to a Hello or SnapshotHello that accepts the connection.
+
+    The sender can read log commands up to `level`.
+    """
 
     sender: int
-    level: int = FIRST_LEVEL  # up to which the sender can read log commands
+    level: int = FIRST_LEVEL
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unwelcome:
-    """The answer to a Hello or SnapshotHello that rejects the connection, which is then closed."""
+    """The answer to a Hello or SnapshotHello that rejects the connection, which is then closed.
+
+    If the refusal is `fatal`, the rejected node stores that it was expelled, and never starts again. If the
+    node is `too_old`, it stops, and can start again after an upgrade.
+    """
 
     reason: str
-    fatal: bool = False  # the rejected node stores that it was expelled, and never starts again
-    too_old: bool = False  # the rejected node stops, and can start again after an upgrade
+    fatal: bool = False
+    too_old: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,11 +82,14 @@ class SnapshotHello:
 
     The receiver answers with a Welcome. The sender then sends SnapshotParts and a SnapshotEnd, and the
     receiver confirms them with SnapshotTaken.
+
+    `offer` names the snapshot's last log entry. `size` counts the bytes of the file that `storage.snapshot`
+    describes.
     """
 
     hello: Hello
-    offer: SnapshotOffer  # says up to which log entry the snapshot goes
-    size: int  # of the file that `storage.snapshot` describes, in bytes
+    offer: SnapshotOffer
+    size: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,7 +99,8 @@ class SnapshotPart:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotEnd:
-    digest: bytes  # the SHA-256 of the whole file
+    # This is the SHA-256 of the whole file.
+    digest: bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,20 +110,29 @@ class SnapshotTaken:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RosterRequest:
-    """Asks for the member list. An added node sends it in place of a Hello, because it has no id yet."""
+    """Asks for the member list. An added node sends it in place of a Hello, because it has no id yet.
 
-    founder: str = ""  # the sender's name, if it is an empty founder that may draw a new cluster's id
+    An empty founder that may draw a new cluster's id sends its name as `founder`.
+    """
+
+    founder: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Roster:
-    """The member list that the sender has applied, as the answer to a RosterRequest."""
+    """The member list that the sender has applied, as the answer to a RosterRequest.
 
-    cluster_id: int  # 0 if the sender is an empty founder; its list is empty then
-    configuration: bytes  # as `raft.configuration` encodes it
-    index: int = 0  # the last applied entry; if two lists differ, the one with the higher index is right
-    founders: int = 0  # a hash of their ids; older builds do not send it, and use it as the cluster's id
-    has_seen_a_cluster: bool = False  # the sender is empty, and a cluster has refused it
+    If the sender is an empty founder, `cluster_id` is 0 and the list is empty. It `has_seen_a_cluster` if a
+    cluster has refused it. `configuration` is the list as `raft.configuration` encodes it. `index` is the
+    sender's last applied entry. If two lists differ, the one with the higher index is right. `founders` is a
+    hash of the founders' ids. Older builds do not send it, and use it as the cluster's id.
+    """
+
+    cluster_id: int
+    configuration: bytes
+    index: int = 0
+    founders: int = 0
+    has_seen_a_cluster: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,9 +160,10 @@ class ForwardRefused:
 
 
 class Question(IntEnum):
-    BARRIER = 0  # a read point
-    RENEW = 1  # to renew a lease
-    REMAINING = 2  # how long a lease still lasts
+    # BARRIER asks for the index that a linearizable read must wait for. The other two are about a lease.
+    BARRIER = 0
+    RENEW = 1
+    REMAINING = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,26 +193,34 @@ class Ask:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AskReply:
-    """The leader's answer to an Ask. Valid once the member that asked has applied the entry at `index`."""
+    """The leader's answer to an Ask. Valid once the member that asked has applied the entry at `index`.
+
+    If the sender does not lead, `index` is REFUSED. `remaining` is the time that the lease has left, and
+    `granted` is its TTL, both in seconds.
+    """
 
     sender: int
     to: int
     context: int
     question: Question
-    index: int  # REFUSED if the sender does not lead
-    remaining: int = 0  # seconds that the lease has left
-    granted: int = 0  # the lease's TTL in seconds
+    index: int
+    remaining: int = 0
+    granted: int = 0
 
 
 class MemberStep(IntEnum):
-    """The kinds of change that a client can ask for in a Reconfigure message."""
+    """The kinds of change that a client can ask for in a Reconfigure message.
 
-    ADD = 0  # as a learner that becomes a voter once it has caught up
+    ADD adds a learner that becomes a voter once it has caught up. MOVE changes a member's peer URLs. With
+    INTRODUCE, a member reports its own name and client URLs.
+    """
+
+    ADD = 0
     ADD_LEARNER = 1
     PROMOTE = 2
     REMOVE = 3
-    MOVE = 4  # change its peer URLs
-    INTRODUCE = 5  # set its name and client URLs, as it reports them itself
+    MOVE = 4
+    INTRODUCE = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -205,19 +240,22 @@ class Reconfigure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reconfigured:
-    """The answer to a Reconfigure: the log index at which the change was appended, or why it was rejected."""
+    """The answer to a Reconfigure: the log index at which the change was appended, or why it was rejected.
+
+    If it has neither `index` nor `refusal`, the change has to be sent to the next leader.
+    """
 
     sender: int
     to: int
     sequence: int
     index: int = 0
-    refusal: str = ""  # without this and an index, the change has to be sent to the next leader
+    refusal: str = ""
 
 
 PeerMessage = Message | Forward | ForwardRefused | Ask | AskReply | Reconfigure | Reconfigured
 
-# The type codes on the wire: Raft's messages from 0, other requests from 64, introductions from 128. Only
-# add.
+# These are the type codes on the wire: Raft's messages from 0, other requests from 64, and introductions from
+# 128. Add new codes, but never change one.
 CODES: dict[int, type] = {
     **dict(enumerate(MESSAGES)),
     **dict(enumerate((Forward, ForwardRefused, Ask, AskReply, Reconfigure, Reconfigured), start=64)),

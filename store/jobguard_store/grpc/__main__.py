@@ -25,7 +25,8 @@ from jobguard_store.grpc.protobuf import CALLS, Call
 
 M = TypeVar("M", bound=wire.Message)
 
-IDLE_MAX = 64  # connections that are kept for the next calls
+# So many connections are kept open for the next calls.
+IDLE_MAX = 64
 READY = b"ready\n"
 
 OPTIONS = (
@@ -33,7 +34,8 @@ OPTIONS = (
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 1000),
     ("grpc.http2.max_ping_strikes", 0),
-    ("grpc.max_receive_message_length", 8 << 20),  # the node has the limit that counts, and etcd's error
+    # This limit is generous, so that the node applies its own limit, and answers with etcd's error.
+    ("grpc.max_receive_message_length", 8 << 20),
     ("grpc.so_reuseport", 0),
 )
 # Metadata of a call, and the header that says the same to the JSON API.
@@ -182,9 +184,11 @@ async def _send(writer: asyncio.StreamWriter, requests: AsyncIterator[wire.Messa
             await writer.drain()
         writer.write(b"0\r\n\r\n")
     except OSError:
-        return  # the node has ended the call, and its answer says why
+        # The node has ended the call, and its answer says why.
+        return
     except Exception:
-        writer.transport.abort()  # so that the call ends, and raises this
+        # Aborting ends the call, which then raises this error.
+        writer.transport.abort()
         raise
 
 
@@ -249,14 +253,16 @@ async def serve(grpc_socket: str, api_socket: str) -> NoReturn:
     sys.stdout.buffer.write(READY)
     sys.stdout.buffer.flush()
     await asyncio.to_thread(sys.stdin.buffer.read)
-    # At once, because a clean stop deletes the socket. It may be that of the next process by now, if the node
-    # was killed and started again.
+    # Exit at once, because a clean stop deletes the socket. If the node was killed and started again, that
+    # socket may belong to the next gRPC process by now.
     os._exit(0)
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # ^C reaches both processes, and the node ends this one
+    # Ctrl-C reaches both processes, and the node then ends this one.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     os.umask(0o077)
     _, folder, *sockets = sys.argv
-    os.chdir(folder)  # a socket's path must be short, and that of the folder may be long
+    # A socket's path must be short, but the folder's path may be long.
+    os.chdir(folder)
     asyncio.run(serve(*sockets))

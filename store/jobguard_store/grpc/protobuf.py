@@ -21,10 +21,12 @@ _VARINT, _FIXED_64, _SIZED, _FIXED_32 = 0, 1, 2, 5
 _BYTES_OF_FIXED = {_FIXED_64: 8, _FIXED_32: 4}
 _VARINT_BITS_MAX = 64
 _MASK = (1 << 64) - 1
-_NESTED_MAX = 100  # as in protobuf's own decoders
+# Protobuf's own decoders have the same limit.
+_NESTED_MAX = 100
 
 _NUMBERS_AFTER_GAPS = {(wire.Compare, "range_end"): 64, (wire.WatchResponse, "events"): 11}
-_ONLY_IN_JSON = ("jobguard", "jobguard_node", "backups", "uncounted")  # our additions to etcd's messages
+# These fields are our additions to etcd's messages.
+_ONLY_IN_JSON = ("jobguard", "jobguard_node", "backups", "uncounted")
 # Fields whose type in JSON does not say that they are enums.
 _ENUMS: dict[tuple[type[wire.Message], str], Any] = {(wire.AlarmMember, "alarm"): wire.AlarmType}
 
@@ -38,7 +40,8 @@ class _Field(NamedTuple):
     number: int
     kind: type
     repeated: bool
-    names: tuple[str, ...]  # of an enum, in the order of their numbers
+    # If the field is an enum, these are its names, in the order of their numbers.
+    names: tuple[str, ...]
 
 
 def field_numbers(message: type[wire.Message]) -> dict[str, int]:
@@ -79,7 +82,7 @@ def encode(message: wire.Message) -> bytes:
     written = bytearray()
     for field in _fields(type(message)).values():
         value = getattr(message, field.name)
-        if not value:  # zero, or absent
+        if not value:
             continue
         for each in value if field.repeated else (value,):
             _write(written, field, each)
@@ -100,7 +103,8 @@ def _write(written: bytearray, field: _Field, value: Any) -> None:
 
 
 def _varint(number: int) -> bytearray:
-    number &= _MASK  # a negative number is written as its two's complement
+    # A negative number is written as its two's complement.
+    number &= _MASK
     written = bytearray()
     while number > 0x7F:
         written.append(number & 0x7F | 0x80)

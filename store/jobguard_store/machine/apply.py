@@ -60,7 +60,8 @@ from jobguard_store.machine.results import (
     TxnResult,
 )
 
-TTL_MAX_S = 9_000_000_000  # etcd's limit, which keeps an expiry time in nanoseconds within an int64
+# This is etcd's limit, which keeps an expiry time in nanoseconds within an int64.
+TTL_MAX_S = 9_000_000_000
 
 
 class Machine:
@@ -70,10 +71,12 @@ class Machine:
 
     def __init__(self) -> None:
         self.revision = 1
-        self.compact_revision = -1  # nothing has been compacted
+        # -1 means that nothing has been compacted.
+        self.compact_revision = -1
         self.keys = Keyspace()
         self.leases = LeaseTable()
-        self.alarms: dict[Alarm, bool] = {}  # whether an operator raised it by hand
+        # Each active alarm maps to whether an operator raised it by hand.
+        self.alarms: dict[Alarm, bool] = {}
         self.auth = Auth()
 
     @classmethod
@@ -147,7 +150,7 @@ class Machine:
     def apply(self, command: Command, entry_term: int, caller: Caller = ANONYMOUS) -> Applied:
         """Apply one committed command. `entry_term` is the term of its log entry."""
         try:
-            # Again, because the caller's permissions may have changed since the request came in.
+            # Check again, because the caller's permissions may have changed since the request came in.
             self._check_allowed(command, caller)
             match command:
                 case Put():
@@ -176,7 +179,8 @@ class Machine:
                 case never:
                     assert_never(never)
         except StoreError as refusal:
-            refusal.__traceback__ = None  # it is returned as a result, and must not keep our frames alive
+            # The error is kept as a result, so its traceback must not keep our frames alive.
+            refusal.__traceback__ = None
             return Applied(refusal, Rows(self.revision))
 
     def _check_allowed(self, command: Command, caller: Caller) -> None:
@@ -201,7 +205,8 @@ class Machine:
 
     def _grant(self, command: GrantLease) -> Applied:
         if command.id == 0:
-            raise LeaseNotFound  # 0 means "no lease" everywhere, so it cannot be an id
+            # 0 means "no lease" everywhere, so it cannot be an id.
+            raise LeaseNotFound
         if command.ttl > TTL_MAX_S:
             raise LeaseTTLTooLarge
         if command.id in self.leases:

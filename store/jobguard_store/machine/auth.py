@@ -86,7 +86,8 @@ def needs(command: Command, leases: LeaseTable) -> Iterator[Need]:
         case Range() | Put() | DeleteRange() | Txn():
             yield from _op_needs(command, leases)
         case RevokeLease():
-            yield from lease_needs(Access.WRITE, command.id, leases)  # its keys are deleted with it
+            # Revoking a lease deletes its keys.
+            yield from lease_needs(Access.WRITE, command.id, leases)
 
 
 def lease_needs(access: Access, lease: int, leases: LeaseTable) -> Iterator[Need]:
@@ -100,7 +101,8 @@ def _op_needs(op: Op, leases: LeaseTable) -> Iterator[Need]:
             yield Access.READ, op.key, op.range_end
         case Put():
             yield Access.WRITE, op.key, b""
-            if op.lease:  # as in etcd, a caller that may not revoke a lease may not use it either
+            # As in etcd, a caller that may not revoke a lease may not use it either.
+            if op.lease:
                 yield from lease_needs(Access.WRITE, op.lease, leases)
             if op.prev_kv:
                 yield Access.READ, op.key, b""
@@ -118,7 +120,8 @@ def _op_needs(op: Op, leases: LeaseTable) -> Iterator[Need]:
 # --- what permissions allow ---------------------------------------------------------------------------------
 
 _Bound = tuple[bool, bytes]
-_END: _Bound = (True, b"")  # greater than every key
+# This bound is greater than every key.
+_END: _Bound = (True, b"")
 
 
 class Rights:
@@ -148,7 +151,8 @@ class _Intervals:
         for start, range_end in sorted(intervals):
             end = _end(start, range_end)
             if not start or (False, start) >= end:
-                continue  # the interval is empty, since no key is the empty string
+                # The interval is empty, because no key is the empty string.
+                continue
             if self._ends and (False, start) <= self._ends[-1]:
                 self._ends[-1] = max(self._ends[-1], end)
             else:
@@ -319,12 +323,14 @@ class Auth:
                 raise RootUserNotExist
             if not self.is_root(ROOT):
                 raise RootRoleNotExist
-        return AuthChange(True, self.revision)  # the same revision, because users and roles do not change
+        # The revision stays the same, because users and roles do not change.
+        return AuthChange(True, self.revision)
 
     def _authenticate(self, command: Authenticate) -> AuthChange:
         if not self.enabled:
             raise AuthNotEnabled
-        if command.auth_revision != self.revision:  # users or roles changed after the check of the password
+        # Users or roles may have changed since the password was checked.
+        if command.auth_revision != self.revision:
             raise AuthRevisionOld
         if command.user not in self.users:
             raise AuthFailed
@@ -376,7 +382,7 @@ class Auth:
         if self.enabled and name == ROOT:
             raise InvalidAuthManagement
         self.role(name)
-        # Users lose the role, too. Otherwise they would have a new role of the same name from its start.
+        # Users lose the role, too. Otherwise they would get any later role of the same name.
         had = {each: _without(user, name) for each, user in self.users.items() if name in user.roles}
         return self._changed({**had}, {name: None})
 

@@ -39,11 +39,14 @@ ANONYMOUS = Caller("", 0)
 
 
 class Origin(msgspec.Struct, frozen=True, gc=False):
-    """Identifies a request by `member`, `boot` and `sequence`, and names the user who made it."""
+    """Identifies a request by `member`, `boot` and `sequence`, and names the user who made it.
 
-    member: int  # that answers the request
-    boot: int  # counts the member's starts
-    sequence: int  # counts the member's requests since its start
+    `member` answers the request, `boot` counts that member's starts, and `sequence` counts its requests.
+    """
+
+    member: int
+    boot: int
+    sequence: int
     caller: Caller = ANONYMOUS
 
 
@@ -155,7 +158,8 @@ Op = Range | Put | DeleteRange | Txn
 
 class GrantLease(_Logged, frozen=True, tag=5):
     id: Int64
-    ttl: Int64  # in seconds, and not less than the configured minimum
+    # The TTL is in seconds, and not less than the configured minimum.
+    ttl: Int64
 
 
 class RevokeLease(_Logged, frozen=True, tag=6):
@@ -181,8 +185,10 @@ class Compact(_Logged, frozen=True, tag=8):
 
 
 class AlarmKind(IntEnum):
-    NOSPACE = 1  # a member is short of space, so nothing may grow
-    CORRUPT = 2  # a member's state differs from the others', so nothing may change
+    # A member is short of space, so no command may make the store grow.
+    NOSPACE = 1
+    # A member's state differs from the others', so no command may change the store.
+    CORRUPT = 2
 
 
 class RaiseAlarm(_Logged, frozen=True, tag=9):
@@ -204,7 +210,8 @@ class LowerAlarm(_Logged, frozen=True, tag=10):
 
 
 class _AuthLogged(_Logged, frozen=True):
-    level: ClassVar[int] = 2  # the first builds have no users and roles, and read only level 1
+    # The first builds have no users and roles, and read only level 1.
+    level: ClassVar[int] = 2
 
 
 class Access(IntEnum):
@@ -231,7 +238,8 @@ class Authenticate(_AuthLogged, frozen=True, tag=13):
 
 class AddUser(_AuthLogged, frozen=True, tag=14):
     name: str
-    password: bytes | None  # with None, the user cannot log in with a password
+    # With None, the user cannot log in with a password.
+    password: bytes | None
 
 
 class DeleteUser(_AuthLogged, frozen=True, tag=15):
@@ -324,15 +332,19 @@ Role = tuple[Permission, ...]
 
 
 class User(msgspec.Struct, frozen=True, gc=False):
-    password: bytes | None  # as a bcrypt hash; with None, no password is valid
+    # This is a bcrypt hash. With None, no password is valid.
+    password: bytes | None
     roles: tuple[str, ...] = ()  # sorted
 
 
 class AuthChange(msgspec.Struct, frozen=True):
-    """The users and roles that a command changed, with None for those that it deleted."""
+    """The users and roles that a command changed, with None for those that it deleted.
 
-    enabled: bool  # whether authentication is on after the change
-    revision: int  # after the change
+    `enabled` and `revision` describe authentication after the change.
+    """
+
+    enabled: bool
+    revision: int
     users: dict[str, User | None] = {}
     roles: dict[str, Role | None] = {}
 

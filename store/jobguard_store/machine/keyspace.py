@@ -52,7 +52,8 @@ class Keyspace:
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self._records = {record.key: record for record in records}
         self._keys: SortedList[bytes] = SortedList(self._records)
-        self._writes: deque[tuple[int, bytes]] = deque(maxlen=WRITES_REMEMBERED)  # revisions and keys
+        # Each of the latest writes is remembered as its revision and its key.
+        self._writes: deque[tuple[int, bytes]] = deque(maxlen=WRITES_REMEMBERED)
 
     def __len__(self) -> int:
         return len(self._records)
@@ -117,7 +118,8 @@ class Keyspace:
 
     def range(self, request: Range, revision: int) -> RangeResult:
         """Answer a range request from the newest state, which has this `revision`."""
-        if not request.range_end:  # by far the most frequent: one key
+        # A read of one key is by far the most frequent.
+        if not request.range_end:
             found = self.records_in(request.key, b"")
             return select_answer(found, len(found), request, revision)
         count = self.count(request.key, request.range_end)
@@ -135,8 +137,10 @@ class Keyspace:
         if not self._writes or revision < self._writes[0][0]:
             return None
         if revision == self._writes[0][0] and len(self._writes) == self._writes.maxlen:
-            return None  # because some writes of that revision may be forgotten
-        found = {}  # by key, because a key may have been put twice in one revision
+            # Some writes of that revision may be forgotten already.
+            return None
+        # Collect by key, because a key may have been put twice in one revision.
+        found = {}
         for written, key in reversed(self._writes):
             if written < revision:
                 break

@@ -72,20 +72,24 @@ class Alarm(NamedTuple):
 
 class PutResult(_Value, frozen=True):
     revision: int
-    prev: Record | None = None  # the old record, if it was asked for and existed
+    # This is the old record, if there was one and the client asked for it.
+    prev: Record | None = None
 
 
 class DeleteResult(_Value, frozen=True):
     revision: int
     deleted: int
-    prevs: tuple[Record, ...] = ()  # the old records in key order, if they were asked for
+    # These are the old records in key order, if the client asked for them.
+    prevs: tuple[Record, ...] = ()
 
 
 class RangeResult(_Value, frozen=True):
     revision: int
     kvs: Sequence[Record]
-    count: int  # of the keys in the interval, before filters and limit
-    more: bool = False  # the limit left some out
+    # `count` includes all keys of the interval, despite filters and limit. `more` says that the limit cut
+    # some.
+    count: int
+    more: bool = False
 
 
 class HistoricRange(_Value, frozen=True):
@@ -98,7 +102,8 @@ class HistoricRange(_Value, frozen=True):
 
 class TxnResult(_Value, frozen=True):
     succeeded: bool
-    responses: "tuple[OpResult, ...]"  # one for each operation of the branch that ran
+    # There is one response for each operation of the branch that ran.
+    responses: "tuple[OpResult, ...]"
 
 
 OpResult = PutResult | DeleteResult | RangeResult | HistoricRange | TxnResult
@@ -114,7 +119,8 @@ class RevokeResult(_Value, frozen=True):
 
 
 class ExpireResult(_Value, frozen=True):
-    expired: bool = True  # False if the lease stays, because a newer leader may have renewed it
+    # This is False if the lease stays, because a newer leader may have renewed it.
+    expired: bool = True
 
 
 class CompactResult(_Value, frozen=True):
@@ -122,7 +128,8 @@ class CompactResult(_Value, frozen=True):
 
 
 class AlarmResult(_Value, frozen=True):
-    alarm: "Alarm | None"  # None if there was none to lower
+    # This is None if there was no alarm to lower.
+    alarm: "Alarm | None"
 
 
 class AuthResult(_Value, frozen=True):
@@ -155,21 +162,25 @@ class Rows(_Value, frozen=True):
     """The changes that one command makes to the stored tables.
 
     They are written together with the index of the command's log entry.
+
+    All `events` have the same revision, and are in the order in which they happened. `leases` has pairs of id
+    and TTL, where a TTL of 0 means deleted. `compact_revision` and `alarms` are None if they did not change.
+    `auth` is None unless the command was about users, roles or authentication.
     """
 
     revision: int
-    events: tuple[ChangeEvent, ...] = ()  # all of the same revision, in the order in which they were made
-    leases: tuple[tuple[int, int], ...] = ()  # pairs of id and TTL, where 0 means deleted
-    compact_revision: int | None = None  # None: not changed
-    alarms: dict[Alarm, bool] | None = None  # None: not changed
-    auth: AuthChange | None = None  # None unless the command was about users, roles or authentication
+    events: tuple[ChangeEvent, ...] = ()
+    leases: tuple[tuple[int, int], ...] = ()
+    compact_revision: int | None = None
+    alarms: dict[Alarm, bool] | None = None
+    auth: AuthChange | None = None
 
 
 class Applied(_Value, frozen=True):
     """The outcome of one command: its result or refusal, and the rows to write."""
 
     result: Result | StoreError
-    rows: Rows  # without changes if the command was refused
+    rows: Rows
 
     @property
     def revision(self) -> int:

@@ -46,7 +46,8 @@ class KeyWriter:
     def __init__(self, keys: Keyspace, leases: LeaseTable, before: int) -> None:
         self._keys = keys
         self._leases = leases
-        self._before = before  # the store's revision before the command
+        # This is the store's revision before the command.
+        self._before = before
         self._events: list[ChangeEvent] = []
         # A key may change twice in one revision: a nested txn may delete what another has put. Both events
         # show watchers the record before the revision.

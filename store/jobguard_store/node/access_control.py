@@ -57,7 +57,8 @@ from jobguard_store.storage.history import Hash
 
 log = logging.getLogger("jobguard_store")
 
-_TRIES = 5  # of a write, while users or roles keep changing
+# A write is tried so often while users or roles keep changing.
+_TRIES = 5
 _TOKEN_AWAITED_S = 2.0
 
 
@@ -134,7 +135,8 @@ class GuardedNode(Node):
         if needs_root(command):
             await self._require_root()
         elif self._token is None:
-            await self.read_barrier()  # authentication may be off by now, and not yet known to be here
+            # Authentication may have been turned off, and this member may not know that yet.
+            await self.read_barrier()
         for _ in range(_TRIES):
             if not self._auth.enabled:
                 return await self._propose(command, self._caller())
@@ -169,7 +171,8 @@ class GuardedNode(Node):
             if seen is not self._auth:
                 seen = self._auth
                 if seen.enabled:
-                    if seen.password(caller.user) != password:  # that has ended the token
+                    # A change of the password ends the token.
+                    if seen.password(caller.user) != password:
                         raise InvalidAuthToken
                     seen.allow(Caller(caller.user, seen.revision), [need])
 
@@ -287,7 +290,8 @@ async def turn_authentication_on(node: Node, users: Mapping[str, bytes]) -> None
 
 
 async def _create_users(node: Node, users: Mapping[str, bytes]) -> None:
-    await node.read_barrier()  # a node that joins has now seen that authentication is on
+    # After the barrier, a node that joins a running cluster knows that authentication is on.
+    await node.read_barrier()
     for command in _commands(users):
         if node.authentication_is_on:
             return

@@ -45,8 +45,8 @@ from jobguard_store.storage.snapshot import Staged
 log = logging.getLogger("jobguard_store.replica")
 
 SLOW_S = 0.1  # as in etcd
-# A command that may delete more keys is applied on a thread. So many take less than a heartbeat interval,
-# even on a busy host.
+# A command that may delete more keys than this is applied on a thread. Deleting this many takes less than a
+# heartbeat interval, even on a busy host.
 MANY_KEYS = 10_000
 
 
@@ -88,7 +88,8 @@ class Applier:
         self._loop = asyncio.get_running_loop()
         self._term = 0
         self._waiting: deque[Entry] = deque()
-        self._free = asyncio.Event()  # the thread applies nothing
+        # This is set while no command is being applied on the thread.
+        self._free = asyncio.Event()
         self._free.set()
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="applier")
         self._ended = False
@@ -180,9 +181,11 @@ class Applier:
         self._state.counts.slow_applies += 1
         self._free.set()
         self._apply_waiting()
-        self._rounds.schedule()  # reads may wait for this command
-        if copied:  # the command was not rejected
-            gc.freeze()  # as after a start
+        # Reads may be waiting for this command.
+        self._rounds.schedule()
+        # Exempt the new copy from garbage collection, as after a start. A rejected command has made no copy.
+        if copied:
+            gc.freeze()
             self._rounds.in_background(self._release_events())
 
     async def _release_events(self) -> None:
@@ -282,7 +285,8 @@ class Adoption:
         self.under_way = False
         self.drop_unneeded()
         log.info("switched to a snapshot up to entry %d", last.index)
-        gc.freeze()  # as after a start: a million keys in the collector's way cost the loop 50 ms each time
+        # Freeze as after a start, or a million keys would cost the loop 50 ms in each garbage collection.
+        gc.freeze()
 
     def stop(self) -> None:
         if self._offered is not None:

@@ -23,16 +23,22 @@ from jobguard_store.machine.results import Authenticated, Result
 
 T = TypeVar("T")
 
-COST = 10  # etcd's
+# etcd uses the same cost for bcrypt.
+COST = 10
 HASH_OF_NO_PASSWORD = b"$2b$10$" + b"." * 53
-"""Compared with if there is no such user, so that a wrong name takes as long as a wrong password.
-Otherwise the time would tell a caller which names exist."""
+"""The password of an unknown user is compared with this, so that the check takes as long as for any user.
+
+Otherwise the time would tell a caller which names exist.
+"""
 
 TOKEN_LIFETIME_S = 300.0
 _TOKEN_LETTERS = 32
-_PASSWORD_BYTES_MAX = 72  # bcrypt ignores the rest
-_WAITING_MAX = 100  # about as many as are checked before their callers give up
-_WAIT_MAX_S = 3.0  # on a slow host; otherwise every check would be for a caller that has given up
+# bcrypt ignores further bytes.
+_PASSWORD_BYTES_MAX = 72
+# About so many passwords can be checked before their callers give up.
+_WAITING_MAX = 100
+# Without this limit, a slow host would check only the passwords of callers that have given up.
+_WAIT_MAX_S = 3.0
 
 
 class Passwords:
@@ -76,7 +82,8 @@ class Passwords:
 def _fits(password: bytes, hashed: bytes) -> bool:
     try:
         return bcrypt.checkpw(password, hashed)
-    except ValueError:  # `hashed` is not a hash, for example because the user's password was taken away
+    # `hashed` is not a hash, for example because the user's password was taken away.
+    except ValueError:
         return bcrypt.checkpw(password, HASH_OF_NO_PASSWORD)
 
 
@@ -95,7 +102,8 @@ def digest(token: str) -> bytes:
 @dataclass(slots=True)
 class _Token:
     user: str
-    password: bytes | None  # the hash when the token was made
+    # This is the hash of the user's password when the token was made.
+    password: bytes | None
     used: float
 
 
@@ -108,7 +116,8 @@ class Tokens:
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
-        self._by_digest: OrderedDict[bytes, _Token] = OrderedDict()  # the longest unused first
+        # The token that has been unused for longest comes first.
+        self._by_digest: OrderedDict[bytes, _Token] = OrderedDict()
 
     def applied(self, result: Result | StoreError, now: float) -> None:
         auth = self._machine.auth

@@ -53,9 +53,11 @@ class Requests:
         self._me = raft.node_id
         self._loop = asyncio.get_running_loop()
         self._schedule_round = schedule_round
-        self._gathering: asyncio.TimerHandle | None = None  # runs from an append until its commit
+        # This timer runs from an append until its commit.
+        self._gathering: asyncio.TimerHandle | None = None
         self._forwarded: list[Forward] = []
-        self._unapplied: deque[tuple[int, int]] = deque()  # what we appended as leader: last index, bytes
+        # Each append that this node made as the leader is kept as its last index and its size in bytes.
+        self._unapplied: deque[tuple[int, int]] = deque()
 
     def dispatch(self, now: float, *, disk_full: bool) -> None:
         """Carry out the collected requests if this node leads. Otherwise send them to the leader."""
@@ -82,7 +84,8 @@ class Requests:
                 self.reads.confirmed(message.context, message.index)
                 self.applied(applied_index)
             case AskReply():
-                pass  # a member that does not lead confirms nothing; the next ticks begin another round
+                # The member that was asked does not lead. A later tick begins another round of reads.
+                pass
 
     def applied(self, index: int) -> None:
         """Answer the reads and lease questions that have waited until log entry `index` is applied here."""
@@ -146,7 +149,8 @@ class Requests:
                 commands.extend(forward.commands)
                 forwarders.add(forward.sender)
             else:
-                self._reject(forward)  # its sender tries again later
+                # The sender tries again later.
+                self._reject(forward)
         self._forwarded = []
         if commands:
             self._raft.propose(commands)
@@ -173,7 +177,8 @@ class Requests:
                 commands=tuple(waiter.data for waiter in group),
             )
             if not self._outgoing.post(forward):
-                break  # these commands stay queued
+                # The remaining commands stay queued.
+                break
             self.proposals.sent(group, self._raft.term)
         for question in self.lease_questions.to_ask(now):
             self._outgoing.post(question.ask(self._me, leader))

@@ -38,21 +38,25 @@ T = TypeVar("T")
 
 DISK_FULL_RETRY_S = 1.0
 IDLE_FLUSH_S = 0.05
-# The rows of so many applied entries go along with log entries. Waiting for more would save little.
+# Once so many entries are applied, their rows go with the next log entries. Waiting longer saves little.
 ENTRIES_WITH_ROWS_MIN = 32
-# The most rows of one command in one transaction. A put behind them waits for some hundredths of a second.
+# A transaction takes so many rows of one command. A put behind them waits for some hundredths of a second.
 PART_EVENTS = 1000
-ROW_BYTES = 1024  # so many bytes of a value take the disk as long as a row
+# Writing so many bytes of a value takes as long as writing one row.
+ROW_BYTES = 1024
 NOTHING = Ready()
 
 
 @dataclass(frozen=True, slots=True)
 class QueuedBatch:
-    """A batch to write, and the messages to send once it and all batches before it are on the disk."""
+    """A batch to write, and the messages to send once it and all batches before it are on the disk.
+
+    `hard_state` is the term and vote in the batch, and `last` is its last log entry.
+    """
 
     batch: Batch
-    hard_state: HardState | None  # the term and vote in the batch
-    last: EntryId | None  # the last log entry in the batch
+    hard_state: HardState | None
+    last: EntryId | None
     messages: tuple[Message, ...]
 
 
@@ -63,16 +67,21 @@ class Journal:
         self._database = database
         self._writer = writer
         self._loop = asyncio.get_running_loop()
-        self._rows = Batch()  # rows that wait to be written
-        self._applied = 0  # how many entries they are from
-        self._waiting = 0  # how many rows they are; a long value counts as several
-        self._too_many = False  # they include those of a command with more than PART_EVENTS
-        self._rest: Batch | None = None  # rows of such a command that are still to be written
-        self._part: Batch | None = None  # the part of them that the writer has now
+        # `_rows` wait to be written. They come from `_applied` entries, and count as `_waiting` rows, where a
+        # long value counts as several. `_too_many` says that one of the commands has more than PART_EVENTS
+        # rows.
+        self._rows = Batch()
+        self._applied = 0
+        self._waiting = 0
+        self._too_many = False
+        # While such a command is written in parts, the writer has `_part`, and `_rest` is still to come.
+        self._rest: Batch | None = None
+        self._part: Batch | None = None
         self._no_rest = asyncio.Event()
         self._no_rest.set()
         self._in_flight = 0
-        self.durable_applied = 0  # last entry whose rows became durable since the start
+        # This is the last entry whose rows have become durable since the start.
+        self.durable_applied = 0
         self.disk_full = False
         self._flush_due = False
         self._closed = False
@@ -108,7 +117,8 @@ class Journal:
     def _count(self, events: Sequence[ChangeEvent]) -> None:
         if len(events) > PART_EVENTS:
             self._too_many = True
-            self._waiting += PART_EVENTS  # the rest is written later, in parts
+            # The command's other rows are written later, in parts.
+            self._waiting += PART_EVENTS
         else:
             self._waiting += len(events) + sum([len(event.record.value) for event in events]) // ROW_BYTES
 
@@ -142,7 +152,9 @@ class Journal:
         return self._database.indexed_revision
 
     async def _all_parts(self) -> None:
-        for _ in range(2):  # first the rows of a command that is written in parts, then all others
+        # The first pass waits for a command that is being written in parts, and the second for all other
+        # rows.
+        for _ in range(2):
             self.flush()
             await self._no_rest.wait()
 
@@ -164,7 +176,8 @@ class Journal:
     async def sweep(self) -> None:
         """Delete compacted revisions, and give free pages back to the file system, a small part at a time."""
         await self._all_parts()
-        with contextlib.suppress(DiskFull):  # the next compaction or the next start does the rest
+        # If the disk is full, the next compaction or the next start does the rest.
+        with contextlib.suppress(DiskFull):
             while await self._writer.call(self._database.compact):
                 pass
             while await self._writer.call(self._database.reclaim):
@@ -175,7 +188,8 @@ class Journal:
 
         Without `base`, finish earlier deletions.
         """
-        with contextlib.suppress(DiskFull):  # the next call or the next start does the rest
+        # If the disk is full, the next call or the next start does the rest.
+        with contextlib.suppress(DiskFull):
             if base is not None:
                 await self._writer.call(lambda: self._database.rebase(base))
             while await self._writer.call(self._database.trim):

@@ -55,7 +55,8 @@ from jobguard_store.snapshots.to_peers import Overtaken
 from jobguard_store.storage.file_errors import DiskFull
 from jobguard_store.storage.history import Hash
 
-GIVE_WAY_S = 0.002  # about as long as a write takes
+# A write takes about this long.
+GIVE_WAY_S = 0.002
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +64,8 @@ class Header:
     cluster_id: int
     member_id: int
     revision: int
-    term: int  # the newest durable term: it never goes back, not even over a crash
+    # This is the newest durable term, so it never goes back, not even after a crash.
+    term: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,8 +78,9 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class LeaseStatus:
-    remaining: int  # whole seconds; -1 if there is no such lease
-    granted: int  # the TTL in seconds
+    # Both times are in whole seconds. `remaining` is -1 if there is no such lease.
+    remaining: int
+    granted: int
     keys: tuple[bytes, ...]
 
 
@@ -267,7 +270,8 @@ class Node:
         if isinstance(result, TxnResult) and is_historic(result):
             try:
                 result = await replica.state.history.fill(result)
-            except Compacted:  # the writes are done, but a part of the result can no longer be read
+            # The writes are done, but a part of the result can no longer be read.
+            except Compacted:
                 raise RequestTimedOut from None
         return Answer(result, applied.revision)
 
@@ -371,7 +375,7 @@ class Node:
 
     @property
     def authentication_is_on(self) -> bool:
-        """Whether it is on in what this node has applied, which may be old."""
+        """Whether authentication is on in the state that this node has applied, which may be old."""
         return self._replica.state.machine.auth.enabled
 
     def require_root(self) -> None:
@@ -397,7 +401,8 @@ class Node:
         """Check a password, and return a new token. Raises AuthNotEnabled, AuthFailed, NoPasswordUser."""
         await self.read_barrier()
         replica = self._replica
-        fitting = None  # the hash that the password is known to fit
+        # This is the hash that the password is already known to fit.
+        fitting = None
         while True:
             replica.rounds.check_running()
             auth = replica.state.machine.auth
@@ -411,7 +416,8 @@ class Node:
             try:
                 await self._propose(Authenticate(name, digest(token), auth.revision), ANONYMOUS)
             except AuthRevisionOld:
-                continue  # users have changed meanwhile, perhaps this very password
+                # The users have changed meanwhile, and perhaps this very password.
+                continue
             return token
 
 

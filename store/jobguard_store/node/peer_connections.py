@@ -55,11 +55,13 @@ class PeerConnections:
         self._journal = journal
         self._rounds = rounds
         self._loop = asyncio.get_running_loop()
-        self._dialled = NOBODY  # the configuration whose members `transport` dials
+        # The transport dials the members of this configuration.
+        self._dialled = NOBODY
         self._admitting = asyncio.Lock()
         self._founders_that_asked: set[str] = set()
         self._storing_id = False
-        self.introduced = asyncio.Event()  # the members' list has our name and our client URLs
+        # This is set once the member list has this node's name and client URLs.
+        self.introduced = asyncio.Event()
         self.members = Members(raft.log.configuration_at(loaded.applied_index), loaded.lives)
         hello = Hello(
             cluster_id=identity.cluster_id,
@@ -147,7 +149,8 @@ class PeerConnections:
         self.members.configuration = configuration
         self.introduce()
         for member in gone:
-            # The leader notifies it. If that message is lost, the member dials again now, and is refused.
+            # The leader notifies a removed member. If that fails, closing its connection makes it redial and
+            # be refused.
             self._loop.call_later(self._config.election_s, self.transport.close_inbound, member)
         if self.identity.member_id in gone:
             self._rounds.in_background(self._leave())

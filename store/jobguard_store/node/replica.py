@@ -59,7 +59,8 @@ from jobguard_store.tls import PeerTls
 log = logging.getLogger("jobguard_store.replica")
 
 SIZES_EVERY_TICKS = 10
-LATE_HEARTBEATS = 2  # intervals, as in etcd
+# As in etcd, a heartbeat is late after so many intervals.
+LATE_HEARTBEATS = 2
 # The connections of a killed leader do not close at all members at the same moment. The first member to
 # notice asks the others for a pre-vote. Another member that will notice within milliseconds holds its answer
 # so long: if it refused at once, the first would ask again only some heartbeats later.
@@ -79,7 +80,8 @@ class Replica:
         self._closed = False
         self._ticks = 0
         self._ticked_at = self._loop.time()
-        self._leadership: tuple[int | None, int] = (None, 0)  # leader and term, as of the last round
+        # These are the leader and the term as of the last round.
+        self._leadership: tuple[int | None, int] = (None, 0)
         self._transfers: list[asyncio.Future[None]] = []
 
         self.rounds = rounds = Rounds(self._round, on_failed=self._close)
@@ -242,7 +244,8 @@ class Replica:
     def _carry_out(self, ready: Ready) -> None:
         for message in ready.messages:
             self._outgoing.post(message)
-        self._transport.flush()  # followers' disks work while ours does
+        # Send before writing, so that the followers' disks work while ours does.
+        self._transport.flush()
         for offer in ready.offers:
             self.rounds.in_background(self._sender.send(offer))
         if ready.snapshot is not None:
@@ -351,7 +354,8 @@ class Replica:
         )
         if self.raft.node_id in self.peers.members.configuration.removed:
             reason = f"{was_removed(self.raft.node_id)}."
-            with contextlib.suppress(DiskFull):  # so the next start asks whether this node was replaced
+            # An expelled node asks at its next start whether it was replaced.
+            with contextlib.suppress(DiskFull):
                 await self.journal.expel(reason)
             raise StartupError(reason)
         self.peers.levels.refuse_what_we_cannot_read()
@@ -405,6 +409,7 @@ class Replica:
         self._adoption.stop()
         self._transport.flush()
         self._transport.close()
-        await self.rounds.stopped()  # the writer must be the last to close the file
-        await asyncio.to_thread(self.state.history.close)  # it lets a read under way finish
+        # Background work and reads end first, because the writer must be the last to close the file.
+        await self.rounds.stopped()
+        await asyncio.to_thread(self.state.history.close)
         await self.journal.close()

@@ -45,7 +45,8 @@ async def open_file(config: NodeConfig) -> Opened:
         identity, begins = loaded.identity, "resuming where it stopped"
         if identity is None:
             identity = found = place or await _first_identity(config)
-            if found.cluster_id != NO_CLUSTER:  # on disk before any peer hears of it
+            # The identity must be on disk before any peer hears of it.
+            if found.cluster_id != NO_CLUSTER:
                 await writer.call(lambda: database.write_identity(found))
             begins = "new and empty"
         check_same_cluster(identity, config)

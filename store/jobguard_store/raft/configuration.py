@@ -31,9 +31,11 @@ class Configuration:
     Newer builds may write entries that older builds cannot read. Such entries have a higher `level`.
 
     An id is never used twice. Otherwise votes of the removed member could count for the new one.
+
+    `members` is sorted by id.
     """
 
-    members: tuple[Member, ...] = ()  # sorted by id
+    members: tuple[Member, ...] = ()
     removed: tuple[int, ...] = ()
     level: int = FIRST_LEVEL
 

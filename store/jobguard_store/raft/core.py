@@ -115,7 +115,8 @@ class Raft:
             if not self._own_vote_is_being_written and self._election_timer.tick():
                 self._seek_election()
         elif not self._leadership.tick(self.commit_index):
-            self._become_follower(self.term)  # another node may lead by now
+            # No quorum has answered, so another node may lead by now.
+            self._become_follower(self.term)
         else:
             self._leadership.send_heartbeats(self.commit_index)
 
@@ -241,7 +242,8 @@ class Raft:
         """Record that a Ready's hard state is durable. Call it before `persisted` for the same Ready."""
         self._outbox.persisted(hard_state)
         if self.role is Role.CANDIDATE and hard_state == HardState(self.term, self.node_id):
-            self._count_vote(self.node_id, True)  # any vote counts only once it is durable, our own too
+            # A vote counts only once it is durable. That holds for our own vote, too.
+            self._count_vote(self.node_id, True)
 
     def applied(self, index: int) -> None:
         assert self.applied_index <= index <= self.commit_index
@@ -337,7 +339,7 @@ class Raft:
 
     @property
     def _hand_out_limit(self) -> int:
-        # Close to the applied index, so that a slow node does not get a whole backlog at once.
+        # Stay close to the applied index, so that a slow node does not get a whole backlog at once.
         return min(self.commit_index, self.applied_index + self._limits.committed)
 
     # -- Membership --------------------------------------------------------------------------------
@@ -421,7 +423,8 @@ class Raft:
 
     def _on_pre_vote(self, vote: PreVote) -> None:
         if not vote.granted and vote.term > self.term:
-            self._become_follower(vote.term)  # otherwise we would ask about a past term forever
+            # Adopt the newer term, or this node would ask about a past term forever.
+            self._become_follower(vote.term)
         if self.role is not Role.PRE_CANDIDATE or (vote.granted and vote.term != self.term + 1):
             return
         self._votes.setdefault(vote.sender, vote.granted)
@@ -445,7 +448,8 @@ class Raft:
         free = self.leader is None and self.voted_for in (None, request.sender)
         granted = free and request.last >= self.log.last
         if granted:
-            # On disk before the reply is sent: a crash in between would let this node vote twice in one term.
+            # The vote is on disk before the reply is sent. Otherwise a crash could let this node vote twice
+            # in a term.
             self.voted_for = request.sender
             self._election_timer.restart()
         self._outbox.send_after_persist(Vote(**self._to(request.sender), granted=granted))
@@ -503,7 +507,7 @@ class Raft:
         self._hear_leader(append.sender)
         previous = append.previous
         if previous.index < self.commit_index:
-            # A late message, or a leader that does not know how far we are. Committed entries are the same
+            # The message is late, or the leader does not know how far we are. Committed entries are the same
             # in every leader's log, so they are not compared, and never cut.
             self._acknowledge(append.sender, self.commit_index)
         elif self.log.term_at(previous.index) == previous.term:
@@ -528,7 +532,8 @@ class Raft:
                 # The log stays, because it may hold later entries that we have acknowledged.
                 self._commit(last.index)
             else:
-                if last.term > self.term:  # the snapshot may contain entries of terms that are new to us
+                # The snapshot may contain entries of terms that are new to this node.
+                if last.term > self.term:
                     self._become_follower(last.term)
                 self.log.restore(offer.snapshot)
                 self._follow_configuration()

@@ -21,20 +21,25 @@ class Randomness(Protocol):
     def randrange(self, start: int, stop: int, /) -> int: ...
 
 
-RANK_TICKS = 2  # from one voter's attempt to the next: enough for an election, with a tick to spare
+# The voters' attempts are so many ticks apart, which is enough for an election, with a tick to spare.
+RANK_TICKS = 2
 
 
 class ElectionTimer:
     def __init__(self, election_ticks: int, rivals: int, random: Randomness) -> None:
         self._election_ticks = election_ticks
-        self.rivals = rivals  # the voters besides us
+        # This is the number of voters besides this node.
+        self.rivals = rivals
         self._random = random
         self._elapsed = 0
         self._timeout = 0
-        self._unled_ticks = election_ticks  # since a leader was heard
-        self._connection_closed = False  # the leader's, since it was last heard
-        self._announced: set[int] = set()  # candidates that got our pre-vote only because of that hint
-        self._hurry_ticks = 0  # for how long the hint makes us try again soon
+        # So many ticks have passed since a leader was heard.
+        self._unled_ticks = election_ticks
+        # If the leader's connection closes, this node grants pre-votes early, and notes those candidates in
+        # `_announced`. For `_hurry_ticks`, it also repeats its own attempts sooner.
+        self._connection_closed = False
+        self._announced: set[int] = set()
+        self._hurry_ticks = 0
         self.restart()
 
     @property
@@ -59,7 +64,7 @@ class ElectionTimer:
         """Wait again, for a random time, so that two nodes seldom ask for votes at once (5.2)."""
         self._elapsed = 0
         if self.rivals == 0:
-            self._timeout = 1  # no other candidate can get in the way
+            self._timeout = 1
         elif self._hurry_ticks:
             self._timeout = self._random.randrange(1, self.rivals + 3)
         else:

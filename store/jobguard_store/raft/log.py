@@ -23,10 +23,13 @@ from jobguard_store.raft.messages import Entry, EntryId, EntryKind, Snapshot
 
 
 class EntryBatch(NamedTuple):
-    """Entries that fit into one AppendEntries."""
+    """Entries that fit into one AppendEntries.
+
+    `size` counts the bytes of their data.
+    """
 
     entries: tuple[Entry, ...]
-    size: int  # of their data, in bytes
+    size: int
 
 
 EMPTY = EntryBatch((), 0)
@@ -44,12 +47,15 @@ class RaftLog:
         self.last_index = base.index + len(self._entries)
         self.durable_index = self.last_index
         self._handed_index = self.last_index
-        # Each batch handed out and not yet reported durable, oldest first: its last id, and the index up to
-        # which it vouches for what the log holds now (see `persisted`).
+        # This has each batch that was handed out and is not durable yet, oldest first. An item is the batch's
+        # last id, and the index up to which the batch still equals the log (see `persisted`).
         self._in_flight: deque[tuple[EntryId, int]] = deque()
-        self._batch = EMPTY  # the last one made, because followers that are equally far can share it
-        self._restored = False  # a snapshot replaced the log, and is still to be handed out
-        self._configurations = [(base.index, configuration)]  # then those in the log, each with its index
+        # The last batch is kept, because followers that are equally far can share it.
+        self._batch = EMPTY
+        # Whether a snapshot has replaced the log, and is still to be handed out.
+        self._restored = False
+        # The base's configuration comes first, then those in the log, each with its index.
+        self._configurations = [(base.index, configuration)]
         self._note_configurations(self._entries)
 
     # -- Reading

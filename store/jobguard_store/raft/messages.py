@@ -13,11 +13,16 @@ from jobguard_store.raft.configuration import Configuration
 
 
 class EntryKind(IntEnum):
-    """The purpose of a log entry. Old logs hold these numbers, so kinds may be added but never changed."""
+    """The purpose of a log entry. Old logs hold these numbers, so kinds may be added but never changed.
 
-    NORMAL = 0  # a command of the state machine
-    NOOP = 1  # a new leader's first entry, which lets entries of earlier terms commit (Raft 5.4.2, 8)
-    CONFIG = 2  # the cluster's members from here on, encoded by raft.configuration
+    A NORMAL entry is a command of the state machine. A NOOP is a new leader's first entry, which lets entries
+    of earlier terms commit (Raft 5.4.2, 8). A CONFIG entry lists the cluster's members from there on, encoded
+    by `raft.configuration`.
+    """
+
+    NORMAL = 0
+    NOOP = 1
+    CONFIG = 2
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -225,17 +230,20 @@ class Ready:
     has nothing to store, because its messages may acknowledge entries of an earlier one.
     """
 
-    # 1. Send these, even before anything below is durable: a leader's appends and heartbeats.
+    # 1. Send a leader's appends and heartbeats, even before anything below is durable. For each offer, send
+    # the peer a snapshot that is at least as new as the offered one (see `Raft.snapshot_sent`).
     messages: tuple[Message, ...] = ()
-    offers: tuple[SnapshotOffer, ...] = ()  # send each peer a snapshot this new or newer (Raft.snapshot_sent)
-    # 2. Make these durable in one transaction.
-    snapshot: Snapshot | None = None  # the staged snapshot replaces our state and log
+    offers: tuple[SnapshotOffer, ...] = ()
+    # 2. Make these durable in one transaction. The snapshot replaces the node's state and log. The entries
+    # replace those on the disk from entries[0].index on.
+    snapshot: Snapshot | None = None
     hard_state: HardState | None = None
-    entries: tuple[Entry, ...] = ()  # they replace what the disk holds from entries[0].index on
+    entries: tuple[Entry, ...] = ()
     # 3. Send votes and acknowledgements. From here on, peers rely on step 2.
     messages_after_persist: tuple[Message, ...] = ()
     # 4. Apply these in order. Some may be entries of step 2 that are not durable here yet.
     committed: tuple[Entry, ...] = ()
-    # 5. Answer reads once their index is applied.
+    # 5. Answer reads once their index is applied. `reads_lost` names reads that failed because leadership
+    # ended.
     reads: tuple[ReadReady, ...] = ()
-    reads_lost: tuple[int, ...] = ()  # contexts of reads that failed because leadership ended
+    reads_lost: tuple[int, ...] = ()

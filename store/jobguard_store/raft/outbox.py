@@ -48,7 +48,7 @@ class Outbox:
         """Send an acknowledgement as soon as the entries that it is about are durable."""
         last = self._after_persist[-1] if self._after_persist else None
         if isinstance(last, AppendReply) and last.to == reply.to and last.match <= reply.match:
-            # the new acknowledgement includes it
+            # The new acknowledgement includes the last one.
             self._after_persist.pop()
         self._after_persist.append(reply)
 

@@ -20,9 +20,11 @@ class ReadRounds:
         self._node_id = node_id
         self._voters = voters
         self._waiting: list[int] = []
-        self._rounds = 0  # begun so far, which numbers the last one
-        self._index = 0  # the commit index when it began
-        self._reads: list[int] = []  # that the open round will confirm
+        # `_rounds` numbers the last round, which began at the commit index `_index`, and will confirm
+        # `_reads`.
+        self._rounds = 0
+        self._index = 0
+        self._reads: list[int] = []
         self._confirmed_by: set[int] = set()
         self._confirmed: list[ReadReady] = []
         self._lost: list[int] = []

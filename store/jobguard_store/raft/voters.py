@@ -13,7 +13,7 @@ class Electorate:
         self._log = log
         self.configuration: Configuration = NOBODY
         self.voters: tuple[int, ...] = ()
-        self.others: tuple[int, ...] = ()  # the voters besides us
+        self.others: tuple[int, ...] = ()
         self.includes_us = False
         self.follow_log()
 

@@ -24,10 +24,11 @@ from jobguard_store.errors import NoLeader, RequestTimedOut, ServerStopped, Stor
 from jobguard_store.machine.commands import Command, ExpireLease, RevokeLease
 from jobguard_store.machine.results import Applied, ExpireResult, GrantResult, RevokeResult
 
-# The leases of a dead data centre may expire all at once. So many a tick are a thousand a second, and spare
-# the cluster a burst of ten thousand log entries.
+# The leases of a dead data centre may expire all at once. This limit makes that a thousand a second, and
+# spares the cluster a burst of ten thousand log entries.
 EXPIRIES_PER_TICK_MAX = 100
-RETRY_S = 3.0  # after an expiry that the state machine rejected
+# If the state machine rejects an expiry, the leader tries again after this time.
+RETRY_S = 3.0
 # A leader in touch answers within one round trip. After half a second of silence, a message was lost.
 ASK_AGAIN_S = 0.5
 
@@ -39,12 +40,13 @@ class Lessor:
         self._term = 0
         self._ttls: dict[int, int] = {}
         self._expiries: dict[int, float] = {}
-        # (expiry, id). A renewal changes only `_expiries`. So an item may come up too early, and is then
-        # pushed again with the right time.
+        # The items are (expiry, id). A renewal changes only `_expiries`. So an item may come up too early,
+        # and is then pushed again with the right time.
         self._queue: list[tuple[float, int]] = []
-        self._ending: set[int] = set()  # returned by expired(), and their end is not applied yet
+        # `expired` has returned these leases, but their deletion is not applied yet.
+        self._ending: set[int] = set()
         self._paused_at: float | None = None
-        self._paused_for = 0.0  # the sum of all pauses
+        self._paused_for = 0.0
         self.renewed = 0
 
     @property
@@ -170,7 +172,8 @@ class LeaseQuestion:
     lease_id: int
     since: float
     future: asyncio.Future[AskReply]
-    asked_at: float | None = None  # None: it is still to be sent, perhaps once more
+    # This is None while the question is still to be sent, or to be sent again.
+    asked_at: float | None = None
 
     def ask(self, sender: int, to: int) -> Ask:
         return Ask(sender=sender, to=to, context=self.context, question=self.question, lease_id=self.lease_id)
@@ -209,14 +212,16 @@ class LeaseQuestions:
 
     def answered(self, answer: AskReply) -> None:
         if answer.index == REFUSED:
-            return  # that member does not lead; `tick` has the question sent again
+            # That member does not lead. `tick` has the question sent again.
+            return
         question = self._pending.pop(answer.context, None)
         if question is not None and not question.future.done():
             question.future.set_result(answer)
 
     def leader_changed(self) -> None:
         for question in self._pending.values():
-            question.asked_at = None  # ask again, because the former leader may never answer
+            # Ask again, because the former leader may never answer.
+            question.asked_at = None
         self._any_to_ask = bool(self._pending)
 
     def tick(self, now: float, *, has_leader: bool) -> None:

@@ -22,20 +22,25 @@ from jobguard_store.errors import Compacted, ServerStopped
 from jobguard_store.machine.results import ChangeEvent
 from jobguard_store.serving.history import History, Interest, weight
 
-# In bytes, about. A short queue is enough, because a watcher reads in history what the queue has no room for.
+# This is an estimate in bytes. A short queue is enough, because a watcher finds further events in history.
 QUEUE_WEIGHT_MAX = 4 << 20
-GATHER_S = 0.02  # how long a busy watcher's events may wait, to be sent with later ones
-GATHERED_WEIGHT_MAX = 128 << 10  # merged, they stay far below the size that a client accepts in one message
+# A busy watcher's events may wait this long, to be sent together with later ones.
+GATHER_S = 0.02
+# This keeps merged events far below the size that a client accepts in one message.
+GATHERED_WEIGHT_MAX = 128 << 10
 BATCH_EVENTS = 1000
-# The events of a revision that has more are searched on another thread.
+# If a revision has more events than this, they are searched on another thread.
 MANY_EVENTS = 10_000
 
 
 @dataclass(frozen=True, slots=True)
 class WatchBatch:
-    """The events that a watcher wants from one or more revisions, in order. A revision is never split."""
+    """The events that a watcher wants from one or more revisions, in order. A revision is never split.
 
-    revision: int  # the store's when the batch was made; each event has its own
+    `revision` is the store's revision when the batch was made. Each event has its own.
+    """
+
+    revision: int
     events: Sequence[ChangeEvent]
 
 
@@ -64,7 +69,8 @@ class Subscription:
     def __init__(self, watchers: Watchers, interest: Interest, start: int) -> None:
         self.interest = interest
         self._watchers = watchers
-        self.next = start  # everything before this revision is queued, delivered or not wanted
+        # All events before this revision are queued, delivered or not wanted.
+        self.next = start
         self.live = False
         self._queue: deque[WatchBatch] = deque()
         self._queued_weight = 0
@@ -216,11 +222,12 @@ class Watchers:
     def __init__(self, history: History) -> None:
         self.history = history
         self._all: set[Subscription] = set()
-        # The live ones, by the key, the prefix or the start of the range that they watch. Nearly all ranges
-        # are prefixes. Those that match a key are found by cutting the key to each length that a prefix has.
+        # These find live subscriptions by the key, the prefix or the start of the range that they watch.
+        # Nearly all ranges are prefixes. To find those that match a key, the key is cut to each length in
+        # `_prefix_lengths`, which counts the prefixes of each length.
         self._by_key: dict[bytes, set[Subscription]] = {}
         self._by_prefix: dict[bytes, set[Subscription]] = {}
-        self._prefix_lengths: dict[int, int] = {}  # and how many prefixes have each length
+        self._prefix_lengths: dict[int, int] = {}
         self._by_range: dict[bytes, set[Subscription]] = {}
 
     def watch(

@@ -94,7 +94,7 @@ class SnapshotReceiver:
     async def _store(self, size: int, reader: asyncio.StreamReader) -> None:
         await asyncio.to_thread(open_sqlite.remove, self._path)
         digest = sha256()
-        # Not opened on a thread: if this were cancelled meanwhile, the file would stay open.
+        # The file is not opened on a thread, which would leave it open if this task were cancelled meanwhile.
         with self._path.open("wb", buffering=0) as state:
             while isinstance(message := await _next(reader), SnapshotPart):
                 size -= len(message.data)
@@ -109,7 +109,7 @@ class SnapshotReceiver:
 
 
 def _answer(writer: asyncio.StreamWriter, answer: SnapshotTaken | Unwelcome) -> None:
-    with contextlib.suppress(ConnectionError):  # the peer may have closed the connection
+    with contextlib.suppress(ConnectionError):
         write_frame(writer, answer)
 
 

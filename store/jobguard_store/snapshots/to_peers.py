@@ -46,7 +46,7 @@ Reply = TypeVar("Reply")
 PART_BYTES = 256 << 10
 # A receiver that takes in nothing for so long counts as gone.
 STALLED_S = 30.0
-# Once it has everything, it needs this long at most to check it and to switch to it.
+# Once the receiver has the whole snapshot, it may take this long to check it and to switch to it.
 SWITCHES_S = 300.0
 # An attempt costs both sides much, and the cause may last, such as a full disk.
 RETRY_S = 5.0
@@ -119,7 +119,7 @@ class SnapshotSender:
         """Offer the file at `path`, send it if it is welcome, and wait until the peer has switched to it."""
         hello = replace(self._transport.hello, to=offer.to)
         digest = sha256()
-        # Not opened on a thread: if this were cancelled meanwhile, the file would stay open.
+        # The file is not opened on a thread, which would leave it open if this task were cancelled meanwhile.
         with path.open("rb") as state:
             size = os.fstat(state.fileno()).st_size
             write_frame(writer, SnapshotHello(hello=hello, offer=offer, size=size))
@@ -171,7 +171,8 @@ async def cut_state(database: Database, target: Path, name_of: NameOf) -> Snapsh
     try:
         cut = await asyncio.shield(cutting)
     except asyncio.CancelledError:
-        await asyncio.wait((cutting,))  # its thread still writes to `target`, which the next snapshot needs
+        # Wait for the thread, because it still writes to `target`, which the next snapshot needs.
+        await asyncio.wait((cutting,))
         if cutting.exception() is None:
             await asyncio.to_thread(cutting.result().close)
         raise
@@ -192,6 +193,8 @@ async def interruptible(work: Callable[[], None], interrupt: Callable[[], None])
         await asyncio.shield(working)
     finally:
         while not working.done():
-            interrupt()  # ends only the SQL statement that is running, and another may follow
+            # An interrupt ends only the SQL statement that is running, and another may follow.
+            interrupt()
             await asyncio.wait((working,), timeout=0.1)
-        working.exception()  # marks it as seen: an interrupted statement raises one
+        # An interrupted statement raises an error. Retrieve it, or the loop would report it as unhandled.
+        working.exception()

@@ -53,7 +53,10 @@ class Identity:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Loaded:
-    """The content of the file at a start. `machine` is the state after the log entry at `applied_index`."""
+    """The content of the file at a start. `machine` is the state after the log entry at `applied_index`.
+
+    `configuration` lists the members as of the log's `base`. None stands for the initial members.
+    """
 
     identity: Identity | None
     disk: int
@@ -62,7 +65,7 @@ class Loaded:
     lives: dict[int, Life]
     hard_state: HardState
     base: EntryId
-    configuration: Configuration | None  # as of the base; None: the initial members
+    configuration: Configuration | None
     entries: list[Entry]
     applied_index: int
     machine: Machine
@@ -76,7 +79,8 @@ class Sizes:
     in_use: int
 
 
-_CHECKPOINT_FRAMES = 1000  # 4 MiB, as SQLite's own default
+# These are 4 MiB, which is SQLite's own default.
+_CHECKPOINT_FRAMES = 1000
 _TRIM_ROWS = 1000
 _RECLAIM_PAGES = 256
 
@@ -88,11 +92,15 @@ class Database:
         """Take over the file at `path`, which `open` has locked, checked and migrated."""
         self._base_path = base_path
         self._lock_file = lock_file
-        self._switching = Lock()  # lets no reader open a file while the next generation replaces it
-        self._last_index: int | None = None  # of the log, once loaded
-        self._last_event = machine_state.Position(0, 0)  # the last one written
-        self.fsyncs = Histogram(0.001, 14)  # seconds in COMMIT, which appends to the WAL and syncs it
-        self.commits = Histogram(0.001, 14)  # seconds in the whole transaction
+        # This lock keeps readers from opening the file while the next generation replaces it.
+        self._switching = Lock()
+        # These are the log's last index, once the log is loaded, and the position of the last written event.
+        self._last_index: int | None = None
+        self._last_event = machine_state.Position(0, 0)
+        # `fsyncs` times each COMMIT, which appends to the WAL and syncs it. `commits` times whole
+        # transactions.
+        self.fsyncs = Histogram(0.001, 14)
+        self.commits = Histogram(0.001, 14)
         self._use(path, engine, row)
 
     def _use(self, path: Path, engine: Engine, row: Meta) -> None:
@@ -108,7 +116,7 @@ class Database:
         self._sweeping: tuple[int, machine_state.Position] | None = None
         # Set this last. Other threads read `indexed_revision` from it, and then expect that `_readers` find
         # all rows up to that revision.
-        self._meta = row  # as of the last commit
+        self._meta = row
 
     @classmethod
     def open(cls, base_path: Path) -> "Database":
@@ -131,7 +139,8 @@ class Database:
                 with engine.begin() as tx:
                     if open_sqlite.upgrade(tx):
                         meta.create(tx)
-                while _forget_unfinished(engine):  # in slices, since a full disk has no space for a long WAL
+                # Delete in slices, because a full disk has no space for a long WAL.
+                while _forget_unfinished(engine):
                     with engine.connect() as connection:
                         driver(connection).execute("PRAGMA wal_checkpoint").fetchall()
                 with engine.begin() as tx:
@@ -151,7 +160,8 @@ class Database:
         except BaseException as error:
             open_sqlite.close_keeping_wal(path, engine.dispose)
             if is_new and isinstance(error, Exception):
-                open_sqlite.remove(path)  # it may be incomplete, and the next start would call it damaged
+                # The new file may be incomplete, and the next start would call it damaged.
+                open_sqlite.remove(path)
             lock_file.close()
             raise
 
@@ -166,7 +176,8 @@ class Database:
                 with self._writer.begin():
                     index_by_key.refuse_leftovers(self._writer)
                     loaded = _load(self._writer, self._meta)
-            except (TypeError, ValueError) as error:  # a column holds something that we never write
+            # These errors mean that a column holds something that jobguard never writes.
+            except (TypeError, ValueError) as error:
                 raise Damage(str(error)) from error
         self._last_index = loaded.entries[-1].index if loaded.entries else loaded.base.index
         return loaded
@@ -195,7 +206,8 @@ class Database:
             self._meta, cluster_id=to_hex(cluster_id), initial_members="[]", expelled=None, **columns
         )
         with self._committing():
-            machine_state.write_alarms(self._writer, {})  # the old ones are about members that are gone
+            # The old alarms are about members that are gone.
+            machine_state.write_alarms(self._writer, {})
             meta.write(self._writer, row)
         self._meta = row
 
@@ -240,7 +252,7 @@ class Database:
             if indexing.arrived >= index_by_key.ARRIVED_ROWS:
                 indexing = index_by_key.sort_arrived(self._writer, indexing)
             if indexing.due:
-                # More rows than this batch adds, so that the index catches up, however much is written.
+                # Index more rows than this batch adds, so that the index catches up, however much is written.
                 rows = max(index_by_key.SLICE_ROWS, 2 * len(batch.events))
                 indexing = index_by_key.index_slice(self._writer, indexing, row.revision, rows)
                 row = _with_index(row, indexing)
@@ -308,7 +320,8 @@ class Database:
     def reclaim(self) -> bool:
         """Give up to 256 free pages of the file back to the file system. Return whether there are more."""
         with self._committing():
-            # It returns a row without columns per page, and SQLAlchemy would not fetch them.
+            # Use the driver, because this returns one row without columns per page, which SQLAlchemy would
+            # not fetch.
             driver(self._writer).execute(f"PRAGMA incremental_vacuum({_RECLAIM_PAGES})").fetchall()
             more = bool(self._writer.exec_driver_sql("PRAGMA freelist_count").scalar())
         self._maybe_checkpoint()
@@ -334,9 +347,11 @@ class Database:
         with self._switching:
             self._use(path, open_sqlite.writer_engine(path), row)
             self._last_index = row.base_index
-        with suppress(DiskFull):  # the next start stores it again
+        # If the disk is full, the next start stores its own number.
+        with suppress(DiskFull):
             self._note_running(row.boot)
-            self._checkpoint()  # the database has this boot number already, so the note must get there too
+            # The database file has this boot number already, so the note must get from the WAL into it too.
+            self._checkpoint()
         for end in ends:
             end()
         open_sqlite.remove(old)
@@ -466,7 +481,8 @@ class Database:
 
     @contextmanager
     def _reading(self) -> Iterator[Connection]:
-        with self._switching:  # SQLite opens a file step by step, and it must not be replaced meanwhile
+        # SQLite opens a file step by step, and the file must not be replaced meanwhile.
+        with self._switching:
             pool, connection = self._readers.pool, self._readers.connect()
             connection.begin()
             connection.exec_driver_sql("SELECT id FROM meta").all()
@@ -501,7 +517,8 @@ def _classified_errors() -> Iterator[None]:
     except (OperationalError, sqlite3.OperationalError) as error:
         if sqlite_code(error) == sqlite3.SQLITE_FULL:
             raise DiskFull(str(error)) from error
-        if sqlite_code(error) == sqlite3.SQLITE_BUSY:  # only BEGIN fails so, because it takes the lock
+        # Only BEGIN fails with this code, because it takes the lock.
+        if sqlite_code(error) == sqlite3.SQLITE_BUSY:
             raise Locked(LOCKED) from error
         raise
 

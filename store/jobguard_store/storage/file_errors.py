@@ -75,7 +75,8 @@ def explained(path: Path) -> Iterator[None]:
         ) from denied
     except (Unusable, OSError) as unusable:
         raise _unusable(path, f"cannot be used ({unusable})") from unusable
-    except UnicodeDecodeError as error:  # from the driver: a text in the file, or in SQLite's message
+    # The driver raises this for a bad text in the file, or in SQLite's message.
+    except UnicodeDecodeError as error:
         raise damaged(path, f"a text in it is not valid UTF-8: {error.reason}") from error
     except (sqlite3.Error, DBAPIError) as error:
         raise _explained(path, error) from error
@@ -119,7 +120,8 @@ def _explained(path: Path, error: sqlite3.Error | DBAPIError) -> DatabaseDamaged
     reason = str(error.orig if isinstance(error, DBAPIError) else error)
     code = sqlite_code(error)
     if _extended_code(error) == sqlite3.SQLITE_IOERR_SHMSIZE:
-        code = sqlite3.SQLITE_FULL  # the disk is full, so the -shm file cannot grow
+        # The -shm file cannot grow, which means that the disk is full.
+        code = sqlite3.SQLITE_FULL
     unusable = _UNUSABLE.get(code)
     if unusable:
         return _unusable(path, f"{unusable} ({reason})")

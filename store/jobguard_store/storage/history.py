@@ -193,7 +193,8 @@ _END = text("""
     WHERE (mod_revision, sub) > (:revision, :sub) AND mod_revision <= :upto
     ORDER BY mod_revision, sub LIMIT 1 OFFSET :rows
 """)
-# All versions from the compact revision on, and before it each key's newest one unless it is a tombstone.
+# This selects all versions from the compact revision on, and each key's newest older one unless it is
+# deleted.
 _READABLE = text(f"""
     SELECT {", ".join(COLUMNS)} FROM history AS here
     WHERE (mod_revision, sub) > (:revision, :sub) AND (mod_revision, sub) <= (:end_revision, :end_sub)
@@ -219,7 +220,8 @@ def hash_kv(read_transaction: ReadTransaction, revision: int) -> Hash:
     Before this call, the table `versions` must have all changes up to the compact revision.
     """
     while (found := _hash_kv(read_transaction, revision)) is None:
-        pass  # a compaction came in between
+        # A compaction has interrupted the hash, so start again.
+        pass
     return found
 
 

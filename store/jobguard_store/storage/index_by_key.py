@@ -25,8 +25,8 @@ from jobguard_store.machine.results import ChangeEvent
 from jobguard_store.storage.file_errors import Damage
 from jobguard_store.storage.tables import driver
 
-# Bytes that wait until a round begins. With a million keys, a round touches most pages, so more changes in it
-# make each one cheaper. They wait in the node's memory, which holds them for watchers anyway.
+# A round begins once so many bytes wait. With a million keys, a round touches most pages, so more changes in
+# it make each one cheaper. They wait in the node's memory, which holds them for watchers anyway.
 ROUND_WEIGHT = 16 << 20
 ROW_WEIGHT = 256
 SLICE_ROWS = 256
@@ -63,13 +63,18 @@ _FORGET = f"DELETE {_SLICE}"
 
 @dataclass(frozen=True, slots=True)
 class IndexProgress:
-    """How far `versions` and `live`, the tables sorted by key, have caught up with the history."""
+    """How far `versions` and `live`, the tables sorted by key, have caught up with the history.
 
-    revision: int  # they hold everything up to here
-    waiting: int = 0  # bytes that are in no round yet
-    arrived: int = 0  # rows that are not sorted yet
-    goal: int | None = None  # the revision that this round will reach
-    after: KeyPosition = _START  # the last row that this round has indexed
+    The tables hold everything up to `revision`. `waiting` counts the bytes that are in no round yet, and
+    `arrived` the rows that are not sorted yet. The current round will reach the revision `goal`, and `after`
+    is the last row that it has indexed.
+    """
+
+    revision: int
+    waiting: int = 0
+    arrived: int = 0
+    goal: int | None = None
+    after: KeyPosition = _START
 
     @property
     def due(self) -> bool:

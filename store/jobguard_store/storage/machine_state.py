@@ -128,7 +128,8 @@ def record_from(row: Sequence[Any]) -> Record:
     key, value, create_revision, mod_revision, version, lease, sub, noted = row
     try:
         sound = _checksum(key, value, (mod_revision, sub, create_revision, version, lease)) == noted
-    except TypeError:  # a type that we never write; if the row is missing, all columns are null
+    # A column has a type that jobguard never writes, or the row is missing and all columns are null.
+    except TypeError:
         sound = False
     if not sound:
         raise Damage(f"revision {mod_revision} of key {key!r} has a wrong checksum")
@@ -194,7 +195,9 @@ def _records(tx: Connection, rows: Select[Any]) -> Iterator[Record]:
 # --- compaction -------------------------------------------------------------------------------------
 
 
-_SWEEP_ROWS = 500  # each may replace one older version, and a tombstone can go itself
+# A sweep deletes up to twice as many rows: one older version for each, and the row itself if it is a
+# tombstone.
+_SWEEP_ROWS = 500
 
 _END = text("""
     SELECT mod_revision, sub FROM history

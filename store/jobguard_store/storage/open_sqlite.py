@@ -21,11 +21,15 @@ from jobguard_store.errors import DatabaseInUse
 from jobguard_store.storage.file_errors import Damage, Newer, Unusable, explained
 from jobguard_store.storage.tables import driver
 
-APPLICATION_ID = 0x6A6F6267  # "jobg", in the header of every node's file since the first migration
-SQLITE = b"SQLite format 3\0"  # the first bytes of every database
+# These bytes spell "jobg". Every node's file has had them in its header since the first migration.
+APPLICATION_ID = 0x6A6F6267
+# Every SQLite database begins with these bytes.
+SQLITE = b"SQLite format 3\0"
 READERS_MAX = 4
-WAL_KEPT = 16 << 20  # bytes to which the WAL is cut when it starts over; it grows while a snapshot is made
-_PREPARED = 512  # statements that the driver keeps: one per table and number of rows (tables.insert_rows)
+# The WAL grows while a snapshot is made. When it starts over, it is cut back to so many bytes.
+WAL_KEPT = 16 << 20
+# The driver keeps so many statements, because `tables.insert_rows` has one per table and number of rows.
+_PREPARED = 512
 
 
 def lock(path: Path) -> IO[bytes]:
@@ -34,8 +38,8 @@ def lock(path: Path) -> IO[bytes]:
     Two nodes on one file would both write to it, and both vote in its name.
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # A separate file, because SQLite's own locks last only for a transaction, and disappear when we close any
-    # descriptor of the database.
+    # The lock is on a separate file, because SQLite's own locks last only for a transaction, and disappear
+    # when we close any descriptor of the database.
     held = open(f"{path}.lock", "ab")  # noqa: SIM115 — held for as long as the process has the node
     try:
         fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -49,11 +53,13 @@ def refuse_other_files(path: Path) -> None:
     """Raise Damage if the file is empty or no SQLite database, or if only its write-ahead log is left."""
     wal = Path(f"{path}-wal")
     if not path.exists():
-        if wal.exists():  # SQLite would delete it, with every commit since the last checkpoint
+        # SQLite would delete a lone WAL, and with it every commit since the last checkpoint.
+        if wal.exists():
             raise Damage(f"it is gone, but {wal.name} is there")
         return
     if path.stat().st_size == 0:
-        raise Damage("it is empty")  # SQLite would take it for a new database
+        # SQLite would take an empty file for a new database.
+        raise Damage("it is empty")
     with open(path, "rb") as head:
         if head.read(len(SQLITE)) != SQLITE:
             raise Damage("it is not a SQLite database")
@@ -171,25 +177,30 @@ def close_keeping_wal(path: Path, close: Callable[[], None]) -> None:
     with suppress(sqlite3.Error), closing(_open_reader(path)) as reader:
         reader.execute("SELECT count(*) FROM sqlite_master").fetchone()
         close()
-    close()  # also if nothing can be read
+    # The writer must also be closed if the reader has failed.
+    close()
 
 
 def _prepare_writer(dbapi: sqlite3.Connection, path: Path) -> None:
     new = recognise(dbapi)
     (_busy, accepted_frames, _moved) = dbapi.execute("PRAGMA wal_checkpoint").fetchone()
     _refuse_dropped_commits(Path(f"{path}-wal"), accepted_frames)
-    if new:  # must come before WAL and the first table, because it is ignored once the file has a page
+    # This must come before WAL mode and the first table, because it is ignored once the file has a page.
+    if new:
         dbapi.execute("PRAGMA auto_vacuum = INCREMENTAL")
     (mode,) = dbapi.execute("PRAGMA journal_mode = WAL").fetchone()
     if mode != "wal":
         raise Unusable(f"its file system does not support WAL, only journal_mode {mode}")
-    dbapi.execute("PRAGMA synchronous = FULL")  # with NORMAL, clients would get answers before the fsync
-    dbapi.execute("PRAGMA wal_autocheckpoint = 0")  # it hides its errors, so Database does it
+    # With NORMAL, clients would get answers before the fsync.
+    dbapi.execute("PRAGMA synchronous = FULL")
+    # Automatic checkpoints hide their errors, so `Database` makes the checkpoints itself.
+    dbapi.execute("PRAGMA wal_autocheckpoint = 0")
     dbapi.execute("PRAGMA cell_size_check = ON")
     dbapi.execute(f"PRAGMA journal_size_limit = {WAL_KEPT}")
-    # For index_by_key, since a temporary file would need a journal.
+    # `index_by_key` has temporary tables, and in a file they would need a journal.
     dbapi.execute("PRAGMA temp_store = MEMORY")
-    dbapi.execute("PRAGMA cache_size = -16384")  # 16 MiB, because keys come in any order
+    # The cache has 16 MiB, because keys come in any order.
+    dbapi.execute("PRAGMA cache_size = -16384")
 
 
 def reader_engine(path: Path) -> Engine:
@@ -356,9 +367,12 @@ def _migrate(tx: Connection, migrations: str) -> None:
 # the header, which change whenever the log starts over. The last frame of a commit holds the size of the
 # database, all others hold 0.
 
-_HEADER = struct.Struct(">8I")  # magic, format, page size, checkpoint, salt, salt, checksum, checksum
-_FRAME = struct.Struct(">4I8x")  # page, size of the database, salt, salt
-_BIG_ENDIAN = 0x377F0683  # the magic number if checksums use big-endian words; one less for little-endian
+# The header has the magic number, format, page size, checkpoint number, two salts and two checksums.
+_HEADER = struct.Struct(">8I")
+# A frame begins with the page number, the size of the database, and two salts.
+_FRAME = struct.Struct(">4I8x")
+# This is the magic number if checksums use big-endian words. For little-endian words, it is one less.
+_BIG_ENDIAN = 0x377F0683
 
 
 def _refuse_dropped_commits(wal: Path, accepted_frames: int) -> None:
@@ -399,7 +413,8 @@ class WalLength:
     all its locks on the file, also those of SQLite.
     """
 
-    _MX_FRAME_OFFSET = 16  # in the index's header, in the machine's own byte order
+    # The length is at this offset in the header of the -shm file, in the machine's own byte order.
+    _MX_FRAME_OFFSET = 16
 
     def __init__(self, database: Path) -> None:
         self._index = open(f"{database}-shm", "rb", buffering=0)  # noqa: SIM115 — see above

@@ -74,11 +74,13 @@ class Cut:
         with _explained():
             for table in _OF_THE_STATE:
                 self._source.exec_driver_sql(f"INSERT INTO leaving.{table} SELECT * FROM main.{table}")
-            unfinished = "DELETE FROM leaving.history WHERE mod_revision > ?"  # see node.journal
+            # A long command may be only partly written (see `node.journal`).
+            unfinished = "DELETE FROM leaving.history WHERE mod_revision > ?"
             self._source.exec_driver_sql(unfinished, (self._row.revision,))
             self._source.commit()
             driver(self._source).execute("DETACH leaving")
-            self._make(("trigger",))  # last, because they must not fire for the copied rows
+            # Triggers are created last, because they must not fire for the copied rows.
+            self._make(("trigger",))
             engine = open_sqlite.private_engine(self._target)
             with engine.begin() as tx:
                 meta.create(tx, meta.with_state_of(meta.NEW, replace(self._row, **meta.base_columns(name))))
