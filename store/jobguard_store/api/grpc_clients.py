@@ -23,14 +23,17 @@ from typing import Any
 
 log = logging.getLogger("jobguard_store.api")
 
-PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"  # the first bytes of a client that speaks HTTP/2
+# A client that speaks HTTP/2 sends these bytes first.
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 NOT_INSTALLED = b"this node of the store cannot speak gRPC: install jobguard's extra [grpc] in its venv"
 NOT_STARTED = b"this node of the store cannot start its gRPC process: see its log"
 
-GRPC_SOCKET = "grpc.sock"  # where the process serves the node
-API_SOCKET = "api.sock"  # where the node serves the process
-START_S = 30.0  # on a busy host; usually it takes half a second
+# The gRPC process listens on the first socket, and the node on the second.
+GRPC_SOCKET = "grpc.sock"
+API_SOCKET = "api.sock"
+# A start usually takes half a second, but much longer on a busy host.
+START_S = 30.0
 START_AGAIN_S = 5.0
 STOP_S = 2.0
 SOCKET_PATH_BYTES_MAX = 100
@@ -41,7 +44,8 @@ class Relay(asyncio.Protocol):
 
     def __init__(self, lost: Callable[[Exception | None], None], received: bytes = b"") -> None:
         self._lost = lost
-        self.received = received  # before there was another transport
+        # These bytes arrived before the other transport was known.
+        self.received = received
         self._other: asyncio.Transport | None = None
 
     def pass_on_to(self, other: asyncio.Transport) -> None:
@@ -129,7 +133,8 @@ class GrpcProcess:
                 await self._start()
             try:
                 return await self._open(protocol)
-            except (ConnectionRefusedError, FileNotFoundError):  # it is ending, or its socket was deleted
+            # The process is ending, or its socket was deleted.
+            except (ConnectionRefusedError, FileNotFoundError):
                 await self._start()
                 return await self._open(protocol)
 
@@ -188,12 +193,14 @@ class GrpcProcess:
 
 def _listener(folder: Path, name: str) -> socket.socket:
     """Bind a Unix socket that only this user can open. Raises OSError."""
-    (folder / name).unlink(missing_ok=True)  # a node that was killed leaves it behind
+    # A node that was killed leaves its socket behind.
+    (folder / name).unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
     try:
         with _short_path(folder, name) as path:
             listener.bind(path)
-        (folder / name).chmod(0o600)  # before it listens
+        # Restrict the socket before it listens.
+        (folder / name).chmod(0o600)
     except OSError:
         listener.close()
         raise
@@ -202,7 +209,7 @@ def _listener(folder: Path, name: str) -> socket.socket:
 
 @contextmanager
 def _short_path(folder: Path, name: str) -> Iterator[str]:
-    """Yield a path to a socket that is short enough for the kernel, however long that of its folder is."""
+    """Yield a path to a socket that is short enough for the kernel, even if the folder's path is long."""
     path = str(folder / name)
     if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
         yield path
@@ -221,7 +228,8 @@ def _short_path(folder: Path, name: str) -> Iterator[str]:
 
 # A frame of HTTP/2 (RFC 9113) has a head with the payload's length, type, flags and stream; then the payload.
 _HEAD = struct.Struct(">BHBBL")
-_PAYLOAD_BYTES_MAX = 1 << 14  # the limit of HTTP/2 where no other has been agreed on
+# This is HTTP/2's default limit.
+_PAYLOAD_BYTES_MAX = 1 << 14
 _HEADERS, _RST_STREAM, _SETTINGS, _PING = 1, 3, 4, 6
 _ACK = _END_STREAM = 1
 _END_HEADERS = 4
@@ -239,9 +247,8 @@ def _header(name: bytes, value: bytes) -> bytes:
 
 
 _REFUSED = (
-    b"\x88"  # :status 200, which gRPC uses for errors too
-    + _header(b"content-type", b"application/grpc")
-    + _header(b"grpc-status", b"12")
+    # This byte means ":status 200", which gRPC uses for errors too.
+    b"\x88" + _header(b"content-type", b"application/grpc") + _header(b"grpc-status", b"12")
 )
 
 
@@ -257,7 +264,8 @@ class _Refusal(asyncio.Protocol):
     def __init__(self, transport: asyncio.Transport, replaced: asyncio.Protocol, reason: bytes) -> None:
         self._transport = transport
         self._refused = _REFUSED + _header(b"grpc-message", reason)
-        self._replaced = replaced  # the protocol for HTTP/1.1, which had the connection before
+        # This is the protocol for HTTP/1.1, which had the connection before.
+        self._replaced = replaced
         self._unread = b""
         self._speaks_grpc = False
         transport.write(_frame(_SETTINGS, 0, 0))
@@ -267,7 +275,8 @@ class _Refusal(asyncio.Protocol):
         self._transport.write(b"".join(self._answers()))
 
     def pause_writing(self) -> None:
-        self._transport.abort()  # the client does not read the answers to its calls
+        # The client does not read the answers to its calls.
+        self._transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._replaced.connection_lost(exc)
@@ -289,7 +298,7 @@ class _Refusal(asyncio.Protocol):
 
     def _answer(self, kind: int, flags: int, stream: int, payload: bytes) -> bytes:
         if kind == _HEADERS:
-            # Later calls may refer to the value by its index in a table, and we keep no such table.
+            # Remember this, because later calls may name the header by its index in a table that we lack.
             self._speaks_grpc = self._speaks_grpc or any(value in payload for value in _GRPC)
             if self._speaks_grpc:
                 return _frame(_HEADERS, _END_HEADERS | _END_STREAM, stream, self._refused)

@@ -134,7 +134,8 @@ class Exchange:
 
     async def end(self) -> None:
         if not self.started:
-            await self._start(200, [JSON])  # as in etcd, without gRPC metadata if there was no message
+            # As in etcd, a stream without any message has no gRPC metadata.
+            await self._start(200, [JSON])
         await self._send({"type": "http.response.body", "body": b""})
 
     async def refuse(self, error: ApiError) -> None:
@@ -162,7 +163,8 @@ async def unless(failure: Coroutine[Any, Any, NoReturn], work: Coroutine[Any, An
         await asyncio.wait(tasks)
         for task in tasks:
             if not task.cancelled():
-                task.exception()  # retrieve it, or the loop would report it as unhandled
+                # Retrieve the error, or the loop would report it as unhandled.
+                task.exception()
 
 
 # --- errors -------------------------------------------------------------------------------------------------
@@ -214,7 +216,8 @@ def decode(body: bytes, kind: type[R]) -> R:
     try:
         request = wire.decode_request(body, kind)
         if b"\\u" in body:
-            wire.encode(request)  # half a surrogate pair passes the parser, but could never be written again
+            # Half a surrogate pair passes the parser, but could never be encoded again.
+            wire.encode(request)
     except (msgspec.DecodeError, UnicodeEncodeError) as error:
         raise InvalidRequest(str(error)) from None
     return request
@@ -239,8 +242,9 @@ class JsonSplitter:
     """Splits a stream of bytes into JSON objects. It scans each byte once, however small the parts are."""
 
     def __init__(self) -> None:
-        self.rest = bytearray()  # an incomplete object, or garbage
-        self._seen = 0  # bytes of `rest` that have been scanned
+        # `rest` holds an incomplete object, or garbage. Its first `_seen` bytes have been scanned.
+        self.rest = bytearray()
+        self._seen = 0
         self._depth = 0
         self._in_string = False
 

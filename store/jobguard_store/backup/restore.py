@@ -243,7 +243,8 @@ def _opened(data_dir: Path) -> Iterator[tuple[Database, Loaded]]:
         with explained(base):
             loaded = database.load()
             with closing(database.inspection()) as inspection:
-                inspection.walk()  # check all of it now, because the new cluster will have no other copy
+                # Check the whole file now, because the new cluster will have no other copy.
+                inspection.walk()
             if loaded.identity is None:
                 raise StartupError(f"{data_dir} holds a member that never was in a cluster.")
             if (level := _configurations(loaded)[-1].level) > LEVEL:

@@ -164,7 +164,8 @@ class BackupSchedule:
 
     def _make_room(self, folder: Path, size_bytes: int) -> None:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._delete_oldest(folder, keep=self._config.backup_count)  # the count may have been lowered
+        # The operator may have lowered the count since the last backup.
+        self._delete_oldest(folder, keep=self._config.backup_count)
         needed = COPIES_OF_ROOM * size_bytes + MARGIN_BYTES
         if shutil.disk_usage(folder).free < needed:
             raise OSError(f"less than {needed >> 20} MiB are free; make room, or lower --backup-count")

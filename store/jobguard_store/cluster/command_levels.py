@@ -25,7 +25,10 @@ from jobguard_store.raft.next_configuration import ChangeRefused, RaiseLevel
 
 
 class CommandLevels:
-    """The cluster's command level, which says what log commands all members can read."""
+    """The cluster's command level, which says what log commands all members can read.
+
+    `level_of_peer` returns None for a peer that is not connected.
+    """
 
     def __init__(
         self,
@@ -34,7 +37,7 @@ class CommandLevels:
         members: Members,
         *,
         own_level: int,
-        level_of_peer: Callable[[int], int | None],  # None if it is not connected
+        level_of_peer: Callable[[int], int | None],
         timeout_s: float,
         pause_s: float,
     ) -> None:
@@ -75,7 +78,8 @@ class CommandLevels:
         Raises NotAllKnow with the names of members that are too old or not connected. If there are none, but
         the level was not raised in time, raises NoLeader.
         """
-        waited_s = 0.0  # not by a clock, because no message can arrive while this process is paused
+        # Count the pauses and read no clock, because no message can arrive while this process is frozen.
+        waited_s = 0.0
         while self.reached < level:
             if older := self._names(lambda known: known is not None and known < level):
                 raise NotAllKnow(*older)

@@ -48,9 +48,9 @@ log = logging.getLogger("jobguard_store.transport")
 FRAME = struct.Struct(">IB")
 LENGTH = struct.Struct(">I")
 FRAME_BYTES_MAX = 64 << 20
-# Before a peer has introduced itself: enough for a Hello, and too little to fill our memory.
+# This limit holds until a peer has introduced itself. It fits a Hello, but cannot fill our memory.
 INTRODUCTION_BYTES_MAX = 64 << 10
-# The queue for a peer that does not read. Raft has far fewer bytes in flight.
+# This limits the queue for a peer that does not read. Raft has far fewer bytes in flight.
 QUEUED_BYTES_MAX = 32 << 20
 HANDSHAKE_S = 5.0
 BACKOFF_S_MIN = 0.05
@@ -62,7 +62,8 @@ UNACKNOWLEDGED_MS_MAX = 5000
 # time.
 KEEPALIVE_S = (("TCP_KEEPIDLE", UNACKNOWLEDGED_MS_MAX // 1000), ("TCP_KEEPINTVL", 1))
 
-UNREACHABLE = Unwelcome(reason="it is not reachable")  # never logged, because peers start and stop
+# This refusal is never logged, because it is normal for peers to start and stop.
+UNREACHABLE = Unwelcome(reason="it is not reachable")
 
 
 def _tls_failure(error: ssl.SSLError) -> Unwelcome:
@@ -86,9 +87,11 @@ class Frames(asyncio.Protocol):
     def __init__(self) -> None:
         self.stream: asyncio.Transport | None = None
         self.frame_bytes_max = INTRODUCTION_BYTES_MAX
-        self.traffic = Traffic()  # replaced by the peer's once it is known
+        # Once the peer is known, its own counts replace these.
+        self.traffic = Traffic()
         self._chunks: list[bytes] = []
-        self._missing = 0  # bytes that the incomplete frame needs at least
+        # The incomplete frame needs at least so many more bytes.
+        self._missing = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.stream = cast(asyncio.Transport, transport)
@@ -120,7 +123,8 @@ class Frames(asyncio.Protocol):
             stop = start + LENGTH.size + length
             if stop > end:
                 self._missing = stop - end
-                return data[start:]  # seldom, because received data usually ends with a whole frame
+                # This copy is rare, because received data usually ends with a whole frame.
+                return data[start:]
             self.message_received(decode_frame(code, view[start + FRAME.size : stop]))
             if self.stream is not None and self.stream.is_closing():
                 return b""
@@ -142,7 +146,8 @@ def encode_frame(message: object) -> bytes:
 
 
 def write_frame(stream: asyncio.WriteTransport | asyncio.StreamWriter, message: object) -> None:
-    if stream.is_closing():  # uvloop would raise a RuntimeError
+    # Writing to a closing stream would make uvloop raise a RuntimeError.
+    if stream.is_closing():
         raise ConnectionResetError("the peer closed the connection")
     stream.write(encode_frame(message))
 
@@ -175,7 +180,7 @@ def close_when_unacknowledged(stream: asyncio.BaseTransport) -> None:
         return
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (("TCP_USER_TIMEOUT", UNACKNOWLEDGED_MS_MAX), *KEEPALIVE_S):
-        if (option := getattr(socket, name, None)) is not None:  # some systems lack it
+        if (option := getattr(socket, name, None)) is not None:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
@@ -371,7 +376,8 @@ class Peer:
             self._transport.outbound_welcomed(self)
             await connection.lost
         finally:
-            connection.close()  # even if the peer's kernel accepted it and its process never answered
+            # The connection is also open if the peer's kernel accepted it, but its process never answered.
+            connection.close()
         self._stream = None
         self._transport.outbound_lost(self)
         return True
@@ -389,7 +395,8 @@ class Peer:
                 return await connection.welcomed
         except ssl.SSLError as error:
             return _tls_failure(error)
-        except (OSError, TimeoutError, ValueError, TypeError):  # the last two for an impossible host name
+        # An impossible host name raises ValueError or TypeError.
+        except (OSError, TimeoutError, ValueError, TypeError):
             return UNREACHABLE
 
     def _refused(self, refusal: Unwelcome) -> None:
@@ -402,13 +409,18 @@ class Peer:
             self._transport.on_failed(StartupError(refusal.reason))
 
     def _log(self, reason: str) -> None:
-        if reason != self._last_reason:  # or the same line would be logged each second
+        # Without this check, the same line would be logged each second.
+        if reason != self._last_reason:
             self._last_reason = reason
             log.warning("no connection to member %x: %s", self.id, reason)
 
 
 class Transport:
-    """This node's connections to its peers, including new members that its log does not name yet."""
+    """This node's connections to its peers, including new members that its log does not name yet.
+
+    `required_level` returns the level of log commands that a peer must be able to read. `on_founder` gets the
+    `founder` of each RosterRequest.
+    """
 
     def __init__(
         self,
@@ -419,8 +431,8 @@ class Transport:
         on_reachable: Callable[[int], None],
         on_expelled: Callable[[str], None],
         on_failed: Callable[[BaseException], None],
-        required_level: Callable[[], int],  # of log commands that a peer must be able to read
-        on_founder: Callable[[str], None] = lambda _: None,  # gets the `founder` of each RosterRequest
+        required_level: Callable[[], int],
+        on_founder: Callable[[str], None] = lambda _: None,
     ) -> None:
         self.hello = hello
         self.welcome = Welcome(sender=hello.sender, level=hello.level)
@@ -436,7 +448,8 @@ class Transport:
             self._has_cluster.set()
         self._members: Mapping[int, tuple[Address, ...]] = {}
         self._peers: dict[int, Peer] = {}
-        self._moving: dict[int, Peer] = {}  # members that change their address, at the new one
+        # While a member changes its address, this has the connection to the new address.
+        self._moving: dict[int, Peer] = {}
         self._inbound: dict[int, Inbound] = {}
         self.accepted: set[Inbound] = set()
         self._servers: list[asyncio.Server | TlsListener] = []
@@ -515,7 +528,8 @@ class Transport:
         self.on_lost(peer.id)
 
     def _has_moved(self, member: int) -> None:
-        self._peers[member].close()  # a process that hangs at the old address would never close it
+        # A process that hangs at the old address would never close this connection.
+        self._peers[member].close()
         self._peers[member] = self._moving.pop(member)
 
     def close_inbound(self, member: int) -> None:
@@ -549,7 +563,8 @@ class Transport:
             self.on_failed(error)
 
     async def refusal(self, hello: Hello) -> Unwelcome | None:
-        await self._has_cluster.wait()  # a founder may learn the id a moment after its peers
+        # A founder may learn the cluster's id a moment after its peers.
+        await self._has_cluster.wait()
         ours = self.hello
         if hello.cluster_id != ours.cluster_id:
             return Unwelcome(
@@ -588,7 +603,8 @@ class Transport:
             server.close()
         for peer in (*self._peers.values(), *self._moving.values()):
             peer.close()
-        self._inbound.clear()  # so that closing them is not reported as lost peers
+        # Forget the connections first, so that closing them is not reported as the loss of peers.
+        self._inbound.clear()
         for connection in tuple(self.accepted):
             connection.close()
 

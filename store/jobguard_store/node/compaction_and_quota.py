@@ -28,19 +28,21 @@ from jobguard_store.raft.messages import Entry
 
 log = logging.getLogger("jobguard_store.quota")
 
-NOTES = 60  # how many notes of time and revision are kept within the age limit
-SLACK = 10  # a tenth more revisions than may stay gather first, or each write would need a compaction
+# So many notes of time and revision are kept within the age limit.
+NOTES = 60
+# Revisions may exceed their limit by a tenth. Otherwise each write would need a compaction.
+SLACK = 10
 PRESSED_EVERY_S = 1.0
-# Above this part of the quota, history stays only for so long as it would take to write the quota at this
-# speed, in bytes per second, and at most for a minute.
+# A member is crowded once it uses more than CROWDED_AT of its quota. History then stays only for as long as
+# it takes to write the whole quota at FAST_WRITES bytes per second, and at most for CROWDED_S_MAX.
 CROWDED_AT, FAST_WRITES, CROWDED_S_MAX = 0.5, 8 << 20, 60.0
 
-# In bytes, about: what an entry's own objects take besides its data.
+# An entry's own objects take about so many bytes, besides its data.
 ENTRY_WEIGHT = 200
 # The log is held in memory. Above LOG_WEIGHT_MAX it is trimmed to LOG_WEIGHT_KEPT, even if few entries stay.
 LOG_WEIGHT_MAX = 32 << 20
 LOG_WEIGHT_KEPT = 16 << 20
-# For a peer that is catching up, it may be longer. Otherwise the peer would need one snapshot after another.
+# The log may reach this weight while a peer catches up, or the peer would need one snapshot after another.
 LOG_WEIGHT_FOR_PEERS_MAX = 128 << 20
 
 # The alarm is lowered only well below the quota. Otherwise it would come and go with every write.
@@ -53,19 +55,25 @@ class HistoryRetention:
     Only the leader compacts. But every member notes which revision was the newest at which time, because it
     may lead one day. A restart loses these notes, so history may be kept longer than asked, but never
     shorter.
+
+    `age_s` and `revisions` are the two limits, and 0 means no limit. The member is `crowded` while it uses
+    more than CROWDED_AT of its quota.
     """
 
     def __init__(self, age_s: float, revisions: int, crowded_s: float = CROWDED_S_MAX) -> None:
-        self._age_s = age_s  # 0: no limit
-        self._revisions = revisions  # how many may stay; 0: no limit
+        self._age_s = age_s
+        self._revisions = revisions
         self._notes: deque[tuple[float, int]] = deque()
-        self._old = 0  # the newest revision that is known to be too old
+        # This is the newest revision that is known to be too old.
+        self._old = 0
         self._taken = 0
         self._pressed_at = float("-inf")
-        self.crowded = False  # whether this member uses more than CROWDED_AT of its quota
+        self.crowded = False
         self._crowded_s = crowded_s
-        self._recent = (float("-inf"), 0)  # a time within the last `crowded_s`, and its revision
-        self._not_recent = 0  # a revision that is at least `crowded_s` old
+        # `_recent` is a time within the last `crowded_s`, with its revision. The revision `_not_recent` is at
+        # least `crowded_s` old.
+        self._recent = (float("-inf"), 0)
+        self._not_recent = 0
 
     def note(self, now: float, revision: int) -> None:
         if now - self._recent[0] >= self._crowded_s:
@@ -74,7 +82,8 @@ class HistoryRetention:
             return
         if not self._notes or now - self._notes[-1][0] >= self._age_s / NOTES:
             self._notes.append((now, revision))
-        while now - self._notes[0][0] >= self._age_s:  # the newest note is younger, so one always stays
+        # The newest note is younger than the limit, so one note always stays.
+        while now - self._notes[0][0] >= self._age_s:
             self._old = self._notes.popleft()[1]
 
     def take(self, now: float, revision: int, compacted: int, *, pressed: bool) -> int | None:
@@ -110,8 +119,9 @@ class LogTrimming:
 
     def begin(self, base_index: int) -> None:
         self._base = base_index
-        self.weight = 0  # of the applied entries held, in bytes, about
-        self._held: deque[tuple[int, int]] = deque()  # groups of them: last index, weight
+        # `weight` estimates the bytes of the applied entries. `_held` has each group's last index and weight.
+        self.weight = 0
+        self._held: deque[tuple[int, int]] = deque()
 
     def applied(self, entries: Sequence[Entry]) -> None:
         weight = ENTRY_WEIGHT * len(entries) + sum([len(entry.data) for entry in entries])
@@ -160,7 +170,8 @@ class Space:
         )
         self.log = LogTrimming(config.snapshot_count, loaded.base.index, applied)
         self.sizes = opened.database.sizes()
-        self.used = max(self.sizes.in_use - self.log.weight, 0)  # the bytes that count against the quota
+        # These bytes count against the quota.
+        self.used = max(self.sizes.in_use - self.log.weight, 0)
         self._database = opened.database
         self._machine = loaded.machine
         self._raft = raft
@@ -197,7 +208,8 @@ class Space:
             return
         self._proposing = True
         try:
-            with contextlib.suppress(StoreError, OutcomeUnknown):  # the next measurement tries again
+            # If the proposal fails, the next measurement tries again.
+            with contextlib.suppress(StoreError, OutcomeUnknown):
                 await self._propose(change)
                 log.warning(
                     "%s: %d bytes are in use, the quota is %d", type(change).__name__, in_use, self._quota
@@ -206,7 +218,8 @@ class Space:
             self._proposing = False
 
     def _alarm_change(self, in_use: int) -> RaiseAlarm | LowerAlarm | None:
-        by_hand = self._machine.alarms.get(self._alarm)  # None if the alarm is off
+        # `by_hand` is None if the alarm is off.
+        by_hand = self._machine.alarms.get(self._alarm)
         if by_hand is None and 0 < self._quota < in_use:
             return RaiseAlarm(*self._alarm)
         if by_hand is False and (not self._quota or in_use < LOWERED_AT * self._quota):

@@ -13,16 +13,20 @@ from jobguard_store.errors import ServerStopped
 
 
 class Rounds:
-    """Calls `one_round` once for all events that come in one pass of the event loop."""
+    """Calls `one_round` once for all events that come in one pass of the event loop.
+
+    `on_failed` must make sure that the member sends and writes nothing more. Once `ended` is true, no round
+    begins. `failure` gets the error that has to end the process.
+    """
 
     def __init__(self, one_round: Callable[[], None], *, on_failed: Callable[[], None]) -> None:
         self._one_round = one_round
-        self._on_failed = on_failed  # makes sure that the member sends and writes nothing more
+        self._on_failed = on_failed
         self._loop = asyncio.get_running_loop()
         self._due = False
         self._background: set[asyncio.Task[None]] = set()
-        self.ended = False  # no round begins any more
-        self.failure: asyncio.Future[BaseException] = self._loop.create_future()  # has to end the process
+        self.ended = False
+        self.failure: asyncio.Future[BaseException] = self._loop.create_future()
 
     def schedule(self) -> None:
         if not self._due:
@@ -30,7 +34,7 @@ class Rounds:
             self._loop.call_soon(self._begin)
 
     def handle(self, event: Callable[..., None], *arguments: Any) -> None:
-        """Call `event`, and schedule a round, which does what follows from it."""
+        """Call `event`, and schedule a round to carry out its consequences."""
         if not self.ended:
             self._run(event, *arguments)
             self.schedule()

@@ -40,13 +40,19 @@ from jobguard_store.raft.voters import index_on_quorum, is_quorum
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """How much a leader sends at once, and how many entries a node applies at once."""
+    """How much a leader sends at once, and how many entries a node applies at once.
 
-    append_bytes: int = 1024 * 1024  # data in one AppendEntries
-    append_entries: int = 4096  # entries in one AppendEntries, because adding up their sizes takes time
-    in_flight: int = 128  # unanswered appends to one peer, which bounds the memory that a silent peer costs
-    in_flight_bytes: int = 8 * 1024 * 1024  # data in those appends; the last one may exceed it
-    committed: int = 1024  # entries in one Ready, so that a long replay leaves the node time for its peers
+    One AppendEntries has at most `append_bytes` of data, and at most `append_entries` entries, because adding
+    up their sizes takes time. One peer has at most `in_flight` unanswered appends, which bounds the memory
+    that a silent peer costs. Only the last of these appends may take their data beyond `in_flight_bytes`. One
+    Ready has at most `committed` entries to apply, so that a long replay leaves the node time for its peers.
+    """
+
+    append_bytes: int = 1024 * 1024
+    append_entries: int = 4096
+    in_flight: int = 128
+    in_flight_bytes: int = 8 * 1024 * 1024
+    committed: int = 1024
 
 
 LIMITS = Limits()
@@ -57,24 +63,34 @@ class TransferRefused(Exception):
 
 
 class PeerState(Enum):
-    PROBE = "probe"  # it is not known how far the logs are equal: send one append, and wait for the answer
-    REPLICATE = "replicate"  # that is known: send appends without waiting, up to a limit of unanswered ones
-    SNAPSHOT = "snapshot"  # the peer needs entries that the leader no longer holds, so it gets a snapshot
+    # The leader does not know how far the logs are equal. It sends one append, and waits for the answer.
+    PROBE = "probe"
+    # The leader knows how far the logs are equal. It sends appends without waiting, up to a limit.
+    REPLICATE = "replicate"
+    # The peer needs entries that the leader no longer holds, so it gets a snapshot.
+    SNAPSHOT = "snapshot"
 
 
 class PeerProgress:
-    """Which entries one peer holds, which are on their way, and what may follow. It sends nothing itself."""
+    """Which entries one peer holds, which are on their way, and what may follow. It sends nothing itself.
+
+    Up to `match`, the peer's log equals ours and is on its disk. The next append begins at `next_index`.
+    `known_commit` is the commit index that the peer knows, or will know if no message is lost. `silent_ticks`
+    counts the ticks since its last answer in this term.
+    """
 
     def __init__(self, next_index: int, in_flight_max: int, in_flight_bytes_max: int) -> None:
         self._in_flight_max = in_flight_max
         self._in_flight_bytes_max = in_flight_bytes_max
         self.state = PeerState.PROBE
-        self.match = 0  # up to here the peer's log equals ours, and is on its disk
-        self.next_index = next_index  # the first entry of the next append
-        self.known_commit = 0  # the commit index it knows, or will know if no message is lost
-        self.silent_ticks = 0  # since its last answer in this term
-        self._waits = False  # PROBE: an append was sent, and the peer has not answered since
-        self._in_flight: deque[tuple[int, int]] = deque()  # REPLICATE: last index and size of each append
+        self.match = 0
+        self.next_index = next_index
+        self.known_commit = 0
+        self.silent_ticks = 0
+        # In the state PROBE, this says that an append was sent, and the peer has not answered since.
+        self._waits = False
+        # In the state REPLICATE, this has the last index and the size of each unanswered append.
+        self._in_flight: deque[tuple[int, int]] = deque()
         self._in_flight_bytes = 0
 
     @property
@@ -118,7 +134,8 @@ class PeerProgress:
         """
         self.silent_ticks = 0
         if match < self.match:
-            return False  # an old answer that arrived late
+            # This is an old answer that arrived late.
+            return False
         news = match > self.match or self.state is PeerState.PROBE
         self.match = match
         if self.state is PeerState.PROBE or (self.state is PeerState.SNAPSHOT and match >= base_index):
@@ -182,11 +199,15 @@ class Leadership:
         self._offers: list[SnapshotOffer] = []
         self.progress: dict[int, PeerProgress] = {}
         self.transfer_target: int | None = None
-        self._transfer_ticks = 0  # how long the target still has to win
-        self._timeout_now_sent = False  # to the target, because it holds the whole log
-        self._removed: dict[int, int] = {}  # peers that still hear from us, and the entry that removed them
-        self._commits = (log.last_index, log.last_index)  # the commit index one tick and two ticks ago
-        self._awaited = (log.last_index, 0)  # an entry that our disk must store, and the ticks it has taken
+        # The target has so many ticks left to win. It is sent a TimeoutNow once it holds the whole log.
+        self._transfer_ticks = 0
+        self._timeout_now_sent = False
+        # Removed peers that still get messages map to the index of the entry that removed them.
+        self._removed: dict[int, int] = {}
+        # These are the commit indexes of one tick and of two ticks ago.
+        self._commits = (log.last_index, log.last_index)
+        # This is an entry that our disk must store, and the number of ticks that it has taken so far.
+        self._awaited = (log.last_index, 0)
         self._voters: tuple[int, ...] = ()
         self._follow_configuration(log.configuration, log.last_index + 1)
         # Entries of earlier terms commit only together with one of our own (5.4.2). Until then we do not know
@@ -196,7 +217,8 @@ class Leadership:
     def append(self, kind: EntryKind, data: Sequence[bytes]) -> EntryId:
         first = self._log.last_index + 1
         self._log.extend(list(map(Entry, count(first), repeat(self._term), repeat(kind), data)))
-        self.may_send = True  # a peer may lack something that can be sent now
+        # `may_send` says that some peer may lack something that can be sent now.
+        self.may_send = True
         return EntryId(self._term, first)
 
     # -- Handing over
@@ -268,7 +290,8 @@ class Leadership:
         if then.voters == self._voters:
             return
         if len(self._voters) == 1 and isinstance(change, AddVoter):
-            return  # a cluster of one cannot grow otherwise; the operator knows that the second must start
+            # A cluster of one cannot grow otherwise. The operator knows that the second voter must start.
+            return
         if not is_quorum(self._in_touch(), then.voters):
             raise ChangeRefused(MembershipRefusal.QUORUM_AT_RISK)
 
@@ -309,7 +332,8 @@ class Leadership:
     def send_heartbeats(self, commit_index: int) -> None:
         context = self._reads.context
         for peer, progress in self.progress.items():
-            # Never beyond what the peer acknowledged: there its log may hold another leader's entries.
+            # Commit no further than the peer has acknowledged. Beyond that, it may hold another leader's
+            # entries.
             commit = min(progress.match, commit_index)
             self._send(
                 Heartbeat(sender=self._node_id, to=peer, term=self._term, commit=commit, context=context)
@@ -388,7 +412,8 @@ class Leadership:
         self._reads.confirm(reply.sender, reply.context)
         if progress.match < self._log.last_index:
             if progress.state is PeerState.REPLICATE and progress.next_index <= self._log.base.index:
-                progress.probe()  # the next entry it needs was compacted away
+                # The next entry that the peer needs was compacted away.
+                progress.probe()
             elif progress.state is PeerState.REPLICATE or progress.next_index > self._log.last_index:
                 # The last appends, or a snapshot, may have been lost without any later message to reveal it.
                 # An empty append finds out.

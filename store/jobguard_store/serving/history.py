@@ -35,17 +35,20 @@ from jobguard_store.storage.history import Changes, Hash
 T = TypeVar("T")
 READERS = 2
 
-# In bytes, about. RECENT_WEIGHT is enough for every watch that a broken connection interrupts.
+# Weights are estimates in bytes. RECENT_WEIGHT is enough to resume a watch after a broken connection.
 EVENT_WEIGHT = 200
 RECENT_WEIGHT = 8 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Interest:
-    """The keys that a watcher wants, and whether it wants puts, deletes or both."""
+    """The keys that a watcher wants, and whether it wants puts, deletes or both.
+
+    An empty `range_end` means only `key`. A zero byte means all keys from `key` on.
+    """
 
     key: bytes
-    range_end: bytes = b""  # empty for one key, a zero byte for all keys from `key` on
+    range_end: bytes = b""
     prev_kv: bool = False
     no_put: bool = False
     no_delete: bool = False
@@ -79,6 +82,8 @@ class RecentEvents:
 
     Searches of the file use an index, which is written a little later than the events. An event stays in
     memory at least until it is in the index. So each event can be found here, in the file, or in both.
+
+    The index has all revisions up to `_indexed`, and memory has all from `first` on.
     """
 
     def __init__(self, revision: int) -> None:
@@ -88,8 +93,8 @@ class RecentEvents:
     def restart(self, revision: int) -> None:
         self._revisions.clear()
         self._weight = 0
-        self._indexed = revision  # the file's index has everything up to here
-        self.first = revision + 1  # everything from here on is in memory
+        self._indexed = revision
+        self.first = revision + 1
 
     def append(self, revision: int, events: Sequence[ChangeEvent], weight: int) -> None:
         self._revisions.append((revision, events, weight))
@@ -117,7 +122,8 @@ class RecentEvents:
     def since(self, revision: int) -> list[tuple[int, Sequence[ChangeEvent]]]:
         assert revision >= self.first
         newest: list[tuple[int, Sequence[ChangeEvent]]] = []
-        for each in reversed(self._revisions):  # from the end, because a reader usually lacks only a few
+        # Search from the end, because a reader usually lacks only a few revisions.
+        for each in reversed(self._revisions):
             if each[0] < revision:
                 break
             newest.append(each[:2])
@@ -155,7 +161,8 @@ class History:
         return changes
 
     async def range(self, wanted: HistoricRange) -> RangeResult:
-        # Taken before the file is read. What is indexed meanwhile is then found twice, which does no harm.
+        # Take these events before the file is read. Any that are indexed meanwhile are then found twice,
+        # which does no harm.
         unindexed = self.recent.unindexed(wanted.at)
         result = await self._read(lambda: self._database.range_at(wanted, unindexed))
         if wanted.at < self._machine.compact_revision:

@@ -35,22 +35,25 @@ class ReadRound:
 
 
 class Reads:
-    """The reads that wait at this node. If it leads, also the followers' questions about reads and leases."""
+    """The reads that wait at this node. If it leads, also the followers' questions about reads and leases.
+
+    `slow` counts the reads that timed out, and `failed` those that found no leader to ask.
+    """
 
     def __init__(self, limits: RequestLimits) -> None:
         self._loop = asyncio.get_running_loop()
         self._limits = limits
         self._futures: list[asyncio.Future[None]] = []
         self._asks: list[Ask] = []
-        self._unanswered: set[Ask] = set()  # these, and those of all rounds
-        self._rounds: deque[ReadRound] = deque()  # not confirmed yet
-        self._unapplied: list[
-            tuple[int, int, ReadRound]
-        ] = []  # confirmed for an index, and not applied up to it
+        # This has the questions in `_asks`, and those of all rounds.
+        self._unanswered: set[Ask] = set()
+        # A round waits in `_rounds` until it is confirmed, and in `_unapplied` until its index is applied.
+        self._rounds: deque[ReadRound] = deque()
+        self._unapplied: list[tuple[int, int, ReadRound]] = []
         self._by_age: deque[tuple[float, asyncio.Future[None]]] = deque()
         self._numbers = numbers(limits.boot)
-        self.slow = 0  # timed out
-        self.failed = 0  # no leader to ask
+        self.slow = 0
+        self.failed = 0
 
     def wait(self, now: float) -> asyncio.Future[None]:
         """Add a read. The future ends as soon as the read may go ahead."""
@@ -118,7 +121,8 @@ class Reads:
         for round_ in self._rounds:
             round_.age += 1
         if not leading and self._rounds and self._rounds[0].age >= ROUND_TICKS_MAX:
-            self.leader_changed()  # perhaps it has not, but asking again does no harm
+            # The leader may be the same, but asking again does no harm.
+            self.leader_changed()
         while self._by_age:
             since, future = self._by_age[0]
             if not future.done():

@@ -36,7 +36,8 @@ from jobguard_store.machine.commands import ANONYMOUS, Caller, Command, Origin, 
 if TYPE_CHECKING:
     from jobguard_store.machine.results import Applied
 
-QUEUED = 0  # in place of a term: sent to no leader
+# A command has this in place of its leader's term until it is sent to a leader.
+QUEUED = 0
 WAITING_MAX = 5000  # as in etcd
 WAITING_BYTES_MAX = 64 << 20
 
@@ -47,7 +48,7 @@ class Proposal:
     data: bytes
     since: float
     future: asyncio.Future[Applied]
-    term: int = QUEUED  # of the leader that it was sent to
+    term: int = QUEUED
 
 
 class Proposals:
@@ -64,7 +65,8 @@ class Proposals:
         self._queued: list[Proposal] = []
         self._rejected: list[Proposal] = []
         self._by_age: deque[Proposal] = deque()
-        self.failed = 0  # how many ended without the machine's result
+        # This counts the commands that ended without a result from the state machine.
+        self.failed = 0
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -157,7 +159,8 @@ class Proposals:
 
     def stop(self) -> None:
         for proposal in tuple(self._waiting.values()):
-            unsent = proposal.term == QUEUED  # any other command may still be committed
+            # A command that was sent may still be committed.
+            unsent = proposal.term == QUEUED
             self._fail(proposal, ServerStopped() if unsent else RequestTimedOut())
         self._queued, self._rejected = [], []
 

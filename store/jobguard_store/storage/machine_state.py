@@ -260,7 +260,8 @@ def _load_auth(tx: Connection) -> Auth:
     except (msgspec.DecodeError, TypeError) as error:
         raise Damage(f"its users or roles cannot be read ({error})") from None
     if not whole:
-        if named or given:  # otherwise the store would be open to everyone
+        # Taking the missing row for "authentication is off" would open the store to everyone.
+        if named or given:
             raise Damage("it has users or roles, but does not say whether authentication is on")
         return Auth()
     [(_, enabled, revision)] = whole

@@ -329,7 +329,8 @@ def upgrade(tx: Connection) -> bool:
         raise Newer(f"schema {found}, this build knows {known[-1]}")
     if found != known[-1]:
         if not new:
-            check(tx)  # before the migration, which would copy damaged rows into sound pages
+            # Check first, because the migration would copy damaged rows into sound pages.
+            check(tx)
         _migrate(tx, str(migrations))
     return new
 

@@ -73,7 +73,8 @@ live = Table(
     "live",
     metadata,
     Column("key", LargeBinary, primary_key=True),
-    Column("value", LargeBinary),  # null if it is long, because history has it
+    # A long value is null here, and is read from `history`.
+    Column("value", LargeBinary),
     Column("create_revision", Integer, nullable=False),
     Column("mod_revision", Integer, nullable=False),
     Column("version", Integer, nullable=False),
@@ -139,7 +140,8 @@ meta = Table(
     "meta",
     metadata,
     Column("id", Integer, primary_key=True, autoincrement=False),
-    # This node's identity, after its first start. Ids are unsigned 64-bit numbers, which SQLite lacks: hex.
+    # These hold the node's identity after its first start. Ids are in hex, because SQLite lacks unsigned
+    # integers.
     Column("cluster_id", Text),
     Column("member_id", Text),
     Column("name", Text),
@@ -203,7 +205,8 @@ def transaction(connection: Connection) -> Iterator[None]:
         yield
         beneath.commit()
     except BaseException:
-        beneath.rollback()  # does nothing if the error has ended the transaction
+        # This does nothing if the error has already ended the transaction.
+        beneath.rollback()
         raise
 
 
