@@ -116,7 +116,8 @@ _MODULE = {name: f"jobguard.{module}" for module, names in _HOME.items() for nam
 
 
 def __getattr__(name: str) -> object:
-    if name == "client":  # the module itself, which can be called, since importing it sets this name
+    # Return the module, which can be called. Importing it would bind this name to the module anyway.
+    if name == "client":
         return import_module("jobguard.client")
     if name in _MODULE:
         return getattr(import_module(_MODULE[name]), name)

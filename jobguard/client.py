@@ -199,7 +199,8 @@ class Client(EtcdClient):
         skipped; with `wait`, it waits instead. With `stand_by` False, the other hosts do not wait. A run
         that fails is tried `tries` times in all.
         """
-        from jobguard.once import Once  # here, because workers and programs that only take locks start faster
+        # The import is late, so that workers and programs that only take locks start faster.
+        from jobguard.once import Once
 
         return Once(
             self,
@@ -248,7 +249,8 @@ class Client(EtcdClient):
 
 
 def _warn_if_ignored(name: str, used: str) -> None:
-    if variable(name) not in (None, used):  # the value stays out of the log, because it may have a password
+    # The variable's value stays out of the log, because it may have a password.
+    if variable(name) not in (None, used):
         log.warning(
             "jobguard.Client() ignores %s, and uses %r. Write jobguard.client() to use your settings, or "
             "jobguard.Client(%r) to stay there",

@@ -31,7 +31,8 @@ class Config(MutableMapping[str, Any]):
     def __init__(self, prefix: str, client: Client | None = None) -> None:
         self.prefix = trimmed_prefix(prefix)
         self._given_client = client
-        self._mirrors: dict[str, Mirror] = {}  # by their key prefix, which depends on the client's namespace
+        # Mirrors are kept by their key prefix, which depends on the client's namespace.
+        self._mirrors: dict[str, Mirror] = {}
 
     def __repr__(self) -> str:
         return f"Config({self.prefix!r})"

@@ -38,10 +38,13 @@ class Election(Block):
         self._root = root(client, "election", name)
         self._pid = os.getpid()
         self._campaigning = Mutex()
-        self._resigned = False  # not an Event, whose lock could stop a signal handler that resigns
-        self._waiting: Place | None = None  # the place in the queue during a campaign
-        self._elected: Place | None = None  # the place that leads
-        self._former: list[str] = []  # earlier keys of this candidate that may still be in the queue
+        # This is no Event, because an Event's lock could block a signal handler that resigns.
+        self._resigned = False
+        # The candidate's place in the queue is `_waiting` during a campaign, and `_elected` once it leads.
+        self._waiting: Place | None = None
+        self._elected: Place | None = None
+        # These earlier keys of the candidate may still be in the queue.
+        self._former: list[str] = []
 
     def _enter(self, wait: Wait) -> None:
         if not self._campaign("", None, wait) or (place := self._elected) is None:
@@ -80,7 +83,8 @@ class Election(Block):
             refuse_endless_wait(self._client, "election", self.name, owner=wait.owner)
         self._resigned = False
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        leave_block(self._elected)  # that leadership has ended
+        # Any earlier leadership has ended.
+        leave_block(self._elected)
         self._elected = None
         contender = Contender.ours("election", self.name, value)
         place = Place.enter(self._client, self._root, contender, self.ttl, former=self._former)
@@ -93,7 +97,8 @@ class Election(Block):
                 if not self._resigned:
                     self._watch_over(place.session)
                     return True
-                self._elected = None  # resign() was called in between, perhaps before it could see the place
+                # resign() was called in between, perhaps before it could see the place.
+                self._elected = None
         except BaseException:
             place.discard()
             raise
@@ -181,7 +186,8 @@ class Election(Block):
             before = _token_and_value(seat)
             while _token_and_value(seat) == before:
                 with (
-                    suppress(Compacted),  # changes may have been missed, so read the leader again
+                    # After a compaction, changes may have been missed, so the leader is read again.
+                    suppress(Compacted),
                     Watch(self._client, f"{self._root}/", start_revision=revision + 1) as watch,
                 ):
                     watch.poll(60.0)
@@ -205,9 +211,9 @@ class Election(Block):
             self._pid = os.getpid()
             self._campaigning = Mutex()
             self._waiting = self._elected = None
-            self._former = []  # these keys belong to the parent
+            self._former = []
 
 
 def _token_and_value(leader: Seat | None) -> tuple[int, str] | None:
-    """Return what makes a change of the leader. A leader also writes its key when its wait has ended."""
+    """Return the fields whose change `observe` reports. A leader also rewrites its key after a long wait."""
     return None if leader is None else (leader.token, leader.contender.value)

@@ -113,8 +113,9 @@ def take_place(
         wait.stop_with(place.cancel)
         if place.wait(deadline):
             return place
-    except BaseException:  # also one that a signal handler raises
-        place.discard()  # or others would wait for this lease to expire
+    except BaseException:
+        # After any exception, even a signal handler's, leave the queue, or others would wait for this lease.
+        place.discard()
         raise
     place.leave_quietly()
     return None
@@ -141,7 +142,8 @@ class Lock(Block):
         self._client = client
         self._timeout = timeout
         self._pid = os.getpid()
-        self._gate = _Gate()  # taken by the thread that holds or wants the lock: an object has one place
+        # The thread that holds or wants the lock takes the gate, because one object has only one place.
+        self._gate = _Gate()
         self._place: Place | None = None
 
     def __repr__(self) -> str:
@@ -161,7 +163,8 @@ class Lock(Block):
         except LockLost as error:
             if not failed:
                 raise
-            log.warning("%s", error)  # the exception from the body is more useful to the caller
+            # Only log the loss, because the body's exception is more useful to the caller.
+            log.warning("%s", error)
 
     def _sessions(self) -> Iterable[Session]:
         place = self._place
@@ -212,7 +215,8 @@ class Lock(Block):
         leave_block(place)
         try:
             left = place.leave()
-        except BaseException:  # also one that a signal handler raises, or the lease would be renewed forever
+        except BaseException:
+            # After any exception, even a signal handler's, give up the lease, or it would be renewed forever.
             place.discard()
             raise
         finally:
@@ -263,7 +267,8 @@ class Lock(Block):
     def _after_fork(self) -> None:
         if self._pid != os.getpid():
             self._pid = os.getpid()
-            self._gate = _Gate()  # another thread of the parent may have held the old one
+            # Another thread of the parent may have held the old gate.
+            self._gate = _Gate()
             self._place = None
 
 
@@ -284,7 +289,8 @@ class Seat:
     def read(cls, kv: KeyValue) -> "Seat":
         try:
             contender = wire.decode(kv.value, Contender)
-        except msgspec.DecodeError:  # another program wrote this key
+        except msgspec.DecodeError:
+            # Another program wrote this key.
             contender = Contender()
         return cls(kv.key.decode(errors="replace"), kv.lease, kv.create_revision, kv.mod_revision, contender)
 
@@ -313,6 +319,7 @@ def _queues(client: EtcdClient, prefix: str, kind: Kind) -> Iterator[Queue]:
     found = client.prefix(above + segment(prefix)).kvs
     for name, group in groupby(found, key=lambda kv: kv.key[len(above) :].split(b"/")[0]):
         seats = sorted((Seat.read(kv) for kv in group), key=lambda seat: seat.token)
-        most = max(seats[0].contender.most, 1)  # a task with a `limit` may have several holders
+        # A task with a `limit` may have several holders.
+        most = max(seats[0].contender.most, 1)
         for holder in seats[:most]:
             yield Queue(unquote(name.decode()), holder, tuple(seats[most:]))

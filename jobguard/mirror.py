@@ -46,7 +46,8 @@ class Mirror(Mapping[bytes, KeyValue]):
         self._client = client
         self._prefix = prefix
         self._callbacks: list[OnChange] = []
-        self._followers: dict[int, _Follower] = {}  # by pid: threads do not survive a fork
+        # Followers are kept by pid, because threads do not survive a fork.
+        self._followers: dict[int, _Follower] = {}
         finalize(self, _abandon, self._followers).atexit = False
 
     def start(self) -> None:
@@ -142,7 +143,8 @@ class _Follower:
             thread.join(timeout=5.0)
 
     def wait_for(self, revision: int, timeout: float) -> bool:
-        if current_thread() is self._thread:  # called by a callback, which the next change has to wait for
+        # A callback must not wait, because its own thread applies the next change.
+        if current_thread() is self._thread:
             return self._revision >= revision
         with self._changed:
             return self._changed.wait_for(lambda: self._revision >= revision, timeout)
@@ -209,5 +211,6 @@ class _Follower:
             for callback in list(self._callbacks):
                 try:
                     callback(key, kv)
-                except BaseException:  # also SystemExit, which would silently end this thread alone
+                except BaseException:
+                    # Catch SystemExit too, which would silently end this thread alone.
                     log.exception("a callback for the change of %r failed", key)

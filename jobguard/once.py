@@ -83,8 +83,10 @@ class Once:
         except ValueError as error:
             raise ConfigurationError(f"once {name!r}: {error}") from None
         self._queues, self._stands_by, self._tries = wait, stand_by, tries
-        self._blocks: dict[object, Body] = {}  # open ones by thread or task; several if a lease was lost
-        self._taken: _ClockStart | None = None  # by `take`
+        # Open blocks are kept by their thread or task. There can be several if a lease was lost.
+        self._blocks: dict[object, Body] = {}
+        # `take` keeps its start here for the next call.
+        self._taken: _ClockStart | None = None
 
     def __repr__(self) -> str:
         return f"<Once {self.name!r}, {self._times.text}>"
@@ -165,7 +167,8 @@ class Once:
 
     def _start_of_call(self, call: partial[Any]) -> Start:
         module = getattr(call.func, "__module__", "")
-        name = getattr(call.func, "__qualname__", type(call.func).__qualname__)  # any callable will do
+        # A callable object has no name of its own.
+        name = getattr(call.func, "__qualname__", type(call.func).__qualname__)
         return self._new_start(f"{module}.{name}", work_digest(module, _arguments(call)))
 
     # --- in a `with` block ---
@@ -178,7 +181,8 @@ class Once:
         self._pop_block(current_thread()).__exit__(kind, failure)
 
     async def __aenter__(self) -> Turn:
-        import asyncio  # here, because programs without it start faster
+        # The import is late, so that programs without asyncio start faster.
+        import asyncio
 
         found = await _take_async(self._start_of_block(sys._getframe(1)))
         return self._open_block(found, asyncio.current_task(), None)
@@ -205,10 +209,13 @@ class Once:
 
 @dataclass(kw_only=True, eq=False)
 class _ClockStart(Start):
-    """A start whose planned time comes from this host's clock. It warns if the two do not fit."""
+    """A start whose planned time comes from this host's clock. It warns if the two do not fit.
+
+    `at` is when the start was made, by this host's clock.
+    """
 
     job: Once
-    at: datetime  # by this host's clock
+    at: datetime
 
     def take(self) -> Turn | Ended:
         self.again, self.start_over = self.job.again, self.job.start_over
@@ -309,6 +316,7 @@ def _arguments(call: partial[Any]) -> list[object]:
     """
     given = [*enumerate(call.args), *sorted(call.keywords.items())]
     plain: list[object] = [(name, value) for name, value in given if isinstance(value, str | int)]
-    if getattr(call.func, "__name__", "") == "<lambda>":  # all of them have this name
+    # All lambdas have the same name, so add the names that this one uses.
+    if getattr(call.func, "__name__", "") == "<lambda>":
         plain.append(inspect.unwrap(call.func).__code__.co_names)
     return plain

@@ -135,7 +135,8 @@ def _write_control(
 ) -> Control:
     keys = Keys(client.namespace)
     key = keys.control(job)
-    while True:  # again, if another operator has changed the record meanwhile
+    # Try again if another operator changes the record meanwhile.
+    while True:
         before = see(client.get(key), Control)
         newer = before is not None and revision is not None and before.mod_revision > revision
         if newer and (now := read_schedule(client, job)).paused:

@@ -53,7 +53,8 @@ class Semaphore(Block):
         self._client = client
         self._timeout = timeout
         self._pid = os.getpid()
-        self._places: list[Place] = []  # it does not matter which of the holders leaves which
+        # It does not matter which holder gives back which place.
+        self._places: list[Place] = []
 
     def __repr__(self) -> str:
         return f"<Semaphore {self.name!r}, at most {self.limit}>"
@@ -104,7 +105,8 @@ class Semaphore(Block):
             raise NotHolder(f"semaphore {self.name!r} is not held by this object") from None
         try:
             left = place.leave()
-        except BaseException:  # also one that a signal handler raises, or the lease would be renewed forever
+        except BaseException:
+            # After any exception, even a signal handler's, give up the lease, or it would be renewed forever.
             place.discard()
             raise
         if not left:

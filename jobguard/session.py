@@ -38,8 +38,10 @@ class State(Enum):
     """Whether a lease can be relied on."""
 
     HELD = "held"
-    SUSPECT = "suspect"  # half the TTL has passed without a renewal: start nothing new
-    LOST = "lost"  # for good: stop what relies on the lease
+    # Half the TTL has passed without a renewal, so start nothing new.
+    SUSPECT = "suspect"
+    # The lease is lost for good, so stop the work that relies on it.
+    LOST = "lost"
 
 
 class Session:
@@ -66,18 +68,21 @@ class Session:
         self.asked_ttl = ttl
         self._pid = os.getpid()
         self._deadline = sent + grant.ttl
-        self._recovery_s = 0.0  # how long after the deadline the lease is still renewed
+        # The lease is still renewed for this long after its deadline.
+        self._recovery_s = 0.0
         self._next_renewal = sent + grant.ttl / 3
         self._spare_until = math.inf
         self._closed = False
         self._seen_lost = False
         self.why_lost = ""
         self._revoke_in_background = False
-        self._wake = Event()  # ends the pause of the renewing thread
-        self._changed = Event()  # ends the pause of the watching thread
+        # `_wake` ends the pause of the renewing thread, and `_changed` that of the watching thread.
+        self._wake = Event()
+        self._changed = Event()
         self._on_suspect: list[Callback] = []
         self._on_lost: list[Callback] = []
-        self._registering = Mutex()  # a callback and the thread that will call it are added together
+        # This mutex makes sure that a callback and the thread that will call it are added together.
+        self._registering = Mutex()
         self._watcher: Thread | None = None
         native_thread(self._keep_alive, f"jobguard-lease-{grant.id:x}", self.abandon).start()
 
@@ -188,7 +193,8 @@ class Session:
             if self._renew_until_closed() and self._revoke_in_background:
                 self._revoke()
         finally:
-            if green():  # gevent closes a socket only in the thread that has opened it
+            # gevent closes a socket only in the thread that has opened it.
+            if green():
                 self._renewing_client.close()
 
     def _renew_until_closed(self) -> bool:
@@ -254,7 +260,8 @@ class Session:
         seen = State.HELD
         while not self._closed:
             state = self.state
-            if self._closed:  # `close()` also makes the state LOST, but that is no loss
+            # `close()` also makes the state LOST, but that is no loss.
+            if self._closed:
                 return
             if state is not seen:
                 seen = state
@@ -263,12 +270,14 @@ class Session:
                 return
             left = self.seconds_left()
             until_next_state = left - self.ttl / 2 if state is State.HELD else left
-            self._changed.wait(min(until_next_state, 1.0))  # short, because it does not count a suspend
+            # Wait a second at most, because this timeout does not count time in which the machine sleeps.
+            self._changed.wait(min(until_next_state, 1.0))
 
     def _start_callbacks(self, state: State) -> None:
         with self._registering:
             callbacks = {State.SUSPECT: list(self._on_suspect), State.LOST: self._on_lost}.get(state, [])
-            if state is State.LOST:  # this thread ends now, so a callback added later needs a new one
+            # This thread ends now, so a callback that is added later needs a new one.
+            if state is State.LOST:
                 self._on_lost, self._watcher = [], None
         for callback in callbacks:
             Thread(target=callback, name=f"jobguard-{state.value}", daemon=True).start()
@@ -294,18 +303,21 @@ def borrow(client: EtcdClient, ttl: float) -> Session:
     while spare:
         try:
             session = spare.pop()
-        except IndexError:  # another thread took the last one
+        except IndexError:
+            # Another thread took the last session.
             break
         session._spare_until = math.inf
         if session.state is State.HELD:
             return session
-        session.discard()  # its renewals are failing
+        # The renewals of this session are failing.
+        session.discard()
     return Session(client, ttl)
 
 
 def give_back(session: Session) -> None:
     """Keep the session of a released lock for the next lock. Its lease must have no keys left."""
-    session._on_suspect, session._on_lost, session._recovery_s = [], [], 0.0  # these were the last holder's
+    # The callbacks and the recovery time belonged to the last holder.
+    session._on_suspect, session._on_lost, session._recovery_s = [], [], 0.0
     if session.state is State.LOST:
         session.abandon()
         return
@@ -328,6 +340,7 @@ def _withdraw(session: Session) -> bool:
     """Stop keeping a session for the next lock. Returns False if another thread has just borrowed it."""
     try:
         spare_sessions(session.client)[session.asked_ttl].remove(session)
-    except (ValueError, IndexError):  # the latter if another thread changed the deque; a renewal tries again
+    except (ValueError, IndexError):
+        # IndexError means that another thread changed the deque. The next renewal then tries again.
         return False
     return True

@@ -39,12 +39,15 @@ _LOGIN = ("cacert", "cert", "key", "username", "password", "password_file")
 
 _OTHER_VARIABLES = (
     *("STORE_", "WEB_", "DEMO_", "TEST_", "WORKER_DIRECTORY"),
-    *("LOCK", "ONCE", "PLANNED", "TOKEN", "CLUSTER_ID"),  # what `jobguard run` tells its command
-    *("VERSION", "IMAGE"),  # natural names in a Dockerfile
+    # `jobguard run` passes these to its command.
+    *("LOCK", "ONCE", "PLANNED", "TOKEN", "CLUSTER_ID"),
+    # These are natural names in a Dockerfile.
+    *("VERSION", "IMAGE"),
 )
 """Variables whose names begin so after JOBGUARD_ are not settings."""
 
-_SCHEME, _NOTIFY_MAX = r"(?:[\w-]+(?:,[\w-]+)*=)?[A-Za-z0-9]{1,32}://", 20  # perhaps after Apprise's tags
+# A URL's scheme may come after Apprise's tags.
+_SCHEME, _NOTIFY_MAX = r"(?:[\w-]+(?:,[\w-]+)*=)?[A-Za-z0-9]{1,32}://", 20
 
 
 def _task_names(value: Any) -> tuple[str, ...]:
@@ -72,7 +75,8 @@ def _amount(of: str, unit_s: float, example: str) -> Callable[[Any], float]:
         try:
             number = float(value)
         except (ValueError, TypeError):
-            from jobguard.jobs.host_times import seconds_in  # every `celery` command loads this module
+            # The import is late, because every `celery` command loads this module.
+            from jobguard.jobs.host_times import seconds_in
 
             number = (seconds_in(str(value)) or 0.0) / unit_s
         if not 0 < number < float("inf"):
@@ -228,8 +232,10 @@ class Settings:
     """After how many seconds a silent holder loses what it holds. The store allows no less than about 2."""
 
     beat_ttl: float | None = _setting(None, _seconds)
-    """The same for the leadership of a beat. By default it is twice the shortest time that the store allows,
-    or `session_ttl` if that was set."""
+    """After how many seconds a silent beat loses its leadership.
+
+    By default it is twice the shortest time that the store allows, or `session_ttl` if that was set.
+    """
 
     timeout: float = _setting(5.0, _seconds)
     """How many seconds one call to the store may take, with all its endpoints and repetitions."""
@@ -335,7 +341,8 @@ class Settings:
             folder = _checked(*given["config_dir"], _folder, secret=False)
             given = _from_folder(folder, [*given, *_set_by_urls(given)]) | given
         found = cls._of(given)
-        if in_django_tests():  # as with Django's test database, so that no test reaches a real job
+        # As with Django's test database, tests get a namespace of their own, so that none reaches a real job.
+        if in_django_tests():
             return replace(found, namespace=f"test_{found.namespace}")
         return found if configured("namespace") else with_namespace_in_use(found)
 
@@ -380,11 +387,13 @@ def _look_up(name: str, configured: Any) -> tuple[str, Any]:
         return source, configured
     value = variable(source := source.upper())
     if value is None and name == "allowed_tasks" and source in os.environ:
-        value = ""  # if an empty list counted as unset, it would allow all tasks
+        # If an empty list counted as unset, it would allow all tasks.
+        value = ""
     return source, value
 
 
-_namespaces: dict[tuple[object, ...], str] = {}  # as the store has answered, so that they never change
+# The store's answers are kept, so that a process never changes its namespace.
+_namespaces: dict[tuple[object, ...], str] = {}
 
 
 def with_namespace_in_use(settings: Settings) -> Settings:
@@ -403,7 +412,8 @@ def with_namespace_in_use(settings: Settings) -> Settings:
                 only_reading(),
             ):
                 _namespaces[key] = former_namespace(client, settings.namespace) or settings.namespace
-        except JobguardError as error:  # a beat asks again before it leads
+        except JobguardError as error:
+            # A beat asks the store again before it leads.
             logger.info("jobguard: cannot tell whether the namespace %r has data: %s", written, error)
         if _namespaces[key] != settings.namespace:
             text = (
@@ -425,7 +435,9 @@ def former_namespace(client: "EtcdClient", namespace: str) -> str:
 
     def use_of(name: str) -> tuple[bool, bool]:
         prefix = f"{namespaced_key(name)}/".encode()
-        try:  # a beat writes the identity; a single worker with another value leaves keys, too
+        # The identity is the better sign, because a beat writes it. A single worker with another value of the
+        # variable leaves keys, too.
+        try:
             return bool(client.get(prefix + b"identity")), bool(
                 client.range(prefix, prefix_end(prefix), limit=1, uncounted=True).kvs
             )
@@ -434,9 +446,8 @@ def former_namespace(client: "EtcdClient", namespace: str) -> str:
 
     if not (written := _untrimmed(namespace)):
         return ""
-    commented = (
-        variable(_NAMESPACE, keep_comment=True) or namespace
-    )  # 0.2.0 trimmed nothing, 0.3.0 no comment
+    # Release 0.2.0 trimmed nothing, and 0.3.0 trimmed everything but a comment.
+    commented = variable(_NAMESPACE, keep_comment=True) or namespace
     if use_of(written) > (use := use_of(commented)):
         return written
     return commented if commented != namespace and any(use) else ""
@@ -460,7 +471,8 @@ def _from_folder(folder: str, given: Collection[str]) -> dict[str, tuple[str, An
         values = config_dir.read(folder, config_dir.CLIENT_FILE, known)
     except config_dir.UnusableConfigDir as error:
         raise ConfigurationError(str(error)) from None
-    passwords = {"password", "password_file"}  # a client takes only one of them
+    # A client takes only one of these, so setting either replaces both.
+    passwords = {"password", "password_file"}
     replaced = {*given, *(passwords if passwords.intersection(given) else ())}
     file = os.path.join(folder, config_dir.CLIENT_FILE)
     return {name: (f"{file}: {name}", value) for name, value in values.items() if name not in replaced}
@@ -469,7 +481,8 @@ def _from_folder(folder: str, given: Collection[str]) -> dict[str, tuple[str, An
 def _checked(source: str, value: Any, read: Callable[[Any], Any], *, secret: bool) -> Any:
     try:
         return read(value)
-    except (RecursionError, TooDeep):  # the value is left out, because it cannot be printed either
+    except (RecursionError, TooDeep):
+        # The message leaves the value out, because it cannot be printed either.
         raise ConfigurationError(f"{source} is {TOO_DEEP}") from None
     except (ValueError, TypeError) as error:
         shown = source if secret else f"{source} = {value!r}"
@@ -482,7 +495,8 @@ def _from_conf(conf: Any, name: str) -> Any:
 
 
 def _refuse_unknown(conf: Any) -> None:
-    conf.get(_PREFIX)  # makes Celery load the configuration, which has no keys before
+    # This makes Celery load the configuration, which has no keys until then.
+    conf.get(_PREFIX)
     namespace = (getattr(conf, "prefix", None) or "").lower()
     for key in conf.keys():  # noqa: SIM118 - iterating a configuration that is not loaded yet fails
         name = str(key).lower().removeprefix(namespace)

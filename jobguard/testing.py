@@ -45,7 +45,8 @@ from jobguard.system.extras import install_command
 __all__ = ["FakeRun", "fake_run", "jobguard_client", "jobguard_run", "jobguard_store", "node"]
 
 _START_S = 60.0
-_tokens = itertools.count(1)  # as with a real store, a later run has a larger token
+# As with a real store, a later run has a larger token.
+_tokens = itertools.count(1)
 _namespaces = itertools.count(1)
 
 
@@ -90,7 +91,8 @@ def _wait_until_it_serves(url: str, process: "subprocess.Popen[bytes]", log: Pat
     with Client([url], timeout=1.0) as client:
         while True:
             try:
-                client.get("/ready")  # any linearizable read shows that the node has elected itself
+                # Any linearizable read shows that the node has elected itself.
+                client.get("/ready")
             except JobguardError as error:
                 if process.poll() is not None or time.monotonic() > until:
                     raise RuntimeError(f"the node does not serve: {error}\n{log.read_text()}") from error
@@ -103,7 +105,8 @@ def _wait_until_it_serves(url: str, process: "subprocess.Popen[bytes]", log: Pat
 class _FakeProgress:
     check: Callable[[], None] = lambda: None
     stored: list[Any] = field(default_factory=list)
-    earlier: str = "null"  # JSON, so that the body gets a copy of its own
+    # The earlier checkpoint is kept as JSON, so that each body gets a copy of its own.
+    earlier: str = "null"
     succeeded: datetime | None = None
 
     def __post_init__(self) -> None:

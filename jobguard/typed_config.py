@@ -72,7 +72,8 @@ class TypedConfig(Generic[T]):
         self._stored_names = {each.name: each.encode_name for each in msgspec.structs.fields(kind)}
         self._mirror = Mirror(client, self._root)
         self._follows = False
-        self._value: T | None = None  # the last good one
+        # This is the last object that fitted the type.
+        self._value: T | None = None
         self._after_fork()
 
     def __repr__(self) -> str:
@@ -80,9 +81,12 @@ class TypedConfig(Generic[T]):
 
     def _after_fork(self) -> None:
         self._pid = os.getpid()
-        self._taking = Mutex()  # held while the object is replaced
-        self._seen: Mapping[bytes, KeyValue] | None = None  # the stored values that were looked at last
-        self._refused = ""  # why they do not fit the type
+        # This mutex is held while the object is replaced.
+        self._taking = Mutex()
+        # `_seen` has the stored values that were checked last. If they do not fit the type, `_refused` says
+        # why.
+        self._seen: Mapping[bytes, KeyValue] | None = None
+        self._refused = ""
         self._report = _Report(self._client, self.prefix, self.kind.__name__)
 
     @property
@@ -106,7 +110,8 @@ class TypedConfig(Generic[T]):
             raise ConfigurationError(f"{self.kind.__name__} has no field {min(unknown)!r}")
         wanted = {self._stored_names[name]: encode_json(value) for name, value in given.items()}
         while (revision := self._write(wanted)) is None:
-            pass  # another program wrote first, so look at the values again
+            # Another program wrote first, so read the values again.
+            pass
         if revision:
             self._mirror.wait_for(revision, self._client.timeout)
 
@@ -144,7 +149,8 @@ class TypedConfig(Generic[T]):
             self._after_fork()
         if not self._follows:
             self._follows = True
-            self._mirror.on_change(lambda key, kv: self._take())  # so a refusal is reported without a read
+            # Check each change at once, so that a refusal is reported even if the program does not read.
+            self._mirror.on_change(lambda key, kv: self._take())
         if self._mirror.snapshot() is not self._seen:
             self._take()
         return self._value
@@ -152,7 +158,8 @@ class TypedConfig(Generic[T]):
     def _take(self) -> None:
         """Replace the object if the stored values have changed and fit the type."""
         with self._taking:
-            items = self._mirror.snapshot()  # in here, so an older state never replaces a newer one
+            # Read under the mutex, so that an older state never replaces a newer one.
+            items = self._mirror.snapshot()
             if items is self._seen:
                 return
             before, self._refused = self._refused, ""
@@ -279,7 +286,8 @@ class _Report:
         with self._writing:
             session, self._session = self._session, None
             if session is not None:
-                session.close()  # which deletes the last report
+                # Closing the session deletes the last report.
+                session.close()
             if not (why := self._why):
                 return
             try:
@@ -296,5 +304,6 @@ class _Report:
                 self._client.put(key, encode(record), session.lease_id)
                 session.on_lost(self._write)
             except JobguardError as error:
-                self._why = ""  # so the next change is reported again
+                # Forget the reason, so that the next change is reported again.
+                self._why = ""
                 log.warning("operators cannot see which process rejects %r: %s", self._prefix, error)

@@ -40,13 +40,16 @@ class Batch(NamedTuple):
 
 
 class _Stream(NamedTuple):
-    """The connection that serves a watch, with the lines read from it."""
+    """The connection that serves a watch, with the lines read from it.
+
+    `rest` is the start of a line whose end has not come yet, and `token` is the login token of the request.
+    """
 
     node: Node
     connection: Transport
     lines: deque[bytes]
-    rest: list[bytes]  # the start of a line whose end has not come yet
-    token: str  # the login token of the request
+    rest: list[bytes]
+    token: str
 
 
 class Watch:
@@ -66,12 +69,14 @@ class Watch:
         self._key = to_bytes(key) or b"\0"
         self._range_end = prefix_end(to_bytes(key)) if prefix else b""
         self.next_revision = start_revision or client.range(self._key, count_only=True).revision + 1
-        self._cluster_id = client.known_cluster_id  # that revision's; 0 stands for the first that answers
+        # `next_revision` belongs to this cluster. 0 stands for the first cluster that answers.
+        self._cluster_id = client.known_cluster_id
         self._stream: _Stream | None = None
         self._last_message_at = 0.0
         self._closed = Event()
         self._reading = False
-        self._logged_in = False  # a new token was fetched since the last watch that succeeded
+        # Whether a new token was fetched since the last watch that succeeded.
+        self._logged_in = False
 
     def __enter__(self) -> Self:
         return self
@@ -137,12 +142,13 @@ class Watch:
         if message.events:
             last = message.events[-1].kv
             assert last is not None
-            # Not the header's revision, which may be ahead of events that are still to come.
+            # Use the event's revision, because the header's may be ahead of events that are still to come.
             self.next_revision = last.mod_revision + 1
             return Batch(last.mod_revision, message.events)
         if message.created:
             self._logged_in = False
-        else:  # a progress notice: all changes up to its revision have been sent
+        else:
+            # A progress notice says that all changes up to its revision have been sent.
             self.next_revision = max(self.next_revision, message.revision + 1)
         return None
 
@@ -153,7 +159,8 @@ class Watch:
                 if time.monotonic() >= deadline:
                     return None
                 continue
-            if self._closed.is_set():  # during `_connect`, when `close()` found no connection to interrupt
+            # `close()` may have run during `_connect`, when it found no connection to interrupt.
+            if self._closed.is_set():
                 break
             try:
                 if not stream.lines and not self._read(stream, min(deadline, self._last_message_at + IDLE)):

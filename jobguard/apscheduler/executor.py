@@ -40,10 +40,12 @@ from jobguard.settings import Settings
 
 log = logging.getLogger("jobguard.apscheduler")
 
-_TOGETHER = timedelta(minutes=1)  # processes that ask for a run at start-up within this time get the same one
+# Processes that ask for a run at start-up within this time of each other get the same run.
+_TOGETHER = timedelta(minutes=1)
 _FORGET_EVERY_S = 3600.0
 _LOOK_S = 0.05
-_POOL = "jobguard-pool"  # the name of its threads
+# The threads of a pool have this name.
+_POOL = "jobguard-pool"
 
 
 class Interrupted(JobguardError):
@@ -117,7 +119,8 @@ class _Due(Start):
         if known is None:
             return None
         if known.latest_run == self._without_start != self.planned:
-            return known.latest_run  # that process has ignored its start_date, and so has fired earlier
+            # The process that started this run has ignored its start_date, and so has fired earlier.
+            return known.latest_run
         if known.text != self.times and self.following and not has_ended(known):
             self._other_times = known.text
         is_near = known.latest_run != self.planned and abs(known.latest_run - self.planned) <= _TOGETHER
@@ -168,7 +171,8 @@ class _Pool:
 
 def _serve(inbox: SimpleQueue[Callable[[], None] | None]) -> None:
     while work := inbox.get():
-        with suppress(SystemExit):  # of a listener
+        # A listener may raise SystemExit, which must not end this thread.
+        with suppress(SystemExit):
             work()
 
 
@@ -188,7 +192,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         if int(max_workers) < 1:
             raise ConfigurationError(f"max_workers must be 1 or more, not {max_workers!r}")
         self._workers = _Pool(int(max_workers))
-        self._reporter = _Pool(1)  # for runs that do not start here, even while all workers hang
+        # Runs that do not start here are reported by a thread of their own, even while all workers hang.
+        self._reporter = _Pool(1)
         self._threads: dict[threading.Thread, list[_Due]] = {}
         self._stopping = threading.Event()
         self._forget_at = 0.0
@@ -336,7 +341,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
             tasks.append(loop.create_task(coroutine))
             tasks[0].add_done_callback(lambda _: ended.set())
 
-        with suppress(RuntimeError):  # the loop is closed
+        # A closed loop raises RuntimeError.
+        with suppress(RuntimeError):
             loop.call_soon_threadsafe(begin)
             while not ended.wait(_LOOK_S) and not loop.is_closed():
                 if self._stopping.is_set() and not cancelled:
@@ -353,7 +359,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
     def _notify(self, event: Any) -> None:
         """Call the listeners where APScheduler's own executors do: in the loop, if there is one."""
         if self._loop and self._loop.is_running():
-            with suppress(RuntimeError):  # it has just been closed
+            # The loop may have just been closed.
+            with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._scheduler._dispatch_event, event)
                 return
         self._scheduler._dispatch_event(event)

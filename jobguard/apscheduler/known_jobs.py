@@ -34,11 +34,15 @@ log = logging.getLogger("jobguard.apscheduler")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _INSTANT = timedelta(microseconds=1)
 _QUARTER = timedelta(minutes=15)
-_JUST_NOW = timedelta(minutes=1)  # from making a trigger until its scheduler has started
+# So much time may pass between making a trigger and the start of its scheduler.
+_JUST_NOW = timedelta(minutes=1)
 _ADDRESS = re.compile(r" at 0x\w+")
-_START_DATE = re.compile(r", start_date='[^']*'")  # of a calendar interval; by default the day it was added
-_RANDOM_ID = re.compile(r"[0-9a-f]{12}4[0-9a-f]{3}[89ab][0-9a-f]{15}")  # uuid4().hex
-_ROUNDING = timedelta(milliseconds=1)  # APScheduler adds intervals as floats
+# The text of a calendar interval has a start date, which by default is the day on which it was added.
+_START_DATE = re.compile(r", start_date='[^']*'")
+# APScheduler's default id is uuid4().hex.
+_RANDOM_ID = re.compile(r"[0-9a-f]{12}4[0-9a-f]{3}[89ab][0-9a-f]{15}")
+# APScheduler adds intervals as floats, so its times may be off by this much.
+_ROUNDING = timedelta(milliseconds=1)
 _EVENTS = (
     events.EVENT_SCHEDULER_STARTED
     | events.EVENT_ALL_JOBS_REMOVED
@@ -127,12 +131,14 @@ class Timetable:
     def after(self, moment: datetime) -> datetime | None:
         """Return the first planned time after `moment`."""
         since = moment.astimezone(UTC) + _INSTANT
-        if isinstance(interval := self._trigger, IntervalTrigger):  # without its rounding through floats
+        # Compute an interval's times here, because APScheduler would round them through floats.
+        if isinstance(interval := self._trigger, IntervalTrigger):
             start = interval.start_date.astimezone(UTC)
             exact: datetime = max(start, since + (start - since) % interval.interval)
             return None if interval.end_date and exact > interval.end_date else exact
         found = self._trigger.get_next_fire_time(None, since)
-        while found and found.astimezone(UTC) < since:  # some triggers begin at their start, whatever `now`
+        # Some triggers begin at their own start, whatever time they are asked about.
+        while found and found.astimezone(UTC) < since:
             found = self._trigger.get_next_fire_time(found, since)
         return found.astimezone(UTC) if found else None
 
@@ -161,7 +167,8 @@ def _text(trigger: Any) -> str:
     if _is_one_off(trigger):
         return f"once, {utc_text(trigger.run_date)}"
     text = _ADDRESS.sub("", str(trigger))
-    if text.startswith("CalendarIntervalTrigger(days=1,"):  # then its first day makes no difference
+    # The first day makes no difference to a daily trigger.
+    if text.startswith("CalendarIntervalTrigger(days=1,"):
         text = _START_DATE.sub("", text)
     zones = {str(part.timezone) for part in _parts(trigger) if hasattr(part, "timezone")}
     return " ".join([text, *sorted(zone for zone in zones if zone not in text)])
@@ -194,7 +201,8 @@ class Work:
         if isinstance(owner, type):
             given.append(owner.__qualname__)
         elif named is not function or "<" in self.function or not isinstance(owner, ModuleType | None):
-            self.has_objects = True  # the state of an object or a closure is an argument, too
+            # The state of an object or a closure counts as an argument, too.
+            self.has_objects = True
         if self.function.endswith("<lambda>"):
             given.append(function.__code__.co_names)
         self.arguments = [self._plain(each) for each in given]
@@ -211,7 +219,7 @@ class Work:
 
 
 def name_of(job: Any) -> Name:
-    """Return a job's id. A random one differs between processes, so function, arguments and trigger count."""
+    """Return a job's name: its id, or if that is random, a name made of function, arguments and trigger."""
     if not _RANDOM_ID.fullmatch(job.id):
         return Name(job.id)
     work = Work(job)
@@ -228,11 +236,15 @@ def name_of(job: Any) -> Name:
 
 @dataclass(slots=True)
 class KnownJob:
-    """What this process remembers of a job. Its name stays, even if the job changes its own arguments."""
+    """What this process remembers of a job. Its name stays, even if the job changes its own arguments.
+
+    `first` is the job's next_run_time when it was added, and `latest` is the latest planned time for which it
+    has fired.
+    """
 
     name: str
-    first: datetime | None  # its next_run_time when it was added
-    latest: datetime | None = None  # the latest planned time for which it has fired
+    first: datetime | None
+    latest: datetime | None = None
 
     def run_of(self, fired: datetime, timetable: Timetable, *, catches_up: bool) -> tuple[datetime, bool]:
         """Return the planned time of the run that is meant, and whether the program asked for it at start-up.
@@ -275,12 +287,14 @@ class KnownJobs:
                 else "all jobs that differ only in them count as one",
             )
         known = KnownJob(name.text, job.next_run_time)
-        if not _is_one_off(job.trigger):  # in a shared job store, another process may be the one to remove it
+        # A one-off job is not remembered, because in a shared job store another process may remove it.
+        if not _is_one_off(job.trigger):
             self._by_id[job.id] = known
         return known
 
     def _on_event(self, event: Any) -> None:
-        with self._scheduler._jobstores_lock:  # so that no pause comes between reading a job and moving it
+        # Hold the lock, so that a job cannot be paused between reading it and moving it.
+        with self._scheduler._jobstores_lock:
             if not self._scheduler.running:
                 return
             if event.code == events.EVENT_JOB_REMOVED:
@@ -302,7 +316,8 @@ class KnownJobs:
             trigger = anchored(job.trigger, now, job.next_run_time)
             timetable = Timetable(trigger, now)
             self.get(job)
-        except ConfigurationError as error:  # each of its runs raises this again
+        except ConfigurationError as error:
+            # Each run of the job raises this error again.
             log.error("%s", error)
             return
         if not isinstance(trigger, IntervalTrigger):
@@ -322,7 +337,8 @@ def _aligned(
 ) -> dict[str, Any]:
     """Return the changes that put an interval on its common times, but keep a time that the program chose."""
     changes = {} if trigger is job.trigger else {"trigger": trigger}
-    if job.next_run_time is None:  # paused
+    # A paused job has no next run time.
+    if job.next_run_time is None:
         return changes
     coming = job.next_run_time.astimezone(UTC)
     is_in_place = not changes if fired is None else not timetable.jitter and timetable.planned(coming)

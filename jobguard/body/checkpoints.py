@@ -21,32 +21,43 @@ from jobguard.runs.keys import REPEATS, Keys, Occurrence
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Checkpoint, Done, Verdict
 
-_ASK_S = 1.0  # then look at the lease again
+# After waiting this long for the store, the body checks its lease again.
+_ASK_S = 1.0
 _PAUSE_S = 0.05
-_PAGE_FIRST, _PAGE = 4, 200  # verdicts; the run before has usually succeeded
+# These are numbers of verdicts. The first page is short, because the previous run has usually succeeded.
+_PAGE_FIRST, _PAGE = 4, 200
 
 
 @dataclass(kw_only=True)
 class StoredProgress:
-    """The progress of an attempt that holds the key `claim` with this fencing `token`."""
+    """The progress of an attempt that holds the key `claim` with this fencing `token`.
+
+    `check` raises LockLost if the claim may be gone. `lost` counts the run's lost attempts before this one,
+    and `opened` is as in Checkpoint. `found` is what earlier attempts have stored, and `revision` is that of
+    the checkpoint's key, or 0 if there is none. A body that `is_spared` may outlive its lease. `was_refused`
+    says that a checkpoint was not stored because the claim is gone.
+    """
 
     client: EtcdClient
     keys: Keys
     run: Occurrence
     claim: bytes
     token: int
-    check: Callable[[], None]  # raises LockLost if the claim may be gone
-    lost: int  # attempts of this run, before this one
-    opened: int = 0  # as in Checkpoint
-    found: Checkpoint | None = None  # what earlier attempts have stored
-    revision: int = 0  # of the checkpoint's key; 0 if there is none
-    after_resumable: Callable[[], None] = lambda: None  # called whenever another attempt could continue
-    on_read: Callable[[], None] = lambda: None  # called when the body turns out to be resumable
-    token_now: Callable[[KeyValue | None], int] = lambda _: 0  # if the key `claim` has changed; 0: it is lost
-    is_spared: bool = False  # the body may outlive its lease
+    check: Callable[[], None]
+    lost: int
+    opened: int = 0
+    found: Checkpoint | None = None
+    revision: int = 0
+    # This is called whenever another attempt could continue from a stored checkpoint.
+    after_resumable: Callable[[], None] = lambda: None
+    # This is called when the body reads its last checkpoint, and so turns out to be resumable.
+    on_read: Callable[[], None] = lambda: None
+    # If the key `claim` has changed, this returns the attempt's new token, or 0 if the claim is lost.
+    token_now: Callable[[KeyValue | None], int] = lambda _: 0
+    is_spared: bool = False
     may_resume: bool = True
     was_read: bool = False
-    was_refused: bool = False  # because the claim is gone
+    was_refused: bool = False
 
     def __post_init__(self) -> None:
         self._latest = self.found

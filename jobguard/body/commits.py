@@ -34,7 +34,8 @@ class _Waiting:
             self.commits.ready.append(self)
 
 
-_Watcher = Callable[[_Waiting], None]  # lets a checkpoint wait for one transaction
+# A watcher lets a checkpoint wait for one transaction.
+_Watcher = Callable[[_Waiting], None]
 
 
 class Commits:
@@ -45,9 +46,11 @@ class Commits:
 
     def __init__(self, store: Callable[[list[Position], bool], None]) -> None:
         self._store: Callable[[list[Position], bool], None] | None = store
-        self._count = self._stored = 0  # numbers of checkpoints
+        # Checkpoints are numbered. These are the numbers of the latest one, and of the latest stored one.
+        self._count = self._stored = 0
         self.ready: list[_Waiting] = []
-        self.connections: set[_ConnectionEvents] = set()  # for which its checkpoints have waited
+        # The body's checkpoints have waited for these connections.
+        self.connections: set[_ConnectionEvents] = set()
 
     def close(self) -> None:
         """Store nothing more, because the body has ended. A transaction around it may still commit."""
@@ -101,12 +104,14 @@ def _django_connections() -> list[Any]:
 
 def _is_atomic(connection: Any) -> bool:
     """Whether the program is in an `atomic` block. Those around a test do not count: they never commit."""
-    blocks = getattr(connection, "atomic_blocks", None)  # since Django 4.1
+    # Django has this attribute since 4.1.
+    blocks = getattr(connection, "atomic_blocks", None)
     return bool(connection.in_atomic_block and not (blocks and blocks[-1]._from_testcase))
 
 
 def _watch_django(connection: Any, waiting: _Waiting) -> None:
-    connection.on_commit(waiting)  # Django drops it if the transaction or a savepoint rolls back
+    # Django drops this hook if the transaction or a savepoint rolls back.
+    connection.on_commit(waiting)
     connection.run_and_clear_commit_hooks = partial(_after_commit, connection)
 
 
@@ -122,7 +127,8 @@ def _after_commit(connection: Any) -> None:
     try:
         type(connection).run_and_clear_commit_hooks(connection)
     except BaseException:
-        _flush(committed, may_leave=False)  # a hand-over would hide the hook's error
+        # A hand-over would hide the hook's error.
+        _flush(committed, may_leave=False)
         raise
     _flush(committed)
 
@@ -138,7 +144,8 @@ def commit_in_tests() -> None:
 
 
 def _own_session(given: Any) -> Any:
-    session = given() if hasattr(given, "session_factory") else given  # scoped
+    # A scoped session returns the real session when it is called.
+    session = given() if hasattr(given, "session_factory") else given
     session = getattr(session, "sync_session", session)
     if not isinstance(session, getattr(sys.modules.get("sqlalchemy.orm"), "Session", ())):
         raise ConfigurationError(
@@ -169,12 +176,13 @@ class _SessionEvents:
 
         self._waiting: dict[Any, list[_Waiting]] = {}
         self._has_committed = False
-        self._has_worked: bool = session.in_transaction()  # it is not known what that one has done
+        # If a transaction is already open, it is unknown what it has done.
+        self._has_worked: bool = session.in_transaction()
         session.connection = partial(self._lend_connection, ref(session))
         event.listen(session, "do_orm_execute", self._note_statement)
         event.listen(session, "after_transaction_create", self._note_flush)
         event.listen(session, "after_commit", self._note_commit)
-        # Only by then may a listener raise without leaving the session unusable.
+        # This is the first event in which a listener may raise without leaving the session unusable.
         event.listen(session, "after_transaction_end", self._end)
 
     def has_work(self, session: Any) -> bool:
@@ -194,10 +202,12 @@ class _SessionEvents:
         self._has_worked |= not (state.is_select and (state.is_column_load or state.is_relationship_load))
 
     def _note_flush(self, _session: Any, transaction: Any) -> None:
-        self._has_worked |= transaction.parent is not None  # as for each flush, bulk write and savepoint
+        # Each flush, bulk write and savepoint begins a transaction with a parent.
+        self._has_worked |= transaction.parent is not None
 
     def _lend_connection(self, session: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
-        self._has_worked = True  # no event shows what the program does with it
+        # No event shows what the program does with the connection, so assume that it writes.
+        self._has_worked = True
         return type(session()).connection(session(), *args, **kwargs)
 
     def _note_commit(self, _session: Any) -> None:
@@ -206,7 +216,8 @@ class _SessionEvents:
     def _end(self, _session: Any, transaction: Any) -> None:
         inside = self._waiting.pop(transaction, [])
         committed, self._has_committed = inside if self._has_committed else [], False
-        if transaction.parent is not None:  # a savepoint
+        # The checkpoints of a savepoint now wait for the transaction around it.
+        if transaction.parent is not None:
             self._waiting.setdefault(transaction.parent, []).extend(committed)
             return
         self._has_worked = False
@@ -223,7 +234,8 @@ class _ConnectionEvents:
         from sqlalchemy import event
 
         self._waiting: list[_Waiting] = []
-        self._savepoints: list[int] = []  # how many checkpoints were waiting when each began
+        # For each open savepoint, this says how many checkpoints were waiting when it began.
+        self._savepoints: list[int] = []
         self._commit, connection._commit_impl = connection._commit_impl, self
         event.listen(connection, "savepoint", lambda *_: self._savepoints.append(len(self._waiting)))
         event.listen(connection, "release_savepoint", lambda *_: self._end_savepoint())
@@ -233,7 +245,8 @@ class _ConnectionEvents:
     def __call__(self) -> None:
         committed = self._take()
         self._commit()
-        _flush(_count(committed), may_leave=False)  # an exception here leaves the connection unusable
+        # A hand-over raises an exception, which here would leave the connection unusable.
+        _flush(_count(committed), may_leave=False)
 
     def watch(self, waiting: _Waiting) -> None:
         self._waiting.append(waiting)

@@ -47,11 +47,16 @@ class Run:
     """One attempt at a scheduled run, as the task's body sees it."""
 
     job: str
-    nominal_time: datetime  # when it should have happened, UTC: the same for every attempt
-    key: str = ""  # a UUID for all its attempts and repeats, for the idempotency keys of other services
-    attempt: int  # counts dispatches from 1; Celery's own retries stay within one
-    fencing_token: int  # only grows, so a resource that saw a larger one rejects this run
-    cluster_id: int  # the cluster in which the token means something
+    # This is the planned time in UTC. It is the same for every attempt.
+    nominal_time: datetime
+    # All attempts and repeats share this UUID, so it can be an idempotency key for other services.
+    key: str = ""
+    # Attempts count from 1. Celery's own retries stay within one attempt.
+    attempt: int
+    # Tokens only grow, so a resource that has seen a larger one rejects this run. They can be compared only
+    # within one cluster.
+    fencing_token: int
+    cluster_id: int
     check_held: Callable[[], None] = field(repr=False)
     progress: Progress = field(default_factory=_NoProgress, repr=False, compare=False)
 
@@ -108,9 +113,12 @@ class ParentRun:
 class Held:
     """The key that a call holds by its task's `once`, `lock` or `limit`, as the task's body sees it."""
 
-    name: str  # of the task, with the arguments that make the key
-    fencing_token: int  # larger than that of every earlier holder; with `limit`, several hold one at a time
-    cluster_id: int  # the cluster in which the token means something
+    # This is the task's name, with the arguments that make the key.
+    name: str
+    # The token is larger than that of every earlier holder in the same cluster. With `limit`, several calls
+    # hold a token at the same time.
+    fencing_token: int
+    cluster_id: int
     check_held: Callable[[], None] = field(repr=False)
 
     def check(self) -> None:
@@ -128,7 +136,8 @@ def within(variable: ContextVar[T], value: T) -> Iterator[None]:
     try:
         yield
     finally:
-        with suppress(ValueError):  # a block may end in another context, as FastAPI's dependencies do
+        # A block may end in another context, as FastAPI's dependencies do.
+        with suppress(ValueError):
             variable.reset(token)
 
 

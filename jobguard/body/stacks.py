@@ -30,9 +30,12 @@ from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.stacks")
 
-_TRIES = 5  # a greenlet may be suspended between the look at it and the look at the threads
-_AGAIN_S = 2.0  # after an error of the store
-_SHORT_S = 2.0  # a body that ends sooner is not watched for requests
+# A search may miss a greenlet that is suspended between the look at its frame and the look at the threads.
+_TRIES = 5
+# The thread pauses this long after an error of the store.
+_AGAIN_S = 2.0
+# A body that ends sooner than this is not watched for requests.
+_SHORT_S = 2.0
 _FRAMES_MAX = 100
 _TEXT_MAX = 300
 
@@ -115,7 +118,7 @@ class StackRequests:
     def _run(self, pause_s: float) -> None:
         while not self._stopped.wait(pause_s):
             pause_s = _AGAIN_S
-            # Connections of its own, because a native thread cannot share them with greenlets. If the store
+            # The thread has connections of its own, because it cannot share them with greenlets. If the store
             # is unreachable, the owner of the lease logs that.
             with suppress(JobguardError), self._client.at(self._client.urls) as client:
                 self._serve(client)
@@ -124,7 +127,8 @@ class StackRequests:
         prefix = self._keys.prefix("stack-requests")
         waiting = client.prefix(prefix)
         with Watch(client, prefix, start_revision=waiting.revision + 1) as self._watch:
-            if self._stopped.is_set():  # before `stop` could see the watch
+            # `stop` may have been called before it could see the watch.
+            if self._stopped.is_set():
                 return
             for kv in waiting.kvs:
                 self._answer(client, kv)
@@ -143,7 +147,8 @@ class StackRequests:
             own = list(dropwhile(lambda call: call.file.startswith(_around_bodies()), calls)) or calls
             answer = StackAnswer(frames=tuple(map(_with_code, own[-_FRAMES_MAX:])))
             key = self._keys.stack_answer(self._keys.parts(request.key)[-1])
-            with suppress(LeaseNotFound):  # the operator has stopped waiting
+            # If the lease is gone, the operator has stopped waiting.
+            with suppress(LeaseNotFound):
                 client.put(key, encode(answer), request.lease)
 
 

@@ -80,7 +80,8 @@ def send_reminders() -> None:
 
 @app.task(name="send_reminder")  # type: ignore[untyped-decorator]
 def send_reminder(user: int) -> None:
-    time.sleep(0.4)  # this stands for a slow mail server
+    # This stands for a slow mail server.
+    time.sleep(0.4)
 
 
 @cache

@@ -114,6 +114,7 @@ def supervise(system: DemoSystem, client: Client, say: Say) -> None:
                 # Wait, so that the user sees what happens without the process.
                 time.sleep(10)
                 system.launch(name)
-        with suppress(JobguardError, OperationalError):  # the user may have killed the store or the broker
+        # The user may have killed the store or the broker.
+        with suppress(JobguardError, OperationalError):
             again = again or deliver_again(system, client)
         time.sleep(0.5)

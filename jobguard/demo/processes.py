@@ -235,7 +235,7 @@ class DemoSystem:
                 if condition():
                     return
             except OSError:
-                pass  # not there yet; the deadline below decides
+                pass
             self.require_all()
             if time.monotonic() > deadline:
                 log = self.processes[name].end_of_log() if name in self.processes else ""
@@ -253,7 +253,8 @@ def stopped_at_the_end(system: DemoSystem) -> Iterator[DemoSystem]:
         yield system
     finally:
         for number in (signal.SIGINT, *also):
-            signal.signal(number, signal.SIG_IGN)  # a second Ctrl-C must not leave processes behind
+            # A second Ctrl-C must not leave processes behind.
+            signal.signal(number, signal.SIG_IGN)
         system.stop()
         for number, handler in {**previous, signal.SIGINT: signal.default_int_handler}.items():
             signal.signal(number, handler)

@@ -79,8 +79,10 @@ _TWO_CLUSTERS = (
 )
 
 _arrivals: dict[tuple[str, ...], tuple[int, float]] = {}
-"""By the URLs of a store: the cluster that took the place of another one there, and when a client of this
-process first noticed that, by `boottime`. An idle client may notice it days later."""
+"""By the URLs of a store: the cluster that has replaced another one there, and when this process noticed.
+
+The time is by `boottime`. All clients share it, because an idle one may notice the change days later.
+"""
 
 
 class Grant(NamedTuple):
@@ -133,7 +135,8 @@ class EtcdClient:
 
         The client logs in as `username` when the store asks for it. It reads a password file for each login.
         """
-        escape_our_log_records()  # whatever logs the names or errors of jobs has a client
+        # This is done here, because any code that logs the names or errors of jobs has a client.
+        escape_our_log_records()
         secured = cacert is not None or cert is not None or key is not None
         self._scheme = "https" if secured else "http"
         given = endpoints_and_login(endpoints)
@@ -157,8 +160,10 @@ class EtcdClient:
         login = None if username is None else Login(username, password, password_file)
         self._endpoints = Endpoints(parsed, certificates, login)
         self._cluster_id = 0
-        self._new_cluster: tuple[int, float] | None = None  # its id, and when it first was the only one
-        self._replaced_at = 0.0  # when another store took its place, by `boottime`; 0 if none has
+        # This is the id of a new cluster, and the time since which no other cluster has answered.
+        self._new_cluster: tuple[int, float] | None = None
+        # This is when another store replaced ours, by `boottime`, or 0 if none has.
+        self._replaced_at = 0.0
         self._clock = StoreClock()
 
     def __repr__(self) -> str:
@@ -182,7 +187,8 @@ class EtcdClient:
         login = ours.login and ours.login.with_own_lock()
         given = endpoints_and_login(urls) if urls else UrlLogin(())
         if given.urls != self.urls and not all(kind_of(url).has_nodes for url in (*given.urls, *self.urls)):
-            login = None  # a database's role is no user of another store
+            # A database's role is not a user of any other store.
+            login = None
         if given.username and given.password is not None:
             login = Login(given.username, given.password)
         parsed = tuple(parse_address(url, self._scheme) for url in given.urls)
@@ -250,7 +256,8 @@ class EtcdClient:
             try:
                 return self._pages(to_bytes(prefix), keys_only)
             except Compacted:
-                continue  # the revision was compacted between two pages: begin again at the current one
+                # The revision was compacted between two pages, so begin again at the current one.
+                continue
 
     def _pages(self, prefix: bytes, keys_only: bool) -> wire.RangeResponse:
         read = partial(self.range, range_end=prefix_end(prefix), limit=PAGE, keys_only=keys_only)
@@ -351,8 +358,9 @@ class EtcdClient:
             if unknown is not None and time.monotonic() >= deadline:
                 raise unknown
             if not self.endpoints.kind.has_nodes:
-                # That has replaced a dead connection. Otherwise the write was only waiting for its turn, and
-                # each further try would cost it its place, and the database a connection.
+                # The first, short try has served to replace a dead connection. If the connection was alive,
+                # the write was only waiting for its turn. Each further try would then cost it its place, and
+                # the database a connection.
                 longest_s = self.timeout
             self.endpoints.wait_for_backoff(deadline)
 
@@ -428,12 +436,13 @@ class EtcdClient:
             if status.leads:
                 self.endpoints.prefer(node)
             else:
-                node.close()  # a worker has many pool processes, and each would keep an idle connection
+                # A worker has many pool processes, and each would otherwise keep an idle connection.
+                node.close()
 
     @property
     def store_replaced_at(self) -> float:
         """The time when another store began to answer at these URLs, by this host's clock. 0 if none did."""
-        # By the clock as it is now, because it may have been wrong at that moment.
+        # Convert with the wall clock as it is now, because it may have been wrong at that moment.
         return time.time() - (boottime() - self._replaced_at) if self._replaced_at else 0.0
 
     @property
@@ -493,7 +502,8 @@ class EtcdClient:
             except ServerError as error:
                 if not (others and error.text == _NO_SPACE and self._leave_full_disk(deadline)):
                     raise
-        if answer.date:  # an answer from memory has none
+        # An answer from memory has no date.
+        if answer.date:
             self._clock.last_date = (answer.date, asked, boottime())
         try:
             return wire.decode(answer.body, kind)
@@ -542,7 +552,8 @@ class EtcdClient:
 
     def _is_replaced_by(self, new: int) -> bool:
         """Whether all endpoints are in the `new` cluster. Silent ones are ignored after RESTART_S seconds."""
-        if len(self.endpoints.nodes) == 1:  # it has just answered
+        # The only node has just answered for the new cluster.
+        if len(self.endpoints.nodes) == 1:
             return True
         found = {self._cluster_at(node) for node in self.endpoints.nodes}
         if not found <= {new, None}:

@@ -33,7 +33,8 @@ it every tenth of a second."""
 _CLOCKS_KEPT_S = 10.0
 """While some clocks disagree, the nodes are asked for theirs this often."""
 _CLOCK_TIMEOUT_S = 0.5
-_BALANCED_ASKS = 6  # new connections to a load balancer, to meet most of the nodes behind it
+# A load balancer gets so many new connections, which reach most of the nodes behind it.
+_BALANCED_ASKS = 6
 
 
 class Clock(NamedTuple):
@@ -62,7 +63,8 @@ class Clock(NamedTuple):
         return abs(self.ahead_of(other)) <= AGREE_S
 
 
-@lru_cache(maxsize=16)  # beats look at their clocks several times a second
+# This is cached, because beats look at their clocks several times a second.
+@lru_cache(maxsize=16)
 def _seconds(date: bytes) -> float:
     return parsedate_to_datetime(date.decode()).timestamp()
 
@@ -87,19 +89,24 @@ def our_clock() -> Clock:
 
 
 class _Vote(NamedTuple):
-    """The clock of the store's majority, and what was known when the nodes were asked for it."""
+    """The clock of the store's majority, and what was known when the nodes were asked for it.
+
+    `answering` is the clock of the node that had answered last, `at` is by `boottime`, and `odd` names the
+    nodes that disagree with the majority.
+    """
 
     majority: Clock
-    answering: Clock  # of the node that had answered last
-    at: float  # by `boottime`
-    odd: frozenset[str] = frozenset()  # the nodes that disagree with the majority
+    answering: Clock
+    at: float
+    odd: frozenset[str] = frozenset()
 
 
 class StoreClock:
     """What one client knows about the store's clock."""
 
     def __init__(self) -> None:
-        self.last_date = (b"", 0.0, 0.0)  # an answer's Date, with when it was asked for and when it came
+        # This is the last answer's Date, with the times of the request and of the answer.
+        self.last_date = (b"", 0.0, 0.0)
         self._vote: _Vote | None = None
 
     def offset(self, endpoints: Endpoints) -> float | None:
@@ -115,15 +122,18 @@ class StoreClock:
         return (answering if answering.agrees_with(vote.majority) else vote.majority).ahead_of(our_clock())
 
     def _new_vote(self, endpoints: Endpoints, answering: Clock) -> _Vote:
-        if (before := self._vote) is not None:  # other threads need not ask, too
+        # Refresh the old vote first, so that other threads do not ask the nodes, too.
+        if (before := self._vote) is not None:
             self._vote = before._replace(answering=answering, at=boottime())
         if before is None and len(endpoints.nodes) == 1 and answering.agrees_with(our_clock()):
-            return _Vote(answering, answering, boottime())  # most likely there is no other node to ask
+            # Most likely there is no other node to ask.
+            return _Vote(answering, answering, boottime())
         clocks, size = _clocks_of_nodes(endpoints)
         clocks, size = clocks or [("", answering)], size or len(endpoints.nodes)
         ours = our_clock()
         by_offset = [(clock.ahead_of(ours), clock) for _, clock in clocks]
-        if before is not None and len(clocks) == 1 < size:  # one node alone does not overrule a majority
+        # One node alone does not overrule the earlier majority.
+        if before is not None and len(clocks) == 1 < size:
             by_offset.append((before.majority.ahead_of(ours), before.majority))
         majority = dict(by_offset)[majority_offset(offset for offset, _ in by_offset)]
         odd = {name: clock for name, clock in clocks if not clock.agrees_with(majority)}
@@ -135,7 +145,8 @@ class StoreClock:
 
 def _still_holds(vote: _Vote, answering: Clock) -> bool:
     """Whether the nodes need not be asked for their clocks again, although some clocks disagree."""
-    if answering == vote.answering:  # no node has answered since, so asking them would only block
+    # If no node has answered since the vote, asking them would only block.
+    if answering == vote.answering:
         return True
     is_news = not answering.agrees_with(vote.majority) and not answering.agrees_with(vote.answering)
     return not is_news and boottime() - vote.at < _CLOCKS_KEPT_S
@@ -174,12 +185,13 @@ def _ways_to_nodes(
     yield from ours[:1] * _BALANCED_ASKS
     for id, member in tuple(members.items()):
         if id not in heard:
-            with suppress(ConfigurationError):  # etcd may announce a Unix socket
+            # etcd may announce a Unix socket, which is no valid endpoint here.
+            with suppress(ConfigurationError):
                 yield from map(Endpoint.parse, member.clientURLs[:1])
 
 
 def _ask_for_clock(endpoints: Endpoints, endpoint: Address) -> tuple[wire.MemberListResponse, Clock] | None:
-    # On a new connection, which a load balancer may lead to another node.
+    # Ask on a new connection, which a load balancer may lead to another node.
     node, asked = Node(endpoint, endpoints.certificates, endpoints.login), boottime()
     try:
         answer = node.exchange("/v3/cluster/member/list", b"{}", time.monotonic() + _CLOCK_TIMEOUT_S)

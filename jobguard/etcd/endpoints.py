@@ -48,7 +48,8 @@ from jobguard.postgres.refusals import StillLoggingIn
 
 BACKOFF_FIRST = 0.05
 BACKOFF_MAX = 1.0
-_random = SystemRandom()  # the user's program may have seeded `random`, and depend on its numbers
+# The user's program may have seeded the module `random`, and depend on its numbers.
+_random = SystemRandom()
 HURRY_S = 2.0
 """A request with a shorter timeout keeps it, whatever a database's `connect_timeout` allows."""
 IDLE_MAX = 16
@@ -87,7 +88,8 @@ class Node:
         self.login = login
         self.not_before = 0.0
         self._failures = 0
-        self._idle: deque[Transport] = deque(maxlen=IDLE_MAX)  # needs no lock: append and pop are atomic
+        # This needs no lock, because append and pop are atomic.
+        self._idle: deque[Transport] = deque(maxlen=IDLE_MAX)
 
     def exchange(self, path: str, body: bytes, deadline: float, connect_by: float = inf) -> HttpAnswer:
         """Send one request, after a login if the store asks for it. Raises NotConnected or AnswerLost."""
@@ -117,7 +119,7 @@ class Node:
         try:
             return self.login.renew(refused, ask, deadline - time.monotonic())
         except AnswerLost as lost:
-            # Not AnswerLost: the refused request was not done, so the caller may send it to another node.
+            # The refused request was not done, so the caller may send it to another node.
             raise NotConnected(f"{self.endpoint.url}: {lost}, while logging in") from lost
 
     def _exchange(self, path: str, body: bytes, token: str, deadline: float, connect_by: float) -> HttpAnswer:
@@ -142,7 +144,8 @@ class Node:
         while self._idle:
             try:
                 connection = self._idle.pop()
-            except IndexError:  # another thread took the last one
+            except IndexError:
+                # Another thread took the last connection.
                 break
             if connection.still_open():
                 return connection
@@ -167,7 +170,7 @@ class Node:
         self.not_before = time.monotonic() + pause * _random.uniform(0.5, 1.0)
 
     def close(self) -> None:
-        with suppress(IndexError):  # raised when none is left
+        with suppress(IndexError):
             while True:
                 self._idle.pop().close()
 
@@ -297,11 +300,15 @@ class Endpoints:
 
 
 class Repeat(Enum):
-    """Whether a request may be sent again after an error."""
+    """Whether a request may be sent again after an error.
 
-    NEVER = auto()  # the store refused it for good
-    ALWAYS = auto()  # it was certainly not done
-    IF_REPEATABLE = auto()  # it may have been done
+    NEVER means that the store refused it for good, ALWAYS that it was certainly not done, and IF_REPEATABLE
+    that it may have been done.
+    """
+
+    NEVER = auto()
+    ALWAYS = auto()
+    IF_REPEATABLE = auto()
 
 
 class ErrorAnswer(NamedTuple):
@@ -328,7 +335,8 @@ _FINAL_STATUSES = frozenset({404, 405, 413, 501})
 def read_error_answer(answer: HttpAnswer) -> ErrorAnswer:
     try:
         code, text = wire.read_error(answer.body)
-    except msgspec.DecodeError:  # no store sent this: it was a proxy, or the address is wrong
+    except msgspec.DecodeError:
+        # No store sent this answer. It came from a proxy, or the address is wrong.
         text = f"HTTP {answer.status}: {answer.body[:200].decode(errors='replace').strip()}"
         if answer.status in _FINAL_STATUSES:
             return ErrorAnswer(Repeat.NEVER, ServerError(12, text))
@@ -341,7 +349,8 @@ def classify_error(code: int, text: str) -> ErrorAnswer:
     if text in _NOT_DONE:
         return ErrorAnswer(Repeat.ALWAYS, ServerError(code, text))
     match text:
-        case "etcdserver: unhealthy cluster":  # its code is "unavailable", but nothing was proposed
+        # This error has the code "unavailable", but nothing was proposed.
+        case "etcdserver: unhealthy cluster":
             return ErrorAnswer(Repeat.NEVER, ServerError(code, text))
         case "etcdserver: requested lease not found":
             return ErrorAnswer(Repeat.NEVER, LeaseNotFound(code, text))

@@ -52,7 +52,8 @@ class HttpAnswer(NamedTuple):
 class _Head(NamedTuple):
     status: int
     date: bytes
-    length: int | None  # None if the body is chunked, or ends with the connection
+    # The length is None if the body is chunked, or ends with the connection.
+    length: int | None
     chunked: bool
     closes: bool
 
@@ -128,7 +129,8 @@ class Connection:
         self._has_certificate = certificates is not None and certificates.cert is not None
         self._buffer = bytearray()
         self._has_received = False
-        self._was_late = False  # it has already read once after the deadline
+        # Whether this connection has had its one read after the deadline (see `_receive`).
+        self._was_late = False
         self.reusable = True
         try:
             self._dialled = _dial(endpoint, max(timeout, 0.001), certificates)
@@ -149,7 +151,8 @@ class Connection:
         try:
             head = self._ask(request, deadline)
             body = self._body(head, deadline)
-        except (OSError, ValueError) as error:  # a timeout and a TLS failure are OSErrors
+        except (OSError, ValueError) as error:
+            # Timeouts and TLS failures are OSErrors, too.
             raise self._failure(error) from error
         self.reusable = not head.closes
         return HttpAnswer(head.status, head.date, body)
@@ -196,13 +199,15 @@ class Connection:
             # SSLSocket's own `shutdown` would end TLS, and the other thread would continue in plain text.
             sockets.socket.shutdown(self._socket, sockets.SHUT_RDWR)
         except OSError:
-            return  # it was already closed
+            # The socket was already closed.
+            return
 
     def close(self) -> None:
         self._dialled.close()
 
     def __del__(self) -> None:
-        if hasattr(self, "_dialled"):  # a signal handler may have ended __init__ before
+        # A signal handler may have interrupted __init__ before it connected.
+        if hasattr(self, "_dialled"):
             # Python would warn of the open socket of a client that was dropped without `close()`.
             self.close()
 
@@ -247,7 +252,8 @@ class Connection:
             self._receive(deadline)
         size = int(self._buffer[:end].partition(b";")[0], 16)
         if not size:
-            self._until_empty_line(deadline)  # etcd 3.4 sends trailers before it
+            # etcd 3.4 sends trailers before the empty line.
+            self._until_empty_line(deadline)
             return None
         whole = end + 2 + size + 2
         while len(self._buffer) < whole:
@@ -289,14 +295,16 @@ def _dial(endpoint: Endpoint, timeout: float, certificates: Certificates | None)
     with no_fork():
         found = sockets.getaddrinfo(endpoint.host, endpoint.port, type=sockets.SOCK_STREAM)
     context = (certificates or Certificates()).context() if endpoint.tls else None
-    name = endpoint.host.partition("%")[0].rstrip(".")  # as in a certificate
+    # A certificate names the host without an IPv6 zone or a final dot.
+    name = endpoint.host.partition("%")[0].rstrip(".")
     failure: HTTPError | None = None
     for address in dict.fromkeys(str(where[0]) for *_, where in found):
         dialled = HTTPConnection(address, endpoint.port, timeout=timeout, socket_options=SOCKET_OPTIONS)
         try:
             with no_fork() if endpoint.tls else nullcontext():
                 dialled.connect()
-                if context:  # not by urllib3, whose version 1.26 cannot do so for an IP address
+                # TLS is not left to urllib3, whose version 1.26 cannot do it for an IP address.
+                if context:
                     dialled.sock = context.wrap_socket(dialled.sock, server_hostname=name)
         except HTTPError as error:
             dialled.close()
@@ -310,7 +318,8 @@ def _dial(endpoint: Endpoint, timeout: float, certificates: Certificates | None)
     raise failure
 
 
-@lru_cache(maxsize=8)  # within a second, a node's answers to like requests have the same head
+# Within a second, a node's answers to similar requests have the same head.
+@lru_cache(maxsize=8)
 def _read_head(head: bytes) -> _Head:
     status_line, *lines = head.split(b"\r\n")
     version, _, rest = status_line.partition(b" ")
@@ -339,6 +348,7 @@ def _reason(error: Exception) -> str:
         case ssl.SSLError():
             return f"TLS: {error.reason or error}"
         case HTTPError(__context__=OSError(strerror=str(reason))) | sockets.gaierror(strerror=str(reason)):
-            return reason  # urllib3's own text begins with the repr of its objects
+            # urllib3's own text would begin with the repr of its objects.
+            return reason
         case _:
             return str(error) or type(error).__name__

@@ -56,7 +56,8 @@ class Login:
         self._file = password_file
         self._renewing = Lock()
         self.token = ""
-        self.extra_s = 0.0  # how much longer than its request a login may take
+        # A login may take this much longer than the request that needs it.
+        self.extra_s = 0.0
         self._read_password()
 
     def with_own_lock(self) -> "Login":

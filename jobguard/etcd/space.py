@@ -15,14 +15,18 @@ from jobguard.etcd.wire import int64
 
 DEFAULT_QUOTA = 2 << 30
 _ALARM = "/v3/maintenance/alarm"
-_SLOW_S = 300.0  # to rewrite a file of some gigabytes
+# Rewriting a file of some gigabytes may take this long.
+_SLOW_S = 300.0
 
 
 class Space(NamedTuple):
-    """The space of one node, in bytes. `used` includes the old revisions after `compacted`."""
+    """The space of one node, in bytes. `used` includes the old revisions after `compacted`.
+
+    A `quota` of 0 means no limit.
+    """
 
     used: int
-    quota: int  # 0: there is no limit
+    quota: int
     compacted: int = 0
     is_etcd: bool = False
     file: int = 0

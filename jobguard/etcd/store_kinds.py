@@ -7,17 +7,26 @@ from jobguard.inputs.urls import is_database
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreKind:
-    """How a kind of store behaves, and what people are told about it."""
+    """How a kind of store behaves, and what people are told about it.
 
-    title: str  # of its page in the web UI
-    has_nodes: bool  # they form a quorum, can be asked one by one, and answer stale reads without a leader
-    has_quota: bool  # beyond which it refuses writes
-    may_lose_writes: bool  # in a failover; workers then replay their claims
-    may_read_while_stuck: bool  # it answers reads although it cannot commit
-    may_refuse_new_logins: bool  # although the connections that it has keep working
-    has_options_in_url: bool  # such as those for TLS, and some of them are secret
-    more_room: str  # how to keep a longer history
-    what_to_check: str  # if it does not answer
+    If it `has_nodes`, they form a quorum, can be asked one by one, and answer stale reads without a leader.
+    If it `has_quota`, it refuses writes beyond that quota. If it `may_lose_writes` in a failover, workers
+    write their claims again afterwards. `may_read_while_stuck` says that it answers reads although it cannot
+    commit, and `may_refuse_new_logins` that open connections may work while new ones fail.
+    `has_options_in_url` says that its URL has options, such as those for TLS, and that some may be secret.
+    `title` heads its page in the web UI, `more_room` says how to keep a longer history, and `what_to_check`
+    is the advice if it does not answer.
+    """
+
+    title: str
+    has_nodes: bool
+    has_quota: bool
+    may_lose_writes: bool
+    may_read_while_stuck: bool
+    may_refuse_new_logins: bool
+    has_options_in_url: bool
+    more_room: str
+    what_to_check: str
     where_it_is_set: str
 
 

@@ -58,8 +58,10 @@ class Certificates:
         self._key = key
         self.cacert = cacert
         self._server = server
-        self._in_use = self._identify_files(), self._load()  # one tuple, so no thread sees half of a change
-        self._logged: list[tuple[int, ...]] = []  # the files last logged as unreadable
+        # These are one tuple, so that no thread sees half of a change.
+        self._in_use = self._identify_files(), self._load()
+        # This identifies the files that were last logged as unreadable.
+        self._logged: list[tuple[int, ...]] = []
 
     def context(self) -> ssl.SSLContext:
         """Return a TLS context for the next connection, made from the files as they are now.
@@ -72,7 +74,8 @@ class Certificates:
         try:
             with no_fork():
                 context = self._load()
-        except _Unreadable as error:  # the next connection tries again
+        except _Unreadable as error:
+            # The files are not marked as seen, so the next connection tries them again.
             if found != self._logged:
                 self._logged = found
                 write_log(log.warning, _KEPT, error)
@@ -93,7 +96,8 @@ class Certificates:
     def _load(self) -> ssl.SSLContext:
         try:
             return self._read()
-        except OSError as error:  # one from OpenSSL, which opens the files again, names no file
+        except OSError as error:
+            # OpenSSL opens the files again, and its errors name no file.
             which = error.filename or " or ".join(map(str, self._files()))
             raise _Unreadable(f"{which} cannot be read: {error.strerror}") from None
 
@@ -135,7 +139,8 @@ _NOT_ITS_KEY = frozenset({"KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIF
 
 
 def _load_chain(context: ssl.SSLContext, cert: Path, key: Path) -> None:
-    def encrypted() -> NoReturn:  # without this OpenSSL would ask for the passphrase at the terminal
+    # Without this callback, OpenSSL would ask for the passphrase at the terminal.
+    def encrypted() -> NoReturn:
         raise UnusableCertificate(f"{key} is encrypted: it has to be stored without a passphrase")
 
     try:
@@ -194,7 +199,8 @@ def _words(error: ssl.SSLError) -> str:
 # walks the few fields of X.509 (RFC 5280, section 4.1) that come before the dates.
 
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
-_VERSION, _UTC_TIME = 0xA0, 0x17  # tags
+# These are tags of DER.
+_VERSION, _UTC_TIME = 0xA0, 0x17
 
 
 class _Validity(NamedTuple):

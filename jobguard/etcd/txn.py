@@ -68,7 +68,8 @@ def delete_prefix_op(prefix: str | bytes) -> RequestOp:
     return delete_op(prefix, prefix_end(prefix))
 
 
-@lru_cache(maxsize=1024)  # the transactions of a task, or of sixty planned runs, name each key several times
+# The transactions of a task, or of sixty planned runs, name each key several times.
+@lru_cache(maxsize=1024)
 def namespaced_key(namespace: str, *parts: str) -> str:
     """Make a key in a namespace. The parts are percent-encoded, so they may hold slashes."""
     return "/".join(("/jobguard", segment(namespace), *map(segment, parts)))
@@ -97,6 +98,7 @@ def to_bytes(text: str | bytes) -> bytes:
         return text
     if isinstance(text, str):
         return text.encode()
-    if not isinstance(text, bytes | bytearray | memoryview):  # None would be written as an empty value
+    # Without this check, None would be written as an empty value.
+    if not isinstance(text, bytes | bytearray | memoryview):
         raise ConfigurationError(f"a key or value must be a string or bytes, not {type(text).__name__}")
     return bytes(text)

@@ -425,19 +425,26 @@ class BackupStatus(Message, frozen=True):
     """The backups that a node of jobguard's own store makes of itself."""
 
     interval_s: float = 0.0
-    age_s: float | None = None  # of its newest backup, by its own clock; None if it has none
-    error: str = ""  # why the last try failed
-    stopped: bool = False  # it has made none for two intervals, or cannot until an operator helps
+    # This is the age of the node's newest backup by its own clock, or None if it has no backup.
+    age_s: float | None = None
+    # This says why the last try failed.
+    error: str = ""
+    # Whether the node has made no backup for two intervals, or cannot until an operator helps.
+    stopped: bool = False
 
 
 class NodeReport(Message, frozen=True):
     """What a node of jobguard's own store knows about its host. An etcd and older builds send none."""
 
     disk_full: bool = False
-    certificates: dict[str, int] = {}  # by path: when it expires, in seconds since 1970
-    certificate_errors: tuple[str, ...] = ()  # why it could not start with the files as they are now
-    open_urls: tuple[str, ...] = ()  # beyond loopback, where clients need no password and no certificate
-    open_peer_urls: tuple[str, ...] = ()  # where peers need no certificate, although users need passwords
+    # Each file's path maps to its expiry, in seconds since 1970.
+    certificates: dict[str, int] = {}
+    # These say why the node could not restart with the files as they are now.
+    certificate_errors: tuple[str, ...] = ()
+    # At these URLs, clients on other hosts need no password and no certificate.
+    open_urls: tuple[str, ...] = ()
+    # At these URLs, peers need no certificate, although users need passwords.
+    open_peer_urls: tuple[str, ...] = ()
 
 
 class StatusResponse(Response, frozen=True):
@@ -450,8 +457,10 @@ class StatusResponse(Response, frozen=True):
     errors: tuple[str, ...] = ()
     dbSizeInUse: Int64 = ZERO
     isLearner: bool = False
-    jobguard: str = ""  # the build of jobguard's own store; an etcd has no such field
-    backups: BackupStatus | None = None  # None if the node makes none; an etcd has no such field either
+    # Only jobguard's own store sends the rest. `jobguard` is its build, and `backups` is None if it makes
+    # none.
+    jobguard: str = ""
+    backups: BackupStatus | None = None
     jobguard_node: NodeReport | None = None
 
     @property
@@ -524,7 +533,8 @@ class UserGrantRoleRequest(Message, frozen=True):
 
 
 class UserRevokeRoleRequest(Message, frozen=True):
-    name: str = ""  # the user's; etcd calls this field `user` in the request to grant a role
+    # This is the user's name. In the request to grant a role, etcd calls the same field `user`.
+    name: str = ""
     role: str = ""
 
 
@@ -630,7 +640,7 @@ class VersionResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     etcdserver: str
     etcdcluster: str
-    jobguard: str  # the build
+    jobguard: str
 
 
 class HealthResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -646,7 +656,8 @@ class HealthResponse(msgspec.Struct, frozen=True, kw_only=True):
 # msgspec calls a hook for each Int64, the only type here that it does not know. A long answer has thousands,
 # so these two are functions of C.
 _encode_hook = int.__repr__
-_decode_hook = operator.call  # as `Int64(value)`
+# msgspec calls the hook with the type and the value, so this does `Int64(value)`.
+_decode_hook = operator.call
 
 
 def _request_hook(_kind: type, value: object) -> Int64:
@@ -731,7 +742,8 @@ def decode_request(body: bytes, kind: type[M]) -> M:
         try:
             return decoder.decode(body or b"{}")  # type: ignore[no-any-return]
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
-            pass  # null fields and trailing bytes are rare, so they take the slower way below
+            # Null fields and trailing bytes are rare, so they take the slower way below.
+            pass
     return convert_request(_first_object(body), kind)
 
 
@@ -741,9 +753,11 @@ def convert_request(document: Any, kind: type[M]) -> M:
         document = _proto_names(document)
         try:
             return msgspec.convert(document, kind, dec_hook=_request_hook)
-        except msgspec.ValidationError:  # base64 may be broken into lines, as in mail
+        except msgspec.ValidationError:
+            # Base64 may be broken into lines, as in mail.
             return msgspec.convert(_in_one_line(document), kind, dec_hook=_request_hook)
-    except (RecursionError, UnicodeEncodeError) as error:  # UnicodeEncodeError: half of a surrogate pair
+    except (RecursionError, UnicodeEncodeError) as error:
+        # Half of a surrogate pair raises UnicodeEncodeError.
         raise msgspec.DecodeError(str(error)) from None
 
 

@@ -56,7 +56,8 @@ def explain_row(resource: str, token: int, cluster_id: int, row: GuardRow, table
     if row.resource == resource:
         return late
     shared = f"{late}. It shares the guard of {row.resource!r}, because the table ignores the difference"
-    if row.resource.rstrip(" ") == resource.rstrip(" "):  # which no collation of both databases tells apart
+    # No collation that both MariaDB and MySQL have tells names apart by trailing spaces.
+    if row.resource.rstrip(" ") == resource.rstrip(" "):
         return f"{shared}: rename one of them"
     return f"{shared}: rename one of them, or stop their holders and run {make_names_exact(table)}"
 

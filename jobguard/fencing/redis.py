@@ -22,7 +22,8 @@ __all__ = ["Redis", "fence", "guarded", "move"]
 Word = str | bytes | int | float
 
 PREFIX = "jobguard:guard:"
-_WORDS_MAX = 7997  # in one command: the stack of Redis's Lua takes no more
+# The stack of Redis's Lua takes no more words in one command.
+_WORDS_MAX = 7997
 
 # Tokens are compared as decimal strings, by length first: Lua's numbers are exact only up to 2^53.
 # ARGV: token, cluster, then each command as its length and its words.
@@ -73,7 +74,7 @@ def guarded(redis: Redis, resource: str, holder: Holder, *commands: Sequence[Wor
                 "split a long one into several commands of the same call"
             )
     words = [word for command in commands for word in (len(command), *command)]
-    # All keys that the script uses, because a Redis Cluster finds the right server by them.
+    # Name all keys that the script uses, because a Redis Cluster finds the right server by them.
     keys = [PREFIX + resource, *(command[1] for command in commands if len(command) > 1)]
     answer: list[Any] = redis.eval(
         _SCRIPT, len(keys), *keys, str(holder.fencing_token), str(holder.cluster_id), *words

@@ -23,7 +23,8 @@ from sqlalchemy.orm import Session, scoped_session
 from jobguard.errors import Fenced
 from jobguard.fencing import EXACT_COLLATION, Holder, explain_row, refuse_unguarded, stored_cluster
 
-if TYPE_CHECKING:  # importing them needs greenlet
+# Importing these at run time would need greenlet.
+if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 
 __all__ = ["advance", "create_guards", "fence", "fence_async", "guard_table", "move"]
@@ -40,7 +41,8 @@ def guard_table(metadata: MetaData, name: str = "jobguard_guards") -> Table:
         name,
         metadata,
         Column("resource", exact, primary_key=True),
-        Column("cluster", String(20), nullable=False),  # text, because SQL has no unsigned 64-bit integers
+        # The id is text, because SQL has no unsigned 64-bit integers.
+        Column("cluster", String(20), nullable=False),
         Column("token", BigInteger, nullable=False),
     )
 
@@ -71,7 +73,8 @@ async def fence_async(
     table: Table = guards,
 ) -> None:
     """Like `fence`, but for an async connection or session."""
-    own = transaction() if callable(transaction) else transaction  # a scoped session returns this task's
+    # Calling a scoped session returns the session of this task.
+    own = transaction() if callable(transaction) else transaction
     await own.run_sync(fence, resource, holder, table=table)
 
 
@@ -108,7 +111,8 @@ def move(
     Call it only once no holder of the old cluster can run any more. An id is a number, or text as the store
     shows it, such as "18f7ce0140c3fcbb".
     """
-    _connection(transaction, table)  # which refuses an async one
+    # This call only rejects an async connection or an engine.
+    _connection(transaction, table)
     old, new = stored_cluster(old_cluster_id), stored_cluster(new_cluster_id)
     moved = update(table).where(table.c.cluster == old).values(cluster=new, token=0)
     return _row_count(transaction.execute(moved))
@@ -132,7 +136,8 @@ def _connection(transaction: Transaction, table: Table) -> Connection:
 def _autocommits(connection: Connection) -> bool:
     """Ask the driver, after a write, whether that is committed already. The DB-API has no call for it."""
     driver: Any = connection.connection.driver_connection
-    if connection.dialect.name == "sqlite":  # where programs often turn autocommit on and send BEGIN
+    # With SQLite, programs often turn autocommit on and send BEGIN themselves.
+    if connection.dialect.name == "sqlite":
         return not getattr(driver, "in_transaction", True)
     if hasattr(driver, "get_autocommit"):
         return bool(driver.get_autocommit())
@@ -152,7 +157,8 @@ def _advance(transaction: Transaction, resource: str, token: int, cluster_id: in
 
 def _insert_if_absent(transaction: Transaction, dialect: str, row: dict[str, Any], table: Table) -> None:
     match dialect:
-        case "mysql" | "mariadb":  # INSERT IGNORE would take a shared lock, which two holders cannot upgrade
+        # INSERT IGNORE would take a shared lock, which two holders cannot both upgrade.
+        case "mysql" | "mariadb":
             transaction.execute(mysql.insert(table).values(row).on_duplicate_key_update(token=table.c.token))
         case "postgresql":
             transaction.execute(postgresql.insert(table).values(row).on_conflict_do_nothing())
@@ -167,7 +173,8 @@ def _insert_in_savepoint(transaction: Transaction, row: dict[str, Any], table: T
         with transaction.begin_nested():
             transaction.execute(insert(table).values(row))
     except IntegrityError:
-        return  # another transaction has inserted it
+        # Another transaction has inserted the row.
+        return
 
 
 def _reason(connection: Connection, resource: str, token: int, cluster_id: int, table: Table) -> str:

@@ -16,7 +16,7 @@ from jobguard.errors import ConfigurationError
 DEPTH_MAX = 200
 TOO_DEEP = f"nested too deeply: use at most {DEPTH_MAX} levels of lists and objects"
 
-# All but tab and newline; then the line separators, and the characters that reorder text.
+# This matches control characters except tab and newline, line separators, and characters that reorder text.
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 _OUR_LOGGER = re.compile(r"jobguard(_webui)?(\.|$)")
 
@@ -32,7 +32,8 @@ def escaped(text: str) -> str:
 
 
 class _EscapingStream:
-    encoding, errors = "utf-8", "strict"  # otherwise click would write to `buffer` itself
+    # Without these attributes, click would write to `buffer` itself.
+    encoding, errors = "utf-8", "strict"
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -49,7 +50,8 @@ class _EscapingStream:
 @contextmanager
 def escaped_output() -> Iterator[None]:
     """Escape the text that is written to stdout and stderr meanwhile. Bytes pass unchanged."""
-    out, err = (each and _EscapingStream(each) for each in (sys.stdout, sys.stderr))  # None if it is closed
+    # A closed stream is None.
+    out, err = (each and _EscapingStream(each) for each in (sys.stdout, sys.stderr))
     with redirect_stdout(out), redirect_stderr(err):
         yield
 
@@ -65,7 +67,8 @@ def escape_our_log_records() -> None:
     def make_escaped(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make(*args, **kwargs)
         if _OUR_LOGGER.match(record.name or ""):
-            with suppress(TypeError, ValueError):  # wrong arguments, which the handler will report
+            # If the record has wrong arguments, the handler will report that.
+            with suppress(TypeError, ValueError):
                 _escape(record)
         return record
 
@@ -74,7 +77,8 @@ def escape_our_log_records() -> None:
 
 def _escape(record: logging.LogRecord) -> None:
     text = record.getMessage()
-    if (safe := escaped(text).replace("\n", "\n  ")) != text:  # indented, so no line passes for a record
+    # Further lines are indented, so that none can pass for a record of its own.
+    if (safe := escaped(text).replace("\n", "\n  ")) != text:
         record.msg, record.args = safe, ()
     if record.exc_info and _CONTROL.search(text := "".join(traceback.format_exception(*record.exc_info))):
         record.exc_text = escaped(text.rstrip())
@@ -92,7 +96,7 @@ class TooDeep(ConfigurationError):
 def is_too_deep(value: object) -> bool:
     level = [value]
     for _ in range(DEPTH_MAX + 1):
-        # By identity, because a Python value may contain itself.
+        # Collect by identity, because a Python value may contain itself.
         containers = {id(each): each for each in level if isinstance(each, Mapping | list | tuple)}
         if not containers:
             return False

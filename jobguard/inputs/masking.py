@@ -26,7 +26,8 @@ _SHOWN_AS_TEXT = (date, datetime, time, timedelta, Decimal, UUID)
 
 # Celery hides the settings with such names in its own report.
 _NAME = re.compile(r"api|token|key|secret|pass|signature|database|credential|authorization", re.IGNORECASE)
-_NO_SECRETS = frozenset(("routing_key",))  # an option of messages
+# Despite its name, this option of Celery's messages is no secret.
+_NO_SECRETS = frozenset(("routing_key",))
 
 _USERINFO = re.compile(r"(://[^\s/:@]*:)[^\s/]+@")
 # In libpq's `host=… password=…` only a space ends the password, and in a database's URL a space or an &.
@@ -60,7 +61,8 @@ _SECRET_NAME = (
 _BEFORE_SECRET = (
     rf"(?i:[^\0]*\0{_SECRET_NAME}=|(?=-){_SECRET_NAME}\0(?!-))",
     r"(?:(?:-[a-zA-Z]*u|-U|--(?:proxy-)?user)\0|[^\0]*\0(?:-[uU]|--(?:proxy-)?user=))(?!\d+:\d+$)[\w.@\\-]*[:%]",
-    r"[^\0]*\0-p(?![a-z_]*$|[\d:]+$)",  # but not -print or -p22
+    # This matches -pSECRET, but not -print or -p22.
+    r"[^\0]*\0-p(?![a-z_]*$|[\d:]+$)",
 )
 _BEFORE_SECRET_OF = {
     r"(?:mysql|mariadb)[\w-]*|7z[ar]?": r"[^\0]*\0-p",
@@ -104,7 +106,8 @@ def masked_command(command: str) -> str:
                 return shown[0].partition("\0")[2] + MASK
         program = word.rpartition("/")[2]
         special = next((it for name, it in _BEFORE_SECRET_OF.items() if re.fullmatch(name, program)), special)
-        inside = masked_command(word) if len(word) < len(found[0]) else word  # it was in quotes
+        # A word that was in quotes may be a whole command.
+        inside = masked_command(word) if len(word) < len(found[0]) else word
         return found[0] if inside == word else shlex.quote(inside)
 
     return str(masked(_SHELL_WORD.sub(mask, command)))
@@ -172,7 +175,8 @@ def value_text(value: object, longest: int) -> str:
 
 
 def _pieces(value: Any, longest: int, depth: int) -> Iterator[str]:
-    kind = type(value)  # `isinstance` would evaluate a lazy object
+    # `isinstance` would evaluate a lazy object.
+    kind = type(value)
     container: Any = next((each for each in (dict, list, tuple, set) if issubclass(kind, each)), None)
     if container and not depth:
         yield "…"

@@ -17,7 +17,8 @@ from jobguard.inputs.variables import variable
 AROUND = " \t\r\n\"'"
 # A JSON list, perhaps without quotes, which a shell may have removed. `[::1]` is an address.
 _LIST = re.compile(r"""\[(\s*|\s*["'h].*)\]""", re.DOTALL)
-_BETWEEN = re.compile(r",|\s+(?=https?://|[^@]*$)")  # a password may have a space
+# A space separates URLs only where it cannot be a part of a password.
+_BETWEEN = re.compile(r",|\s+(?=https?://|[^@]*$)")
 
 # The schemes of libpq, dj-database-url, django-environ and SQLAlchemy.
 _DATABASE = re.compile(
@@ -36,7 +37,8 @@ _OF_OTHER_LIBRARIES = re.compile(
     re.IGNORECASE,
 )
 _SCHEMA = re.compile(r"(?:currentSchema|schema|search_path)=(.*)")
-_SEARCH_PATH = re.compile(r"search[_-]path=(\S*)")  # among the options for the server
+# This finds a schema among the options for the server.
+_SEARCH_PATH = re.compile(r"search[_-]path=(\S*)")
 _PASSWORD = re.compile(r"(?:passw(?:or)?d|pwd)\s*=", re.IGNORECASE)
 _NO_NODE = re.compile(r"\w+\s*=|=|jdbc:|(?:postg|pg?sql)[\w+]*:?/", re.IGNORECASE)
 # Kubernetes leaves $(NAME) as it is if the variable is defined later, or comes from elsewhere.
@@ -47,7 +49,8 @@ _DATABASE_FORM = "postgres://user:password@host:port/name"
 
 
 class UrlLogin(NamedTuple):
-    urls: tuple[str, ...]  # without user and password
+    # These URLs are without their login.
+    urls: tuple[str, ...]
     username: str | None = None
     password: str | None = None
 
@@ -131,16 +134,19 @@ def _for_libpq(pairs: Iterable[str]) -> dict[str, str]:
     for name, equals, value in (each.partition("=") for each in pairs):
         if _OF_OTHER_LIBRARIES.fullmatch(name):
             continue
-        if not equals:  # it may be the rest of a password
+        # The error does not quote the parameter, because it may be the rest of a password.
+        if not equals:
             raise ValueError("each parameter of a database's URL needs a value; write & in a password as %26")
-        if name == "ssl":  # asyncpg's word for it
+        # asyncpg says `ssl` for `sslmode`.
+        if name == "ssl":
             name, value = "sslmode", {"true": "require", "false": "disable"}.get(value.lower(), value)
         elif name == "options":
             value = re.sub(r"(?<=-c)\+|\+(?=-[c-])| ", "%20", value).replace("=", "%3D")
         elif name == "host":
             hosts.append(re.fullmatch(r"([\w.-]+):(\d+)", unquote(value)) or (None, value, ""))
         found[name] = value
-    if hosts:  # SQLAlchemy writes host=a:5432&host=b:5433
+    # SQLAlchemy writes several hosts as host=a:5432&host=b:5433.
+    if hosts:
         found["host"] = ",".join(each[1] for each in hosts)
         if any(each[2] for each in hosts):
             found["port"] = ",".join(each[2] or found.get("port", "") for each in hosts)
@@ -173,7 +179,7 @@ def without_login(url: str) -> str:
 
 
 def _parts(url: str) -> tuple[str, str, str]:
-    # Not urlsplit, which takes a password with a slash or a question mark for the host and the path.
+    # This does not use urlsplit, which takes a password with a slash or a question mark for host and path.
     name, separator, rest = url.partition("://")
     scheme, rest = (name + separator, rest) if separator and name.isalnum() else ("", url)
     login, _, host = rest.rpartition("@")
@@ -189,7 +195,8 @@ def endpoint_urls(value: str | Iterable[object]) -> tuple[str, ...]:
     text = (value if isinstance(value, str) else ",".join(map(str, value))).strip(AROUND)
     if listed := _LIST.fullmatch(text):
         text = listed[1]
-    if is_database(whole := text.strip(AROUND)):  # it may have commas, between hosts or in its password
+    # A database's URL is not split, because it may have commas between hosts or in its password.
+    if is_database(whole := text.strip(AROUND)):
         return (whole,)
     found = tuple(url for each in _BETWEEN.split(text) if (url := each.strip(AROUND)))
     if not found:

@@ -11,9 +11,8 @@ from difflib import get_close_matches
 _SERVICE_LINK = re.compile(r"(^|_)(SERVICE_(HOST|PORT\w*)|PORT(_\d+_(TCP|UDP|SCTP)\w*)?)$")
 """Variables that Kubernetes sets in every pod if there is a service called jobguard or jobguard-ui."""
 
-_QUOTED_OR_COMMENT = re.compile(
-    r"""("(?:\\.|[^"\\])*"|'[^']*')|\s#(?!\S*@).*"""
-)  # a URL's password may have " #"
+# In the password of a URL, " #" begins no comment.
+_QUOTED_OR_COMMENT = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*')|\s#(?!\S*@).*""")
 _SECRETS = ("_PASSWORD", "_TOKEN")
 
 

@@ -49,7 +49,8 @@ async def in_own_thread(
     If the caller is cancelled, so is `wait`. CancelledError is raised only after `work` has ended, so that
     never continues behind the caller's back. If it has succeeded all the same, `undo` gets its result.
     """
-    import asyncio  # here, because programs without it start faster
+    # The import is late, so that programs without asyncio start faster.
+    import asyncio
 
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[R | BaseException] = loop.create_future()
@@ -59,14 +60,16 @@ async def in_own_thread(
             outcome: R | BaseException = work()
         except BaseException as error:  # noqa: BLE001 - the caller raises it
             outcome = error
-        with suppress(RuntimeError):  # the loop was closed, so its task no longer waits
+        # If the loop was closed, its task no longer waits.
+        with suppress(RuntimeError):
             loop.call_soon_threadsafe(ended.set_result, outcome)
 
     threading.Thread(target=run, name="jobguard-await", daemon=True).start()
     cancelled: asyncio.CancelledError | None = None
     while not ended.done():
         try:
-            await asyncio.wait([ended])  # which leaves `ended` as it is if this task is cancelled
+            # Unlike a plain `await`, this leaves `ended` as it is if this task is cancelled.
+            await asyncio.wait([ended])
         except asyncio.CancelledError as error:
             cancelled = error
             if wait:

@@ -78,18 +78,23 @@ _FORMER_MAX = 10
 
 
 class Contender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The value of a contender's key, for people and the web UI. Fields are only added, never removed."""
+    """The value of a contender's key, for people and the web UI. Fields are only added, never removed.
+
+    `since` is when it got its turn, or began to wait for it. If a task waits for its turn, `worker` is
+    Celery's node name. `most` contenders may hold at the same time. `level` says what a candidate in an
+    election can do: from 1 on it leaves the webhook to an elected sender, and from 2 on it obeys holds.
+    """
 
     kind: Kind = "lock"
     name: str = ""
     host: str = ""
     pid: int = 0
     nonce: str = ""
-    since: str = ""  # when it got its turn, or began to wait for it
+    since: str = ""
     value: str = ""
-    worker: str = ""  # Celery's node name, if a task waits for its turn
-    most: int = 1  # how many contenders may hold at the same time
-    level: int = 0  # of a candidate: from 1 it leaves the webhook to an elected sender, from 2 it obeys holds
+    worker: str = ""
+    most: int = 1
+    level: int = 0
 
     @classmethod
     def ours(cls, kind: Kind, name: str, value: str = "", most: int = 1) -> "Contender":
@@ -116,16 +121,20 @@ class Place:
         self.client = client
         self.session = session
         self.key = key
-        self._contender = contender or Contender()  # the value of the key
+        self._contender = contender or Contender()
         self.create_revision = 0
-        self.cluster_id = 0  # the cluster that `create_revision` belongs to
+        # `create_revision` belongs to this cluster.
+        self.cluster_id = 0
         self._range = (f"{root}/".encode(), prefix_end(f"{root}/"))
         self._most = self._contender.most
-        self._before: tuple[bytes, ...] = ()  # the nearest keys before this one, at most `_most`
-        self._seen = 0  # the revision at which they were in the queue
+        # These are the nearest keys before this one, at most `_most`, as of the revision `_seen`.
+        self._before: tuple[bytes, ...] = ()
+        self._seen = 0
         self._cancelled = False
-        self._entered_twice = False  # the entry was sent again, so the first sending may still take effect
-        self._leaving = Mutex()  # the first call of `leave` takes it and never releases it
+        # If the request to enter was sent twice, the first sending may still take effect.
+        self._entered_twice = False
+        # The first call of `leave` takes this mutex, and never releases it.
+        self._leaving = Mutex()
         self._watch: Watch | None = None
 
     @property
@@ -170,7 +179,8 @@ class Place:
             place = cls(client, session, root, f"{root}/{session.lease_id:x}/{contender.nonce}", contender)
             try:
                 return place if place._enter(only_if_free, former) else None
-            except LeaseNotFound:  # it was a spare lease that an operator revoked
+            except LeaseNotFound:
+                # The lease was a spare one, and an operator has revoked it.
                 session.abandon()
             except BaseException:
                 session.discard()
@@ -187,7 +197,8 @@ class Place:
                 (*map(delete_op, former), ours, self._newest_keys(self._most + 1)),
                 (get_op(self.key),),
             )
-        except OutcomeUnknown:  # the key may still be written
+        except OutcomeUnknown:
+            # The key may still be written.
             former[:] = [*former[1 - _FORMER_MAX :], self.key]
             raise
         former[:] = [self.key]
@@ -197,7 +208,8 @@ class Place:
             self._set_position(own, before)
             return True
         found = _keys_read(answer, 0)
-        if found:  # an earlier attempt had succeeded, and its answer was lost
+        # If the key exists, an earlier attempt has succeeded, and its answer was lost.
+        if found:
             self._set_position(found[0], ())
             self._read_position(self.client.timeout)
             return True
@@ -231,21 +243,25 @@ class Place:
             if self._cancelled:
                 break
             left = deadline - time.monotonic()
-            try:  # after the deadline too, because the turn may have come while this process did not run
+            # Read after the deadline too, because the turn may have come while this process did not run.
+            try:
                 self._read_position(min(self.client.timeout, max(left, 0.1)))
-            except Unavailable as error:  # the place stays in the queue as long as the lease lives
+            except Unavailable as error:
+                # The place stays in the queue as long as the lease lives.
                 log.info("waiting for %s: %s", self.key, error)
         if not self._has_turn or self._cancelled:
             return False
         if time.monotonic() - began > SHORT_WAIT_S:
             self._record_turn()
-        self.session.check()  # the lease may have ended before the answer was read
+        # The lease may have ended before the answer was read.
+        self.session.check()
         return True
 
     def _record_turn(self) -> None:
         try:
             kept = self.update(since=_now(), timeout=min(self.client.timeout, RECORD_TURN_S))
-        except JobguardError as error:  # only people read it, so the turn does not depend on it
+        except JobguardError as error:
+            # Only people read this time, so the turn does not depend on it.
             log.info("%s says when its wait began, not since when it holds: %s", self.key, error)
         else:
             if not kept:

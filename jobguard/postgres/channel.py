@@ -27,13 +27,16 @@ from jobguard.postgres.requests import checked
 from jobguard.system.struct_types import build_decoders
 
 POLL_FIRST_S = 0.01
-POLL_AGAIN_S = 0.05  # after a change, so that a burst comes in batches
+# After a change the watch pauses this long, so that a burst comes in batches.
+POLL_AGAIN_S = 0.05
 POLL_SOON_S = 0.25
 POLL_MAX_S = 1.0
-_PATIENCE = 1 / 20  # the part of its time without a change by which a watch may be late
+# A watch may be late by this share of the time for which it has seen no change.
+_PATIENCE = 1 / 20
 _POLL_TIMEOUT_S = 2.0
 _OTHERS_MAX = 100
-_NO_NEWS = wire.result_line(b"{}")  # without a message, a watch would check whether the database is up
+# A watch gets this empty message, because after a silence it would check whether the database is up.
+_NO_NEWS = wire.result_line(b"{}")
 
 
 class _Poll(wire.WatchCreateRequest, frozen=True):
@@ -41,15 +44,19 @@ class _Poll(wire.WatchCreateRequest, frozen=True):
 
 
 class _Polled(wire.WatchResponse, frozen=True):
-    unchanged: frozenset[int] = frozenset()  # places in `others`
+    # These are the positions in the poll's `others` of the watches whose keys have not changed.
+    unchanged: frozenset[int] = frozenset()
 
 
 class _Report(NamedTuple):
-    """What the poll of another watch has found out about this one."""
+    """What the poll of another watch has found out about this one.
+
+    `progress` is None if the keys of this watch have changed.
+    """
 
     watched: wire.WatchCreateRequest
     at: float
-    progress: wire.WatchResponse | None  # None if its keys have changed
+    progress: wire.WatchResponse | None
 
 
 build_decoders(_Polled)
@@ -72,8 +79,10 @@ class Channel:
         self._interrupted = Event()
         self._watched = wire.WatchCreateRequest()
         self._polled_at, self._pause_s, self._changed_at = 0.0, 0.0, time.monotonic()
-        self._report: _Report | None = None  # other threads set this, and nothing else
-        self._pace = SystemRandom().uniform(0.8, 1.0)  # so that one watch asks, and the others wake after it
+        # This is the only attribute that the polls of other threads set.
+        self._report: _Report | None = None
+        # The pace varies, so that one watch asks first, and the others wake after it.
+        self._pace = SystemRandom().uniform(0.8, 1.0)
         self.reusable = True
         self._database.users.add(self)
         try:
@@ -129,7 +138,8 @@ class Channel:
         self._pause_s = next_pause_s(self._pause_s, time.monotonic() - self._changed_at)
         seen, report = self._database.seen, self._report
         if self._polled_at and seen.at > self._polled_at and seen.revision < self._watched.start_revision:
-            self._polled_at = seen.at  # another request of this process has found nothing new since
+            # Another request of this process has found nothing new since the last poll.
+            self._polled_at = seen.at
             return _NO_NEWS
         if report and report.at > self._polled_at and report.watched is self._watched and report.progress:
             self._polled_at = report.at

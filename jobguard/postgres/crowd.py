@@ -29,12 +29,16 @@ def never_pause() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """How this process sends its next write. Times are on the monotonic clock."""
+    """How this process sends its next write. Times are on the monotonic clock.
 
-    answered: float = 0.0  # the last write
+    `answered` is when the last write was answered. `usual_others` is a moving average of the number of other
+    writers that its writes have met.
+    """
+
+    answered: float = 0.0
     pause_s: float = 0.0
     shares_until: float = 0.0
-    usual_others: float = 0.0  # a moving average of the writers that it has met
+    usual_others: float = 0.0
 
     def wait_s(self, now: float, deadline: float) -> float:
         """Return how long to wait before a write. The write keeps most of its time."""
@@ -46,7 +50,8 @@ class Pace:
         pause_s = self.pause_s * 0.5 ** (max(now - self.answered, 0.0) / _HALF_LIFE_S)
         # Move the excess wait from the line to the pause, in small steps, because all others do so too.
         pause_s += (now - sent) * (min(others / LINE, 2.0) - 1) / 2
-        if not others:  # the crowd may have gone
+        # The crowd may have gone.
+        if not others:
             pause_s /= 2
         # A line also forms now and then behind one large write. Sharing would then only cost CPU time.
         usual_others = self.usual_others + (others - self.usual_others) / 8

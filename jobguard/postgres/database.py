@@ -76,8 +76,8 @@ COMMIT"""
 WITNESS_PAUSE_S = 30.0
 """A process that has paused for longer between two tries cannot tell what a failover has lost."""
 
-# SQLSTATEs
-_NO_SCHEMA = ("3F000", "42883", "42P01", "JG002")  # it is missing, incomplete, or of an older edition
+# These SQLSTATEs mean that the schema is missing, incomplete, or of an older edition.
+_NO_SCHEMA = ("3F000", "42883", "42P01", "JG002")
 _EXISTS = ("42P06", "23505")
 _NOT_PERMITTED = "42501"
 _NEWER_SCHEMA = "JG000"
@@ -92,10 +92,13 @@ class Seen(NamedTuple):
 
 
 class _Envelope(wire.Response, frozen=True):
-    """What the function `answer` adds to each answer. A refusal has only `code` and `message`."""
+    """What the function `answer` adds to each answer. A refusal has only `code` and `message`.
+
+    `others` counts the other writers that a write has met.
+    """
 
     now: float = 0.0
-    others: int = 0  # the writers that a write has met
+    others: int = 0
     code: int = 0
     message: str = ""
 
@@ -112,7 +115,8 @@ class Database:
         self._doubts_schema = False
         self.pool = Pool()
         self.users: WeakSet[object] = WeakSet()
-        self.waiting_watches: set[Any] = set()  # the channels that are between two polls
+        # These are the channels that are between two polls.
+        self.waiting_watches: set[Any] = set()
         self.seen = Seen()
         self._known = KnownAnswers(Position(), 0.0)
         self.pace = Pace()
@@ -205,7 +209,8 @@ class Database:
             case _:
                 assert_never(step)
         self._doubts_schema = False
-        try:  # a later version of the schema may have kept only require_version
+        # The second try begins with require_version, because a later schema may have kept only that function.
+        try:
             return self._send(parameters, request, deadline, is_second_try=True)
         except Failed as error:
             if error.state in _NO_SCHEMA:
@@ -257,7 +262,8 @@ class Database:
         except Failed as error:
             if error.state != _NOT_PERMITTED:
                 raise
-            return Neighbours()  # some servers hide the list of roles
+            # Some servers hide the list of roles.
+            return Neighbours()
         return msgspec.json.decode(found, type=Neighbours)
 
     def _install(self, parameters: Parameters, deadline: float) -> None:
@@ -267,14 +273,16 @@ class Database:
             if error.state == _NOT_PERMITTED:
                 fix = "have an administrator run CREATE SCHEMA jobguard AUTHORIZATION with this role's name"
                 raise ServerError(7, f"the schema cannot be created ({error}): {fix}") from None
-            if error.state not in _EXISTS:  # otherwise a restore was faster
+            # If the schema exists by now, a restore was faster.
+            if error.state not in _EXISTS:
                 raise
 
     def _run(self, parameters: Parameters, statements: bytes, deadline: float) -> bytes:
         try:
             with self.pool.borrowed(parameters, deadline) as link:
                 return link.run(statements, deadline)
-        except AnswerLost as error:  # the request itself was not sent
+        except AnswerLost as error:
+            # The caller's own request has not been sent yet.
             raise NotConnected(f"{error}, while preparing the schema") from None
 
 

@@ -10,7 +10,8 @@ from jobguard.postgres.neighbours import Neighbours
 from jobguard.postgres.requests import Request
 from jobguard.postgres.schema import Installed
 
-_HEADER = {"member_id": 1, "revision": 1, "raft_term": 1}  # it belongs to no cluster yet
+# The header has no cluster id, because there is no cluster yet.
+_HEADER = {"member_id": 1, "revision": 1, "raft_term": 1}
 _NO_SCHEMA = (
     "this database has no schema jobguard: no beat or worker has used it yet, or it is being restored"
 )

@@ -14,7 +14,8 @@ class DatabaseEndpoint:
     """A database's URL, without its password."""
 
     url: str
-    tls = False  # the URL's sslmode decides that, and not the client's certificates
+    # The URL's sslmode decides about TLS, and the client's certificates do not.
+    tls = False
 
     @classmethod
     def parse(cls, url: str) -> Self:

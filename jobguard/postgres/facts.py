@@ -9,12 +9,18 @@ from jobguard.system.struct_types import build_decoders
 
 
 class DatabaseStatus(wire.StatusResponse, frozen=True):
-    """The answer to a request for the status, with the cluster's past."""
+    """The answer to a request for the status, with the cluster's past.
 
-    former_id: int = 0  # the cluster before this one, whose last writes may be lost; 0 if there was none
-    began: float = 0.0  # in seconds since 1970
-    first_revision: int = 0  # of this cluster, if there was a former one; 0 once it cannot be read any more
-    kept_revision: int = 0  # the former cluster's last one that was not lost; 0 if that is unknown
+    `former_id` is the cluster before this one, whose last writes may be lost, or 0 if there was none. This
+    cluster `began` at a time in seconds since 1970. If there was a former cluster, `first_revision` is this
+    cluster's first revision, or 0 once that cannot be read any more. `kept_revision` is the former cluster's
+    last revision that was not lost, or 0 if that is unknown.
+    """
+
+    former_id: int = 0
+    began: float = 0.0
+    first_revision: int = 0
+    kept_revision: int = 0
     neighbours: Neighbours = Neighbours()
 
 
@@ -29,17 +35,23 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     is_standby: bool
     is_read_only: bool
     has_schema: bool
-    has_rights: bool  # to use the schema, or to create what is missing of it
-    owner: str | None  # of the schema
-    shared_role: str | None  # of which both the owner and this role are members
-    upgrader: str | None  # the owner of the tables, if they need an upgrade that this role may not make
+    # Whether the role may use the schema, or create what is missing of it.
+    has_rights: bool
+    # `owner` owns the schema. `shared_role` is a role of which both the owner and this role are members.
+    owner: str | None
+    shared_role: str | None
+    # If the tables need an upgrade that this role may not make, this is their owner.
+    upgrader: str | None
     synchronous_commit: bool
     fsync: bool
-    lacks_standby: bool  # commits wait for a synchronous one that does not answer
+    # Whether commits wait for a synchronous standby that does not answer.
+    lacks_standby: bool
     is_pooled: bool
-    connections: int  # how many jobguard may have, including those that it has now
-    limit: int  # the tightest one, for all programs together
-    limited_by: str  # the statement that sets this limit, without the number
+    # jobguard may have so many `connections`, including its present ones. `limit` is the tightest limit for
+    # all programs together, and `limited_by` is the statement that sets it, without the number.
+    connections: int
+    limit: int
+    limited_by: str
     has_alembic_and_schemas: bool
 
 

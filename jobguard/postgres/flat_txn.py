@@ -38,17 +38,20 @@ _SIGNS: dict[str | int, tuple[str, ...]] = {
 class _Compare(msgspec.Struct, array_like=True, gc=False):
     txn: int
     low: bytes
-    high: bytes  # the first key after its range
+    # This is the first key after the compared range.
+    high: bytes
     field: str
     operand: int | bytes
-    signs: tuple[str, ...]  # of the field minus the operand, for which it holds
+    # The compare holds if the field minus the operand has one of these signs.
+    signs: tuple[str, ...]
     holds_without_keys: bool
 
 
 class _Write(msgspec.Struct, array_like=True, gc=False):
     branch: int
     key: bytes
-    value: bytes | None = None  # None deletes the key
+    # A value of None deletes the key.
+    value: bytes | None = None
     lease: int = 0
 
 
@@ -60,23 +63,30 @@ class _Step(msgspec.Struct, array_like=True, gc=False):
 
 
 class _Lists(msgspec.Struct, omit_defaults=True):
-    parents: list[int]  # the branch of each transaction
+    # `parents` has the branch that each transaction is in. A lease or a get comes with the branch that needs
+    # it.
+    parents: list[int]
     compares: list[_Compare] = []
-    leases: list[tuple[int, int]] = []  # a branch, and a lease that it needs
-    gets: list[tuple[int, bytes]] = []  # a branch and a key
+    leases: list[tuple[int, int]] = []
+    gets: list[tuple[int, bytes]] = []
     writes: list[_Write] = []
     steps: list[_Step] = []
 
 
 class _Result(msgspec.Struct):
-    """What `transact` returns, with the header of the whole answer."""
+    """What `transact` returns, with the header of the whole answer.
+
+    `began` is the revision before the transaction, and `taken` lists the branches that ran. `written` has the
+    positions of the writes that changed a key. `got` has a KeyValue or null for each get that ran, and
+    `answers` has an answer for each step that ran.
+    """
 
     header: msgspec.Raw
-    began: int  # the revision before the transaction
-    taken: frozenset[int]  # the branches
-    written: frozenset[int]  # the positions of the writes that have changed a key
-    got: list[msgspec.Raw]  # a KeyValue or null for each get that was taken
-    answers: list[msgspec.Raw]  # for each step that was taken
+    began: int
+    taken: frozenset[int]
+    written: frozenset[int]
+    got: list[msgspec.Raw]
+    answers: list[msgspec.Raw]
 
 
 class _Op(Enum):
@@ -103,7 +113,8 @@ class FlatTxn:
     def __init__(self, txn: wire.TxnRequest) -> None:
         self.txn = txn
         self.may_write = False
-        self.may_overlap = False  # whether two writes may name the same key
+        # Whether two writes may name the same key.
+        self.may_overlap = False
         self.put_bytes = 0
         self._lists = _Lists([])
         self._written: set[bytes] = set()
@@ -132,7 +143,8 @@ class FlatTxn:
             lists.steps.append(_Step(branch, len(lists.writes), "range", read))
             return _Op.RANGE
         self.may_write = True
-        if put := op.request_put:  # a valid request has no earlier write of this key that is also taken
+        # A put needs no step, because in a valid request no earlier write of its key runs, too.
+        if put := op.request_put:
             self.may_overlap |= put.key in self._written
             self.put_bytes += len(put.key) + len(put.value)
             if put.lease:
@@ -191,7 +203,8 @@ class _Responder:
 def _compare(txn: int, compare: wire.Compare) -> _Compare:
     field, signs = _FIELDS[compare.target], _SIGNS[compare.result]
     high = _AFTER_ALL_KEYS if compare.range_end == b"\0" else compare.range_end or compare.key + b"\0"
-    if field == "value":  # a missing key has no value, but its numbers are 0
+    # A missing key has no value, but its numbers count as 0.
+    if field == "value":
         return _Compare(txn, compare.key, high, field, compare.value, signs, False)
     operand = int(getattr(compare, field))
     holds_for_zero = ("-1" if operand > 0 else "1" if operand else "0") in signs

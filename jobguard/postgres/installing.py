@@ -43,7 +43,8 @@ def next_step(found: Installed, *, gone_s: float | None, only_reads: bool) -> Sc
         return SchemaStep.CREATE if gone_s is None or gone_s >= wait_s else SchemaStep.WAIT_FOR_A_RESTORE
     if found.is_whole and found.edition >= EDITION:
         return SchemaStep.USE
-    if not (found.is_whole and found.has_index):  # an upgrade would add the index before the restore does
+    # Wait for the index too, or an upgrade would add it before the restore does.
+    if not (found.is_whole and found.has_index):
         return SchemaStep.WAIT_FOR_THE_REST
     return SchemaStep.UPGRADE if found.may_upgrade else SchemaStep.ASK_THE_OWNER
 

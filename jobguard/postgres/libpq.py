@@ -8,13 +8,14 @@ import os
 from ctypes import CDLL, PyDLL, c_char_p, c_int, c_size_t, c_void_p, string_at
 from typing import Any
 
-# libpq's numbers for the state of a connection, of a login and of a result, and for the fields of an error
+# These are libpq's numbers for the states of connections, logins and results, and for an error's fields.
 CONNECTION_BAD, CONNECTION_STARTED = 1, 2
 POLLING_READING, POLLING_WRITING, POLLING_OK = 1, 2, 3
 FATAL_ERROR = 7
 SEVERITY, SQLSTATE, MESSAGE = b"VCM"
 
-_SIGNATURES: dict[str, tuple[Any, ...]] = {  # the result, and then the arguments
+# Each signature has the type of the result, and then those of the arguments.
+_SIGNATURES: dict[str, tuple[Any, ...]] = {
     "connectStart": (c_void_p, c_char_p),
     "connectPoll": (c_int, c_void_p),
     "status": (c_int, c_void_p),
@@ -89,7 +90,8 @@ class Connection:
         pq.setNoticeReceiver(self._pointer, pq.libVersion, None)
 
     def __del__(self) -> None:
-        if self._pointer and self._pid == os.getpid():  # a child must not end its parent's connection
+        # A forked child must not end its parent's connection.
+        if self._pointer and self._pid == os.getpid():
             self.finish()
 
     def finish(self) -> None:
@@ -134,7 +136,8 @@ class Connection:
         self._unless(0, self._pq.sendQuery(self._pointer, statements))
 
     def flush(self) -> Any:
-        self._unless(None, self._pointer)  # older releases of libpq do not check that here
+        # Older releases of libpq do not check here whether the connection is closed.
+        self._unless(None, self._pointer)
         return self._unless(-1, self._pq.flush(self._pointer))
 
     def consume_input(self) -> None:

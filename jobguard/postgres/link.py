@@ -40,7 +40,8 @@ class Failed(Exception):
 
     def __init__(self, state: str, text: str) -> None:
         super().__init__(text)
-        self.state = state  # the SQLSTATE
+        # This is the error's SQLSTATE.
+        self.state = state
 
 
 def parameters_of(url: str, credentials: tuple[str, str] | None = None) -> Parameters:
@@ -61,7 +62,8 @@ def _disown_inherited() -> None:
     # To close a connection would end it for the parent too, because libpq says goodbye to the server. So the
     # child only replaces its copy of the socket. No driver closes the connections of another process.
     for link in list(_open):
-        with suppress(link._driver.error), open(os.devnull, "rb") as nothing:  # if it has no socket
+        # The driver raises its error if the link has no socket.
+        with suppress(link._driver.error), open(os.devnull, "rb") as nothing:
             os.dup2(nothing.fileno(), link._connection.socket, inheritable=False)
     _open.clear()
 
@@ -75,7 +77,8 @@ class Link:
     def __init__(self, parameters: Parameters) -> None:
         """Begin to log in. `continue_login` does the rest."""
         self.on_close: Callable[[], object] = lambda: None
-        self.is_read_only = False  # as it was at the login
+        # Whether the database was read-only at the login.
+        self.is_read_only = False
         self._driver = drivers.installed()
         self._awaited = select.POLLOUT
         conninfo = " ".join(f"{name}={_quoted(value)}" for name, value in parameters.items())
@@ -136,7 +139,8 @@ class Link:
     def roll_back(self, deadline: float) -> bool:
         """After Failed, end the transaction. Return whether the connection can be used again."""
         try:
-            self._finish(self._last_value(), deadline)  # the rest of the failed message
+            # First read the rest of the answer to the failed message.
+            self._finish(self._last_value(), deadline)
             self.run(b"ROLLBACK", deadline)
         except (AnswerLost, Failed):
             return False
@@ -175,7 +179,8 @@ class Link:
                 value = result.get_value(0, 0) or value
 
     def close(self) -> None:
-        if self in _open:  # otherwise it is closed, or belongs to the parent process
+        # A link that is not in `_open` is closed already, or belongs to the parent process.
+        if self in _open:
             _open.discard(self)
             self._connection.finish()
         self.on_close()

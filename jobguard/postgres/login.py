@@ -26,7 +26,9 @@ from jobguard.system.forks import no_fork
 LOGIN_TIMEOUT_S = 10.0
 """How long a login may take if `connect_timeout` is not set."""
 NEXT_ADDRESS_S = 1.0
-_REACH_S = 2.0  # TCP repeats its first packet ever more slowly, so a new login finds a returning host sooner
+# An address must be reached within this time. TCP repeats its first packet ever more slowly, so a new login
+# finds a returning host sooner.
+_REACH_S = 2.0
 
 _PLACE = ("host", "hostaddr", "port")
 
@@ -49,7 +51,8 @@ class Login:
         self._parameters = parameters
         self._timeout_s = connect_timeout(parameters) or LOGIN_TIMEOUT_S
         self._untried: deque[Parameters] = deque()
-        self._began: dict[Link, float] = {}  # the addresses that are being tried
+        # Each link that is being tried maps to the time at which it began.
+        self._began: dict[Link, float] = {}
         self._reasons: list[str] = []
 
     @property
@@ -143,7 +146,7 @@ def _addresses(parameters: Parameters) -> list[Parameters]:
 
 
 def _look_up(host: str) -> list[str]:
-    with suppress(ValueError):  # it is a name
+    with suppress(ValueError):
         return [str(ip_address(host))]
     with no_fork():
         return [str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]

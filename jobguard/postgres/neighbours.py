@@ -8,10 +8,14 @@ import msgspec
 
 
 class Neighbours(msgspec.Struct, frozen=True, kw_only=True):
-    """Those that need a person's attention. All names are quoted for SQL."""
+    """The roles and publications that need a person's attention. All names are quoted for SQL.
 
-    readers: list[str] = []  # logins that may read the application's tables, but not jobguard's
-    publications: list[str] = []  # of all tables
+    `readers` are logins that may read the application's tables, but not jobguard's. `publications` are those
+    that include all tables.
+    """
+
+    readers: list[str] = []
+    publications: list[str] = []
 
     def about_backups(self) -> dict[str, str]:
         """Return the text and the fix of the warning about `readers`."""
@@ -38,8 +42,8 @@ class Neighbours(msgspec.Struct, frozen=True, kw_only=True):
         return [self.about_backups()] * bool(self.readers) + [self.about_replicas()] * bool(self.publications)
 
 
-# Fifty tables tell a backup's role well enough, and keep this cheap. A login that may write is no backup's.
-# A schema that is still to be made is unreadable, unless the login may read everything.
+# Fifty tables are enough to recognize a backup's role, and keep this cheap. A login that may write is not for
+# backups. A schema that is still to be made is unreadable, unless the login may read everything.
 NEIGHBOURS_QUERY = """\
 WITH theirs AS MATERIALIZED (
         SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace

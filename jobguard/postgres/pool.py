@@ -37,7 +37,8 @@ READ_ONLY = "the database is read-only: either it is a replica, or its disk may 
 _READ_ONLY_STATE, _CANCELLED_STATE = "25006", "57014"
 _LOOK_S = 0.001
 _PAUSED_LOOK_S = 0.02
-_REQUEST_S = 0.5  # what a request may need on a connection whose login was slow
+# After a slow login, a request may need this long on the new connection.
+_REQUEST_S = 0.5
 _BUSY = "timed out before the request was sent, because this process's other requests got no answer"
 
 
@@ -45,14 +46,19 @@ class Pool:
     """Up to three connections, which are opened when they are needed."""
 
     def __init__(self) -> None:
-        # Each operation on these is atomic.
-        self._line: list[threading.Lock] = []  # a lock for each request, which wakes it
+        # Each operation on these lists is atomic. `_line` has a lock for each request, which wakes that
+        # request.
+        self._line: list[threading.Lock] = []
         self._idle: deque[Link] = deque()
-        self._unopened = deque([None] * CONNECTIONS_MAX)  # an item for each connection that may be opened
-        self._no_closer = deque([None])  # empty while a thread closes unused connections
-        self._unfinished: deque[Login] = deque()  # those for which no request waits now
+        # This has one item for each connection that may still be opened.
+        self._unopened = deque([None] * CONNECTIONS_MAX)
+        # This is empty while a thread runs that closes unused connections.
+        self._no_closer = deque([None])
+        # No request waits for these logins at the moment.
+        self._unfinished: deque[Login] = deque()
         self._used_at = 0.0
-        self._is_well = True  # nothing has failed since the last answer
+        # Whether nothing has failed since the last answer.
+        self._is_well = True
         self._refusals = Refusals()
 
     @contextmanager
@@ -85,7 +91,8 @@ class Pool:
     def _after_error(self, link: Link, error: Failed, deadline: float) -> None:
         """Keep the connection after a single error, such as a missing schema, because a login may be slow."""
         if error.state == _READ_ONLY_STATE:
-            link.close()  # after a failover, the same name leads to another server
+            # After a failover, a new connection to the same name leads to another server.
+            link.close()
             self._refusals.note(READ_ONLY)
             raise NotConnected(READ_ONLY) from None
         if error.state != _CANCELLED_STATE:
@@ -117,7 +124,8 @@ class Pool:
             start_without_signals(partial(unpatched("_thread", "start_new_thread"), self._close_unused, ()))
 
     def close_idle(self, *, keep: int = 0) -> None:
-        with suppress(IndexError):  # another thread took the last one
+        # Another thread may take the last connection.
+        with suppress(IndexError):
             while len(self._idle) > keep:
                 self._idle.popleft().close()
 
@@ -135,7 +143,8 @@ class Pool:
         finally:
             self._line.remove(asleep)
             for waiting in self._line[: CONNECTIONS_MAX - 1]:
-                with suppress(RuntimeError):  # it is awake already
+                # The request may be awake already.
+                with suppress(RuntimeError):
                     waiting.release()
 
     def _take(self, parameters: Parameters, deadline: float) -> Link:
@@ -144,7 +153,8 @@ class Pool:
         while (now := time.monotonic()) < deadline:
             if (link := self._idle_link()) is not None:
                 return link
-            if self._refusals.at > began:  # another request has just tried
+            # Another request has just tried, and was refused.
+            if self._refusals.at > began:
                 break
             if (self._has_none or now > patient_until) and (link := self._log_in(parameters, deadline)):
                 return link
@@ -173,12 +183,13 @@ class Pool:
             login.hand_over()
             if (now := time.monotonic()) + min(now - began, _REQUEST_S) < deadline:
                 return link
-            self._keep(link)  # a request that timed out now would cost this connection
+            # Leave the link to the next request, because this one could time out, which would close it.
+            self._keep(link)
         is_allowed = self._is_well and connect_timeout(parameters) > 0
         raise StillLoggingIn(self._refusals.recent or "timed out while logging in", is_allowed=is_allowed)
 
     def _unfinished_login(self) -> Login | None:
-        with suppress(IndexError):  # none is left
+        with suppress(IndexError):
             return self._unfinished.pop()
         return None
 
@@ -189,7 +200,7 @@ class Pool:
         return Login(parameters, on_close=partial(self._unopened.append, None))
 
     def _idle_link(self) -> Link | None:
-        with suppress(IndexError):  # none is left
+        with suppress(IndexError):
             while True:
                 if (link := self._idle.pop()).still_open():
                     return link

@@ -9,24 +9,30 @@ import time
 from jobguard.etcd.http import NotConnected
 
 PAUSE_S = 1.0
-_AT_ONCE = 4  # so that a single error, or a quick restart, delays nothing
+# So many tries need no pause, so that a single error or a quick restart delays nothing.
+_AT_ONCE = 4
 
 
 class StillLoggingIn(NotConnected):
-    """The time for this try is over, and the next try will continue the login."""
+    """The time for this try is over, and the next try will continue the login.
+
+    `is_allowed` says that `connect_timeout` gives the login more time, and that nothing hints at an outage.
+    """
 
     def __init__(self, text: str, *, is_allowed: bool) -> None:
         super().__init__(text)
-        self.is_allowed = is_allowed  # `connect_timeout` allows it more time, and nothing hints at an outage
+        self.is_allowed = is_allowed
 
 
 class Refusals:
     """The refusals since the last answer of one database. A race between threads costs one try at most."""
 
     def __init__(self) -> None:
-        self.at = 0.0  # of the latest one, by the monotonic clock
+        # This is the time of the latest refusal, by the monotonic clock.
+        self.at = 0.0
         self._reason = ""
-        self._next_try = 0.0  # an answer does not reset it, because a full disk refuses only the writes
+        # An answer does not reset this time, because a full disk refuses only the writes.
+        self._next_try = 0.0
 
     def note(self, reason: str) -> None:
         self._reason, self.at = reason, time.monotonic()

@@ -102,7 +102,8 @@ class KnownAnswers:
         """Return the answer to a request whose poll has confirmed the position."""
         now, _, ttl = confirmation.partition(b" ")
         if not ttl:
-            return b'%s,"now":%s}' % (self._answers[request.kind, request.body][:-1], now)  # the later counts
+            # The kept answer has an old "now", but the later of two equal JSON keys counts.
+            return b'%s,"now":%s}' % (self._answers[request.kind, request.body][:-1], now)
         header = b'{"cluster_id":%d,"member_id":1,"revision":%d,"raft_term":%d}' % self.position
         return b'{"ID":%d,"TTL":%s,"now":%s,"header":%s}' % (_renewed_by(request), ttl, now, header)
 

@@ -26,17 +26,21 @@ _WRITES = {
     "/v3/lease/timetolive": False,
     "/v3/watch": False,
     "/v3/cluster/member/list": False,
-    "/v3/maintenance/status": True,  # it waits for the writers, so it is not answered while they are stuck
+    # A status request waits like a write, so it is not answered while the writers are stuck.
+    "/v3/maintenance/status": True,
 }
 
 
 class Request(NamedTuple):
-    """The arguments of the SQL function `answer`."""
+    """The arguments of the SQL function `answer`.
+
+    If `body` holds the flat lists of a transaction, `txn` builds the answer from the result.
+    """
 
     kind: str
     body: bytes
     writes: bool
-    txn: FlatTxn | None = None  # if the body is its lists, from which it builds the answer
+    txn: FlatTxn | None = None
 
 
 def checked(path: str, body: bytes) -> Request:
@@ -51,7 +55,8 @@ def checked(path: str, body: bytes) -> Request:
                 _check_overlaps(txn.success)
                 _check_overlaps(txn.failure)
             return Request(kind, _body_of(flat), flat.may_write, flat)
-        case "/v3/kv/put":  # its answer is only a header
+        # A put is sent as a transaction. Its answer is only a header, so it needs no conversion.
+        case "/v3/kv/put":
             put = wire.RequestOp(request_put=wire.decode(body, wire.PutRequest))
             _check_op(put)
             return Request(kind, _body_of(FlatTxn(wire.TxnRequest(success=(put,)))), True)
@@ -104,7 +109,8 @@ def _check_overlaps(branch: Sequence[wire.RequestOp]) -> None:
     deleted: list[wire.DeleteRangeRequest] = []
     # In etcd's order: deletes, inner transactions, puts. So an inner one may delete an earlier one's put.
     for op in sorted(branch, key=lambda op: (op.request_put is not None, op.request_txn is not None)):
-        if op.request_txn is not None:  # only one of its branches runs, so they may overlap each other
+        # Only one branch of an inner transaction runs, so its two branches may overlap each other.
+        if op.request_txn is not None:
             _check_overlaps(op.request_txn.success)
             _check_overlaps(op.request_txn.failure)
         for key in {each.request_put.key for each in _leaves([op]) if each.request_put}:

@@ -24,7 +24,7 @@ EDITION = 6
 WRITE_LOCK = int.from_bytes(b"jobguard")
 """The number of the advisory lock on which writers take turns."""
 POLL_ALLOWED_S = 1.2
-"""The function `upkeep` takes a pause of this length between two polls for no outage."""
+"""The function `upkeep` does not count a pause of this length between two polls as an outage."""
 
 # The files in sql/ that install.sql runs, in this order, as a part of its block of PL/pgSQL.
 _PARTS = (
@@ -47,17 +47,22 @@ _IS_WHOLE = """(
 
 
 class Installed(msgspec.Struct, frozen=True, kw_only=True):
-    """What a database has of the schema. The role is quoted for SQL."""
+    """What a database has of the schema. The role is quoted for SQL.
 
-    is_begun: bool  # it has a table or a function
+    The schema `is_begun` if it has a table or a function. A restore adds the primary keys (`is_whole`) before
+    the index (`has_index`). `owner` owns the tables, if there are any. The database `is_vacant` if it has no
+    table at all, and not even an empty schema jobguard. `now` is by the server's clock.
+    """
+
+    is_begun: bool
     is_whole: bool
-    has_index: bool  # which a restore adds after the primary keys
+    has_index: bool
     edition: int
-    owner: str | None  # of the tables, if there are any
+    owner: str | None
     may_upgrade: bool
-    is_vacant: bool  # the database has no table at all, and not even an empty schema jobguard
+    is_vacant: bool
     server_version: str
-    now: float  # by the server's clock
+    now: float
 
 
 INSTALLED_QUERY = f"""\

@@ -18,7 +18,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 AUTHORITY_LIFETIME = timedelta(days=30 * 365)
 NODE_LIFETIME = timedelta(days=2 * 365)
-_CLOCKS_DIFFER = timedelta(days=1)  # a node whose clock is behind must accept a new certificate, too
+# Certificates are valid from a day ago, so that a node whose clock is behind accepts a new one, too.
+_CLOCKS_DIFFER = timedelta(days=1)
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,7 +47,8 @@ def replace_file(path: Path, content: bytes) -> None:
     with explained(), tempfile.TemporaryDirectory(dir=path.parent) as folder:
         new, old = Path(folder, path.name), path.stat()
         create_file(new, content)
-        with suppress(PermissionError):  # `chown -R user` leaves a group that the user is not in
+        # After `chown -R user`, the file may have a group that the user is not in.
+        with suppress(PermissionError):
             os.chown(new, old.st_uid, old.st_gid)
         new.chmod(old.st_mode)
         new.replace(path)

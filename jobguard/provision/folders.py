@@ -34,7 +34,8 @@ NODE_CERT, NODE_KEY = "node.pem", "node-key.pem"
 PASSWORD, USERS = "password", "users.json"
 
 _WRONG_OUT = "--out must be the folder that `jobguard cluster init` wrote"
-_BCRYPT_COST = 10  # the store's own, so the time of a login does not reveal which users exist
+# The store uses the same cost, so the time of a login does not reveal which users exist.
+_BCRYPT_COST = 10
 _ENDPOINTS = re.compile(r"""^endpoints\s*=\s*(\[.*?["',\s]\]|".*?"|'.*?')""", re.MULTILINE | re.DOTALL)
 _NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,127}", re.ASCII)
 _HOST_AND_PORT = re.compile(r"(?:\[(?P<v6>[^\]]+)\]|(?P<host>[^:]+))(?::(?P<port>\d+))?", re.ASCII)
@@ -46,9 +47,12 @@ _DNS_NAME = re.compile(r"([a-z0-9_][\w-]{0,62}\.)*(?!\d+$)[a-z0-9_][\w-]{0,62}",
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """One node of a cluster. Clients reach it at `port`, and its peers at the next port."""
+    """One node of a cluster. Clients reach it at `port`, and its peers at the next port.
 
-    name: str  # of the member, and of its folder
+    `name` is the name of the member, and of its folder.
+    """
+
+    name: str
     address: str | IPv4Address | IPv6Address
     port: int = CLIENT_PORT
 
@@ -63,9 +67,10 @@ class Host:
     @property
     def listen_urls(self) -> tuple[str, str]:
         """Where the node listens for clients, and for peers."""
-        # A host's own name often stands for 127.0.1.1 there, and in a container for no address yet.
+        # On the host itself, its name often stands for 127.0.1.1, and in a container for no address yet. So a
+        # node with a name listens on "::", which includes IPv4.
         is_name = isinstance(self.address, str) and self.address != "localhost"
-        where = IPv6Address("::") if is_name else self.address  # which includes IPv4
+        where = IPv6Address("::") if is_name else self.address
         return _url(where, self.port), _url(where, self.port + 1)
 
 

@@ -34,7 +34,8 @@ BeatState = Literal[
 """What a beat says about itself, the worst first. Only `jobguard health` finds "no quorum", of nodes."""
 
 _PREFIX = "jobguard-beat-"
-_SIZE = 4096  # enough for the texts of a Beat
+# This is enough for a Beat with its longest texts.
+_SIZE = 4096
 _TEXT_MAX = 300
 
 
@@ -50,7 +51,7 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True):
     stands_back: bool = False
     no_broker: str = ""
     state: BeatState | None = None
-    # Its store. Both are 0 before 0.5.0, and the id is 0 until the store has answered.
+    # These identify the beat's store. Both are 0 before 0.5.0, and the id is 0 until the store has answered.
     cluster_id: int = 0
     urls_checksum: int = 0
 
@@ -82,7 +83,7 @@ class Pulse:
 
     def tick(self, state: BeatState, trouble: str = "", cluster_id: int = 0) -> None:
         """Record that the beat's loop has run once more. `trouble` says why it is unhealthy, or is empty."""
-        # Not in the constructor, because Celery also makes schedulers that only print a banner.
+        # The constructor opens no file, because Celery also makes schedulers that only print a banner.
         if self._record is None and not self._failed:
             try:
                 self._open()
@@ -99,15 +100,18 @@ class Pulse:
             stands_back=state == "stands back",
             no_broker=trouble[:_TEXT_MAX] if state == "no broker" else "",
             state=state,
-            cluster_id=int(cluster_id),  # msgspec rejects a subclass
+            # msgspec rejects a subclass of int.
+            cluster_id=int(cluster_id),
             urls_checksum=self._urls_checksum,
         )
         self._record.pack(msgspec.json.encode(beat))
 
     def _open(self) -> None:
         descriptor, name = tempfile.mkstemp(prefix=f"{_PREFIX}{os.getpid()}-")
-        fcntl.flock(descriptor, fcntl.LOCK_EX)  # held until the process ends
-        os.fchmod(descriptor, 0o644)  # a probe may run as another user
+        # The lock is held until the process ends.
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        # A probe may run as another user.
+        os.fchmod(descriptor, 0o644)
         self._path = Path(name)
         self._record = MappedRecord(self._path, Struct(f"{_SIZE}s"), create=True)
 
@@ -126,7 +130,8 @@ def beats(namespace: str) -> list[Beat]:
     for path in sorted(Path(tempfile.gettempdir()).glob(f"{_PREFIX}*")):
         try:
             beat = _read(path)
-        except (OSError, ValueError):  # not readable, or just being made or removed
+        except (OSError, ValueError):
+            # The file is not readable, or is just being made or removed.
             continue
         if beat is not None and beat.namespace == namespace[:_TEXT_MAX]:
             found.append(beat)
@@ -140,7 +145,7 @@ def hidden_from_us() -> list[str]:
         try:
             os.close(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
         except PermissionError:
-            with suppress(FileNotFoundError):  # it was removed meanwhile
+            with suppress(FileNotFoundError):
                 owners.add(path.stat().st_uid)
         except OSError:
             continue
@@ -150,7 +155,8 @@ def hidden_from_us() -> list[str]:
 def _user(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
-    except KeyError:  # in a container the user may have no name
+    except KeyError:
+        # In a container, the user may have no name.
         return f"uid {uid}"
 
 

@@ -21,7 +21,8 @@ DELAY_MAX_S = 0.5
 
 _blocks = 0
 _changed = threading.Condition()
-_log_locks: list[Any] = []  # held during a fork
+# These locks of `logging` are held during a fork.
+_log_locks: list[Any] = []
 
 
 @contextmanager
@@ -48,7 +49,8 @@ def allow_forks_beside_threads() -> None:
 
 def _before_fork() -> None:
     until = time.monotonic() + DELAY_MAX_S
-    _changed.acquire()  # so no block begins before the fork is over
+    # Holding this lock keeps any block from beginning before the fork is over.
+    _changed.acquire()
     _changed.wait_for(lambda: _blocks == 0, DELAY_MAX_S)
     # While a handler writes, it holds its own lock, too. The lock of `logging` comes first, as `dictConfig`
     # takes them in that order.
@@ -74,7 +76,8 @@ def _in_parent() -> None:
 def _in_child() -> None:
     global _blocks, _changed
     _blocks, _changed = 0, threading.Condition()
-    _log_locks.clear()  # Python has made them again
+    # Python has given the child new locks.
+    _log_locks.clear()
 
 
 os.register_at_fork(before=_before_fork, after_in_parent=_in_parent, after_in_child=_in_child)

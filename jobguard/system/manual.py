@@ -9,7 +9,8 @@ from pathlib import Path
 @cache
 def manual_folder() -> Path | None:
     """Return the folder with README.md and docs/, or None if they are not installed."""
-    with suppress(PackageNotFoundError):  # the source is only on the path
+    # The package may be only on the path, and not installed.
+    with suppress(PackageNotFoundError):
         for page in files("jobguard") or ():
             if page.match("jobguard/README.md"):
                 return Path(str(page.locate())).resolve().parent

@@ -24,7 +24,8 @@ class MappedRecord:
         flags = (os.O_RDWR if writes else os.O_RDONLY) | (os.O_CREAT if create else 0)
         descriptor = os.open(path, flags | os.O_CLOEXEC, 0o600)
         try:
-            if create:  # write all bytes now, because a page that finds the disk full later raises SIGBUS
+            # Write all bytes now, because a page that finds the disk full later raises SIGBUS.
+            if create:
                 os.pwrite(descriptor, bytes(2 * self._size), 0)
             access = mmap.ACCESS_WRITE if writes else mmap.ACCESS_READ
             self._memory = mmap.mmap(descriptor, 2 * self._size, access=access)

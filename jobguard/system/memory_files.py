@@ -24,13 +24,16 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import lru_cache
 
-_ENTRY = 64  # bytes for a name in the index
+# A name has _ENTRY bytes in the index, and each copy of a file has _ROOM bytes.
+_ENTRY = 64
 _SLOTS = 1 << 17
 _INDEX = _SLOTS * _ENTRY
-_ROOM = 1 << 20  # for each copy
-_HEAD = struct.Struct("<II")  # the length of the content, and the checksum of name and content
+_ROOM = 1 << 20
+# A copy begins with the length of the content, and the checksum of name and content.
+_HEAD = struct.Struct("<II")
 _FIRST_READ = 1024
-_COPIES = (0, 1) * 1000  # in the order in which a reader tries them
+# A reader tries the two copies in this order.
+_COPIES = (0, 1) * 1000
 _PAUSE_S = 0.0005
 
 
@@ -39,9 +42,12 @@ class MemoryFiles:
 
     def __init__(self, descriptor: int) -> None:
         self._file = descriptor
-        self._index = b""  # as last read
-        self._locks: dict[tuple[int, int], object] = {}  # by process, because its threads share POSIX locks
-        # Not closed earlier, because a thread that is still at work would then write into another file.
+        # This is the index as it was last read.
+        self._index = b""
+        # The threads of a process share its POSIX locks, so they exclude each other here, by pid and byte.
+        self._locks: dict[tuple[int, int], object] = {}
+        # The file is not closed earlier, because a thread that is still at work would write into another
+        # file.
         weakref.finalize(self, os.close, descriptor).atexit = False
 
     def names(self, prefix: str = "") -> list[str]:
@@ -80,7 +86,8 @@ class MemoryFiles:
 
     def remove(self, name: str) -> None:
         entry = _entry(name)
-        while (slot := self._find(entry)) is not None:  # two processes may have created it at once
+        # Two processes may have created the same name at once.
+        while (slot := self._find(entry)) is not None:
             os.pwrite(self._file, bytes(_ENTRY), slot * _ENTRY)
 
     def locked(self, name: str, *, wait: bool = True) -> AbstractContextManager[None]:
@@ -102,7 +109,8 @@ class MemoryFiles:
     def _create(self, entry: bytes, whole: bytes) -> None:
         taken, slot = self._index[::_ENTRY].ljust(_SLOTS, b"\0"), -1
         while (slot := taken.find(0, slot + 1)) >= 0:
-            with suppress(BlockingIOError), self._locked(slot, wait=False):  # or another process takes it
+            # If the slot is locked, another process is taking it.
+            with suppress(BlockingIOError), self._locked(slot, wait=False):
                 if not any(os.pread(self._file, _ENTRY, slot * _ENTRY)):
                     os.pwrite(self._file, whole, _place(slot, 0))
                     os.pwrite(self._file, entry, slot * _ENTRY)
@@ -116,19 +124,22 @@ class MemoryFiles:
             while self._locks.setdefault(key, ours) is not ours or not self._try_lock(byte):
                 if not wait:
                     raise BlockingIOError
-                time.sleep(_PAUSE_S)  # which lets other greenlets run
+                # Sleeping lets other greenlets run.
+                time.sleep(_PAUSE_S)
             yield
         finally:
             if self._locks.get(key) is ours:
                 try:
                     fcntl.lockf(self._file, fcntl.LOCK_UN, 1, byte)
-                finally:  # also if a signal's handler raises, as for a soft time limit
+                finally:
+                    # A signal handler may raise during the unlock, as for a soft time limit.
                     del self._locks[key]
 
     def _try_lock(self, byte: int) -> bool:
         try:
             fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
-        except (BlockingIOError, PermissionError):  # POSIX allows both
+        except (BlockingIOError, PermissionError):
+            # POSIX allows both errors for a lock that is taken.
             return False
         return True
 

@@ -31,7 +31,8 @@ from jobguard.errors import JobguardError
 
 logger = logging.getLogger("jobguard.background")
 
-_WAIT_AT_EXIT_S = 2.0  # for a thread that waits for an answer of the store
+# At exit, a thread that waits for an answer of the store gets this long to end.
+_WAIT_AT_EXIT_S = 2.0
 
 _SIGNALS = signal.valid_signals()
 
@@ -94,7 +95,8 @@ def write_log(write: Callable[..., None], *args: Any, **kwargs: Any) -> None:
     import gevent
     from gevent import monkey
 
-    if starter.dead:  # its thread has ended, and no greenlet is left to write: take a thread that may wait
+    # If the hub's thread has ended, no greenlet is left to write. So use a new thread, which may wait.
+    if starter.dead:
         monkey.get_original("_thread", "start_new_thread")(write, args, kwargs)
     else:
         starter.loop.run_callback_threadsafe(gevent.spawn, partial(write, *args, **kwargs))
@@ -108,7 +110,8 @@ class _Life:
 
 
 _lives: WeakSet[_Life] = WeakSet()
-os.register_at_fork(after_in_child=_lives.clear)  # a child has none of these threads
+# A forked child has none of these threads.
+os.register_at_fork(after_in_child=_lives.clear)
 
 
 @cache
@@ -121,11 +124,13 @@ def _kept_by_threads() -> Any:
 
 @atexit.register
 def _end_threads() -> None:
-    for stop in [life.stop for life in _lives]:  # a variable for the last life would keep it
+    # Loop over the functions, because a loop variable would keep the last `_Life` alive.
+    for stop in [life.stop for life in _lives]:
         stop()
     deadline = time.monotonic() + _WAIT_AT_EXIT_S
     while _lives and time.monotonic() < deadline:
-        time.sleep(0.001)  # lets greenlets run: one takes each thread from its pool
+        # Sleeping lets greenlets run, one of which takes each thread out of its pool.
+        time.sleep(0.001)
 
 
 class _ThreadBesideGreenlets(Thread):
@@ -166,7 +171,8 @@ class _ThreadBesideGreenlets(Thread):
 Work = Callable[[], float | None]
 """Does a piece of work. Returns in how many seconds to call it again, or None when it is done."""
 
-LOOK_S = 0.5  # between two looks at whether there is something to do
+# Repeated work looks this often whether there is something to do.
+LOOK_S = 0.5
 AGAIN_S = 1.0
 AFTER_BUG_S = 10.0
 _TOGETHER_S = 0.5
@@ -184,8 +190,10 @@ class BackgroundWork:
 
     def __init__(self, name: str = "background") -> None:
         self._name = f"jobguard-{name}"
-        self._added: deque[tuple[float, Work]] = deque()  # each with the seconds until its first call
-        self._due: list[tuple[float, int, Work]] = []  # a heap, which only the thread uses
+        # New work waits in `_added`, with the seconds until its first call. Only the thread uses the heap
+        # `_due`.
+        self._added: deque[tuple[float, Work]] = deque()
+        self._due: list[tuple[float, int, Work]] = []
         self._number = itertools.count()
         self._asleep = threading.Lock()
         self._closed = False
@@ -228,7 +236,8 @@ class BackgroundWork:
             self._thread.join(timeout_s)
 
     def _wake(self) -> None:
-        with suppress(RuntimeError):  # it is awake already
+        # The thread may be awake already.
+        with suppress(RuntimeError):
             self._asleep.release()
 
     def _run(self) -> None:

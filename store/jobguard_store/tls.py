@@ -205,8 +205,8 @@ class TlsListener:
             connection, remote = self._listener.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return
-        # Probably too many files are open. Without a pause, this would be a busy loop.
         except OSError as error:
+            # Probably too many files are open. Without a pause, this would be a busy loop.
             log.warning("cannot accept a connection: %s", error.strerror)
             self._loop.remove_reader(self._listener)
             self._loop.call_later(ACCEPT_AGAIN_S, self._listen)
@@ -236,8 +236,8 @@ class TlsListener:
         except ssl.SSLError as error:
             log.warning("refused a connection from %s: %s", remote, explained(error))
             connection.close()
-        # The client took too long, or left as the probes of load balancers do.
         except OSError as error:
+            # The client took too long, or left as the probes of load balancers do.
             log.info("a connection from %s ended before its handshake: %s", remote, error)
             connection.close()
 

@@ -44,7 +44,8 @@ def advance(resource: str, token: int, cluster_id: int, *, using: str | None = N
             "otherwise a former holder can still write after its check"
         )
     guards, cluster = _guards(using), str(cluster_id)
-    if connection.vendor == "mysql":  # where an UPDATE of a missing row would lock a gap, and deadlock
+    # In MySQL the insert comes first, because an UPDATE of a missing row would lock a gap, and deadlock.
+    if connection.vendor == "mysql":
         with connection.cursor() as cursor:
             cursor.execute(_UPSERT, [resource, cluster, token])
     passable = guards.filter(resource=resource, cluster=cluster, token__lte=token)
@@ -69,6 +70,7 @@ def move(old_cluster_id: int | str, new_cluster_id: int | str, *, using: str | N
 
 def _guards(using: str | None) -> Any:
     """Return the guards in the database of `transaction.atomic(using)`, whatever a router would choose."""
-    from jobguard.fencing.django.models import Guard  # here, because Django imports apps before their models
+    # The import is late, because Django imports apps before their models.
+    from jobguard.fencing.django.models import Guard
 
     return Guard.objects.using(transaction.get_connection(using).alias)

@@ -7,7 +7,8 @@ class Guard(models.Model):  # type: ignore[misc]
     """The largest fencing token that a resource has seen, and the cluster that gave it out."""
 
     resource = models.CharField(max_length=255, primary_key=True)
-    cluster = models.CharField(max_length=20)  # text, because SQL has no unsigned 64-bit integers
+    # The id is text, because SQL has no unsigned 64-bit integers.
+    cluster = models.CharField(max_length=20)
     token = models.BigIntegerField()
 
     class Meta:

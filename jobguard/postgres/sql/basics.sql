@@ -8,7 +8,8 @@ DECLARE
     ignored text := set_config('jobguard.edition', edition, true);
     stored  integer;
 BEGIN
-    IF known IS NOT NULL THEN  -- otherwise the caller reads the version itself
+    -- Without `known`, the caller checks the version itself.
+    IF known IS NOT NULL THEN
         stored := (SELECT max(version) FROM jobguard.store);
     END IF;
     IF stored > known THEN
@@ -69,7 +70,8 @@ $$;
 CREATE OR REPLACE FUNCTION jobguard.range_end(message jsonb) RETURNS bytea LANGUAGE sql IMMUTABLE AS $$
     SELECT CASE coalesce(message ->> 'range_end', '')
         WHEN '' THEN jobguard.bytes(message, 'key') || decode('00', 'hex')
-        WHEN 'AA==' THEN decode(repeat('ff', 2049), 'hex')  -- no end: keys have at most 2048 bytes
+        -- A zero byte means no upper end. Keys have at most 2048 bytes, so this follows all of them.
+        WHEN 'AA==' THEN decode(repeat('ff', 2049), 'hex')
         ELSE jobguard.bytes(message, 'range_end')
     END
 $$;

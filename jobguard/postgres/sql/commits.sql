@@ -51,12 +51,14 @@ BEGIN
         - CASE current_setting('transaction_isolation') WHEN 'read committed' THEN 100 ELSE 0 END;
     -- A commit waits only if its transaction has written to the WAL. A row lock does, and leaves no dead row.
     PERFORM FROM jobguard.changes WHERE revision = jobguard.revision() LIMIT 1 FOR KEY SHARE;
-    SET LOCAL synchronous_commit TO DEFAULT;  -- a renewal has switched it off
+    -- A renewal may have switched synchronous commits off.
+    SET LOCAL synchronous_commit TO DEFAULT;
     IF current_setting('synchronous_commit') = 'off' THEN
         PERFORM set_config('synchronous_commit', 'on', true);
     END IF;
 EXCEPTION WHEN serialization_failure THEN
-    NULL;  -- a durable commit has deleted the row since this read's snapshot
+    -- A durable commit has deleted the row since this read's snapshot.
+    NULL;
 END $$;
 
 -- Every request ends here, with the newest revision that it has seen or written. Returns how many other writers
@@ -64,13 +66,15 @@ END $$;
 CREATE OR REPLACE FUNCTION jobguard.end_request(reached bigint, has_written boolean) RETURNS bigint
 LANGUAGE plpgsql AS $$
 BEGIN
-    IF current_setting('jobguard.shares', true) = 'on' THEN  -- the client will call finish_sharing
+    -- A client that shares its flushes will call finish_sharing.
+    IF current_setting('jobguard.shares', true) = 'on' THEN
         IF has_written THEN
             INSERT INTO jobguard.unflushed VALUES (reached) ON CONFLICT DO NOTHING;
             PERFORM set_config('synchronous_commit', 'off', true);
             RETURN (SELECT count(*) - 1 FROM jobguard.unflushed WHERE revision > reached - 100);
         END IF;
-    ELSIF NOT has_written THEN  -- otherwise its own commit flushes all before it
+    ELSIF NOT has_written THEN
+        -- Only a read needs this, because the commit of a write flushes all earlier ones.
         IF EXISTS (SELECT FROM jobguard.unflushed WHERE revision = reached) THEN
             PERFORM jobguard.flush(reached);
         END IF;

@@ -44,7 +44,8 @@ THEN
     PERFORM set_config('role', pg_get_userbyid(owner), true);
 END IF;
 
-IF ours IS NULL THEN  -- IF NOT EXISTS would need the right to create a schema, even if this one exists
+-- CREATE SCHEMA IF NOT EXISTS would need the right to create a schema, even if this one exists.
+IF ours IS NULL THEN
     CREATE SCHEMA jobguard;
 END IF;
 earlier := ARRAY(SELECT oid FROM pg_class WHERE relnamespace = ours

@@ -13,14 +13,16 @@ DECLARE
     granted_s bigint;
 BEGIN
     PERFORM jobguard.require_version(known, needed_edition);
-    IF writes THEN  -- in a busy store, only the request that follows waits for its turn
+    -- If the store has changed, return at once, so that only the request that follows waits for its turn.
+    IF writes THEN
         PERFORM jobguard.lock_tables();
         IF EXISTS (SELECT FROM jobguard.changes WHERE revision > same_revision) THEN
             RETURN NULL;
         END IF;
     END IF;
     IF renewed <> 0 AND NOT current_setting('transaction_read_only')::boolean THEN
-        PERFORM pg_current_xact_id();  -- a renewal needs an id anyway, so upkeep may write the pulse with it
+        -- A renewal needs a transaction id anyway, so upkeep may write the pulse with it.
+        PERFORM pg_current_xact_id();
     END IF;
     PERFORM jobguard.upkeep(seen_cluster, seen_revision, witness, writes);
     IF writes THEN

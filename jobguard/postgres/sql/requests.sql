@@ -12,7 +12,8 @@ RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog SET enable_seqscan = off SET enable_bitmapscan = off
 SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    silence_s double precision;  -- null after a restart
+    -- The silence is null after a restart.
+    silence_s double precision;
     looked    timestamptz;
 BEGIN
     IF current_setting('transaction_read_only')::boolean THEN
@@ -74,7 +75,8 @@ END $$;
 CREATE OR REPLACE FUNCTION jobguard.neighbours() RETURNS json LANGUAGE plpgsql STABLE AS $$
 BEGIN
     RETURN ({neighbours});
-EXCEPTION WHEN insufficient_privilege THEN  -- some servers hide the list of roles
+EXCEPTION WHEN insufficient_privilege THEN
+    -- Some servers hide the list of roles.
     RETURN '{}';
 END $$;
 
@@ -99,12 +101,14 @@ BEGIN
         WHEN 'keepalive' THEN RETURN jobguard.renew_lease(lease_id);
         WHEN 'revoke' THEN RETURN jobguard.revoke_lease(lease_id);
         WHEN 'timetolive' THEN RETURN jobguard.describe_lease(lease_id, request ? 'keys');
-        WHEN 'list' THEN RETURN '{}';  -- of members, of which a database has none
+        -- This lists the members, and a database has none.
+        WHEN 'list' THEN RETURN '{}';
         WHEN 'status' THEN RETURN (SELECT jsonb_build_object(
             'version', split_part(current_setting('server_version'), ' ', 1), 'leader', 1,
             'dbSizeInUse', pg_total_relation_size('jobguard.keys'),
             'former_id', coalesce(former_id, 0), 'began', extract(epoch FROM began),
-            'kept_revision', skipped_from,  -- until the next restart or compaction
+            -- This value holds only until the next restart or compaction.
+            'kept_revision', skipped_from,
             'first_revision', CASE WHEN former_id > 0 AND compacted = skipped_to THEN compacted ELSE 0 END,
             'neighbours', jobguard.neighbours()) FROM jobguard.store);
     END CASE;
@@ -135,7 +139,8 @@ DECLARE
     silence_s double precision;
     latest    bigint;
     reached   bigint;
-    others    bigint := 0;  -- the writers that this one has met
+    -- This counts the other writers that this request has met.
+    others    bigint := 0;
     answer    jsonb;
 BEGIN
     IF current_setting('transaction_read_only') = 'on' AND known IS NOT NULL THEN
@@ -144,7 +149,8 @@ BEGIN
     ignored := jobguard.lock_tables();
     IF known IS NOT NULL THEN
         ignored := jobguard.require_version(NULL, needed_edition);
-    ELSIF EXISTS (SELECT FROM jobguard.doubt) THEN  -- there is no pulse meanwhile
+    ELSIF EXISTS (SELECT FROM jobguard.doubt) THEN
+        -- There is no pulse during a doubt, so all requests come here.
         RAISE 'after a failover or a copy, jobguard takes up to 25 seconds to learn whether writes were lost';
     END IF;
     IF writes THEN
@@ -160,7 +166,8 @@ BEGIN
     silence_s := abs(date_part('epoch', clock_timestamp() - pulses[1]));
     IF known IS NULL THEN
         IF state.cluster_id IS NULL OR writes AND silence_s IS NULL THEN
-            RAISE 'the tables of jobguard were replaced a moment ago';  -- since `upkeep` looked
+            -- The tables have changed since `upkeep` looked at them.
+            RAISE 'the tables of jobguard were replaced a moment ago';
         END IF;
     ELSIF silence_s IS NULL OR cardinality(stores) <> 1 OR state.version > known
         OR seen_revision > latest OR seen_revision > state.skipped_from AND seen_revision < state.skipped_to
@@ -172,7 +179,8 @@ BEGIN
         END IF;
     END IF;
 
-    IF request ? 'parents' AND NOT request ? 'steps' THEN  -- no refusal can follow its writes
+    -- A transaction without steps cannot be refused after it has written, so it need not be able to undo.
+    IF request ? 'parents' AND NOT request ? 'steps' THEN
         answer := jobguard.transact(request, latest);
     ELSE
         answer := jobguard.carry_out(kind, request, latest);
@@ -181,7 +189,8 @@ BEGIN
     IF reached IS NULL THEN
         reached := CASE WHEN writes THEN jobguard.revision() ELSE latest END;
     END IF;
-    others := greatest(others, jobguard.end_request(reached, reached > latest));  -- a refusal reveals, too
+    -- A refused request ends there too, because its refusal reveals the revision that it has seen.
+    others := greatest(others, jobguard.end_request(reached, reached > latest));
     IF answer ? 'code' THEN
         RETURN answer;
     ELSIF others > 0 THEN

@@ -37,7 +37,8 @@ CREATE OR REPLACE FUNCTION jobguard.start_new_cluster() RETURNS void LANGUAGE sq
     SELECT jobguard.resume();
     UPDATE jobguard.store
     SET cluster_id = jobguard.random_id(), former_id = cluster_id, began = now(), compacted = skipped_to,
-        skipped_from = 0;  -- it is unknown which writes are lost
+        -- 0 says that it is unknown which writes are lost.
+        skipped_from = 0;
     DELETE FROM jobguard.changes;
 $$;
 

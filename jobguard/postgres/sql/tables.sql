@@ -3,18 +3,26 @@
 -- One row, which seldom changes. The current revision is not in it, because a long transaction of the
 -- application keeps vacuum from removing old versions of a row, and every request would have to skip them.
 CREATE TABLE IF NOT EXISTS jobguard.store (
-    version       integer NOT NULL,            -- of this schema
-    cluster_id    bigint  NOT NULL,            -- a new one tells clients that writes may have been lost
-    former_id     bigint,                      -- the cluster before this one, if there was one
-    began         timestamptz NOT NULL DEFAULT now(),  -- this cluster
-    origin        text,                        -- the server, timeline and database that last served it
-    term          bigint  NOT NULL DEFAULT 1,  -- grows whenever leases get their full TTL again
-    compacted     bigint  NOT NULL DEFAULT 0,  -- earlier revisions cannot be read any more
-    skipped_from  bigint  NOT NULL DEFAULT 1,  -- the revision jumped from here ...
-    skipped_to    bigint  NOT NULL DEFAULT 1   -- ... to here at the last restart
+    -- This is the version of the schema.
+    version       integer NOT NULL,
+    -- A new cluster id tells clients that writes may have been lost. `former_id` is the id before it, if there was
+    -- one, and `began` is when this cluster began.
+    cluster_id    bigint  NOT NULL,
+    former_id     bigint,
+    began         timestamptz NOT NULL DEFAULT now(),
+    -- This names the server, timeline and database that last served the cluster.
+    origin        text,
+    -- The term grows whenever leases get their full TTL again.
+    term          bigint  NOT NULL DEFAULT 1,
+    -- Revisions before this one cannot be read any more.
+    compacted     bigint  NOT NULL DEFAULT 0,
+    -- At the last restart, the revision jumped from `skipped_from` to `skipped_to`.
+    skipped_from  bigint  NOT NULL DEFAULT 1,
+    skipped_to    bigint  NOT NULL DEFAULT 1
 );
 IF (SELECT relreplident FROM pg_class WHERE oid = 'jobguard.store'::regclass) <> 'f' THEN
-    ALTER TABLE jobguard.store REPLICA IDENTITY FULL;  -- a publication of all tables would forbid updates
+    -- Without a replica identity, a publication of all tables would forbid updates.
+    ALTER TABLE jobguard.store REPLICA IDENTITY FULL;
 END IF;
 
 -- One row that says when a request was last served, to two seconds. A crash or a failover empties it.
@@ -37,9 +45,11 @@ CREATE UNLOGGED TABLE IF NOT EXISTS jobguard.unflushed (
 
 CREATE TABLE IF NOT EXISTS jobguard.leases (
     id       bigint      PRIMARY KEY,
-    ttl_s    bigint      NOT NULL,  -- 0 once it has expired, while its keys are deleted in steps
+    -- The TTL is 0 once the lease has expired, while its keys are deleted in steps.
+    ttl_s    bigint      NOT NULL,
     expires  timestamptz NOT NULL,
-    excused  boolean     NOT NULL DEFAULT false  -- it got more time after a silence, with no renewal since
+    -- An excused lease got more time after a silence, and has not been renewed since.
+    excused  boolean     NOT NULL DEFAULT false
 );
 
 -- No plan needs statistics of these two tables, and ANALYZE would take a transaction id each minute.
@@ -54,7 +64,8 @@ CREATE TABLE IF NOT EXISTS jobguard.keys (
     create_revision  bigint NOT NULL,
     mod_revision     bigint NOT NULL,
     version          bigint NOT NULL,
-    lease            bigint NOT NULL,  -- 0 if it has none
+    -- 0 means that the key has no lease.
+    lease            bigint NOT NULL,
     value            bytea  NOT NULL
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
 IF to_regclass('jobguard.keys_by_lease') IS NULL THEN
@@ -67,8 +78,9 @@ CREATE TABLE IF NOT EXISTS jobguard.changes (
     position  bigint      GENERATED ALWAYS AS IDENTITY,
     at        timestamptz NOT NULL DEFAULT now(),
     key       bytea       NOT NULL,
-    before    jobguard.keys,  -- null if the key was created
-    after     jobguard.keys,  -- null if the key was deleted
+    -- `before` is null if the key was created, and `after` is null if it was deleted.
+    before    jobguard.keys,
+    after     jobguard.keys,
     PRIMARY KEY (revision, position)
 ) WITH (autovacuum_vacuum_scale_factor = 0.05);
 

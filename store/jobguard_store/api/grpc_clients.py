@@ -133,8 +133,8 @@ class GrpcProcess:
                 await self._start()
             try:
                 return await self._open(protocol)
-            # The process is ending, or its socket was deleted.
             except (ConnectionRefusedError, FileNotFoundError):
+                # The process is ending, or its socket was deleted.
                 await self._start()
                 return await self._open(protocol)
 

@@ -119,8 +119,8 @@ class BackupSchedule:
                 self._failed(str(error), needs_operator=False)
             except OSError as error:
                 self._failed(f"{folder} cannot be written: {error.strerror or error}", needs_operator=True)
-            # The jobs matter more than a backup, so the node keeps running after any error.
             except Exception as error:
+                # The jobs matter more than a backup, so the node keeps running after any error.
                 log.exception("the backup failed")
                 self._failed(f"{type(error).__name__}: {error}", needs_operator=True)
             else:

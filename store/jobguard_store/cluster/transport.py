@@ -395,8 +395,8 @@ class Peer:
                 return await connection.welcomed
         except ssl.SSLError as error:
             return _tls_failure(error)
-        # An impossible host name raises ValueError or TypeError.
         except (OSError, TimeoutError, ValueError, TypeError):
+            # An impossible host name raises ValueError or TypeError.
             return UNREACHABLE
 
     def _refused(self, refusal: Unwelcome) -> None:

@@ -82,8 +82,8 @@ class Passwords:
 def _fits(password: bytes, hashed: bytes) -> bool:
     try:
         return bcrypt.checkpw(password, hashed)
-    # `hashed` is not a hash, for example because the user's password was taken away.
     except ValueError:
+        # `hashed` is not a hash, for example because the user's password was taken away.
         return bcrypt.checkpw(password, HASH_OF_NO_PASSWORD)
 
 

@@ -270,8 +270,8 @@ class Node:
         if isinstance(result, TxnResult) and is_historic(result):
             try:
                 result = await replica.state.history.fill(result)
-            # The writes are done, but a part of the result can no longer be read.
             except Compacted:
+                # The writes are done, but a part of the result can no longer be read.
                 raise RequestTimedOut from None
         return Answer(result, applied.revision)
 

@@ -176,8 +176,8 @@ class Database:
                 with self._writer.begin():
                     index_by_key.refuse_leftovers(self._writer)
                     loaded = _load(self._writer, self._meta)
-            # These errors mean that a column holds something that jobguard never writes.
             except (TypeError, ValueError) as error:
+                # These errors mean that a column holds something that jobguard never writes.
                 raise Damage(str(error)) from error
         self._last_index = loaded.entries[-1].index if loaded.entries else loaded.base.index
         return loaded

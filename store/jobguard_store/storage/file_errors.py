@@ -75,8 +75,8 @@ def explained(path: Path) -> Iterator[None]:
         ) from denied
     except (Unusable, OSError) as unusable:
         raise _unusable(path, f"cannot be used ({unusable})") from unusable
-    # The driver raises this for a bad text in the file, or in SQLite's message.
     except UnicodeDecodeError as error:
+        # The driver raises this for a bad text in the file, or in SQLite's message.
         raise damaged(path, f"a text in it is not valid UTF-8: {error.reason}") from error
     except (sqlite3.Error, DBAPIError) as error:
         raise _explained(path, error) from error

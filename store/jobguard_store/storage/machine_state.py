@@ -128,8 +128,8 @@ def record_from(row: Sequence[Any]) -> Record:
     key, value, create_revision, mod_revision, version, lease, sub, noted = row
     try:
         sound = _checksum(key, value, (mod_revision, sub, create_revision, version, lease)) == noted
-    # A column has a type that jobguard never writes, or the row is missing and all columns are null.
     except TypeError:
+        # A column has a type that jobguard never writes, or the row is missing and all columns are null.
         sound = False
     if not sound:
         raise Damage(f"revision {mod_revision} of key {key!r} has a wrong checksum")
