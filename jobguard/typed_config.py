@@ -83,8 +83,7 @@ class TypedConfig(Generic[T]):
         self._pid = os.getpid()
         # This mutex is held while the object is replaced.
         self._taking = Mutex()
-        # `_seen` has the stored values that were checked last. If they do not fit the type, `_refused` says
-        # why.
+        # `_seen` has the stored values that were checked last. `_refused` says why they do not fit.
         self._seen: Mapping[bytes, KeyValue] | None = None
         self._refused = ""
         self._report = _Report(self._client, self.prefix, self.kind.__name__)

@@ -32,10 +32,10 @@ _PAGE_FIRST, _PAGE = 4, 200
 class StoredProgress:
     """The progress of an attempt that holds the key `claim` with this fencing `token`.
 
-    `check` raises LockLost if the claim may be gone. `lost` counts the run's lost attempts before this one,
-    and `opened` is as in Checkpoint. `found` is what earlier attempts have stored, and `revision` is that of
-    the checkpoint's key, or 0 if there is none. A body that `is_spared` may outlive its lease. `was_refused`
-    says that a checkpoint was not stored because the claim is gone.
+    `check` raises LockLost if the claim may be gone. The run was created at the revision `opened`, and has
+    `lost` so many attempts before this one. `found` is what earlier attempts have stored, and `revision` is
+    that of the checkpoint's key, or 0 if there is none. A body that `is_spared` may outlive its lease.
+    `was_refused` says that a checkpoint was not stored because the claim is gone.
     """
 
     client: EtcdClient
@@ -87,7 +87,8 @@ class StoredProgress:
     def checkpoint(self, value: object, done: int | None, total: int | None, session: object = None) -> None:
         position = Position.of(value, done, total)
         if self.commits.hold_back(position, session):
-            self.check()  # while the transaction can still roll back
+            # Check the claim now, while the transaction can still roll back.
+            self.check()
         else:
             self._advance(position, may_leave=True)
 

@@ -457,8 +457,7 @@ class StatusResponse(Response, frozen=True):
     errors: tuple[str, ...] = ()
     dbSizeInUse: Int64 = ZERO
     isLearner: bool = False
-    # Only jobguard's own store sends the rest. `jobguard` is its build, and `backups` is None if it makes
-    # none.
+    # Only our own store sends the rest. `jobguard` is its build. Without backups, `backups` is None.
     jobguard: str = ""
     backups: BackupStatus | None = None
     jobguard_node: NodeReport | None = None

@@ -37,7 +37,8 @@ log = logging.getLogger("jobguard.client")
 
 # A SELECT would send its row before the commit, and would wait with the lock for a client that does not read.
 # So the answer is kept in a setting until then. From that SELECT's small row on, an error may have come after
-# the commit. With SET, each timeout would get an entry of its own in pg_stat_statements.
+# the commit. With SET, each timeout would get an entry of its own in pg_stat_statements. The text is sent as
+# one line, because the server logs a refused request.
 _REQUEST = b"""\
 BEGIN ISOLATION LEVEL %(isolation)s;
 SELECT WHERE set_config('statement_timeout', '%(timeout_ms)d', true) IS NULL;
@@ -45,7 +46,7 @@ SELECT WHERE set_config('statement_timeout', '%(timeout_ms)d', true) IS NULL;
 false) IS NOT NULL;
 COMMIT;%(finish_sharing)s
 SHOW jobguard.answer;
-RESET jobguard.answer""".replace(b"\n", b" ")  # the server logs a refused request, and then needs one line
+RESET jobguard.answer""".replace(b"\n", b" ")
 
 # If the database asks for upkeep, the request is sent again, after this. Upkeep commits by itself, so that a
 # read can have a snapshot that is taken after it.

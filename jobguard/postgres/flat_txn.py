@@ -63,8 +63,7 @@ class _Step(msgspec.Struct, array_like=True, gc=False):
 
 
 class _Lists(msgspec.Struct, omit_defaults=True):
-    # `parents` has the branch that each transaction is in. A lease or a get comes with the branch that needs
-    # it.
+    # `parents` has each transaction's branch. A lease or a get is paired with the branch that needs it.
     parents: list[int]
     compares: list[_Compare] = []
     leases: list[tuple[int, int]] = []

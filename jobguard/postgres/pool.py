@@ -46,8 +46,7 @@ class Pool:
     """Up to three connections, which are opened when they are needed."""
 
     def __init__(self) -> None:
-        # Each operation on these lists is atomic. `_line` has a lock for each request, which wakes that
-        # request.
+        # Each operation on these lists is atomic. `_line` has a lock for each request, to wake it.
         self._line: list[threading.Lock] = []
         self._idle: deque[Link] = deque()
         # This has one item for each connection that may still be opened.

@@ -46,8 +46,7 @@ class MemoryFiles:
         self._index = b""
         # The threads of a process share its POSIX locks, so they exclude each other here, by pid and byte.
         self._locks: dict[tuple[int, int], object] = {}
-        # The file is not closed earlier, because a thread that is still at work would write into another
-        # file.
+        # If the file were closed earlier, a thread that is still at work would write into another file.
         weakref.finalize(self, os.close, descriptor).atexit = False
 
     def names(self, prefix: str = "") -> list[str]:

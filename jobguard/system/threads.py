@@ -190,8 +190,7 @@ class BackgroundWork:
 
     def __init__(self, name: str = "background") -> None:
         self._name = f"jobguard-{name}"
-        # New work waits in `_added`, with the seconds until its first call. Only the thread uses the heap
-        # `_due`.
+        # New work waits in `_added`, with the seconds until its first call. `_due` is the thread's heap.
         self._added: deque[tuple[float, Work]] = deque()
         self._due: list[tuple[float, int, Work]] = []
         self._number = itertools.count()

@@ -150,7 +150,7 @@ BEGIN
     IF known IS NOT NULL THEN
         ignored := jobguard.require_version(NULL, needed_edition);
     ELSIF EXISTS (SELECT FROM jobguard.doubt) THEN
-        -- There is no pulse during a doubt, so all requests come here.
+        -- There is no pulse during a doubt, so each request is sent for upkeep and then ends here.
         RAISE 'after a failover or a copy, jobguard takes up to 25 seconds to learn whether writes were lost';
     END IF;
     IF writes THEN
@@ -189,7 +189,7 @@ BEGIN
     IF reached IS NULL THEN
         reached := CASE WHEN writes THEN jobguard.revision() ELSE latest END;
     END IF;
-    -- A refused request ends there too, because its refusal reveals the revision that it has seen.
+    -- A refused request needs end_request too, because a refusal also reveals what it has read.
     others := greatest(others, jobguard.end_request(reached, reached > latest));
     IF answer ? 'code' THEN
         RETURN answer;

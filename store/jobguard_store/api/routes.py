@@ -83,8 +83,7 @@ _STREAMING: dict[str, tuple[Streaming, Rpc]] = {
     "/watch": (watch.watch, Rpc(_WATCH, "Watch", "bidi_stream")),
     "/lease/keepalive": (lease.keepalive, Rpc(_LEASE, "LeaseKeepAlive", "bidi_stream")),
     "/election/observe": (locks.observe, Rpc(_ELECTION, "Observe", "server_stream")),
-    # These calls have one answer, which may take long. Like streams, they end if the client leaves or we
-    # stop.
+    # These calls have one answer, which may take long. So they are cancelled like streams.
     "/lock/lock": (locks.lock, Rpc(_LOCK, "Lock")),
     "/election/campaign": (locks.campaign, Rpc(_ELECTION, "Campaign")),
     "/maintenance/snapshot": (maintenance.snapshot, Rpc(_MAINTENANCE, "Snapshot", "server_stream")),

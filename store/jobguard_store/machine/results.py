@@ -86,8 +86,7 @@ class DeleteResult(_Value, frozen=True):
 class RangeResult(_Value, frozen=True):
     revision: int
     kvs: Sequence[Record]
-    # `count` includes all keys of the interval, despite filters and limit. `more` says that the limit cut
-    # some.
+    # `count` is taken before filters and limit. `more` says that the limit has left out some keys.
     count: int
     more: bool = False
 

@@ -152,8 +152,7 @@ class Journal:
         return self._database.indexed_revision
 
     async def _all_parts(self) -> None:
-        # The first pass waits for a command that is being written in parts, and the second for all other
-        # rows.
+        # The first pass waits for a command that is written in parts, the second for all other rows.
         for _ in range(2):
             self.flush()
             await self._no_rest.wait()

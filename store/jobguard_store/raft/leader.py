@@ -332,8 +332,7 @@ class Leadership:
     def send_heartbeats(self, commit_index: int) -> None:
         context = self._reads.context
         for peer, progress in self.progress.items():
-            # Commit no further than the peer has acknowledged. Beyond that, it may hold another leader's
-            # entries.
+            # Beyond what the peer has acknowledged, its log may hold another leader's entries.
             commit = min(progress.match, commit_index)
             self._send(
                 Heartbeat(sender=self._node_id, to=peer, term=self._term, commit=commit, context=context)

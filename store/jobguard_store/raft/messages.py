@@ -243,7 +243,6 @@ class Ready:
     messages_after_persist: tuple[Message, ...] = ()
     # 4. Apply these in order. Some may be entries of step 2 that are not durable here yet.
     committed: tuple[Entry, ...] = ()
-    # 5. Answer reads once their index is applied. `reads_lost` names reads that failed because leadership
-    # ended.
+    # 5. Answer reads once their index is applied. Those in `reads_lost` failed, as leadership ended.
     reads: tuple[ReadReady, ...] = ()
     reads_lost: tuple[int, ...] = ()

@@ -20,8 +20,7 @@ class ReadRounds:
         self._node_id = node_id
         self._voters = voters
         self._waiting: list[int] = []
-        # `_rounds` numbers the last round, which began at the commit index `_index`, and will confirm
-        # `_reads`.
+        # `_rounds` numbers the last round, which began at commit index `_index` and confirms `_reads`.
         self._rounds = 0
         self._index = 0
         self._reads: list[int] = []

@@ -193,8 +193,8 @@ _END = text("""
     WHERE (mod_revision, sub) > (:revision, :sub) AND mod_revision <= :upto
     ORDER BY mod_revision, sub LIMIT 1 OFFSET :rows
 """)
-# This selects all versions from the compact revision on, and each key's newest older one unless it is
-# deleted.
+# This selects all versions from the compact revision on. Before that revision, it selects each key's newest
+# version, unless that is a tombstone.
 _READABLE = text(f"""
     SELECT {", ".join(COLUMNS)} FROM history AS here
     WHERE (mod_revision, sub) > (:revision, :sub) AND (mod_revision, sub) <= (:end_revision, :end_sub)

@@ -195,8 +195,7 @@ def _records(tx: Connection, rows: Select[Any]) -> Iterator[Record]:
 # --- compaction -------------------------------------------------------------------------------------
 
 
-# A sweep deletes up to twice as many rows: one older version for each, and the row itself if it is a
-# tombstone.
+# For each of these rows, a sweep may delete one older version, and the row itself if it is a tombstone.
 _SWEEP_ROWS = 500
 
 _END = text("""

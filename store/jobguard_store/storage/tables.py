@@ -140,8 +140,7 @@ meta = Table(
     "meta",
     metadata,
     Column("id", Integer, primary_key=True, autoincrement=False),
-    # These hold the node's identity after its first start. Ids are in hex, because SQLite lacks unsigned
-    # integers.
+    # These hold the node's identity once it has started. Ids are hex, because SQLite's integers are signed.
     Column("cluster_id", Text),
     Column("member_id", Text),
     Column("name", Text),
