@@ -166,7 +166,7 @@ def test_a_real_fleet_stands_still_in_a_hold_and_resumes_when_its_process_is_kil
             assert holder.stderr.readline().startswith("  work of ")
             gate.touch()
             assert holder.stdout.readline() == "migrating\n"
-            before, began = bench.journal(), client.store_time()
+            before, queued, began = bench.journal(), stage.opened(), client.store_time()
             manual = schedules.trigger(client, "work", actor=schedules.Actor(by="bob", via="test"))
             beat.stop()
             status = observe.status(client)
@@ -175,7 +175,7 @@ def test_a_real_fleet_stands_still_in_a_hold_and_resumes_when_its_process_is_kil
             until(
                 lambda: successor.leads and client.store_time() - began > timedelta(seconds=3), "runs are due"
             )
-            assert (bench.journal(), list(stage.opened())) == (before, [manual])
+            assert (bench.journal(), stage.opened().keys() - queued.keys()) == (before, {manual})
             holder.send_signal(signal.SIGKILL)
             until(lambda: len(bench.journal()) > len(before), "jobs start again")
         finally:
