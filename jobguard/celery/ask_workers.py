@@ -31,7 +31,7 @@ between two answers, the beat would have to take it for one without jobguard, an
 """
 
 REPORTS = "jobguard_reports"
-"""Another key there: the namespace to which the worker reports subtasks, and its `Worker.incarnation`."""
+"""Another key in that answer: the namespace to which the worker reports, and its `Worker.incarnation`."""
 
 SPARED, PROMISE, CLOCK = "jobguard_spared", "jobguard_promise", "jobguard_clock"
 """Two commands and an argument of `ping`, for bodies that outlive their lease: see worker/spared_time.py."""
@@ -48,22 +48,29 @@ _GUARDED_TASK = "Request=<class 'jobguard."
 
 @dataclass(frozen=True, slots=True)
 class TaskRoute:
-    """The task that a message asks for, and the queue that it goes to."""
+    """The task that a message asks for, and the queue that it goes to.
+
+    `queue` is None if only the broker knows it. `refused` says why Celery would not send the message, and
+    `key` is the routing key with which it arrives.
+    """
 
     task: str
-    queue: str | None  # None if only the broker knows
-    refused: str = ""  # why Celery would not send the message
-    key: str = ""  # the routing key with which the message arrives
+    queue: str | None
+    refused: str = ""
+    key: str = ""
     priority: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerNode:
-    """A worker on the broker, as its answers describe it. `name` is what Celery calls its node name."""
+    """A worker on the broker, as its answers describe it. `name` is what Celery calls its node name.
+
+    `tasks` is None if it has not reported them.
+    """
 
     name: str
     queues: frozenset[str]
-    tasks: frozenset[str] | None = None  # None if it has not reported them
+    tasks: frozenset[str] | None = None
     guards: bool = False
 
     def takes(self, route: TaskRoute) -> bool:
@@ -102,7 +109,8 @@ def queue_of_message(exchange: object = "", routing_key: str = "", declare: Any 
 
     The arguments are those of the signal `before_task_publish`.
     """
-    if not exchange:  # Celery addresses a queue of a direct exchange by its name
+    # Celery addresses a queue of a direct exchange by its name, with an empty exchange.
+    if not exchange:
         return routing_key or ""
     name = getattr(exchange, "name", exchange)
     for queue in declare or ():
@@ -122,7 +130,8 @@ def why_no_remote_control(app: Celery, failure: Exception | None = None) -> str:
     `failure` is the error of a question. It is a refusal only if the connection held and the broker is up.
     """
     with app.connection_for_read() as connection:
-        if not connection.supports_exchange_type("fanout"):  # which sends one message to all workers
+        # Remote control needs a fanout exchange, which sends one message to all workers.
+        if not connection.supports_exchange_type("fanout"):
             return "this broker cannot broadcast to workers"
         cause = failure.__cause__ if isinstance(failure, OperationalError) else failure
         # RabbitMQ may also refuse by closing the connection, but that error is not recoverable.
@@ -153,8 +162,8 @@ def find_workers(app: Celery, listed: Collection[str], routes: Collection[TaskRo
     answers = ask(app, "active_queues")
     taken = {node: queue_names(reply) for node, reply in answers.items()}
     guarding = {*listed, *(node for node, reply in answers.items() if any(GUARDED in each for each in reply))}
-    # These may guard their tasks, too, because entries expire while the store is unreachable. So ask each of
-    # them that may take one of our messages.
+    # Workers without an entry may guard their tasks, too, because entries expire while the store is
+    # unreachable. So ask each of them that may take one of our messages.
     unlisted = [node for node in sorted(taken.keys() - set(listed)) if None in queues or taken[node] & queues]
     known = ask(app, "registered", unlisted, taskinfoitems=["Request"], builtins=True)
     return [
@@ -227,7 +236,8 @@ def queue_lengths(app: Celery, queues: Iterable[str | None]) -> dict[str | None,
 
 
 def _length(connection: Any, queue: str | None) -> int | None:
-    with connection.channel() as channel:  # RabbitMQ closes a channel after an error
+    # Each queue gets its own channel, because RabbitMQ closes a channel after an error.
+    with connection.channel() as channel:
         if queue is None:
             return None
         try:
@@ -249,7 +259,7 @@ def broker_kind(app: Celery) -> str:
 def redelivery_s(app: Celery, kind: str = "") -> float:
     """Return how long the broker takes to deliver the unacknowledged messages of a dead worker again."""
     default = _VISIBILITY_S.get(kind or broker_kind(app), _REDIS_VISIBILITY_S)
-    # Kombu reads the timeout only from here.
+    # Kombu reads the timeout only from the transport options.
     chosen = (app.conf.broker_transport_options or {}).get("visibility_timeout")
     return default and float(chosen or default)
 

@@ -25,7 +25,8 @@ class Context(Protocol):
     args: Sequence[Any] | None
     kwargs: Mapping[str, Any] | None
     delivery_info: Mapping[str, Any] | None
-    headers: Mapping[str, Any] | None  # those that are not Celery's own
+    # `headers` has only the headers that are not Celery's own.
+    headers: Mapping[str, Any] | None
     called_directly: bool
     is_eager: bool
     callbacks: object
@@ -45,14 +46,16 @@ class Task(Protocol):
     backend: Any
     run: Callable[..., Any]
     signature_from_request: Callable[[Context], Any]
-    _jobguard_guard: Any  # see worker/wrap_tasks.py
+    # worker/wrap_tasks.py sets this.
+    _jobguard_guard: Any
 
 
 class Request(Protocol):
     """A delivery as the worker's main process sees it."""
 
     id: str
-    name: str  # the message's `shadow` if it has one, or else its task's name
+    # This is the message's `shadow` if it has one, or else its task's name.
+    name: str
     task: Task
     request_dict: dict[str, Any]
     message: Any
@@ -68,11 +71,13 @@ class Request(Protocol):
 
 _CRONTAB = ("_orig_minute", "_orig_hour", "_orig_day_of_month", "_orig_month_of_year", "_orig_day_of_week")
 
+# A request `was_cancelled` by its own worker. Its `pool_result` is None until the pool has it. A task uses
+# its `default_request` outside any delivery.
 context_of: Callable[[Request], Context] = attrgetter("_context")
 was_revoked: Callable[[Request], bool] = attrgetter("_already_revoked")
-was_cancelled: Callable[[Request], bool] = attrgetter("_already_cancelled")  # by its own worker
-pool_result: Callable[[Request], object] = attrgetter("_apply_result")  # None until the pool has the request
-default_request: Callable[[Task], Context | None] = attrgetter("_default_request")  # outside any delivery
+was_cancelled: Callable[[Request], bool] = attrgetter("_already_cancelled")
+pool_result: Callable[[Request], object] = attrgetter("_apply_result")
+default_request: Callable[[Task], Context | None] = attrgetter("_default_request")
 crontab_as_written: Callable[[object], tuple[Any, ...]] = attrgetter(*_CRONTAB)
 
 
@@ -155,14 +160,15 @@ def finish_reading_results(hub: Any) -> None:
 
     for fd, registered in list(hub.readers.items()):
         if registered and isgenerator(reading := registered[0]):
-            with suppress(OSError, EOFError):  # that process has died, which the pool notices
+            # These errors mean that the process has died, which the pool notices by itself.
+            with suppress(OSError, EOFError):
                 for _ in reading:
                     if not wait([fd], timeout=1.0):
                         break
 
 
 def finish_reading_before_reset(hub: Any) -> None:
-    """Before 5.6, Celery resets the hub as the event loop ends, and the hub forgets half-read results."""
+    """Read half-read results before the hub is reset, which Celery before 5.6 does as the event loop ends."""
     reset = hub.reset
 
     def finish_and_reset() -> None:
@@ -188,7 +194,8 @@ def wrap_command(name: str, wrapper: Callable[..., Any]) -> None:
     """Let `wrapper` answer a command of remote control. It first gets Celery's own function."""
     from celery.worker.control import Panel
 
-    if name in Panel.data:  # or else `check` stops the worker
+    # If Celery lacks the command, `check` stops the worker.
+    if name in Panel.data:
         Panel.data[name] = partial(wrapper, Panel.data[name])
 
 
@@ -257,7 +264,8 @@ def _owner(path: str) -> object:
     try:
         return pkgutil.resolve_name(path)
     except (ImportError, AttributeError):
-        return SimpleNamespace(__name__=path)  # which lacks all its names
+        # This stand-in has none of the names, so all are reported as missing.
+        return SimpleNamespace(__name__=path)
 
 
 # --- errors at start-up ---

@@ -38,8 +38,8 @@ def install(app: Celery) -> None:
 
 def guard_if_spawned() -> None:
     """Guard the tasks of this process, if a guarded worker has spawned it for its pool."""
-    # The worker's main process sets it. Celery's own FORKED_BY_MULTIPROCESSING may come too late: where
-    # billiard spawns by itself, as on macOS, a pool process sets that after it has loaded the app.
+    # The worker's main process sets this variable. Celery's own FORKED_BY_MULTIPROCESSING may come too late:
+    # where billiard spawns by itself, as on macOS, a pool process sets that after it has loaded the app.
     if "JOBGUARD_WORKER_DIRECTORY_AT" in os.environ:
         from jobguard.celery.worker import boot
 
@@ -48,7 +48,8 @@ def guard_if_spawned() -> None:
 
 def obey_setting() -> None:
     """Switch jobguard on for each app that has `jobguard_enabled`, when a worker or a beat starts with it."""
-    hide_secret_settings()  # also for an app that has jobguard off
+    # The secrets are hidden even for an app that has jobguard off.
+    hide_secret_settings()
     signals.import_modules.connect(_on_import_modules, weak=False, dispatch_uid=__name__)
 
 

@@ -16,7 +16,8 @@ def ensure_output() -> None:
         for name, logger in list(logging.root.manager.loggerDict.items())
         if name.partition(".")[0] == "jobguard" and isinstance(logger, logging.Logger)
     ]
-    for logger in ours:  # they may exist before a configuration with `disable_existing_loggers` is applied
+    # A configuration with `disable_existing_loggers` may have disabled our loggers.
+    for logger in ours:
         logger.disabled = False
     if _has_output(logging.root):
         return
@@ -28,7 +29,8 @@ def ensure_output() -> None:
             top.addHandler(_last_resort())
     if not _has_output(celery):
         for logger in ours:
-            if logger.parent is celery:  # Celery's `get_logger` has put it there
+            # Celery's `get_logger` has put this logger under Celery's, which has no output.
+            if logger.parent is celery:
                 logger.parent = top
 
 
@@ -41,5 +43,6 @@ def _has_output(logger: logging.Logger) -> bool:
 def _last_resort() -> logging.Handler:
     handler = logging.StreamHandler()
     handler.setLevel(logging.WARNING)
-    handler.addFilter(lambda _: not _has_output(logging.root))  # the project may add a handler later
+    # Stay silent if the project adds a handler later.
+    handler.addFilter(lambda _: not _has_output(logging.root))
     return handler

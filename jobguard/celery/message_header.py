@@ -40,7 +40,8 @@ def header_kept(task_id: str, read: Callable[[], Any]) -> Iterator[None]:
     A task's own `apply_async` may replace all headers, or the task id, which the header must name. The worker
     would then not claim the run in the store. The beat would take the message for lost, and send it again.
     """
-    sender: int | None = threading.get_ident()  # None once the message is found
+    # This becomes None once the message is found.
+    sender: int | None = threading.get_ident()
 
     def put_back(headers: dict[str, Any], **_: Any) -> None:
         nonlocal sender

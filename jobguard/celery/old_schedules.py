@@ -1,6 +1,6 @@
 """Read the schedules that django-celery-beat and redbeat keep, for `jobguard schedules import`.
 
-Both packages are the project's own. Nothing here is loaded before somebody asks.
+Both packages are the project's own dependencies, so they are loaded only when that command asks for them.
 """
 
 import json
@@ -42,10 +42,12 @@ IN_CODE = "only code knows its times: put it into beat_schedule"
 
 def old_schedules(app: Celery, scheduler: str) -> list[OldSchedule]:
     """Return all jobs of another scheduler, by name. Raises ConfigurationError if they cannot be read."""
-    # As at the start of a beat. Many apps add their entries to beat_schedule only when they are finalized.
+    # Load the app as a starting beat does. Many apps add their entries to beat_schedule only when they are
+    # finalized.
     app.loader.import_default_modules()
     app.finalize()
-    found = [each for each in _READERS[scheduler](app) if each.job != CLEAN_UP]  # the beats have their own
+    # Celery's clean-up entry is left out, because the new beats have their own.
+    found = [each for each in _READERS[scheduler](app) if each.job != CLEAN_UP]
     ours = {name: OldSchedule(job=name, problem=IN_BEAT_SCHEDULE) for name in app.conf.beat_schedule}
     return sorted((ours.get(each.job, each) for each in found), key=lambda each: each.job)
 
@@ -96,7 +98,8 @@ def _row(app: Celery, row: Any) -> OldSchedule:
         for moment in (row.last_run_at or row.date_changed, row.start_time, row.expires)
     )
     times = _times_of_row(app, row)
-    if start and not isinstance(times, At):  # an interval's first run is at `start`, and no run is before it
+    # An interval's first run is at `start`, and no run is before it.
+    if start and not isinstance(times, At):
         last = max(last, start - (times.period if isinstance(times, Every) else _SECOND))
     headers = _json_field(row, "headers", dict)
     options = {name: getattr(row, name) for name in ("queue", "exchange", "routing_key", "priority")}
@@ -108,7 +111,8 @@ def _row(app: Celery, row: Any) -> OldSchedule:
 
     now = datetime.now(UTC)
     paused, paused_until, until = "", None, end if end and end > now else None
-    if not row.enabled or (row.one_off and row.total_run_count):  # its beat had yet to disable it
+    # A one-off row that has run counts as disabled, even if its beat has yet to disable it.
+    if not row.enabled or (row.one_off and row.total_run_count):
         paused = "it was disabled in django-celery-beat"
     elif end and not until:
         paused = "it has expired"
@@ -227,7 +231,7 @@ def _message(
 
 
 def _digest(times: Times, message: dict[str, Any], *, once: bool, enabled: bool) -> str:
-    """Return a hash that changes when the job is edited there. Stores keep it, so its form must stay."""
+    """Return a hash that changes when the job is edited at its source. It is stored: keep its form."""
     return sha256(repr((times.fingerprint, message, once, enabled)).encode()).hexdigest()[:16]
 
 

@@ -1,4 +1,4 @@
-"""Read the entries of other schedulers past these schedulers, and compare them with jobguard's jobs.
+"""Read other schedulers' entries straight from their tables, and compare them with jobguard's jobs.
 
 django-celery-beat, sqlalchemy-celery-beat and redbeat are the project's own packages, so nothing here imports
 one before it is needed. Their databases raise errors of their own, which the callers handle.
@@ -24,7 +24,7 @@ class PeriodicTaskRow(NamedTuple):
 
 
 class SharedEntries(NamedTuple):
-    """The entries of another scheduler. jobguard sends those in `twice`, too."""
+    """The entries of another scheduler. jobguard also sends those in `twice`, and not those in `alone`."""
 
     twice: list[str]
     alone: list[str]
@@ -79,7 +79,8 @@ def disabled_sqlalchemy_rows(scheduler: Any) -> list[str]:
     if library is None or not isinstance(scheduler, library.DatabaseScheduler):
         return []
     with scheduler.Session() as session:
-        rows = session.query(scheduler.Model.name).filter_by(enabled=False, one_off=False)  # one-offs pile up
+        # One-off rows are left out, because disabled ones pile up.
+        rows = session.query(scheduler.Model.name).filter_by(enabled=False, one_off=False)
         return [name for (name,) in rows]
 
 

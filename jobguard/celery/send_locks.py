@@ -49,7 +49,8 @@ def past_the_lock(task: Task) -> Callable[..., Any] | None:
 
 def sign(task: Task | None, body: Any, headers: dict[str, Any]) -> None:
     """Write a message's task id into the lock that celery-once has just taken for it."""
-    if library_of(task) == _ONCE and not headers.get("retries"):  # it takes none for a retry
+    # celery-once takes no lock for a retry.
+    if library_of(task) == _ONCE and not headers.get("retries"):
         with _logging_errors(task):
             if lock := _lock(task, *body[:2]):
                 redis, key = lock
@@ -83,7 +84,8 @@ def _lock(task: Any, args: Any, kwargs: Any) -> tuple[Any, str] | None:
 
 @contextmanager
 def _logging_errors(task: Any) -> Iterator[None]:
-    # In a worker, an error would end the task as failed. The library would then free the lock of any call.
+    # The error is only logged. In a worker it would fail the task, and the library would then free the lock,
+    # even if another call has it.
     try:
         yield
     except Exception as error:  # noqa: BLE001 - from Redis, or from the project's own subclass

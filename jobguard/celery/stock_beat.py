@@ -38,19 +38,24 @@ logger = get_logger("jobguard.beat")
 
 LEADER_CHECK_S = 5.0
 _FIRST_LOOK_S = 2.0
-"""The first message waits so long for the first look. Otherwise a beat that its supervisor starts again and
-again would send one each time."""
+"""The beat's first message waits this long for the first look at the store. Otherwise a beat that its
+supervisor keeps restarting would send a message each time.
+"""
 
-_ASK_AGAIN_S = 60.0  # each question goes to all workers
+# Each question goes to all workers, so ask seldom.
+_ASK_AGAIN_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class LeadingSchedule:
-    """The jobs that the leading jobguard beat sends, each with its task."""
+    """The jobs that the leading jobguard beat sends, each with its task.
+
+    `broker` is the address that the leader's app has for the broker.
+    """
 
     leader: str
     tasks: Mapping[str, str]
-    broker: str = ""  # the address that its app has for the broker
+    broker: str = ""
 
 
 def end_when_replaced(service: Any) -> None:
@@ -66,7 +71,8 @@ def end_when_replaced(service: Any) -> None:
 
 
 def _mark(headers: dict[str, Any], **_: object) -> None:
-    headers.setdefault(BEAT_HEADER, True)  # Celery sends it itself only from 5.7 on
+    # Celery sets this header itself only from 5.7 on.
+    headers.setdefault(BEAT_HEADER, True)
 
 
 class StockBeat:
@@ -80,7 +86,8 @@ class StockBeat:
         self._reported: SharedEntries | None = None
         self._looked = threading.Event()
         self._owner = NamespaceOwner(scheduler.app, settings, lambda: configured(scheduler.app).jobs)
-        self._replaced_by = ""  # the leader whose messages reach our workers
+        # This names the leader, once its messages are known to reach our workers.
+        self._replaced_by = ""
         self._ask_again_at = 0.0
 
     def start(self) -> None:

@@ -2,6 +2,7 @@
 
 from jobguard.celery.beat.scheduler import Scheduler
 
-Scheduler.__module__ = __name__  # doctors of every version recognise our scheduler by this path
+# `jobguard doctor` of every version recognises our scheduler by this path.
+Scheduler.__module__ = __name__
 
 __all__ = ["Scheduler"]

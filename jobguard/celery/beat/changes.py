@@ -59,7 +59,8 @@ class Changes:
                 while not self._closed.is_set():
                     batch = watch.poll(_POLL_S)
                     events = batch.events if batch else ()
-                    # A whole tuple at once, so that the other thread never takes a part of a revision.
+                    # Add the whole batch in one step, so that the loop's thread never takes only a part of a
+                    # revision.
                     self._changes.extend(tuple(event.kv for event in events if event.kv))
         except JobguardError as error:
             if not self._closed.wait(_AGAIN_S):

@@ -35,14 +35,16 @@ from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")
 
-# The seconds between two checks:
+# These are the seconds between two checks. _EARLY_S is for a new leader, whose last full check may be old,
+# and for a leader that is still unsure.
 _AGAIN_S = 0.5
 _REFUSED_S = 5.0
 _STANDBY_S = 10.0
-_EARLY_S = 3.0  # in a new leader, which may have stood by for long, and in one that is still unsure
+_EARLY_S = 3.0
 _LEADER_S = 60.0
 
-_ENTERED_S = 1.0  # a campaign that has not failed after so long is in the queue
+# A campaign that has not failed within this time is in the election's queue.
+_ENTERED_S = 1.0
 _RESIGN_S = 0.8
 _RESIGN_AGAIN_S = 0.02
 
@@ -54,9 +56,14 @@ def beat_name() -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Check:
-    seat: Seat  # of this beat, when the check began
+    """The answer to whether this beat may lead.
+
+    `seat` is where the beat was when the check began. `is_unsure` says that the objection may soon change.
+    """
+
+    seat: Seat
     objection: str = ""
-    is_unsure: bool = False  # the objection may soon change
+    is_unsure: bool = False
     error: Exception | None = None
 
 
@@ -70,7 +77,10 @@ def _pause_s(check: _Check, seat: Seat) -> float:
 
 
 class BeatElection:
-    """One beat's part in the election. Only `fence`, `clock`, `resign` and `close` are for any thread."""
+    """One beat's part in the election.
+
+    Any thread may call `fence`, `clock`, `resign` and `close`. All other methods are for the loop alone.
+    """
 
     def __init__(self, settings: Settings, owner: NamespaceOwner, source: str = "") -> None:
         """`source` names the project's own scheduler, if this beat has its jobs from one."""
@@ -80,7 +90,7 @@ class BeatElection:
         self._emptied = EmptiedWatch(self._client)
         self._checking, self._campaigning = Probe[_Check]("check"), Probe[Exception | None]("campaign")
         self._seat, self._objection = Seat.OUTSIDE, ""
-        self._error: Exception | None = None  # why this beat is not in the queue
+        self._error: Exception | None = None
         self._check_at, self._has_passed = 0.0, False
         self._closed = False
         self.campaigning_since = 0.0
@@ -128,7 +138,8 @@ class BeatElection:
             time.sleep(timeout_s)
 
     def _note_seat(self) -> None:
-        is_queued = self._campaigning.is_open()  # first, because the campaign may win at any moment
+        # Read this before the leadership, because the campaign may win at any moment.
+        is_queued = self._campaigning.is_open()
         before, self._seat = self._seat, self._leading_seat() or (Seat.QUEUED if is_queued else Seat.OUTSIDE)
         if error := self._campaigning.take():
             self._error, self._check_at = error, time.monotonic() + _AGAIN_S
@@ -137,7 +148,8 @@ class BeatElection:
         if self._seat is Seat.LEADER and before in (Seat.OUTSIDE, Seat.QUEUED):
             self._check_at = time.monotonic() + _EARLY_S
         elif self._seat is Seat.OUTSIDE and before is not Seat.OUTSIDE:
-            self.resign()  # its key may outlive its leadership, and would hold up the next beat
+            # The beat's key may outlive its leadership, and would hold up the next beat.
+            self.resign()
             self._check_at = time.monotonic() + _AGAIN_S
 
     def _leading_seat(self) -> Seat | None:
@@ -151,7 +163,8 @@ class BeatElection:
         is_outside = self._seat is Seat.OUTSIDE
         if not check.error:
             self._objection = check.objection
-        if is_outside and (check.error or check.objection):  # a beat with a seat goes by its lease instead
+        # Only a beat outside the election notes the error. A beat in the election goes by its lease.
+        if is_outside and (check.error or check.objection):
             self._error = check.error
         self._has_passed = is_outside and check.seat is Seat.OUTSIDE and not check.error
         self._check_at = time.monotonic() + _pause_s(check, self._seat)
@@ -168,13 +181,14 @@ class BeatElection:
             return None
         try:
             return Fence(self._election.key.encode(), self._election.create_revision)
-        except NotHolder:  # resigned between the two lines
+        # Another thread has resigned since the test above.
+        except NotHolder:
             return None
 
     def clock(self) -> datetime:
-        """Return the time, by which jobs become due. Raises LeadershipEnded if this host's clock is wrong.
+        """Return the time by which jobs become due. Raises LeadershipEnded if this host's clock is wrong.
 
-        An operator may set it while a tick waits for the store.
+        The clock is checked at each call, because an operator may set it while a tick waits for the store.
         """
         if self._is_clock_wrong():
             raise LeadershipEnded
@@ -188,14 +202,15 @@ class BeatElection:
             logger.debug("jobguard: resigning from a leadership that has ended: %s", error)
 
     def close(self) -> None:
-        # A signal handler calls this, so it takes no lock, and soon returns.
+        # A signal handler calls this, so it must take no lock, and must return soon.
         if self._closed:
             return
         self._closed, until = True, time.monotonic() + _RESIGN_S
         self.resign()
         while self._campaigning.is_open() and time.monotonic() < until:
             self._campaigning.wait(_RESIGN_AGAIN_S)
-            self.resign()  # the campaign may have entered the queue after the first call
+            # Resign again, because the campaign may have entered the queue after the first call.
+            self.resign()
 
     def _is_clock_wrong(self) -> bool:
         return is_clock_wrong(self._client.clock_offset() or 0.0)
@@ -206,9 +221,12 @@ class BeatElection:
         try:
             if seat is Seat.QUEUED:
                 return _Check(seat, self._owner.objection(self._client, ask_workers=False))
-            self._client.ping()  # the answer has the store's time
+            # The answer to a ping has the store's time, which the test of our clock needs.
+            self._client.ping()
             if seat is Seat.OUTSIDE and isinstance(self._error, Unavailable | OutcomeUnknown):
-                probe_store(self._client)  # or a campaign that hangs would look like a place in the queue
+                # Make sure that the store is back, or a campaign that hangs would look like a place in the
+                # queue.
+                probe_store(self._client)
             self._emptied.check()
             objection = "" if self._is_clock_wrong() else self._owner.before_leading(self._client)
             return _Check(seat, objection, self._owner.is_unsure())
@@ -220,7 +238,8 @@ class BeatElection:
         try:
             self._election.ttl = self._ttl()
             if not self._closed and self._election.campaign(self._source):
-                with suppress(NotHolder):  # resigned meanwhile
+                # The beat may have resigned meanwhile.
+                with suppress(NotHolder):
                     self._election.session.recover_after_elections()
         except Exception as error:  # noqa: BLE001 - the loop reports it
             return error
@@ -231,9 +250,9 @@ class BeatElection:
     def _ttl(self) -> float:
         """Return after how many seconds another beat leads if this one dies.
 
-        That may be short. All that a leading beat writes is fenced, and each run is claimed. So a beat that
-        is only slow loses its leadership, and nothing else. But the store must have had time to elect its own
-        leader.
+        The time may be short, because all writes of a leading beat are fenced, and each run is claimed. A
+        beat that is only slow loses its leadership, and no harm is done. But the time must be long enough for
+        the store to elect its own leader.
         """
         chosen = self._settings.beat_ttl
         if chosen is None:

@@ -28,16 +28,24 @@ from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Unfit
 from jobguard.runs.transaction_parts import Fence, Seen, first, see
 
-_LEADER_S, _STANDBY_S = 2.0, 5.0  # between two looks at the record
-_STORE_S = 1.0  # the loop waits no longer for the store here
-_CALM_S = 120.0  # a fault is over when no leader has asked for so long
+# The leader and each standby look at the record this often.
+_LEADER_S, _STANDBY_S = 2.0, 5.0
+# The loop waits at most this long for the store here.
+_STORE_S = 1.0
+# A fault counts as over when no leader has asked for a successor for this long.
+_CALM_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
 class _SelfTest:
-    request: Seen[Unfit] | None = None  # as it was before the test began
+    """The result of a beat's test of its broker and, in a standby, of the project's own scheduler.
+
+    `request` is the leader's request as it was before the test began.
+    """
+
+    request: Seen[Unfit] | None = None
     broker_error: str = ""
-    can_read: bool = False  # the project's own scheduler; only a standby tests that
+    can_read: bool = False
 
 
 def _of_term(request: Seen[Unfit] | None, fence: Fence | None) -> Unfit | None:
@@ -55,8 +63,10 @@ class Handover:
         self._broker_error, self._can_read = broker_error, can_read
         self._testing, self._test = Probe[_SelfTest]("self-test"), _SelfTest()
         self._look_at = self._no_offer_until = 0.0
-        self._may_offer = False  # a test has just ended
-        self._asked: tuple[Fence, Fault | None] | None = None  # what the store says about this leader
+        # This is set for one tick after a test has ended.
+        self._may_offer = False
+        # This is what the store says about this leader's fault.
+        self._asked: tuple[Fence, Fault | None] | None = None
 
     def added_to(self, beat: Condition, fence: Fence | None) -> Condition:
         """Return the condition of a beat with what the tests and the standbys have said."""
@@ -97,11 +107,13 @@ class Handover:
         if fault and not (ours and ours.obstacle is fault.obstacle):
             record = Unfit(leader=int(fence.create_revision), obstacle=fault.obstacle, error=fault.error)
             self._client.txn([fence.holds()], [put_op(self._key, encode(record))], timeout=_STORE_S)
-        elif request and not fault:  # this beat has recovered, or its predecessor has left the record
+        # This beat has recovered, or the leader before it has left the record behind.
+        elif request and not fault:
             self._client.txn([fence.holds()], [delete_op(self._key)], timeout=_STORE_S)
         self._asked = fence, fault
         if fault or suspects_broker:
-            # Only after reading: since a standby reached the broker, it may be back for this beat, too.
+            # Test only after the request was read. If a standby has reached the broker, the broker may be
+            # back for this beat, too.
             self._start_test(request if fault else None, is_standby=False)
         else:
             self._test = _SelfTest()
@@ -109,7 +121,8 @@ class Handover:
     # --- a standby ---
 
     def _listen(self, fault: Fault | None, now: float) -> None:
-        if fault:  # so that `jobguard status` does not count on this standby
+        # Store the fault, so that `jobguard status` does not count on this standby.
+        if fault:
             record = Unfit(leader=0, obstacle=fault.obstacle, error=fault.error)
             lease = self._client.grant(3 * _STANDBY_S, timeout=_STORE_S).id
             told = put_op(self._keys.unfit_standby(beat_name()), encode(record), lease=lease)
@@ -131,7 +144,8 @@ class Handover:
     def _read(self) -> Seen[Unfit] | None:
         try:
             return see(first(self._client.txn(success=[get_op(self._key)], timeout=_STORE_S), 0), Unfit)
-        except msgspec.DecodeError:  # newer code has written it
+        # A newer version of jobguard has written the record.
+        except msgspec.DecodeError:
             return None
 
     def _start_test(self, request: Seen[Unfit] | None, *, is_standby: bool) -> None:

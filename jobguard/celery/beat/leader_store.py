@@ -1,6 +1,6 @@
 """The store as the leading beat uses it: transactions that may end its term.
 
-An error concerns either the whole term, as the three exceptions here do, or one job. Then it is `isolated`.
+The three exceptions here concern the whole term. An error that concerns only one job is caught by `isolated`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +18,8 @@ from jobguard.runs.transaction_parts import Deposed, Fence, Transaction, togethe
 
 T = TypeVar("T")
 
-AFTER_FAILURE = timedelta(seconds=30)  # for so long, one job or run is postponed after an error of its own
+# A job or a run is postponed for this long after an error of its own.
+AFTER_FAILURE = timedelta(seconds=30)
 LONG_AGO = datetime.min.replace(tzinfo=UTC)
 
 
@@ -41,12 +42,13 @@ class LeaderStore:
     client: Client
     keys: Keys
     fence: Fence
-    clock: Callable[[], datetime]  # raises LeadershipEnded if it disagrees with the store's
+    # The clock raises LeadershipEnded if this host's time disagrees with the store's.
+    clock: Callable[[], datetime]
     past: Past = field(default_factory=Past)
 
     @property
     def cluster(self) -> str:
-        """The store's cluster. Raises LeadershipEnded if a database has become another one in this term."""
+        """The store's cluster. Raises LeadershipEnded if a failover has changed it during this term."""
         cluster = cluster_name(self.client.cluster_id())
         if self.past.cluster not in ("", cluster):
             raise LeadershipEnded

@@ -76,11 +76,12 @@ class Loop:
         lost_messages = LostMessages(app, client, self._keys, all_guarded=settings.all_workers_guarded)
         publish = partial(publisher.publish, source.send)
         self._lasting = Lasting(source, publish, lost_messages, settings.allowed_tasks, self.pace)
-        self._registered: dict[float, datetime] = {}  # by the source's `loaded_at`
-        # How the last ticks went:
+        # The key is the source's `loaded_at`.
+        self._registered: dict[float, datetime] = {}
+        # These say how the last ticks went.
         self._contact = StoreContact(self._lasting.outage)
         self._tick_error, self._worked_at, self._ticks_led = "", 0.0, 0
-        # Beside the loop:
+        # These work alongside the loop.
         self._pulse, self._log = Pulse(settings.namespace, client.urls), RoleLog()
         self._promises = Promises(
             app, settings.session_ttl, self._store_answers, lambda: self._election.campaigning_since
@@ -166,7 +167,8 @@ class Loop:
         fence = self._election.fence() if decided.action is Action.LEAD else None
         if decided.state != "no store":
             suspects_broker = self.term is not None and self.term.dispatcher.waits_for_broker()
-            with suppress(JobguardError):  # the tick or the election reports the store's errors
+            # The tick or the election reports the store's errors.
+            with suppress(JobguardError):
                 self._handover.carry_out(decided, fence, suspects_broker=suspects_broker)
         if fence is not None:
             return self._lead(fence, is_healthy=decided.is_healthy)

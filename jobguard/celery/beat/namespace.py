@@ -45,14 +45,14 @@ from jobguard.settings import Settings, former_namespace
 logger = get_logger("jobguard.beat")
 
 _WORKER_LOOKS_S = 0.5
-"""A worker that was asked has read its store again after this time."""
+"""After this time, a worker that was asked has read its store again."""
 _BROKER_TIMEOUT_S = 3.0
 """How long to wait for a silent broker. A beat may lead without one, too."""
 _HEAD_START = timedelta(seconds=3)
 """How old a store's identity must be before its beat ignores another store that has none. An identity that is
 written there afterwards is then the younger one, even if the clocks of the two stores differ a little."""
 _NEW_STORE = timedelta(minutes=1)
-"""For so long after a first start, the workers of another store may be starting too."""
+"""For this long after a store's first use, the workers of another store may be starting too."""
 
 
 class SharedNamespace(str):
@@ -95,7 +95,10 @@ def replaces_all(job_names: Collection[str], schedules: Iterable[KeyValue]) -> b
 
 
 def _stays_in_use(theirs: Identity, ours: Identity | None, our_cluster: str) -> bool:
-    """Whether another store or namespace goes before ours. The older one does, and a restored one is new."""
+    """Whether another store or namespace stays in use instead of ours.
+
+    The older one stays. A store that was restored from a backup counts as new.
+    """
     if ours and theirs.id == ours.id:
         return is_from_backup(ours, our_cluster)
     return ours is None or (theirs.since, theirs.id) < (ours.since, ours.id)
@@ -115,9 +118,10 @@ class Registration:
     host: str = ""
     project: Project = NAMELESS
     source: str = CODE
-    # The store's records, as of the last `register`:
+    # These are the store's records as of the last `register`. `owner` is None if only versions that write no
+    # identity have led there.
     deploy: Seen[Deploy] | None = None
-    owner: Identity | None = None  # None if only versions without identities have led there
+    owner: Identity | None = None
 
     @property
     def identity(self) -> str:
@@ -168,7 +172,8 @@ class Registration:
         app, broker, cluster = self.project.app, self.project.broker, self.store.cluster
         known = owner.record if owner else None
         if known is None or (is_from_backup(known, cluster) and not self.store.past.is_replayed(known)):
-            # The store that the backup came from may still be in use. It must differ from this one.
+            # The store that the backup came from may still be in use, so this one needs an identity of its
+            # own.
             former = known.cluster if known else ""
             known = Identity(id=secrets.token_hex(8), since=store_time(self.store.client), former=former)
         return msgspec.structs.replace(known, app=app, broker=broker, cluster=cluster, handed_over=False)
@@ -211,9 +216,11 @@ class NamespaceOwner:
         self._app, self._settings, self._jobs = app, settings, jobs
         self._keys = Keys(settings.namespace)
         self._asking = Probe[dict[str, Any] | None]("namespace-owner")
-        self._broker_names = {"", self.project.broker}  # of our broker; an empty name means nothing
+        # These are the known addresses of our broker. An empty address proves nothing, so it counts as ours.
+        self._broker_names = {"", self.project.broker}
         self._warned: set[str] = set()
-        self._met_new_store = False  # at the last question, a worker used another store without an identity
+        # This says that, at the last question, a worker used another store that had no identity.
+        self._met_new_store = False
         self._unsure = True
 
     def before_leading(self, client: Client) -> str:
@@ -232,7 +239,8 @@ class NamespaceOwner:
         return self._unsure and self._app.conf.worker_enable_remote_control
 
     def _ensure_identity(self, client: Client) -> Identity:
-        # It names no app and no broker, because this beat may never lead. The first leader adds them.
+        # The identity names no app and no broker, because this beat may never lead. The first leader adds
+        # them.
         key, cluster = self._keys.identity(), cluster_name(client.cluster_id())
         new = Identity(id=secrets.token_hex(8), since=client.store_time(), cluster=cluster)
         answer = client.txn([compare_absent(key)], [put_op(key, encode(new))], [get_op(key)])
@@ -310,7 +318,8 @@ class NamespaceOwner:
         # Staging and production on one host may give their workers the same name. Then ours is the one that
         # answers here, and proves nothing about theirs.
         if there & (answering - here):
-            self._broker_names.add(owner.broker)  # kept, because a busy worker may not answer the next time
+            # Remember that this address is ours, because a busy worker may not answer the next time.
+            self._broker_names.add(owner.broker)
             return ""
         return SharedNamespace(
             f"namespace {self._settings.namespace!r} has workers on the broker {owner.broker}, and none of "
@@ -339,7 +348,8 @@ class NamespaceOwner:
                 fix = fix_there = "set jobguard_namespace to the same for all beats and workers"
             else:
                 if theirs is None or (owner and theirs.id == owner.id and serves.cluster in ("", cluster)):
-                    continue  # it may use our store, and its lease has just expired
+                    # This worker may use our store, and be unlisted only because its lease has just expired.
+                    continue
                 there = ", ".join(map(without_login, serves.endpoints))
                 uses = f"another store ({there}; here {', '.join(self._settings.endpoints)})"
                 fix = "set jobguard_endpoints to one store for all beats and workers"
@@ -376,7 +386,7 @@ class NamespaceOwner:
         return {node: serves for node, tasks in answers.items() if (serves := read_serves(tasks))}
 
     def _queues_of_jobs(self) -> set[str | None]:
-        # Projects often share a queue for Celery's own entry.
+        # Leave out Celery's own clean-up entry, because projects often share a queue for it.
         jobs = [job for name, job in self._jobs().items() if name != CLEAN_UP]
         return {route_of(self._app, job.task, job.options).queue for job in jobs}
 

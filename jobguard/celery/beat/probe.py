@@ -17,7 +17,8 @@ class Probe(Generic[T]):
     def __init__(self, name: str) -> None:
         self._name = f"jobguard-{name}"
         self._thread: Thread | None = None
-        self._answers: list[T] = []  # of the last question; only its thread appends to this list
+        # Each question gets a new list, to which only its thread appends.
+        self._answers: list[T] = []
         self._asked_at = 0.0
 
     def ask(self, question: Callable[[], T]) -> None:

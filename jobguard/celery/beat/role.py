@@ -21,7 +21,7 @@ from jobguard.runs.records.schedule import Obstacle
 from jobguard.system.beat_pulse import STALLED_S, BeatState
 
 FAULT_AFTER_S = 10.0
-"""A setback becomes a fault after so long. A single broken connection is no news."""
+"""A setback becomes a fault after this time, so a single broken connection is not reported."""
 
 
 class Seat(Enum):
@@ -30,14 +30,21 @@ class Seat(Enum):
     OUTSIDE = auto()
     QUEUED = auto()
     LEADER = auto()
-    UNCERTAIN = auto()  # it led, and may lead on once the store has elected its own leader
+    # The beat was the leader, and may continue once the store has elected its own leader.
+    UNCERTAIN = auto()
 
 
 class Action(Enum):
-    LEAD = auto()  # plan and send
-    HOLD = auto()  # keep the term, but plan nothing
-    FOLLOW = auto()  # stand for election
-    RESIGN = auto()  # leave the election, or stay outside
+    """What a beat does in a tick.
+
+    To LEAD is to plan and send. HOLD keeps the term, but plans nothing. FOLLOW stands for election. RESIGN
+    leaves the election, or stays outside it.
+    """
+
+    LEAD = auto()
+    HOLD = auto()
+    FOLLOW = auto()
+    RESIGN = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,39 +64,54 @@ class Condition:
     """All that a beat knows about itself. The defaults describe a healthy beat that has just started."""
 
     seat: Seat = Seat.OUTSIDE
-    # Whether it may lead:
-    objection: str = ""  # why the namespace is not this project's
-    clock_offset_s: float = 0.0  # by which the store's clock is ahead of this host's
+    # These decide whether it may lead. `objection` says why the namespace is not this project's. The store's
+    # clock is `clock_offset_s` ahead of this host's. It `has_two_stores` if its endpoints lead to different
+    # clusters.
+    objection: str = ""
+    clock_offset_s: float = 0.0
     store_error: str = ""
-    has_two_stores: bool = False  # its endpoints lead to different clusters
-    # Whether it can do the work:
+    has_two_stores: bool = False
+    # These decide whether it can do the work. `reading` is an error in reading the project's own scheduler. A
+    # call of that scheduler has not returned for `scheduler_silent_s`, and may be one that is sending a
+    # message. `sending` is set if no message leaves although the broker answers. The beat has led for
+    # `idle_s` without finishing a tick.
     broker_error: str = ""
-    reading: Setback = Setback()  # of the project's own scheduler
-    scheduler_silent_s: float = 0.0  # for how long a call of that scheduler has not returned
-    scheduler_is_sending: bool = False  # that call is to send a message
-    sending: Setback = Setback()  # no message leaves, although the broker answers
+    reading: Setback = Setback()
+    scheduler_silent_s: float = 0.0
+    scheduler_is_sending: bool = False
+    sending: Setback = Setback()
     tick_error: str = ""
-    idle_s: float = 0.0  # for how long it has led without finishing a tick
-    # Whether another beat can:
-    has_asked: bool = False  # its fault is in the store, where the standbys see it
-    successor: str = ""  # a standby that has offered to take over
+    idle_s: float = 0.0
+    # These decide whether another beat takes over. This beat `has_asked` once its fault is in the store, and
+    # `successor` is a standby that has offered.
+    has_asked: bool = False
+    successor: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Why a beat cannot do its work."""
+    """Why a beat cannot do its work.
+
+    It `is_testable` if a standby can find out whether it has the same fault.
+    """
 
     obstacle: Obstacle
     error: str
-    is_testable: bool = True  # a standby can find out whether it has this fault
+    is_testable: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class Role:
+    """What a beat does, and what it says about itself.
+
+    `why` says what is wrong, for the log and `jobguard health`, and is empty if the beat is healthy. `fault`
+    is for the standbys and `jobguard status`.
+    """
+
     action: Action = Action.FOLLOW
     state: BeatState = "follower"
-    why: str = ""  # what is wrong, for the log and `jobguard health`; empty if the beat is healthy
-    fault: Fault | None = None  # for the standbys and `jobguard status`
+    why: str = ""
+    fault: Fault | None = None
 
     @property
     def is_healthy(self) -> bool:
@@ -113,13 +135,15 @@ def decide(beat: Condition) -> Role:
     if is_clock_wrong(beat.clock_offset_s):
         return Role(Action.RESIGN, "wrong clock", _clock_text(beat.clock_offset_s))
     action = _ACTIONS.get(beat.seat, Action.FOLLOW)
-    fault = None if beat.store_error else _fault(beat)  # without the store, the other facts are old
+    # Without the store, the facts about faults are outdated.
+    fault = None if beat.store_error else _fault(beat)
     state, why = _health(beat, fault)
     if action is Action.FOLLOW:
         return Role(action, state or "follower", why, fault)
     if fault and beat.successor:
         return Role(Action.RESIGN, state or "follower", f"{why}; {beat.successor} takes over", fault)
-    if beat.idle_s >= STALLED_S and not beat.has_asked:  # it cannot even ask for a successor
+    # The beat is so stuck that it cannot even ask for a successor.
+    if beat.idle_s >= STALLED_S and not beat.has_asked:
         text = f"this beat has not finished a tick for {STALLED_S:.0f} s, so it resigns"
         return Role(Action.RESIGN, state or "failing", f"{text}: {why}" if why else text, fault)
     return Role(action, state or "leader", why, fault)
@@ -158,5 +182,6 @@ def _health(beat: Condition, fault: Fault | None) -> tuple[BeatState | None, str
     if fault is None:
         return None, ""
     state, text = _FAULTS[fault.obstacle]
-    hangs = beat.scheduler_silent_s >= STALLED_S  # only a restart ends that
+    # Only a restart helps a scheduler that hangs, so that has a state of its own.
+    hangs = beat.scheduler_silent_s >= STALLED_S
     return "scheduler hangs" if hangs else state, f"this beat {text}: {fault.error}"

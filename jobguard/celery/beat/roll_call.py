@@ -18,7 +18,7 @@ from jobguard.runs.restore import Past
 logger = get_logger("jobguard.beat")
 
 WAIT = timedelta(seconds=45)
-"""From the start of the new cluster. It is enough for a worker that a supervisor has to start again."""
+"""The wait counts from the new cluster's start. It is enough for a supervisor to restart a worker."""
 
 
 @dataclass

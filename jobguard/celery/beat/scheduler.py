@@ -40,14 +40,16 @@ logger = get_logger(__name__)
 _EXIT_S = 3.0
 """A beat that was closed has ended within this time, unless its SystemExit was swallowed."""
 _CLOSED_S = 0.5
-_FINISH_S = 2.0  # for the tick that SIGTERM finds running
+# The tick that is running at SIGTERM gets this long to finish.
+_FINISH_S = 2.0
 
 
 class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[misc]
     """Celery's scheduler, but it plans runs in the store, and of all beats only the leader sends them."""
 
     max_interval = 1.0
-    lock_key = None  # redbeat's receiver of beat_init asks every scheduler, and would wait for that lock
+    # redbeat's receiver of `beat_init` reads this from every scheduler, and would wait for that lock.
+    lock_key = None
 
     @in_one_sentence()
     def __init__(self, app: Any, *args: Any, job_source: JobSource | None = None, **kwargs: Any) -> None:
@@ -85,7 +87,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             if time.monotonic() - self._closed_at > _EXIT_S:
                 raise SystemExit
             return _CLOSED_S
-        self._greenlet = _greenlet()  # gevent may have patched the process since its start
+        # gevent may have patched the process since it started.
+        self._greenlet = _greenlet()
         self._tick_ended.clear()
         pause = self._loop.tick()
         self._tick_ended.set()
@@ -93,7 +96,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
 
     def finish_ticks_at_sigterm(self) -> None:
         """Delay beat's own signal handler until the leader has published the runs that it has planned."""
-        # The next leader could not tell whether their messages had left, and might not send them.
+        # Otherwise the next leader could not tell whether their messages had left, and might not send them.
         handler = signal.getsignal(signal.SIGTERM)
         if not callable(handler) or threading.current_thread() is not threading.main_thread():
             return

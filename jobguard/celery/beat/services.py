@@ -33,18 +33,22 @@ logger = get_logger("jobguard.beat")
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The beat's role and term, as its services see them. The loop publishes a new status in each tick."""
+    """The beat's role and term, as its services see them. The loop publishes a new status in each tick.
+
+    `store` is that of its term, while it leads. `ticks_led` counts the ticks that it has finished as a
+    healthy leader. `clash` says why it refuses to lead, if another project or environment has its namespace.
+    """
 
     role: Role = field(default_factory=Role)
-    store: LeaderStore | None = None  # of its term, while it leads
+    store: LeaderStore | None = None
     job_count: int = 0
-    ticks_led: int = 0  # only those that it has finished in good health
-    clash: str = ""  # why it refuses to lead, if another project or environment has its namespace
+    ticks_led: int = 0
+    clash: str = ""
     at: float = field(default_factory=lambda: time.monotonic())
 
 
 class Service(Protocol):
-    """A signal handler may call `close`, even twice, and even before `start`."""
+    """Work alongside the loop. A signal handler may call `close`, even twice, and even before `start`."""
 
     def start(self) -> None: ...
 
@@ -53,7 +57,8 @@ class Service(Protocol):
 
 def services(app: Celery, settings: Settings, status: Callable[[], Status]) -> list[Service]:
     """Return the services of a beat. Work has a thread of its own if it waits for more than the store."""
-    client = Client.from_settings(settings)  # not the loop's, because this one may read thousands of keys
+    # The services have their own client, because they may read thousands of keys and would hold up the loop.
+    client = Client.from_settings(settings)
     budget, trimmer = Budget(), Trimmer(client, HistoryLimits.of(settings))
     log, callers = overdue_log.OverdueLog(client), CallerNotifier(app)
     subtasks = SubtaskWatch(app, all_guarded=settings.all_workers_guarded)

@@ -16,9 +16,11 @@ WORKERS_REPORT_S = 5.0
 
 class StoreContact:
     def __init__(self, report: OutageReport) -> None:
-        self.error = ""  # why the loop is cut off; empty while it is in touch
+        # This says why the loop is cut off, and is empty while it is in touch.
+        self.error = ""
         self._report = report
-        self._sender: OfflineSender | None = None  # only while it is cut off, and if it led before
+        # There is a sender only while the loop is cut off, and only if this beat led before.
+        self._sender: OfflineSender | None = None
         self._down_at = -math.inf
 
     def cut_off(self, error: str, since: datetime, sender: OfflineSender | None) -> None:

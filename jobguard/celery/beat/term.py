@@ -36,7 +36,8 @@ logger = get_logger("jobguard.beat")
 _RECOVERY_S, _RECOVERY_S_MAX = 0.5, 5.0
 _OPEN_RUNS_PER_S = 250
 _IDLE_S = 1.0
-_RELOADED_MAX = 100  # if more rows have changed, the beat reads the whole stored schedule again
+# If more rows than this have changed, the beat reads the whole stored schedule again.
+_RELOADED_MAX = 100
 _TIDY_S = 600.0
 
 
@@ -45,7 +46,8 @@ class Lasting:
     """The parts of a beat that outlast its terms."""
 
     source: JobSource
-    publish: Callable[..., SendResult]  # as `Publisher.publish`, for this source
+    # This is `Publisher.publish`, bound to the `send` of this source.
+    publish: Callable[..., SendResult]
     lost_messages: LostMessages
     allowed_tasks: Sequence[str] | None = None
     pace: ResendPace = PACE
@@ -66,8 +68,10 @@ class Term:
     ) -> None:
         self.store = store = registration.store
         self.loaded_at = beat.source.loaded_at
-        self.begun = False  # False: `step` reads the whole schedule again
-        self.offline: OfflineSender | None = None  # continues the last plan while the store is unreachable
+        # While this is False, the next `step` reads the whole schedule again.
+        self.begun = False
+        # This continues the last plan while the store is unreachable.
+        self.offline: OfflineSender | None = None
         self._beat, self._number = beat, beat.source.begin_term()
         self.definitions = definitions = Definitions(registration, beat.source.reading.jobs)
         self.dispatcher = Dispatcher(store, definitions, self._publish)
@@ -78,7 +82,8 @@ class Term:
         self._unsent, self._allowed = UnsentReport(store), AllowedTasks(beat.allowed_tasks)
         self._changes, self._summaries = Changes(store.client), Summariser(store.client)
         self._reading: Reading | None = None
-        self._has_imports = registration.source != CODE  # until it has taken them back
+        # This stays set until the jobs that were imported from this scheduler are given back to it.
+        self._has_imports = registration.source != CODE
         self._recovery_at = self._tidy_at = 0.0
         beat.lost_messages.begin_term(store.fence)
 
@@ -111,7 +116,9 @@ class Term:
 
     def start_over(self) -> None:
         """Distrust what was read from the store, so that the next step reads it again."""
-        if self.begun:  # reading it again drops the plan first, and the store may fail just then
+        # Save the plan now, because reading the schedule again drops it first, and the store may fail just
+        # then.
+        if self.begun:
             sent = self._beat.sent_offline
             self.offline = OfflineSender(self.definitions, self.store.clock, self._publish_offline, sent)
         self.begun = False
@@ -136,8 +143,10 @@ class Term:
         self.planner.begin()
         watched = (
             keys.prefix("schedules"),
-            keys.prefix("controls"),  # `OfflineSender` cannot ask whether a job is paused
-            keys.deploy(),  # also the keys under HOLD
+            # Pauses are watched, because `OfflineSender` cannot ask the store whether a job is paused.
+            keys.prefix("controls"),
+            # This prefix also covers the keys under HOLD.
+            keys.deploy(),
         )
         self._changes, self._summaries = Changes(self.store.client), Summariser(self.store.client)
         self._changes.start(watched, definitions.revision)
@@ -189,7 +198,8 @@ class Term:
         if time.monotonic() >= self._tidy_at:
             self._tidy_at = time.monotonic() + _TIDY_S
             changed += definitions.rows.finished_long_ago(self.store.clock())
-        if self.begun:  # a renamed row's new name comes first, because it takes over from the old one
+        # A renamed row's new name is reloaded first, because it takes over from the old name.
+        if self.begun:
             self.planner.reload_jobs(*sorted(set(changed), key=lambda name: (name not in reading.jobs, name)))
 
     # --- reports, after each round of the recovery ---
@@ -218,5 +228,9 @@ class Term:
 
 
 def _recovery_pause_s(open_runs: int) -> float:
-    """A round reads all open runs. After a large burst, frequent rounds would slow the workers down."""
+    """Return the pause after a round of the recovery, which reads all open runs.
+
+    The pause grows with their number, because frequent rounds after a large burst would slow the workers
+    down.
+    """
     return min(max(_RECOVERY_S, open_runs / _OPEN_RUNS_PER_S), _RECOVERY_S_MAX) if open_runs else _IDLE_S

@@ -28,7 +28,9 @@ from jobguard.settings import Settings
 
 _SENDING = ("apply_entry", "apply_async", "send_task")
 _MADE_UP = timedelta(days=20 * 365)
-"""A row that has a start and has never run gets a last run 30 years ago, so that it is due at its start."""
+"""Schedulers give a row that has a start and has never run a last run 30 years ago, so that it is due at its
+start. A last run older than this is taken for such a one.
+"""
 
 
 def name_of(kind: Any) -> str:
@@ -59,7 +61,7 @@ class AnyScheduler:
     """A project's own scheduler as the source of the schedule. Only beat's main thread may call it."""
 
     reads_table = False
-    """Whether it reads and writes the rows itself. Then `note_runs` counts no run twice."""
+    """Whether this class reads and writes the table's rows itself. If so, `note_runs` counts no run twice."""
 
     def __init__(self, scheduler: Any, started_at: datetime | None = None) -> None:
         """`started_at` is a time before the scheduler has loaded its entries, unless it does that later."""
@@ -70,7 +72,8 @@ class AnyScheduler:
         self._started_at = started_at or datetime.now(UTC)
         self._last = Reading()
         self._entries: dict[str, Any] = {}
-        self._hidden: tuple[Any, list[str]] = None, []  # a schedule, and the disabled rows that it leaves out
+        # This is the last `schedule`, with the names of the disabled rows that it leaves out.
+        self._hidden: tuple[Any, list[str]] = None, []
 
     def has_changed(self) -> bool:
         """Return True if a cheap question shows that the next reading should come early."""
@@ -82,7 +85,8 @@ class AnyScheduler:
 
     def read(self) -> Reading:
         schedule = self.scheduler.schedule
-        if schedule is not self._hidden[0]:  # a scheduler with a table makes a new one after each change
+        # A scheduler with a table makes a new `schedule` object after each change.
+        if schedule is not self._hidden[0]:
             self._hidden = schedule, disabled_sqlalchemy_rows(self.scheduler)
         self._entries = {str(key): entry for key, entry in schedule.items()}
         found, disabled = Reading(), set(self._hidden[1])
@@ -117,17 +121,20 @@ class AnyScheduler:
             found.unsent[name] = why_unplanned(error)
 
     def _last_sent(self, entry: Any, row: Row) -> datetime | None:
-        # An entry whose last run the scheduler does not keep has the time at which it was loaded.
+        # If the scheduler does not keep an entry's last run, `last_run` is only the time at which it was
+        # loaded.
         is_recorded = entry.total_run_count and row.last_run and row.last_run < self._started_at
         return row.last_run if is_recorded or self.reads_table else None
 
     def _job(self, name: str, entry: Any, row: Row, description: str = "") -> Job:
         schedule, policy = _plain_schedule(entry.schedule, policy_of(self.policies, name))
         policy = replace(policy, description=policy.description or shortened(masked(description)))
-        if row.once and policy.overlap == "skip":  # it has no later run that would make up for a skip
+        # A one-off row must not be skipped, because no later run would make up for it.
+        if row.once and policy.overlap == "skip":
             policy = replace(policy, overlap="queue-one")
         options = dict(entry.options or {})
-        if isinstance(options.get("expires"), datetime):  # as text, the store can keep it
+        # Turn the time into text, so that the store can keep it.
+        if isinstance(options.get("expires"), datetime):
             options["expires"] = maybe_make_aware(options["expires"]).isoformat()
         message = {"args": entry.args, "kwargs": entry.kwargs, "options": options}
         plain = celery.beat.ScheduleEntry(name, entry.task, schedule=schedule, app=self.app, **message)
@@ -143,7 +150,8 @@ def _row_of(entry: Any) -> Row:
     once = type(entry.schedule).__name__ == "clocked"
     if last_run is None or now - last_run < _MADE_UP:
         return Row(last_run=last_run, once=once)
-    # Its start has only just come. An interval is due at once, and a crontab at its first time from then on.
+    # The last run is made up, so the row's start has only just come. An interval is due at once, and a
+    # crontab at its first time from then on.
     return Row(changed=now - GRACE if isinstance(entry.schedule, schedules.crontab) else last_run, once=once)
 
 

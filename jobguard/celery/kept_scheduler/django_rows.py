@@ -22,9 +22,11 @@ from jobguard.runs.records.schedule import DJANGO_CELERY_BEAT
 _LIBRARY = "django_celery_beat.schedulers"
 _SCHEDULE_TABLES = ("interval", "crontab", "solar", "clocked")
 _CHANGED_BY_RUNS = ("last_run_at", "total_run_count", "date_changed")
-_BY_NAME_MAX = 500  # SQLite may allow no more than 999 parameters
+# SQLite may allow no more than 999 parameters in a query.
+_BY_NAME_MAX = 500
 
-_Columns = tuple[tuple[Any, ...], tuple[Any, ...]]  # those that define a job; its last run and count of runs
+# The first tuple has the columns that define a job, and the second its last run and its count of runs.
+_Columns = tuple[tuple[Any, ...], tuple[Any, ...]]
 
 
 def with_all_rows(kind: Any) -> Any:
@@ -41,10 +43,12 @@ def with_all_rows(kind: Any) -> Any:
         except Exception as error:
             if is_outage(error):
                 raise
-            raise ValueError(error) from error  # the scheduler skips a row only for this error
+            # The scheduler skips a bad row only if it raises ValueError.
+            raise ValueError(error) from error
 
     def disable(self: Any, model: Any) -> None:
-        # A row that is switched off for its arguments would look as if a person had disabled it.
+        # Do not let the library disable a row for its bad arguments. It would look as if a person had
+        # disabled it.
         if isinstance(error := sys.exception(), ValueError):
             raise ValueError(f"its args or kwargs are not JSON ({error})")
         kind.Entry._disable(self, model)
@@ -85,7 +89,8 @@ class DjangoRows(AnyScheduler):
         if issubclass(scheduler.Model, sys.modules[_LIBRARY].DatabaseScheduler.Model):
             self.name = DJANGO_CELERY_BEAT
         self._columns: dict[str, _Columns] = {}
-        self._ids: dict[str, str] = {}  # of the planned rows, by their present and former names
+        # These are the ids of the planned rows, by their present and former names.
+        self._ids: dict[str, str] = {}
         self._stamp: Any = None
 
     def has_changed(self) -> bool:
@@ -107,7 +112,8 @@ class DjangoRows(AnyScheduler):
         for name, (values, runs) in columns.items():
             job = last.jobs.get(name)
             old_values, old_runs = self._columns.get(name, ((), runs))
-            # Counting a run changes both columns, and so does saving a row that was loaded before that.
+            # If only the last run has changed, a person has rewritten it. Counting a run changes the count
+            # too, and so does saving a row that was loaded before that.
             if runs[0] != old_runs[0] and runs[1] == old_runs[1]:
                 rewritten.add(name)
             if values != old_values or name in rewritten or (job and job.row and _has_expired(job.row, now)):
@@ -137,11 +143,12 @@ class DjangoRows(AnyScheduler):
             .values_list("name", "last_run_at", "total_run_count", *_column_names(self.scheduler.Model))
         )
         compiler = query.query.get_compiler(query.db)
-        # Django's conversion of each value would take most of the time.
+        # Read the raw values, because Django's conversion of each would take most of the time.
         return {row[0]: (tuple(row[3:]), tuple(row[1:3])) for part in compiler.execute_sql() for row in part}
 
     def _disabled_names(self) -> frozenset[str]:
-        rows = self.scheduler.Model.objects.filter(enabled=False, one_off=False)  # one-offs pile up
+        # One-off rows are left out, because disabled ones pile up.
+        rows = self.scheduler.Model.objects.filter(enabled=False, one_off=False)
         return frozenset(rows.order_by().values_list("name", flat=True))
 
     def _stale(self, enabled: Collection[str]) -> frozenset[str]:
@@ -159,16 +166,19 @@ class DjangoRows(AnyScheduler):
         return [model for model in rows if model.name in names]
 
     def _job_of_row(self, model: Any, now: datetime, *, is_rewritten: bool = False) -> Job | None:
-        # First, because an entry invents a last run for a row that has none.
+        # Read the row before the entry is made, because the entry invents a last run for a row that has none.
         row = replace(self._row(model), rewritten=now if is_rewritten else None)
         entry = self.scheduler.Entry(model, app=self.app)
-        if not model.enabled:  # the entry has found a fault in the row, and has logged it
+        # The entry has found a fault in the row, and has logged it and disabled the row.
+        if not model.enabled:
             return None
-        if _has_expired(row, now):  # before 2.8, `is_due` does not disable such a row
+        # Before django-celery-beat 2.8, `is_due` does not disable an expired row.
+        if _has_expired(row, now):
             self.scheduler.Model.objects.filter(pk=model.pk, expires=model.expires).update(enabled=False)
             return None
         if model.one_off and model.total_run_count:
-            entry.is_due()  # disables the row
+            # For a one-off row that has run, this call disables the row.
+            entry.is_due()
             return None
         return self._job(model.name, entry, row, getattr(model, "description", "") or "")
 
@@ -217,7 +227,8 @@ class DjangoRows(AnyScheduler):
                     self._columns[name] = self._columns[name][0], runs
         if once:
             for model in self._models([name]):
-                self._job_of_row(model, datetime.now(UTC))  # disables it
+                # This call disables the one-off row, which has run now.
+                self._job_of_row(model, datetime.now(UTC))
 
     def _is_unchanged_one_off(self, name: str, planned: datetime) -> bool:
         """Return False if the row is disabled already, or if its task has given it a later time meanwhile."""

@@ -36,7 +36,8 @@ logger = get_logger("jobguard.beat")
 _FIRST_READING_S = 3.0
 _SENDING_S = 5.0
 
-_Answer = SendResult | Departure  # of the main thread; only the publisher can judge a departure
+# The main thread answers with one of these. Only the publisher can turn a Departure into a result.
+_Answer = SendResult | Departure
 
 
 class KeptJobs(JobSource):
@@ -96,7 +97,8 @@ class KeptJobs(JobSource):
         job = message.job
         if job.source != self.name:
             return publisher.send_entry(message, None)
-        is_in_store_alone = job.stored is not None and not job.stored.portable  # such as a finished one-off
+        # The store has the job without its message, as for a finished one-off row.
+        is_in_store_alone = job.stored is not None and not job.stored.portable
         # In place of a stored message that is not trusted, the scheduler's own entry is sent.
         if self._main.source.sends_itself or is_in_store_alone or message.refusal:
             result = self._send_in_main_thread(publisher, message)
@@ -135,10 +137,9 @@ def _send(source: AnyScheduler, message: Message) -> _Answer:
     except Exception as error:  # noqa: BLE001 - each database has errors of its own
         logger.error("jobguard: %s is sent later, because its entry cannot be read: %s", job.name, error)
         return SendResult(Sent.NOT_YET)
+    # The run stays open, so that it is reported, and it continues if the entry returns.
     if entry is None and record.claimed:
-        return SendResult(
-            Sent.NOT_YET
-        )  # it stays open, so it is reported, and continues if the entry returns
+        return SendResult(Sent.NOT_YET)
     if entry is None:
         return SendResult(Sent.UNCLAIMABLE, f"{source.name} no longer has this entry, so it sent no message")
     is_same_call = entry.task == job.task and job.digest in ("", digest_of(entry.args, entry.kwargs))
@@ -146,7 +147,8 @@ def _send(source: AnyScheduler, message: Message) -> _Answer:
         return SendResult(Sent.FORBIDDEN, OTHER_CALL)
     seen = _apply_entry(source, entry, message)
     if seen.has_left:
-        return seen._replace(error=None)  # what the scheduler does afterwards is no part of the run
+        # An error that the scheduler raises after the message has left does not concern the run.
+        return seen._replace(error=None)
     if seen.other_task and not seen.task_id:
         sent = f"{source.name} sent {seen.other_task} instead of {entry.task}"
         return SendResult(Sent.UNCLAIMABLE, f"{sent}, so the message has no jobguard header")
@@ -167,7 +169,8 @@ def _apply_entry(source: AnyScheduler, entry: Any, message: Message) -> Departur
         try:
             return own_apply_async(*args, **kwargs)
         except Exception as error:
-            out.note_error(error)  # `apply_entry` only logs it
+            # Note the error here, because `apply_entry` only logs it.
+            out.note_error(error)
             raise
 
     is_wrapped, scheduler.apply_async = "apply_async" in vars(scheduler), apply_async
@@ -176,6 +179,7 @@ def _apply_entry(source: AnyScheduler, entry: Any, message: Message) -> Departur
         entry.options = timed_options(message.record, entry.options or {})
         scheduler.apply_entry(entry, producer=producer)
     del scheduler.apply_async
-    if is_wrapped:  # by the project, on this object
+    # The project had set its own `apply_async` on this object, so put that back.
+    if is_wrapped:
         scheduler.apply_async = own_apply_async
     return out.seen

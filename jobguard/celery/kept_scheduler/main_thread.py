@@ -40,18 +40,23 @@ T = TypeVar("T")
 _ROUND_S = 1.0
 _TICK_S = 5.0
 _READING_SHARE = 0.015
-"""Of a core. Readings that no change has asked for are spaced so that they take no more."""
+"""Readings that no change has asked for are spaced so that they take at most this share of a core."""
 _READING_PAUSE_MAX_S = 30.0
-_COUNTING_S = 0.25  # at a time, because thousands of runs may wait to be counted
-_LAST_COUNTING_S = 5.0  # Docker kills a process ten seconds after SIGTERM
+# Runs are counted for only this long at a time, because thousands may be waiting.
+_COUNTING_S = 0.25
+# The last counting is limited, because Docker kills a process ten seconds after SIGTERM.
+_LAST_COUNTING_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Vitals:
-    """How the main thread's last round went. Its times are by the monotonic clock."""
+    """How the main thread's last round went. Its times are by the monotonic clock.
+
+    `well_at` is when the thread last read the schedule, or had no need to.
+    """
 
     at: float
-    well_at: float  # when it last read the schedule, or had no need to
+    well_at: float
     error: str = ""
 
     def setback(self) -> Setback:
@@ -70,12 +75,14 @@ class MainThread:
         self._scheduler = scheduler = source.scheduler
         self._own_tick = scheduler.tick if overrides(type(scheduler), celery.beat.Scheduler, "tick") else None
         self._calls: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        self._terms = itertools.count(1)  # of the loop
+        # This numbers the loop's terms of leadership.
+        self._terms = itertools.count(1)
         self._term, self._leads = 0, False
         self.counter = RunCounter(source, partial(self._calls.put, self._count_soon))
         self._count_at = self._round_at = self._tick_at = self._read_at = 0.0
         self._sync_at = time.monotonic() + scheduler.sync_every
-        self._errors: dict[str, str] = {}  # by activity, while it fails
+        # This has the error of each activity that is failing.
+        self._errors: dict[str, str] = {}
         self._planner: Thread | None = None
         self._closed = False
 
@@ -86,22 +93,27 @@ class MainThread:
         def close() -> None:
             was_closed, self._closed = self._closed, True
             planner.close()
-            if was_closed:  # beat's first call is in its signal handler, which may have interrupted a query
+            # Count only at the second call. The first is in beat's signal handler, which may have interrupted
+            # a query.
+            if was_closed:
                 self._try("update", partial(self.counter.count_all, _LAST_COUNTING_S))
             own_close()
 
         def tick(*_: Any, **__: Any) -> float:
-            if self._planner is None:  # only now, because receivers of beat_init may add entries
+            # Start only at the first tick, because receivers of `beat_init` may add entries.
+            if self._planner is None:
                 self._try("read", self._read)
                 self._note_vitals(is_well=True)
-                context = contextvars.copy_context()  # tasks may need Flask's context to be sent
+                # Sending a task may need Flask's context, so the thread gets a copy of ours.
+                context = contextvars.copy_context()
                 self._planner = Thread(
                     target=context.run, args=(self._plan, planner), name="jobguard-planner", daemon=True
                 )
                 planner.finish_ticks_at_sigterm()
                 self._planner.start()
             if self._closed:
-                raise SystemExit  # the one from beat's signal handler was swallowed
+                # Beat's signal handler has raised SystemExit, but some code has swallowed it.
+                raise SystemExit
             if not self._planner.is_alive():
                 raise RuntimeError("jobguard's planner has ended")
             self._serve_loop()
@@ -114,7 +126,8 @@ class MainThread:
         self.source.app.set_current()
         while not self._closed:
             time.sleep(planner.tick())
-            close_django_connections(keep_young=True)  # a task's `apply_async` may have opened one
+            # A task's own `apply_async` may have opened a connection.
+            close_django_connections(keep_young=True)
 
     # --- for the loop: each method only queues a call ---
 
@@ -153,7 +166,8 @@ class MainThread:
             self._try("update", self._count_runs)
         if time.monotonic() >= self._round_at:
             self._round()
-            close_django_connections(keep_young=True)  # as django-celery-beat does between its looks
+            # django-celery-beat does the same between its looks at the table.
+            close_django_connections(keep_young=True)
             self._round_at = time.monotonic() + _ROUND_S
 
     def _round(self) -> None:
@@ -162,9 +176,11 @@ class MainThread:
         if self._own_tick is not None and now >= self._tick_at:
             self._tick_at = now + _TICK_S
             self._try("run", self._own_tick)
-        if now >= self._sync_at and self._try("sync", self._scheduler.sync):  # it may load entries, too
+        # The scheduler's `sync` may load entries, too.
+        if now >= self._sync_at and self._try("sync", self._scheduler.sync):
             self._sync_at = now + self._scheduler.sync_every
-        self._look(must_read="read" in self._errors)  # so a standby finds out when its fault is over
+        # After a failed reading even a standby reads again, so that it finds out when its fault is over.
+        self._look(must_read="read" in self._errors)
 
     def _begin_term(self, term: int) -> None:
         self._term, self._leads = term, True
@@ -197,7 +213,8 @@ class MainThread:
         reading = replace(self.source.read(), term=self._term)
         pause = min((time.thread_time() - began) / _READING_SHARE, _READING_PAUSE_MAX_S)
         if _differs(reading, self.reading):
-            self.reading, pause = reading, 0.0  # building the jobs took most of the time
+            # Building the changed jobs took most of the time, so this reading does not earn a pause.
+            self.reading, pause = reading, 0.0
         self._read_at = time.monotonic() + pause
 
     def _count_soon(self) -> None:
@@ -206,9 +223,11 @@ class MainThread:
 
     def _count_runs(self) -> None:
         if self.counter.count_due(_COUNTING_S):
-            self._count_at = 0.0  # there may be more
+            # More runs may be waiting, so count again at once.
+            self._count_at = 0.0
             if not self.source.reads_table:
-                self._sync_at = self._read_at = self._round_at = 0.0  # an entry may have used up its runs
+                # An entry may have used up its number of runs, so read the schedule again.
+                self._sync_at = self._read_at = self._round_at = 0.0
 
     def _try(self, activity: str, function: Callable[[], object]) -> bool:
         """Call code of the scheduler, and return whether it succeeded. A lasting error is logged once."""

@@ -16,8 +16,10 @@ from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done, Open, Verdict
 
 _SCHEDULED = ("schedule", "catch-up")
-_HOLD_S = 180.0  # before a long run is counted; django-celery-beat itself waits so long at most
-# If a run were counted before the store has it, a new beat would assume that jobguard was switched off.
+# A long run is counted after this time. django-celery-beat itself waits at most as long.
+_HOLD_S = 180.0
+# A run that was sent without the store waits until it is planned there. If it were counted earlier, a new
+# beat would assume that jobguard had been switched off.
 _UNPLANNED = inf
 
 
@@ -37,8 +39,10 @@ class RunCounter:
 
     def __init__(self, source: AnyScheduler, wake_main_thread: Callable[[], None]) -> None:
         self._source, self._wake = source, wake_main_thread
-        self._due: dict[Occurrence, float] = {}  # when each run is to be counted, by the monotonic clock
-        self._failed_at: dict[str, float] = {}  # by job, so that a bad row holds up no other
+        # This says when each run is to be counted, by the monotonic clock.
+        self._due: dict[Occurrence, float] = {}
+        # Jobs whose counting has failed come last, so that a bad row holds up no other.
+        self._failed_at: dict[str, float] = {}
         self._knows_earlier_runs = False
 
     # --- for the loop ---
@@ -58,7 +62,8 @@ class RunCounter:
             self._due.setdefault(record.occurrence, _UNPLANNED)
         elif self._source.reads_table:
             self._due.setdefault(record.occurrence, time.monotonic() + _HOLD_S)
-        else:  # no successor could make up for it, so it does not wait
+        # Without a table, the next leader could not make up for the count, so count at once.
+        else:
             self._count_soon(record.occurrence)
 
     def round(
@@ -84,13 +89,13 @@ class RunCounter:
     # --- in the main thread ---
 
     def count_due(self, for_s: float) -> bool:
-        """Count runs whose time has come, for about so long. Return whether there were any."""
+        """Count the runs whose time has come, for about `for_s` seconds. Return whether there were any."""
         return self._count(time.monotonic(), for_s)
 
     def count_all(self, for_s: float) -> None:
         """Count the open runs too, as the scheduler's own beat does when it stops.
 
-        That beat may be the next to start, and would send them again.
+        That beat may be the next to start, without jobguard, and would send uncounted runs again.
         """
         self._count(time.monotonic() + _HOLD_S, for_s)
 
@@ -103,7 +108,8 @@ class RunCounter:
             elif run.job not in waiting:
                 ready.setdefault(run.job, []).append(run)
         for job in sorted(ready, key=lambda job: self._failed_at.get(job, 0.0)):
-            self._failed_at[job] = time.monotonic()  # stays if the next line raises
+            # This mark stays if the next line raises.
+            self._failed_at[job] = time.monotonic()
             self._source.note_runs(job, [run.nominal for run in ready[job]])
             del self._failed_at[job]
             for run in ready[job]:

@@ -21,20 +21,30 @@ from jobguard.runs.records.run import Ground, Verdict
 
 
 class How(Enum):
+    """How a task's body ended.
+
+    IGNORED includes `self.replace`, and RAISED includes Retry and the soft time limit. A body is HANDED_BACK
+    by `Reject(requeue=True)`, and HANDED_OVER at a checkpoint when its worker shuts down. jobguard has
+    STOPPED it if its lease or claim is gone. With gevent, it has TIMED_OUT at the hard time limit, or its
+    greenlet was KILLED. SHUT_DOWN means that the worker ends, and EXITED is any other BaseException, such as
+    SystemExit.
+    """
+
     RETURNED = auto()
-    IGNORED = auto()  # also by `self.replace`
-    RAISED = auto()  # also Retry, and the soft time limit
+    IGNORED = auto()
+    RAISED = auto()
     REJECTED = auto()
-    HANDED_BACK = auto()  # by `Reject(requeue=True)`
-    HANDED_OVER = auto()  # at a checkpoint, because its worker is shutting down
-    STOPPED = auto()  # by jobguard, because its lease or its claim is gone
-    TIMED_OUT = auto()  # at gevent's hard time limit
-    KILLED = auto()  # its greenlet was
-    SHUT_DOWN = auto()  # with its worker
-    EXITED = auto()  # the body raised a BaseException, such as SystemExit
+    HANDED_BACK = auto()
+    HANDED_OVER = auto()
+    STOPPED = auto()
+    TIMED_OUT = auto()
+    KILLED = auto()
+    SHUT_DOWN = auto()
+    EXITED = auto()
 
 
-_GREEN = {"Timeout": How.TIMED_OUT, "GreenletExit": How.KILLED}  # by name, as gevent may not be installed
+# gevent's errors are recognised by name, because gevent may not be installed.
+_GREEN = {"Timeout": How.TIMED_OUT, "GreenletExit": How.KILLED}
 _NOT_AWAITED = (
     "the task only created a coroutine, so its body has not run: call it with asyncio.run in a plain def task"
 )
@@ -42,25 +52,39 @@ _NOT_AWAITED = (
 
 @dataclass(slots=True)
 class BodyFacts:
-    """What a body has done that bears on its ending."""
+    """What a body has done that bears on its ending.
 
-    skipped: str = ""  # why it did not begin: it did not get its key, or `before_start` objected
+    `skipped` says why the body did not begin: it did not get its key, or `before_start` objected. `retry_at`
+    is set once Celery has published a retry, so the run does not end with this body. `asked_to_leave` means
+    that `checkpoint` has raised HandedOver, so the work is not done. `failure` is the error, if FAILURE is
+    the last state that the body stored with `update_state`. A body that replaces itself sets `replaced` if a
+    single task continues the run, and `workflow` if the run waits for a workflow.
+    """
+
+    skipped: str = ""
     skip_ground: Ground = Ground.OTHER
-    retry_at: datetime | None = None  # Celery has published a retry, so the run does not end with this body
+    retry_at: datetime | None = None
     retry_error: str = ""
-    asked_to_leave: bool = False  # `checkpoint` has raised HandedOver, so its work is not done
-    failure: str = ""  # the error, if FAILURE is the last state that it stored with `update_state`
-    replaced: bool = False  # another task continues the run
-    workflow: bool = False  # it has replaced itself with a workflow, for which the run waits
+    asked_to_leave: bool = False
+    failure: str = ""
+    replaced: bool = False
+    workflow: bool = False
 
 
 class ClaimStep(Enum):
-    FINISH = auto()  # with a verdict
-    RETRY = auto()  # the run continues in the message that the body has published
-    HAND_OVER = auto()  # to the next attempt
-    GIVE_BACK = auto()  # the same message comes again: see message_fate.py
+    """What happens to a claim when its body has ended.
+
+    FINISH records a verdict. After RETRY, the run continues in the message that the body has published, and
+    after HAND_OVER in the next attempt. After GIVE_BACK, the same message comes again: see message_fate.py.
+    LEAVE writes nothing, because the pool process is ending, and the main process records that.
+    """
+
+    FINISH = auto()
+    RETRY = auto()
+    HAND_OVER = auto()
+    GIVE_BACK = auto()
     LOSE = auto()
-    LEAVE = auto()  # its pool process ends, and the main process records that
+    LEAVE = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,26 +99,34 @@ class Ending:
 @dataclass(frozen=True, slots=True)
 class BodyEnd:
     how: How
-    value: Any  # the body's result, or what it raised
+    # This is the body's result, or the error that it raised.
+    value: Any
     in_pool_process: bool = False
 
 
 def ending(
     end: BodyEnd, body: BodyFacts, *, flagged: str | None = None, refused: bool = False, revoked: bool = False
 ) -> Ending:
-    """Decide what follows. `flagged` is why the body was asked to stop. `refused` is about a checkpoint."""
+    """Decide what the end of a body means for its claim.
+
+    `flagged` is why the body was asked to stop. `refused` says that the store has rejected one of its
+    checkpoints.
+    """
     error = "" if end.how in (How.RETURNED, How.IGNORED) else error_text(end.value)
-    must_leave = body.asked_to_leave and not (body.replaced or body.workflow)  # it has caught HandedOver
+    # The body may have caught HandedOver, and then ended in another way.
+    must_leave = body.asked_to_leave and not (body.replaced or body.workflow)
     match end.how:
         case How.TIMED_OUT | How.KILLED | How.SHUT_DOWN | How.EXITED if end.in_pool_process:
             return Ending(ClaimStep.LEAVE)
-        case how if flagged or how is How.STOPPED:  # even if it returned: its claim may have ended before
+        # A flagged body is lost even if it returned, because its claim may have ended before that.
+        case how if flagged or how is How.STOPPED:
             return Ending(ClaimStep.LOSE, reason=f"jobguard stopped it, because {flagged or end.value}")
         case how if body.retry_at or (how is How.IGNORED and body.replaced):
             return Ending(ClaimStep.RETRY)
         case how if how is How.HANDED_OVER or (must_leave and how in (How.RETURNED, How.IGNORED, How.RAISED)):
             return Ending(ClaimStep.HAND_OVER)
-        case How.RAISED if refused:  # a verdict would leave the rest of the work undone
+        # A verdict would end the run, and leave the rest of its work undone.
+        case How.RAISED if refused:
             return Ending(ClaimStep.LOSE, reason=f"its claim was gone, and the body raised {error}")
         case _ if body.skipped:
             return Ending(ClaimStep.FINISH, Verdict.SKIPPED, body.skipped, ground=body.skip_ground)
@@ -142,7 +174,8 @@ def how_of(error: BaseException) -> How:
             return How.STOPPED
         case HandedOver():
             return How.HANDED_OVER
-        case BaseExceptionGroup() if error.subgroup(HandedOver):  # from asyncio's TaskGroup
+        # asyncio's TaskGroup wraps the error in a group.
+        case BaseExceptionGroup() if error.subgroup(HandedOver):
             return How.HANDED_OVER
         case Reject():
             return How.HANDED_BACK if error.requeue else How.REJECTED

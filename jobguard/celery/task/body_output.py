@@ -25,7 +25,8 @@ from jobguard.runs.records.run import Attempt, Verdict
 from jobguard.system.memory_files import MemoryFiles
 
 LOG_BYTES_MAX = 4000
-LINE_MAX = 800  # characters, of up to four bytes each
+# These two count characters, each of which has up to four bytes.
+LINE_MAX = 800
 RESULT_MAX = 2000
 
 
@@ -34,9 +35,9 @@ class BodyOutput:
 
     def __init__(self) -> None:
         self.returned: object = None
-        self._lines: bytes | None = None  # None if they are not collected
+        self._lines: bytes | None = None
         self._last: logging.LogRecord | None = None
-        self._files: MemoryFiles | None = None  # in a pool process
+        self._files: MemoryFiles | None = None
         self._nonce, self._pid = b"", 0
 
     @property
@@ -79,7 +80,8 @@ class BodyOutput:
     def _keep(self, lines: bytes) -> None:
         self._lines = lines
         if self._files:
-            with suppress(OSError), self._files.locked(f"log-{self._pid}", wait=False):  # the next has it all
+            # A write that fails does no harm, because the next one has all lines again.
+            with suppress(OSError), self._files.locked(f"log-{self._pid}", wait=False):
                 self._files.write(f"log-{self._pid}", b"%s %s" % (self._nonce, lines))
 
 

@@ -31,23 +31,33 @@ OPTION = "jobguard"
 """The name of the task option, which Celery makes an attribute of the task's class."""
 
 ALL = "*"
-_SHOWN_BYTES_MAX = 64  # of one argument; a longer one appears as its digest
+# A longer argument appears in the key as its digest.
+_SHOWN_BYTES_MAX = 64
 _NEEDED = {"once": "window", "lock": None, "limit": "at_most"}
 _COMMON = ("wait", "on_skip")
-_WINDOW_MAX_S = 100 * 365 * 86400  # the end of a longer window may be no valid date
+# The end of a longer window may not be a valid date.
+_WINDOW_MAX_S = 100 * 365 * 86400
 _WINDOW = '"run", or a number of seconds above zero and 100 years at most,'
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallLimitOption:
+    """The `jobguard` option of one task, after it was checked.
+
+    `names` are the arguments that make the key. After a call has completed, no other call with its key runs
+    for `window` seconds. With `per_run`, that rule holds within the run that has sent the call instead. A
+    call waits `wait` seconds for its turn, and is then skipped. It raises Skipped if `raises` is set, and
+    otherwise returns None.
+    """
+
     task: str
-    names: tuple[str, ...]  # of the arguments that make the key
+    names: tuple[str, ...]
     signature: inspect.Signature
     at_most: int = 1
-    window: float = 0.0  # seconds for which a completion uses the key up; 0: it does not
-    per_run: bool = False  # instead, a completion uses the key up for the run that has sent the call
-    wait: float = 0.0  # seconds a call waits for its turn before it is skipped
-    raises: bool = False  # a skipped call raises Skipped; otherwise it returns None
+    window: float = 0.0
+    per_run: bool = False
+    wait: float = 0.0
+    raises: bool = False
 
     def name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return the name of the key that a call with these arguments must hold.

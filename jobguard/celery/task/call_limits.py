@@ -62,9 +62,12 @@ _PAUSE_MAX_S = 0.25
 _LOOK_S = 1.0
 _LEAVE_S = 1.0
 _FOREVER = datetime.max.replace(tzinfo=UTC)
-_APART_MIN_S, _APART_MAX_S = 0.04, 1.0  # between the times when postponed calls are due
-_POSTPONED_MAX_S = 900.0  # well below the time after which brokers take an unacknowledged message back
-_OVERDUE_S = 2.0  # if the worker has waited so long for a lease or its renewal, the store is unreachable
+# Postponed calls are due at least, and at most, this far apart.
+_APART_MIN_S, _APART_MAX_S = 0.04, 1.0
+# This is well below the time after which brokers take an unacknowledged message back.
+_POSTPONED_MAX_S = 900.0
+# The store counts as unreachable if the worker has waited this long for a lease or its renewal.
+_OVERDUE_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,16 +88,20 @@ class LimitedCall:
     Invariant: no entry stays in the queue after its call. If this process cannot delete it, because the store
     does not answer or a signal interrupted the call, the worker's main process does. The main process also
     deletes the entries of calls that no process of its worker runs any more.
+
+    `name` is the name of the key. An `unscheduled` call belongs to no scheduled run, so it must report to the
+    main process itself. If the option `once` has the window "run", `within` is the run that has sent the
+    call.
     """
 
     process: PoolProcess
     option: CallLimitOption
     task: Task
     request: Context
-    name: str  # of its key
+    name: str
     nonce: str
-    unscheduled: bool  # it belongs to no scheduled run, whose guard would report to the main process
-    within: Occurrence | None = None  # the run that has sent it, if that is the window of its option `once`
+    unscheduled: bool
+    within: Occurrence | None = None
 
     def __str__(self) -> str:
         return f"{self.task.name}[{self.request.id}]"
@@ -115,7 +122,7 @@ class LimitedCall:
         """
         settings = self.process.settings
         began, pause, old_completion = time.monotonic(), _PAUSE_FIRST_S, 0
-        # An earlier delivery of this call may go only with its lease.
+        # An earlier delivery of this call may stay in the queue until its lease expires.
         longest_s = settings.claim_timeout + settings.session_ttl
         while True:
             lease = self.process.lease_to_claim_on(time.monotonic() + settings.claim_timeout)
@@ -133,7 +140,8 @@ class LimitedCall:
                     return done
                 over = line.completed.mod_revision if line.completed else 0
                 if over != old_completion:
-                    # Only a completion whose window is over kept us out. Enter again, knowing it.
+                    # The last completion kept this call out, but its window is over. Enter again, and have
+                    # the store ignore that completion.
                     old_completion = over
                     continue
                 full = len(line.turns) >= self.option.at_most
@@ -150,9 +158,12 @@ class LimitedCall:
         record.
         """
         option, process = self.option, self.process
-        if self.unscheduled:  # before the place is written, because one that no process reports is removed
+        # Report before the entry is written, because the main process removes entries that no process
+        # reports.
+        if self.unscheduled:
             process.report(Activity.NOTHING, self.nonce, lease.id)
-        if option.at_most > 1 and not option.wait:  # a place we do not wait in would be in the way of others
+        # Look first, because the entry of a call that will not wait would be in the way of other calls.
+        if option.at_most > 1 and not option.wait:
             line = self._look(lease)
             if len(line.turns) >= option.at_most:
                 return line
@@ -171,7 +182,8 @@ class LimitedCall:
             return None
         except (Unavailable, ServerError):
             raise
-        except BaseException:  # it was sent, and its outcome is unknown
+        # The entry was sent, and may or may not be in the store.
+        except BaseException:
             self.leave_to_main(process.keys.turn(self.name, lease.id, self.nonce))
             raise
 
@@ -204,7 +216,9 @@ class LimitedCall:
         """
         in_time, began = True, time.monotonic()
         try:
-            self._follows_itself(line, lease)  # which may take until the lease of a dead worker expires
+            # This raises Ignore for a second delivery. To find that out may take until a dead worker's lease
+            # expires.
+            self._follows_itself(line, lease)
             while len(line.before) >= self.option.at_most or self._is_valid(line.completed):
                 if self._is_valid(line.completed) or not in_time:
                     self._step_aside(ours)
@@ -216,11 +230,13 @@ class LimitedCall:
                     line = self._look(lease)
                 except (Unavailable, OutcomeUnknown):
                     if in_time and self.process.holds(lease):
-                        continue  # the entry stays in the queue for as long as its lease lives
+                        # The entry stays in the queue for as long as its lease lives.
+                        continue
                     raise
                 if line.ours is None or line.ours.token != ours.token:
                     return None
-                if self.process.lease().id != lease.id:  # a body would be stopped at once
+                # The worker has a new lease, so a body under the old one would be stopped at once.
+                if self.process.lease().id != lease.id:
                     self._step_aside(ours)
                     return None
             if time.monotonic() - began > SHORT_WAIT_S and not self._record_turn(ours):
@@ -241,7 +257,8 @@ class LimitedCall:
         step = call_limits.begin(ours.key, ours.token, self._turn(), lease=ours.lease)
         try:
             return self.process.client.txn(step.compare, step.success, timeout=RECORD_TURN_S).succeeded
-        except (Unavailable, OutcomeUnknown, ServerError) as error:  # only people read it
+        # The call may run anyway, because that time is only shown to operators.
+        except (Unavailable, OutcomeUnknown, ServerError) as error:
             logger.info("%s: its entry says when its wait began, not since when it runs: %s", self, error)
             return True
 
@@ -269,15 +286,17 @@ class LimitedCall:
         """Whether an earlier delivery of this call is still in the queue, ahead of this one.
 
         Raises Ignore if that delivery is for the same retry and its worker lives, because it will give the
-        result. In a scheduled run, that delivery or attempt has lost its claim or given it back, and is about
-        to leave the queue. So is the delivery that a postponed one replaces.
+        result. There are two exceptions, in which the earlier delivery is about to leave the queue. In a
+        scheduled run, it has lost its claim or given it back. And a postponed call has been sent to replace
+        it.
         """
         own = self._own_ids() if line.before else set()
         same = [each for each in line.before if each.turn and each.turn.task_id in own]
         for each in same:
             assert each.turn is not None
             theirs = self._worker_of(each)
-            if each.turn.nonce == self.nonce:  # a restored store has it, on the worker's former lease
+            # A restored store may have this delivery's own entry, on the worker's former lease.
+            if each.turn.nonce == self.nonce:
                 self._step_aside(each)
             elif (
                 self.unscheduled
@@ -308,18 +327,20 @@ class LimitedCall:
 
     def _is_renewed(self, lease: int) -> bool:
         """Wait until another worker's lease is renewed or expires. Returns True if it was renewed."""
-        expires, term = math.inf, (0, 0)  # it expires within a second after this, as TTLs are whole seconds
+        expires, term = math.inf, (0, 0)
         while True:
             asked = time.monotonic()
             answer = self.process.client.time_to_live(lease)
             left = int(answer.TTL)
             if left < 0:
                 return False
-            if (answer.cluster_id, answer.term) != term:  # a new leader of the store restarts every TTL
+            # A new leader of the store restarts every TTL, which is no renewal.
+            if (answer.cluster_id, answer.term) != term:
                 expires, term = math.inf, (answer.cluster_id, answer.term)
-            # The TTL was read at some moment between `asked` and now. The lease was renewed if the earliest
-            # expiry that this allows is later than the latest one of earlier answers. Any less, and a pause
-            # of ours would pass for a renewal.
+            # Unless it is renewed, the lease ends within a second after `expires`, because TTLs are whole
+            # seconds. This TTL was read between `asked` and now, so the lease lives at least until `asked +
+            # left`. Only a time past that second proves a renewal. With a weaker test, a pause of this
+            # process would look like one.
             if left and asked + left > expires + 1:
                 return True
             expires = min(expires, time.monotonic() + left)
@@ -385,11 +406,12 @@ class LimitedCall:
         except (Unavailable, OutcomeUnknown, ServerError):
             self.process.leave_unsent(self.nonce, step)
             return lived
-        # Sent twice, and gone: the first sending removed it, if it was ours when we began.
+        # If the step was sent twice and the entry is gone, the first send has deleted it, provided that the
+        # lease still lived.
         return known.response.succeeded or (known.repeated and lived)
 
     def leaving(self, key: bytes, token: int) -> Transaction[bool]:
-        """Return the step that deletes this call's entry. After `regain`, that may have another token."""
+        """Return the step that deletes this call's entry. After `regain`, its token may be another."""
         return call_limits.withdraw(key) if self.within else call_limits.leave(key, token)
 
     def leave_to_main(self, key: bytes) -> None:
@@ -436,7 +458,8 @@ def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -
     outage_s = boottime() - call.process.lease().answer_due_at
     may_postpone = call.unscheduled and call.option.per_run
     try:
-        if may_postpone and outage_s > _OVERDUE_S:  # to wait would hold up all tasks behind this one
+        # Waiting for the store would hold up all tasks behind this one.
+        if may_postpone and outage_s > _OVERDUE_S:
             raise Unavailable(f"the worker has not reached the store for {outage_s:.0f} s")
         held = call.take()
     except Skipped as skipped:
@@ -465,7 +488,7 @@ def _postpone(call: LimitedCall, after_s: float) -> bool:
     files, now = call.process.directory.files, boottime()
     due = max(now + after_s, float(files.read("postponed") or 0))
     is_sent = resend.publish(again, round(due - now, 3), call)
-    # Thousands of calls that came due together would keep the pool busy, so each keeps its distance.
+    # Postponed calls are spaced out, because thousands that came due together would keep the pool busy.
     apart_s = min(max(4 * (boottime() - now), _APART_MIN_S), _APART_MAX_S)
     with files.locked("postponed"):
         following = max(due, float(files.read("postponed") or 0)) + apart_s
@@ -480,10 +503,13 @@ class _HeldRun:
     stoppable: StoppableBody
 
     def record(self, end: BodyEnd) -> None:
-        """Give the key up. Raises LockLost if the body was stopped, unless its run's guard does that."""
+        """Give the key up after the body. Raises LockLost if the key was lost.
+
+        If the body of a scheduled run was stopped, the run's guard raises that error instead.
+        """
         call, held, body = self.call, self.held, notes_of(self.call.request).body
         ended, returned = ending(end, body, flagged=self.stoppable.flagged), end.how is How.RETURNED
-        has_failed = call.within and body.failure  # by the state that it has stored, as its run counts it
+        has_failed = call.within and body.failure
         match ended.step:
             case ClaimStep.FINISH | ClaimStep.RETRY:
                 done = call.is_once and returned and ended.step is ClaimStep.FINISH and not has_failed
@@ -497,7 +523,8 @@ class _HeldRun:
                 call.process.send_or_leave(call.nonce, call.leaving(held.key, held.token), held.lease)
             case ClaimStep.LOSE | ClaimStep.LEAVE:
                 call.leave_to_main(held.key)
-                needs_error = end.how in (How.RETURNED, How.STOPPED, How.EXITED)  # for Celery to store
+                # After these endings, Celery would have no error to store for the callers.
+                needs_error = end.how in (How.RETURNED, How.STOPPED, How.EXITED)
                 if ended.step is ClaimStep.LOSE and call.unscheduled and needs_error:
                     raise LockLost(f"{call} was stopped: {ended.reason}")
 
@@ -510,7 +537,8 @@ class _HeldRun:
             check_held=partial(process.check, self.call, self.stoppable, self.held.lease),
         )
         with current.within(current.HELD, held):
-            if claimed := notes_of(self.call.request).claimed:  # a scheduled run is watched already
+            # The guard already watches the body of a scheduled run.
+            if claimed := notes_of(self.call.request).claimed:
                 _, lease = claimed
                 # The key may depend on a newer lease, if the worker has lost this one while the call waited.
                 process.ensure_lease(lease)
@@ -519,9 +547,11 @@ class _HeldRun:
                 try:
                     return body()
                 finally:
-                    # To give the key up may take until the lease ends. The run is not lost then.
+                    # Giving the key up may take until the lease ends. The run must not count as lost for
+                    # that.
                     process.body_ended(self.stoppable.nonce, lease)
-            if self.call.within and process.can_be_stopped():  # the watchdog regains its key
+            # Such a subtask may outlive its lease, because the watchdog puts its key on the next one.
+            if self.call.within and process.can_be_stopped():
                 comes_again_at = 0.0 if self.call.task.acks_late else math.inf
                 self.stoppable.sparing = Sparing(Rival.REDELIVERY, comes_again_at)
                 self.stoppable.regain = partial(self.call.regain, self.held.key)
@@ -546,29 +576,33 @@ class _HeldRun:
         try:
             lease = 0 if call.within else call.process.completion_leases.lease(call.option.window)
             known = self._record(completed, lease)
-        except LeaseNotFound:  # it was revoked, or the store was unreachable until it expired
+        # The lease was revoked, or it expired while the store was unreachable.
+        except LeaseNotFound:
             call.process.completion_leases.forget(call.option.window)
             known = self._record(completed, 0)
         if known is None and call.unscheduled and not self._counts_late:
             raise LockLost(
                 f"{call} finished, but that could not be recorded in time; the worker keeps trying"
             )
-        return known is not False  # a scheduled run has returned, and its own outcome is recorded next
+        # Without an answer, the call counts as completed. A scheduled run records its own outcome next.
+        return known is not False
 
     def _record(self, completed: Completed, lease: int) -> bool | None:
         call, held = self.call, self.held
         key = call.process.keys.completed(call.name, call.within)
         late = self._counts_late
         step = call_limits.complete(key, held.key, held.token, completed, lease=lease, counts_late=late)
-        now = call.process.lease()  # a spared body may have outlived its own
+        # A spared body may have outlived the lease on which it began.
+        now = call.process.lease()
         return call.process.send_or_leave(
             call.nonce, step, now if held.is_on_lock_lease and now.id else held.lease
         )
 
     @property
     def _counts_late(self) -> bool:
-        """Whether the call counts as completed even if its key is gone before the store hears of it.
+        """Whether the call counts as completed even if its key is gone before the completion is stored.
 
-        A subtask does if its body has noticed nothing. Its work is done, and a repeat must not do it again.
+        That is so for a subtask, unless `check()` has raised in its body. Its work is done, and a repeat of
+        the run must not do it again.
         """
         return self.call.within is not None and not self.stoppable.warned

@@ -4,9 +4,7 @@ import hashlib
 from collections.abc import Iterator
 from typing import Any
 
-_UNLOCK = (
-    "celery.chord_unlock"  # with most result backends, this task waits for a chord and sends its callback
-)
+_UNLOCK = "celery.chord_unlock"
 
 
 def _signatures(*following: object, with_options: bool = False) -> Iterator[dict[str, Any]]:
@@ -18,7 +16,8 @@ def _signatures(*following: object, with_options: bool = False) -> Iterator[dict
                 yield signature
                 if with_options:
                     left += options.get("chord"), options.get("chain")
-                if signature.get("subtask_type"):  # a chain, a group or a chord
+                # Only a chain, a group or a chord has a `subtask_type`.
+                if signature.get("subtask_type"):
                     left += (signature["kwargs"].get(part) for part in ("body", "header", "tasks"))
             case list(signatures) | tuple(signatures):
                 left += signatures

@@ -30,7 +30,8 @@ logger = get_logger(__name__)
 
 ROOT = Path("/dev/shm")
 _PREFIX = "jobguard-claims-"
-_KEPT_S = 3600.0  # after its worker has died
+# The journal of a dead worker is kept for this long.
+_KEPT_S = 3600.0
 _CLAIM = re.compile(r"(\d+)-([^.]*)")
 
 
@@ -70,7 +71,8 @@ class ClaimJournal:
         try:
             self._write(name, record)
         except FileNotFoundError:
-            # It was given up before, or has vanished. The worker's main process begins a new one.
+            # The journal was removed after an earlier error, or has vanished. The main process begins a new
+            # one.
             pass
         except OSError as error:
             logger.warning("jobguard: this worker's journal of its claims cannot be written: %s", error)
@@ -119,7 +121,7 @@ class ClaimJournal:
             return b""
 
     def size(self) -> int:
-        """Count the files. This also shows others that the journal is not old."""
+        """Count the files, and touch the folder, so that other workers do not remove it as old."""
         try:
             os.utime(self.folder)
             return len(os.listdir(self.folder))
@@ -132,7 +134,7 @@ class ClaimJournal:
                 os.unlink(f"{self.folder}/{name}")
 
     def remove(self) -> None:
-        # In one step, so that no process writes into a part of it.
+        # Rename the folder first, so that no process writes into a journal that is half removed.
         with suppress(FileNotFoundError):
             shutil.rmtree(self.folder.rename(f"{self.folder}.gone"), ignore_errors=True)
 
@@ -159,7 +161,8 @@ def _abandoned() -> Iterator[ClaimJournal]:
     for folder in ROOT.glob(f"{_PREFIX}*"):
         try:
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-        except OSError:  # it is another user's, or gone
+        # The folder belongs to another user, or is gone.
+        except OSError:
             continue
         try:
             fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -36,28 +36,34 @@ from jobguard.runs.restore import is_from_backup
 from jobguard.runs.transaction_parts import Seen
 from jobguard.system.clock import boottime
 
-# Reasons that may be gone a moment later. A process's incarnation ends with the worker's lease, and another
-# lease has taken its place by then.
+# A claim that is rejected for these reasons may succeed a moment later. CHILD means that the process's name
+# has expired with the worker's lease, and by then the worker has a new lease.
 _PASSING = (RejectionReason.PREDECESSOR, RejectionReason.CHILD)
 _PAUSE_FIRST_S = 0.005
 _PAUSE_MAX_S = 0.25
 _ASK_MAX_S = 1.0
-_NEW_LEASE_S = 3.0  # after an outage, the main process has a new lease within this time
+# After an outage, the main process has a new lease within this time.
+_NEW_LEASE_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """The right to run one attempt of a scheduled run. It ends with the worker's lease."""
+    """The right to run one attempt of a scheduled run. It ends with the worker's lease.
+
+    `may_stop` is set if the job's policy `on_suspect` lets jobguard stop the body. `sent_at` is the
+    `boottime` at which the claim was sent, and `checkpoint` is the one that it found. `entry` is None unless
+    the worker keeps a journal of its claims.
+    """
 
     attempt: Attempt
     token: int
     opened: Seen[Open]
     lease: WorkerLease
     stoppable: StoppableBody
-    may_stop: bool  # by the policy on_suspect
-    sent_at: float  # by `boottime`
-    checkpoint: KeyValue | None = None  # as the claim found it
-    entry: JournalEntry | None = None  # if its worker keeps a journal
+    may_stop: bool
+    sent_at: float
+    checkpoint: KeyValue | None = None
+    entry: JournalEntry | None = None
 
 
 def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | RunWithoutStore:
@@ -87,16 +93,18 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | RunWithout
             if answer.reason is RejectionReason.CHILD:
                 process.take_new_incarnation()
             if earlier_retry := answer.earlier_retry:
-                # The next claim tells the beats not to send this retry. That stays so if it is taken back.
+                # With `own_call`, the next claim tells the beats not to send this retry. The mark stays even
+                # if that claim is taken back.
                 claiming = delivery.with_header(own_call=True)
             time.sleep(pause)
             pause = min(2 * pause, _PAUSE_MAX_S)
     except SoftTimeLimitExceeded as limit:
         if resend.carry_out(claiming, claiming.fate(NotRun.SOFT_LIMIT)).callers is Callers.WAIT:
-            raise Dropped("left unclaimed at its soft time limit") from limit  # the next one gives the result
+            # The next delivery gives the callers their result.
+            raise Dropped("left unclaimed at its soft time limit") from limit
         raise
     except BaseException as error:
-        # The main process sees to the hard limit of a pool process.
+        # This is gevent's hard time limit. In the prefork pool, the main process handles that limit.
         if how_of(error) is How.TIMED_OUT:
             # Before 5.7, Celery never returns the message to the broker at gevent's limit.
             requeues = delivery.task.acks_late and getattr(delivery.task, "acks_on_timeout", None) is False
@@ -137,7 +145,8 @@ def _send_claim(
         except LeaseNotFound as error:
             if time.monotonic() >= give_up_at:
                 _leave_unclaimed(delivery, error)
-            time.sleep(_PAUSE_MAX_S)  # revoked before it expired; the main process gets another lease
+            # The lease was revoked before it expired. Wait until the main process has a new one.
+            time.sleep(_PAUSE_MAX_S)
             continue
         except (Unavailable, ServerError) as error:
             return _without_store(process, delivery, error)
@@ -152,11 +161,13 @@ def _send_claim(
             return answer
         entry = _enter_in_journal(process, delivery, attempt, answer, lease.id)
         checkpoint = checkpoints.of_run(answer.checkpoint, answer.open.create_revision)
-        is_spared = spared_s and not _has_option(delivery)  # which is spared once it has its key
+        # A task with a `jobguard` option is spared only later, once it has its key.
+        is_spared = spared_s and not _has_option(delivery)
         sparing = _sparing(process, answer.open.record, checkpoint) if is_spared else NOT_SPARED
         body = StoppableBody(attempt.nonce, sparing=sparing, may_be_spared=spared_s > 0)
         may_stop = process.policy(delivery.header.job).on_suspect == "stop"
-        if not process.may_start_on(lease, may_stop=may_stop):  # its attempt would be lost at once
+        # The lease is ending, so the attempt would be lost as soon as it began.
+        if not process.may_start_on(lease, may_stop=may_stop):
             _take_back(process, delivery, attempt, lease.id, entry)
             _leave_unclaimed(delivery, Unavailable("the worker's lease ended while it waited for the store"))
         return Claim(
@@ -201,7 +212,8 @@ def _sparing(process: PoolProcess, run: Open, checkpoint: Checkpoint | None) -> 
     """Say what could start in the place of a spared body, by the run's policy and its job's schedule."""
     if not is_last(run, checkpoint):
         return Sparing(Rival.RERUN)
-    if run.overlap == "allow":  # the next run does not wait for this one
+    # The next run does not wait for this one, so it is never a rival.
+    if run.overlap == "allow":
         return Sparing(Rival.NEXT_RUN, math.inf)
     if not run.period_s:
         return Sparing(Rival.NEXT_RUN)
@@ -216,9 +228,10 @@ def _wait_until(process: PoolProcess, delivery: Delivery, lease: WorkerLease, gi
     """
     left_s = lease.answer_due_at + process.settings.claim_timeout - boottime()
     if delivery.header.without_store and not delivery.r and _may_run_without_store(process, delivery):
-        left_s = 0.0  # its beat got no answer either
-    # A beat has just sent this message, so the store may be back, and the lease a moment away. But perhaps
-    # only this worker is cut off, so it seldom waits.
+        # The beat that sent this message could not reach the store either, so do not wait.
+        left_s = 0.0
+    # A beat has just sent this message, so the store may be back, and a new lease may be a moment away. Wait
+    # for it, but seldom, because perhaps only this worker is cut off.
     elif left_s <= 0 and not (lease.id or delivery.message.handed_on) and boottime() >= process.may_wait_at:
         left_s, process.may_wait_at = _NEW_LEASE_S, boottime() + 10 * _NEW_LEASE_S
     # While the lease lives, a claim is worth a try. Perhaps only the main process hangs.
@@ -265,7 +278,8 @@ def _store_answers(process: PoolProcess) -> bool:
         probe_store(process.client, timeout_s)
     except Unavailable:
         return False
-    except ServerError:  # the key may not be read, but the store is there
+    # The store has answered, although it does not let us read the key.
+    except ServerError:
         pass
     return True
 

@@ -31,18 +31,21 @@ logger = get_logger(__name__)
 
 
 class Dropped(Ignore):  # type: ignore[misc]
-    """Drops a delivery, because another one has this task id, or will.
+    """Raised to drop a delivery, because another delivery has this task id, or will have it.
 
-    Celery sends `task-started` for each delivery, but no event after `Ignore`. So `event` ends it for
-    monitors such as Flower. All copies of a message share one state there. That stays, because this event
-    ranks below STARTED.
+    Celery sends `task-started` for each delivery, but no event after `Ignore`. So we send `event`, which ends
+    the delivery for monitors such as Flower. A monitor has one state for all copies of a message. This event
+    does not overwrite that state, because it ranks below STARTED.
     """
 
     event: ClassVar[dict[str, Any]] = {"type": "task-rejected", "requeue": False}
 
 
 class Revoked(Dropped):
-    """No delivery will give this task id a result. A monitor that saw SUCCESS or FAILURE keeps that."""
+    """Raised if no delivery will give this task id a result.
+
+    A monitor that has seen SUCCESS or FAILURE keeps that state.
+    """
 
     event: ClassVar[dict[str, Any]] = {
         "type": "task-revoked",
@@ -152,32 +155,51 @@ class Delivery:
 
 @dataclass(slots=True)
 class HeldBack:
-    """Celery's steps before a body. jobguard delays them until the run is claimed: see held_hooks.py."""
+    """Celery's steps before a body. jobguard delays them until the run is claimed: see held_hooks.py.
 
-    prerun: Callable[[], object] | None = None  # sends the signal
+    `prerun` sends the signal `task_prerun`. `began` is set once the application has seen this delivery begin.
+    """
+
+    prerun: Callable[[], object] | None = None
     steps: tuple[Callable[[], object], ...] = ()
-    began: bool = False  # the application has seen this delivery begin
+    began: bool = False
 
 
 @dataclass(slots=True)
 class Notes:
-    """What jobguard notes on Celery's request during a delivery, for the layers around the body to share."""
+    """What jobguard notes on Celery's request during a delivery, for the layers around the body to share.
 
-    passed: bool = False  # the guard has seen this delivery of a scheduled run
+    `passed` is set once the guard has seen this delivery of a scheduled run, and `asked_for_key` once the
+    call has asked for the key of its `jobguard` option. `claimed` has the run's body and the lease of its
+    claim.
+
+    `parent` is what the run's subtasks inherit, unless its policy ignores them. `sent` has each series of
+    subtasks as it was after the body's last send, and `uncounted` says that a subtask got no number.
+    `in_once_body` is set while a body runs that a repeat of its run would skip.
+
+    `replacing` says that the body has called `replace`. A retry or a replacement is an `own_call` if it
+    differs from the call in the schedule. It went to `queue`, if that is known. `retry_header` is our header
+    for the retry that is being published. `hand_over` is called when Celery has stored the task's state.
+
+    celery-aio-pool uses one request for all deliveries. `aio_delivery` is its `delivery_info`, which is new
+    for each of them.
+    """
+
+    passed: bool = False
     body: BodyFacts = field(default_factory=BodyFacts)
     held_back: HeldBack = field(default_factory=HeldBack)
-    claimed: tuple[StoppableBody, WorkerLease] | None = None  # the run's body, and the lease of its claim
-    asked_for_key: bool = False  # it has asked for the key of the task's `jobguard` option
-    retry_header: object = None  # our header for the retry that the body is publishing
-    parent: Subtask | None = None  # what the subtasks of this run inherit, unless they are ignored
-    sent: dict[str, Series] = field(default_factory=dict)  # each as it was after the body's last subtask
-    uncounted: bool = False  # the body has sent a subtask that has no number
-    in_once_body: bool = False  # the body is running, and a repeat of its run would skip it
-    replacing: bool = False  # the body has called `replace`
-    own_call: bool = False  # the retry or replacement is another call than the schedule has
-    queue: str = ""  # to which the retry or replacement went, if that is known
-    hand_over: Callable[[str], None] | None = None  # to call when Celery has stored the task's state
-    aio_delivery: object = None  # in celery-aio-pool, its `delivery_info`, which is new for each delivery
+    claimed: tuple[StoppableBody, WorkerLease] | None = None
+    asked_for_key: bool = False
+    retry_header: object = None
+    parent: Subtask | None = None
+    sent: dict[str, Series] = field(default_factory=dict)
+    uncounted: bool = False
+    in_once_body: bool = False
+    replacing: bool = False
+    own_call: bool = False
+    queue: str = ""
+    hand_over: Callable[[str], None] | None = None
+    aio_delivery: object = None
 
 
 def retry_due(retry: Retry) -> datetime:

@@ -56,7 +56,8 @@ T = TypeVar("T")
 
 logger = get_logger(__name__)
 
-_SOON_S = 1.0  # from the claim to the body, if the process does not freeze
+# A body begins within this time after its claim, unless the process was frozen.
+_SOON_S = 1.0
 _ASK_S = 1.0
 _LEAVING = "its worker is shutting down"
 
@@ -67,7 +68,7 @@ class TaskGuard:
     def __init__(self, app: Celery) -> None:
         compat.keep_receivers_in_one_list(signals.task_postrun)
         self._app = app
-        self._processes: dict[int, PoolProcess] = {}  # by process id
+        self._processes: dict[int, PoolProcess] = {}
 
     def run(self, task: Task, request: Context, header: object, body: Callable[[], Any]) -> Any:
         """Claim a scheduled run and call its body. Raises Ignore if the body must not run."""
@@ -97,7 +98,8 @@ class TaskGuard:
 
             return body_end.run(process, partial(run.call, begin), run.record)
         except Dropped:
-            _hear_of_ends()  # so that held_hooks.py can free the memory of the error
+            # At the signal `task_postrun`, held_hooks.py frees the memory that this error holds.
+            _hear_of_ends()
             raise
         finally:
             if notes.hand_over is None:
@@ -122,10 +124,10 @@ class TaskGuard:
 
 
 def held_tokens(process: PoolProcess, claims: Sequence[Claim], prefix: bytes) -> dict[bytes, int] | None:
-    """Read the tokens of the claims below `prefix`, by key, if this process was frozen since `claims`.
+    """Return the tokens of the claims below `prefix`, by key, if this process was frozen after `claims`.
 
-    An operator may have released a run, which may have run elsewhere since. Returns None if there was no need
-    to ask, or no answer. Then the lease decides.
+    During the freeze, an operator may have released a run, and it may have run elsewhere. Returns None if the
+    process was not frozen, or if the store does not answer. The caller then goes by the lease.
     """
     if all(boottime() - each.sent_at < _SOON_S for each in claims):
         return None
@@ -137,7 +139,7 @@ def held_tokens(process: PoolProcess, claims: Sequence[Claim], prefix: bytes) ->
 
 
 def _hear_of_ends() -> None:
-    # Connected at the first need, so that other workers do not pay for a call after every task.
+    # Connect only when it is first needed, so that other workers do not pay for a call after every task.
     signals.task_postrun.connect(after_delivery, weak=False, dispatch_uid=__name__)
 
 
@@ -146,7 +148,8 @@ def after_delivery(task: Task, state: str, **_: Any) -> None:
     # All retries store their state under one result key. If the next retry began earlier, it might end before
     # Celery stores "RETRY" for this one. That would overwrite the final result, and callers would wait
     # forever. The result backend looks for a final result before it writes, but not in one atomic step.
-    for request in (task.request, compat.default_request(task)):  # the latter in celery-aio-pool
+    # celery-aio-pool keeps the delivery in the task's default request.
+    for request in (task.request, compat.default_request(task)):
         if (notes := noted(request)) and notes.hand_over:
             hand_over, notes.hand_over = notes.hand_over, None
             hand_over(state)
@@ -154,24 +157,30 @@ def after_delivery(task: Task, state: str, **_: Any) -> None:
 
 @dataclass(slots=True)
 class ClaimedRun:
-    """An attempt that this process has claimed. It calls the body, and records how that ended."""
+    """An attempt that this process has claimed. It calls the body, and records how that ended.
+
+    If the store is down, the outcome is left to the main process in the file `unsent_name`. A run `in_batch`
+    shares its body with other runs, so a checkpoint does not say where to resume. `progress` is None until
+    the body starts.
+    """
 
     process: PoolProcess
     claim: Claim
     delivery: Delivery
-    unsent_name: str  # of the file in which the outcome is left to the main process, if the store is down
-    in_batch: bool = False  # its body has other runs, too, so a checkpoint does not say where to resume
-    progress: StoredProgress | None = None  # from the start of its body
+    unsent_name: str
+    in_batch: bool = False
+    progress: StoredProgress | None = None
     output: BodyOutput = field(default_factory=BodyOutput)
 
     @classmethod
     def start(cls, process: PoolProcess, claim: Claim, delivery: Delivery, unsent_name: str) -> "ClaimedRun":
         """Return the run whose body may now be called. Raises Ignore if the run must not start."""
-        if claim.opened.record.own_call and not delivery.header.own_call:  # an old worker has sent this retry
+        # A worker of an older version has sent this retry, and has not marked its header.
+        if claim.opened.record.own_call and not delivery.header.own_call:
             delivery = delivery.as_own_call()
         run = cls(process, claim, delivery, unsent_name)
-        # The cluster of the store's backup may have started this run. The leading beat ends all such runs,
-        # but a message may arrive before it has done so.
+        # If the store was restored from a backup, this run may have started after the backup was made. The
+        # leading beat ends all such runs, but a message may arrive before it has done so.
         if is_from_backup(claim.opened.record, cluster_name(process.client.cluster_id())):
             run._end_unstarted(Verdict.MISSED, RESTORED, Ground.RESTORED)
         run.end_if_late()
@@ -250,7 +259,8 @@ class ClaimedRun:
                 traceback = traceback_text(end.value) if end.how is How.RAISED and ended.error else ""
                 is_replaced = end.how is How.IGNORED and notes.body.workflow
                 self._finish(ended.verdict, traceback, is_replaced, **how)
-            case ClaimStep.RETRY:  # it may begin once Celery has finished this delivery
+            # The retry may begin only when Celery has finished this delivery.
+            case ClaimStep.RETRY:
                 _hear_of_ends()
                 notes.hand_over = partial(self._end_delivery, notes.body.retry_at or datetime.now(UTC))
             case ClaimStep.HAND_OVER:
@@ -288,7 +298,10 @@ class ClaimedRun:
         resend.carry_out(delivery, delivery.fate(NotRun.HANDED_BACK))
 
     def _finish(self, verdict: Verdict, traceback: str = "", is_replaced: bool = False, **how: Any) -> None:
-        """Write the run's verdict, or that it waits. Raises LockLost if a success cannot be recorded."""
+        """Write the run's verdict, or that the run waits for its subtasks or its workflow.
+
+        Raises LockLost if a success cannot be recorded.
+        """
         keys, run, claim = self.process.keys, self.delivery.occurrence, self.claim
         done = verdict_of(claim.opened.record, claim.attempt, claim.token, verdict, **how)
         kept = self.output.added_to(claim.attempt, verdict)
@@ -331,7 +344,8 @@ class ClaimedRun:
             with self.process.recording():
                 self._open_next_retry(eta)
         except LockLost as lost:
-            if state == RETRY:  # the retry will be rejected, and its callers would wait forever
+            # The retry will be rejected, so its callers would wait forever.
+            if state == RETRY:
                 saved_results.store_failure(self.delivery.task, self.delivery.request, lost)
         finally:
             self.process.report_end(self.delivery.nonce)
@@ -344,7 +358,8 @@ class ClaimedRun:
         attempt, record, notes = self.claim.attempt, self.claim.opened.record, notes_of(self.delivery.request)
         step = claim_endings.retry(
             self.process.keys,
-            msgspec.structs.replace(record, queue=notes.queue or record.queue),  # beats look for it there
+            # Beats look for the retry's message in this queue.
+            msgspec.structs.replace(record, queue=notes.queue or record.queue),
             token=self.claim.token,
             claimed=attempt,
             ended=msgspec.structs.replace(
@@ -375,8 +390,8 @@ class ClaimedRun:
     def _counts_late(self) -> bool:
         """Whether the body's outcome counts even if the store gets it only after the lease has expired.
 
-        It does if the body has noticed nothing, so that its work is done. The store still rejects the outcome
-        if the attempt was given up meanwhile.
+        It counts if the body is spared, and neither `check()` nor a checkpoint has raised, so that its work
+        is done. The store still rejects the outcome if the attempt was given up meanwhile.
         """
         has_noticed = self.claim.stoppable.warned or (self.progress and self.progress.was_refused)
         return self.claim.attempt.spared_s > 0 and not has_noticed
@@ -391,7 +406,8 @@ class ClaimedRun:
         return process.send_or_leave(self.unsent_name, step, self.claim.lease, timeout_s)
 
     def _log_end(self, at: datetime, how: str, why: str, level: int = logging.INFO) -> None:
-        attempt, why = self.claim.attempt, why.partition("\n")[0]  # Celery logs an error in full
+        # The first line is enough, because Celery logs the error in full.
+        attempt, why = self.claim.attempt, why.partition("\n")[0]
         logger.log(
             level,
             "%s ended on %s, token %d, after %.3f s: %s",
@@ -404,7 +420,8 @@ def _token_now(process: PoolProcess, claim: Claim, stored: KeyValue | None) -> i
     """Return the token for checkpoints after the claim's key has expired, or 0 if the claim is gone."""
     if not claim.stoppable.sparing.keeps_claim or process.holds(claim.lease):
         return 0
-    if stored is None:  # the main process will write the key again, or else stop the body
+    # The main process will write the key again, or else stop the body.
+    if stored is None:
         return claim.token
     return stored.create_revision if decode(stored.value, Active) == claim.attempt.as_active() else 0
 

@@ -47,7 +47,10 @@ def catch_up(notes: Notes) -> bool:
 
 
 def with_paired_hooks(notes: Notes, run: Callable[[], Any]) -> Any:
-    """Call `run`. If it has an outcome without the body, catch up, because `after_return` follows."""
+    """Call `run`. If it returns or fails without calling the body, still run the hooks that were held back.
+
+    Celery calls `after_return` in that case, and the application expects the earlier hooks before it.
+    """
     try:
         result = run()
     except (Ignore, Reject):
@@ -70,11 +73,12 @@ def _paired_postrun(send: Callable[..., Any], *, task: Any, **named: Any) -> Non
     notes, error = noted(task.request), named["retval"]
     if notes and notes.passed and not notes.held_back.began:
         if isinstance(error, Dropped):
-            # The traceback has the frame of Celery's tracer, which has the error. Python would find this
-            # circle only after hundreds of them, with 200 kB each.
+            # The traceback refers to the frame of Celery's tracer, which refers to the error. Python would
+            # collect such cycles only after hundreds of them, and each holds 200 kB.
             error.__traceback__ = error.__context__ = error.__cause__ = None
         return
-    if notes and notes.held_back.prerun:  # a library has called the body past the guard
+    # A library has called the body and bypassed the guard, so the signal is still held back.
+    if notes and notes.held_back.prerun:
         notes.held_back.prerun()
     send(task=task, **named)
 

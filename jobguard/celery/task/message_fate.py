@@ -20,84 +20,127 @@ from msgspec.structs import replace
 
 from jobguard.runs.records.header import Header
 
-LATER_S = 30.0  # before the next try of a run that cannot start now; a beat waits as long
+# A run that cannot start now is tried again after this time. A beat waits just as long.
+LATER_S = 30.0
 # How long a worker pauses before it sends a message on for the first time, the second time, and so on.
 # Workers poll Redis each second, and Redis gives a message to the worker that has waited longest. After a
 # pause of whole seconds, the sender would be that worker, and would get its own message back each time.
 _PASS_ON_S = (0.0, 1.5, 2.5, 3.5, 7.5, 15.5, 30.5)
 _HAND_ON_S = (0.0, 0.5, 1.5, 1.5, 2.5, 3.5, 4.5, 7.5)
-_PASSES_OF_STRAY = 10  # two minutes
-_PASSES_MAX = 3000  # about a day, after which the beat that planned the run has ended it
-_DEATHS_MAX = 4  # `on_lost: rerun` allows as many attempts
+# Ten passes take two minutes.
+_PASSES_OF_STRAY = 10
+# These take about a day. By then, the beat that planned the run has ended it.
+_PASSES_MAX = 3000
+# The policy `on_lost: rerun` allows the same number of attempts.
+_DEATHS_MAX = 4
 
 
 class NotRun(Enum):
     """Why a pool process does not run a message."""
 
-    # Its claim got no answer.
-    CANNOT_CLAIM = auto()  # the store is unreachable, the lease has ended, or the process or worker is ending
-    SOFT_LIMIT = auto()  # Celery's time limit struck first
-    HARD_LIMIT = auto()  # of gevent; in the prefork pool it kills the process
-    # The run is not in this worker's store.
+    # The claim got no answer. CANNOT_CLAIM means that the store is unreachable, the lease has ended, or the
+    # process or worker is ending. Otherwise a time limit struck first. HARD_LIMIT is gevent's, because in the
+    # prefork pool that limit kills the process.
+    CANNOT_CLAIM = auto()
+    SOFT_LIMIT = auto()
+    HARD_LIMIT = auto()
+    # The run is not in this worker's store. Ours has replaced a FORMER_STORE: see runs/restore.py. A run also
+    # seems NOT_PLANNED if its history was trimmed.
     OTHER_NAMESPACE = auto()
     OTHER_STORE = auto()
-    FORMER_STORE = auto()  # ours has taken its place: see runs/restore.py
-    NOT_PLANNED = auto()  # or its history is trimmed
-    # The store rejected the claim.
-    IN_USE = auto()  # a copy has claimed this attempt, or the retry before it has not ended
-    MUST_WAIT = auto()  # another run of the job is running, and the policy `overlap` says to wait
+    FORMER_STORE = auto()
+    NOT_PLANNED = auto()
+    # The store rejected the claim. An attempt is IN_USE if a copy of the message has claimed it, or if the
+    # retry before it has not ended. A run MUST_WAIT if another run of its job is running and the policy
+    # `overlap` says so. If a copy has run, the message is ANSWERED when Celery has the result or a retry
+    # follows, and RESULT_MISSING when only our store has the result. OVER means that no delivery will give
+    # this task id a result: the run was skipped, late, lost, released or handed over.
+    IN_USE = auto()
+    MUST_WAIT = auto()
     HELD = auto()
-    ANSWERED = auto()  # a copy has run, and Celery has its result, or a retry of it follows
-    RESULT_MISSING = auto()  # a copy has run, and only our store has its result
-    OVER = auto()  # no delivery will give this task id a result: skipped, late, lost, released, handed over
-    # The body has begun.
-    HANDED_BACK = auto()  # it raised `Reject(requeue=True)`
+    ANSWERED = auto()
+    RESULT_MISSING = auto()
+    OVER = auto()
+    # The body has begun, and has raised `Reject(requeue=True)`.
+    HANDED_BACK = auto()
 
 
 class Death(Enum):
-    """At which moment a pool process died with a message, as the main process finds out."""
+    """At which moment a pool process died with a message, as the main process finds out.
+
+    FOUND_LATE is before the body, too, but Celery has already reported a failure, after a hard time limit or
+    because the store did not answer. The message is NOT_NEEDED if a copy has the claim, or if the body ran
+    without the store and a beat repeats it. AFTER_VERDICT is between our verdict and Celery's storing of the
+    result. OTHERWISE is in the body, after the result was stored, or by a revoke or a shutdown.
+    """
 
     BEFORE_BODY = auto()
-    FOUND_LATE = auto()  # before the body, but Celery has reported a failure: a hard limit, or no store
-    NOT_NEEDED = auto()  # a copy has the claim, or the body ran without the store and a beat repeats it
-    AFTER_VERDICT = auto()  # and before Celery stored the result
-    OTHERWISE = auto()  # in the body, after the result was stored, or by a revoke or a shutdown
+    FOUND_LATE = auto()
+    NOT_NEEDED = auto()
+    AFTER_VERDICT = auto()
+    OTHERWISE = auto()
 
 
 class Action(Enum):
-    DROP = auto()  # acknowledge it; if its run is open, the leading beat sends it again
-    RESEND = auto()  # publish a copy
-    REQUEUE = auto()  # the broker delivers it again
-    RETURN_TO_BEAT = auto()  # the leading beat publishes the run when its job is free
-    GIVE_UP = auto()  # record the attempt as lost, so that the policy `on_lost` decides
+    """What to do with a message.
+
+    DROP acknowledges it. If its run is open, the leading beat sends it again. RESEND publishes a copy, and
+    REQUEUE has the broker deliver it again. After RETURN_TO_BEAT, the leading beat publishes the run when its
+    job is free. GIVE_UP records the attempt as lost, so that the policy `on_lost` decides.
+    """
+
+    DROP = auto()
+    RESEND = auto()
+    REQUEUE = auto()
+    RETURN_TO_BEAT = auto()
+    GIVE_UP = auto()
 
 
 class Callers(Enum):
-    WAIT = auto()  # the result belongs to another delivery
-    REVOKE = auto()  # mark the task as revoked, so that they do not wait forever
-    REPLAY = auto()  # return the recorded result, so that links and chains continue
-    ERROR = auto()  # Celery handles the error as it would without jobguard
+    """What happens to the callers who wait for a message's result.
+
+    They WAIT if the result belongs to another delivery. REVOKE marks the task as revoked, so that they do not
+    wait forever. With REPLAY they get the result in the run's verdict, so that links and chains continue.
+    With ERROR, Celery handles the error as it would without jobguard.
+    """
+
+    WAIT = auto()
+    REVOKE = auto()
+    REPLAY = auto()
+    ERROR = auto()
 
 
 class Spread(Enum):
-    """How many queues get a copy of a message."""
+    """How many queues get a copy of a message.
 
-    ONE = auto()  # it is addressed to a queue, as Celery does by default
-    UNKNOWN = auto()  # the bindings of an exchange decide
-    ALL = auto()  # a fanout exchange
+    ONE queue does if the message is addressed to it, which is Celery's default. ALL do with a fanout
+    exchange. With any other exchange, its bindings decide, so the number is UNKNOWN.
+    """
+
+    ONE = auto()
+    UNKNOWN = auto()
+    ALL = auto()
 
 
-# Five minutes in all. But a message that goes to several queues multiplies each time it is handed on.
+# Handing a message on 45 times takes five minutes. A message that goes to several queues gets fewer tries,
+# because it multiplies each time.
 _HAND_ONS_MAX = {Spread.ONE: 45, Spread.UNKNOWN: 4, Spread.ALL: 0}
 
 
 @dataclass(frozen=True, slots=True)
 class MessageFacts:
+    """What is known about a message that did not run.
+
+    `r` is Celery's `retries`. The message is `unacknowledged` if the broker still has it because of
+    `acks_late`, and `redelivered` if the broker says so. `celery_requeues` says that Celery returns it to the
+    broker when it handles the error.
+    """
+
     header: Header
-    r: int  # Celery's `retries`
-    unacknowledged: bool  # by `acks_late`, the broker still has it
-    redelivered: bool  # as the broker says
-    celery_requeues: bool = False  # when it handles the error
+    r: int
+    unacknowledged: bool
+    redelivered: bool
+    celery_requeues: bool = False
     spread: Spread = Spread.ONE
 
     @property
@@ -123,13 +166,21 @@ class MessageFacts:
 
 @dataclass(frozen=True, slots=True)
 class Fate:
+    """What happens to a message and to its callers.
+
+    To resend the message, a copy with `header` is published, which is due in `after_s` seconds. If the broker
+    does not take the copy, `if_unsent` applies, or else the message is dropped. With `waits_for_broker`, the
+    process waits for an unreachable broker, and so do the tasks behind the message. `why` is a template for
+    the log and the callers, into which the description of the event is put.
+    """
+
     action: Action
     callers: Callers = Callers.WAIT
-    header: Header | None = None  # of the copy to publish
+    header: Header | None = None
     after_s: float = 0.0
-    if_unsent: "Fate | None" = None  # if the broker does not take the copy; None to just drop the message
-    waits_for_broker: bool = True  # if that is unreachable; the tasks behind the message wait as well
-    why: str = "{}"  # for the log and the callers, around the text that describes the event
+    if_unsent: "Fate | None" = None
+    waits_for_broker: bool = True
+    why: str = "{}"
 
 
 _FAIL = Fate(Action.DROP, Callers.ERROR)
@@ -146,10 +197,12 @@ def decide(event: NotRun | Death, message: MessageFacts) -> Fate:
         # Perhaps only this worker is cut off from the store. A beat would wait half a minute or longer.
         case NotRun.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
             return _hand_on(message, irreplaceable=unknown_to_beats or message.is_redelivery)
-        # No beat sends a redelivery if its run has ended without a result, or if it is an old worker's retry.
+        # Beats would not replace a redelivery whose run has ended without a result, or that is the retry of a
+        # worker of an older version. So the worker resends these, too.
         case NotRun.CANNOT_CLAIM if unknown_to_beats or message.is_redelivery:
             return Fate(Action.RESEND, Callers.WAIT, message.copy, LATER_S)
-        # A message that was sent without the store would never get to its body, and pile up.
+        # A message that was sent without the store is not resent here. It would reach its soft time limit
+        # again before its body, and such messages would pile up.
         case NotRun.SOFT_LIMIT if own_call or message.is_redelivery:
             return Fate(Action.RESEND, Callers.WAIT, message.copy, LATER_S, if_unsent=_FAIL)
         case NotRun.HARD_LIMIT if message.celery_requeues:
@@ -174,7 +227,7 @@ def decide(event: NotRun | Death, message: MessageFacts) -> Fate:
 
         case NotRun.HANDED_BACK if message.unacknowledged:
             return Fate(Action.REQUEUE)
-        # Also if a copy has the claim, because that claim may be about to be taken back.
+        # This includes IN_USE, because the claim of the other copy may be about to be taken back.
         case NotRun.IN_USE | NotRun.MUST_WAIT | NotRun.HELD | NotRun.HANDED_BACK if own_call:
             return Fate(Action.RESEND, Callers.WAIT, header, LATER_S)
         # A beat sends a retry again only if it can prove that the message is lost, which may take long.
@@ -185,7 +238,7 @@ def decide(event: NotRun | Death, message: MessageFacts) -> Fate:
         case NotRun.RESULT_MISSING:
             return Fate(Action.DROP, Callers.REPLAY)
 
-        # If a former store comes back, its beat sends the run again.
+        # Dropping is safe for FORMER_STORE, too. If that store comes back, its beat sends the run again.
         case NotRun.NOT_PLANNED | NotRun.FORMER_STORE | NotRun.OVER:
             return Fate(Action.DROP, Callers.REVOKE)
         case (

@@ -59,15 +59,18 @@ def run_batch(task: Task, previous: Callable[..., Any], /, requests: Any, *args:
     # worker's main process.
     process, nonce = task._jobguard_guard.own_process(), secrets.token_hex(16)
     process.mark_guarded(task.name)
-    stoppable = StoppableBody(nonce)  # one for all, because they have one body
-    runs: dict[int, BatchedRun | None] = {}  # by the position of their requests
-    gone: dict[int, tuple[ClaimedRun, str]] = {}  # with the reason why the claim is gone
+    # All runs of the batch share this, because they have one body. The dicts below are by position in
+    # `requests`, and `gone` has the reason why each of its claims is gone.
+    stoppable = StoppableBody(nonce)
+    runs: dict[int, BatchedRun | None] = {}
+    gone: dict[int, tuple[ClaimedRun, str]] = {}
     seen = set()
     try:
         for at, request in enumerate(requests):
             if _is_ours(request):
                 notes_of(request).passed = True
-                # A copy in the same batch has the same nonce, so its claim would pass for a repeated one.
+                # A second copy in the same batch has the same nonce. The store would accept its claim as the
+                # first one sent again, so it is left out here.
                 name = request.id, request.request_dict.get("retries")
                 runs[at] = None if name in seen else _claim_run(process, task, request, stoppable, at)
                 seen.add(name)
@@ -79,11 +82,13 @@ def run_batch(task: Task, previous: Callable[..., Any], /, requests: Any, *args:
         accepted = [each for position, each in enumerate(requests) if runs.get(position, True)]
         started = [run for run in runs.values() if run]
         call = partial(_call_batch, body, accepted)
-        if started:  # the body is called under the first run's claim
+        # The body is called under the first run's claim.
+        if started:
             return body_end.run(process, partial(started[0].call, call), partial(_record_all, started))
         return call() if accepted else None
     finally:
-        for run, reason in gone.values():  # only now, because each may wait for the store
+        # These are abandoned only after the body, because each may have to wait for the store.
+        for run, reason in gone.values():
             run.abandon(reason)
         process.report_end(nonce)
 
@@ -107,14 +112,15 @@ def _claim_run(
             return dataclasses.replace(run, in_batch=True)
     except (Ignore, Reject):
         return None
-    return claimed if isinstance(claimed, RunWithoutStore) else None  # a batch has no result for one message
+    # A recorded result is not returned, because a batch has no result for a single message.
+    return claimed if isinstance(claimed, RunWithoutStore) else None
 
 
 def _call_batch(body: Callable[[Any], Any], requests: list[Any]) -> Any:
     try:
         return body(requests)
     except Reject as reject:
-        # The library takes it for an error, and acknowledges all messages. So none comes again.
+        # celery-batches takes Reject for an error, and acknowledges all messages. So none is delivered again.
         raise RuntimeError(f"a batch cannot be rejected: {reject.reason}") from reject
 
 

@@ -52,7 +52,8 @@ logger = get_logger(__name__)
 
 HOST = socket.gethostname()
 _PAUSE_S = 0.02
-_ASK_S = 0.2  # a node that leads answers at once
+# This is the time to find the node that leads, which answers at once.
+_ASK_S = 0.2
 
 
 class PoolProcess:
@@ -66,16 +67,18 @@ class PoolProcess:
         self.pid = os.getpid()
         self.settings = settings
         self.keys = Keys(settings.namespace)
-        self.policy = cache(partial(policy_of, settings.jobs))  # by job
+        self.policy = cache(partial(policy_of, settings.jobs))
         self.client = Client.from_settings(settings)
         self.completion_leases = CompletionLeases(self.client)
         self.directory = directory
         self._lease_file = directory.lease_file()
         self.journal = ClaimJournal(folder) if (folder := directory.journal()) else None
-        self.may_wait_at = 0.0  # for a lease that is long overdue, by `boottime`
-        self._registered = 0  # the lease that has our incarnation
-        self._reports: dict[str, ActivityReport] = {}  # of bodies in threads and greenlets, by nonce
-        self._guarded: set[str] = set()  # tasks that this process is marked to guard
+        # From this `boottime` on, a delivery may wait again for a lease that is long overdue.
+        self.may_wait_at = 0.0
+        # This is the lease on which the store has this process's incarnation.
+        self._registered = 0
+        self._reports: dict[str, ActivityReport] = {}
+        self._guarded: set[str] = set()
         self.report_file = None
         if directory.main_pid != self.pid:
             stopping.lead_group()
@@ -85,11 +88,13 @@ class PoolProcess:
         self.watchdog = Watchdog(directory, signum)
 
     def _end_group_with_process(self) -> None:
-        # Signals to the worker's group no longer reach what our bodies start. If the main process is killed,
-        # Celery has the kernel kill this process too, so neither is left to end our group.
+        # This process leads its own group, so signals to the worker's group do not reach the programs that
+        # its bodies start. If the main process is killed, Celery has the kernel kill this process too, and
+        # neither is left to end those programs.
         try:
             arm_group_kill()
-        except OSError as error:  # a sandbox that imitates only a part of Linux
+        # Some sandboxes imitate only a part of Linux.
+        except OSError as error:
             logger.warning("jobguard: programs that a task starts will outlive a killed worker: %s", error)
         signals.worker_process_shutdown.connect(self._before_exit)
 
@@ -197,7 +202,8 @@ class PoolProcess:
             self.report_file.write(Activity.NOTHING)
 
     def reports(self) -> list[ActivityReport]:
-        return list(self._reports.copy().values())  # other threads begin and end bodies
+        # Copy first, because other threads begin and end bodies meanwhile.
+        return list(self._reports.copy().values())
 
     # --- the store ---
 
@@ -246,7 +252,8 @@ class PoolProcess:
         try:
             return step.send(self.client, _left(give_up_at))
         except Unavailable:
-            if self.report_file:  # other pools use the connections of the main process
+            # Only a prefork child has its own connections. Other pools use those of the main process.
+            if self.report_file:
                 self.directory.note_no_answer()
             raise
 
@@ -276,7 +283,8 @@ class PoolProcess:
         left_behind, pause = False, _PAUSE_S
         while True:
             try:
-                # Short tries would lose their place again and again in a database with a long line.
+                # Later tries take longer, because each short one would lose its place in the queue of a busy
+                # database.
                 try_s = max(self.settings.timeout, 1.0) if left_behind else 1.0
                 known = self.send(step, min(time.monotonic() + try_s, give_up_at()))
             except LeaseNotFound:
@@ -289,7 +297,8 @@ class PoolProcess:
                     left_behind = True
                 if time.monotonic() >= give_up_at():
                     return None
-                time.sleep(pause)  # a store that answers with an error does so at once
+                # A store that answers with an error does so at once, so pause before the next try.
+                time.sleep(pause)
                 pause = min(2 * pause, 1.0)
                 continue
             if left_behind:
@@ -360,7 +369,8 @@ _pipe: list[int] = []
 def arm_group_kill() -> None:
     """Kill the process group that this process leads, when this process ends in any way."""
     if sys.platform == "linux" and not _pipe and os.getpgrp() == os.getpid():
-        _pipe.extend(os.pipe())  # `exec` closes them
+        # `exec` closes both ends, so no program that a body starts keeps the pipe open.
+        _pipe.extend(os.pipe())
         for end in _pipe:
             fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpgrp())
             fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
@@ -379,6 +389,6 @@ def _close_pipe() -> None:
         os.close(_pipe.pop())
 
 
-os.register_at_fork(
-    after_in_child=_close_pipe
-)  # not `disarm_group_kill`, because a child shares the flags with its parent
+# A forked child only closes its ends. It must not call `disarm_group_kill`, because it shares the pipe's
+# flags with its parent.
+os.register_at_fork(after_in_child=_close_pipe)

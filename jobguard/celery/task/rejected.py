@@ -48,7 +48,8 @@ _BY_REASON = {
     RejectionReason.HELD: NotRun.HELD,
 }
 _BY_OUTCOME: dict[str, NotRun] = {
-    Outcome.RETRY: NotRun.ANSWERED,  # the same task id comes again
+    # The retry has the same task id, and will give the result.
+    Outcome.RETRY: NotRun.ANSWERED,
     Outcome.REPLACED: NotRun.ANSWERED,
     Outcome.LOST: NotRun.OVER,
     Outcome.RELEASED: NotRun.OVER,
@@ -61,7 +62,7 @@ class RunFailed(JobguardError):
 
 
 def replay(done: Done, delivery: Delivery) -> Any:
-    """End as a completed attempt did, whose result Celery has not stored."""
+    """Return the result, or raise the error, of a completed attempt whose outcome Celery has not stored."""
     if done.verdict is Verdict.FAILED:
         raise RunFailed(done.error)
     return decode_result(kept_result(done, delivery.header.result_key))
@@ -90,7 +91,8 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
     # If the message was sent without the store, another beat may have planned the run to wait for its turn.
     overlap = refused.waiting.record.overlap if refused.waiting else delivery.header.overlap
     if refused.reason is RejectionReason.OVERLAP and overlap == "skip":
-        _skip_if_in_the_way(process, delivery, refused)  # its verdict has the reason, so it needs no report
+        # If this skips the run, it raises. The verdict then has the reason, so no report is needed.
+        _skip_if_in_the_way(process, delivery, refused)
     _report(process, delivery, refused)
     if refused.reason is RejectionReason.CHILD:
         process.take_new_incarnation()
@@ -99,7 +101,8 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
     if fate.callers is Callers.REPLAY and refused.done:
         logger.info("%s not run: %s; returning the recorded outcome", delivery, why)
         return refused.done
-    if refused.done and event is NotRun.ANSWERED:  # a beat may have sent this copy just after the run's end
+    # A beat may have sent this copy just after the run ended, and taken a library's lock for it.
+    if refused.done and event is NotRun.ANSWERED:
         resend.free_send_lock(delivery)
     if refused.reason is RejectionReason.ELSEWHERE and fate.action is Action.RESEND:
         logger.log(
@@ -113,7 +116,7 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
 
 
 def _event(process: PoolProcess, delivery: Delivery, refused: Rejected) -> tuple[NotRun, str]:
-    """Return the event that a rejection is, with a text for the log and the callers."""
+    """Return which `NotRun` a rejection means, with a text for the log and the callers."""
     holder, text, nominal = refused.holder, refused.text, delivery.occurrence.nominal
     match refused.reason:
         case RejectionReason.DONE if refused.done is not None and refused.done.n == delivery.header.n:
@@ -172,11 +175,13 @@ def _is_settled_soon(delivery: Delivery, done: Done) -> bool:
     # A result can be missing only if a process died, and then this is a redelivery. Any other copy of the
     # message may arrive after the stored result has expired, and must not call the task's links again.
     if not delivery.message.is_redelivery:
-        # Unless a worker without jobguard has run a copy, asked for this retry, and overwritten the result.
+        # There is one exception. A worker without jobguard may have run a copy, asked for this retry, and
+        # overwritten the result.
         return delivery.r <= done.r or not awaits_retry(delivery.task, delivery.request)
     if not is_readable(delivery.task, delivery.request):
         return is_settled(delivery.task, delivery.request)
-    ago = max((datetime.now(UTC) - done.finished).total_seconds(), 0.0)  # by another host's clock, perhaps
+    # `finished` may be by another host's clock, and so in our future.
+    ago = max((datetime.now(UTC) - done.finished).total_seconds(), 0.0)
     until = time.monotonic() + _SETTLES_S - ago
     pause = _PAUSE_FIRST_S
     # The process that ran the body first calls the task's links, and then stores the result. If we did not
@@ -202,7 +207,8 @@ def _running_instead(process: PoolProcess, refused: Rejected) -> tuple[str, str]
         state = state_of(process.client.txn(success=reads(process.keys, other, claim.n, claim.r)))
         if not state.open or state.phase is Phase.LAPSED:
             return None
-        if not state.active:  # it waits for a rerun, a retry or its subtasks, and counts as running
+        # The other run waits for a rerun, a retry or its subtasks, and still counts as running.
+        if not state.active:
             how = "waiting for the subtasks of" if state.open.record.waiting else "to run again, last on"
             return f"{how} {claim.holder}", claims.overlap_text(other, claim, how)
         lease = process.client.time_to_live(state.active.lease)
@@ -213,7 +219,8 @@ def _running_instead(process: PoolProcess, refused: Rejected) -> tuple[str, str]
     )
 
 
-@cache  # once for each job
+# The cache makes this log only once for each job.
+@cache
 def _log_first_skip(job: str) -> None:
     logger.warning(
         "jobguard: a run of %s is skipped, because the one before has not ended. Celery's own beat would "
@@ -236,7 +243,8 @@ def _wait_for_turn(process: PoolProcess, delivery: Delivery, opened: Seen[Open] 
 def _skip_if_in_the_way(process: PoolProcess, delivery: Delivery, refused: Rejected) -> None:
     header, blocked_by = delivery.header, refused.other and refused.other.nominal
     skipped = delivery.done_without_claim(Verdict.SKIPPED, "", pid=process.pid, blocked_by=blocked_by)
-    if not (other := _running_instead(process, refused)):  # may take seconds, so the verdict is dated before
+    # This may take seconds, which is why the verdict above is dated first.
+    if not (other := _running_instead(process, refused)):
         return
     _log_first_skip(header.job)
     detail, reason = other

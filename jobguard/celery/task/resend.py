@@ -84,23 +84,26 @@ def send(delivery: Delivery, header: Header, after_s: float = 0.0, wait_s: float
 def publish(again: Signature, after_s: float, call: object, wait_s: float = _BROKER_WAIT_S) -> bool:
     """Publish a copy of the message of `call`, which is named in the log. Returns whether that succeeded.
 
-    `wait_s` is the time to wait for an unreachable broker. Only a process that runs tasks has any.
+    `wait_s` is the time to wait for an unreachable broker. It is 0 in the worker's event loop, which must not
+    wait.
     """
     if after_s and any(str(again.options.get(each)).endswith(".fifo") for each in ("queue", "routing_key")):
         # A worker holds the copy until it is due, and meanwhile SQS delivers no other message of its group.
         again.set(MessageGroupId=secrets.token_hex(16))
-    # A soft time limit would lose the message, or leave it open whether the broker has it.
+    # If a soft time limit struck here, the message would be lost, or we would not know whether the broker has
+    # it.
     may_strike = wait_s and threading.current_thread() is threading.main_thread()
     try:
-        # Not a connection of Celery's pool. A process that is forked in place of a dead one shuts those down,
-        # perhaps before the broker has confirmed the message, and kombu would then publish it a second time.
+        # Use a new connection, and none of Celery's pool. A process that is forked in place of a dead one
+        # shuts those down, perhaps before the broker has confirmed the message. kombu would then publish it a
+        # second time.
         with (
             without_soft_limit() if may_strike else nullcontext(),
             again.type.app.connection_for_write() as connection,
         ):
             if wait_s:
-                # Wait for the connection only. A message that was not confirmed may be out, and repeating it
-                # would multiply it.
+                # Retry only the connecting, and not the publishing. The broker may have a message that it has
+                # not confirmed, so a second try could duplicate it.
                 connection.ensure_connection(timeout=wait_s)
             how = {"countdown": after_s, "connection": connection, confirm_option(): _CONFIRM_S}
             if apply_async := send_locks.past_the_lock(again.type):

@@ -14,13 +14,14 @@ from typing import Any
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 from celery.states import READY_STATES, RETRY
-from kombu.utils import json  # Celery's own, which keeps dates, bytes and decimals
+from kombu.utils import json
 
 from jobguard.celery.compat import Context, Task
 from jobguard.runs.records.run import Done
 
 RESULT_BYTES_MAX = 4 * 1024
-LINKED_RESULT_BYTES_MAX = 64 * 1024  # a lost one stops a chain, so more is kept
+# More is kept for a task with links, because a lost result would stop its chain.
+LINKED_RESULT_BYTES_MAX = 64 * 1024
 _TAG_BYTES = 16
 
 
@@ -42,7 +43,7 @@ def decode_result(encoded: str | None) -> Any:
 
 
 def for_verdict(encoded: str | None, key: str) -> dict[str, Any]:
-    """Return the fields of `Done` that keep a result. The message of an older beat has no `key`."""
+    """Return the fields of `Done` that keep a result. It is not encrypted if an older beat sent no `key`."""
     if encoded is None or not key:
         return {"result": encoded}
     tag = _tag(key, encoded.encode())
@@ -101,7 +102,8 @@ def store_revoked(task: Task, request: Context, reason: str) -> None:
 
 
 def ignores_result(task: Task, request: Context) -> bool:
-    asked = vars(request).get("ignore_result")  # the attribute of the class would always answer
+    # Read the instance only, because the class has a default that would hide the task's setting.
+    asked = vars(request).get("ignore_result")
     return bool(task.ignore_result if asked is None else asked)
 
 

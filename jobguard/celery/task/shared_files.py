@@ -24,26 +24,36 @@ ENVIRONMENT = "JOBGUARD_WORKER_DIRECTORY_AT"
 REJECTED_MAX = 16
 """How many rejected deliveries wait in files at most, and how many of a worker's are kept in the store."""
 
-_opened: dict[str, "WorkerDirectory"] = {}  # by the value of ENVIRONMENT; a fork inherits it
+# The keys are values of ENVIRONMENT. A forked process inherits the open directory.
+_opened: dict[str, "WorkerDirectory"] = {}
 
 
 class Rival(IntEnum):
-    """The kind of task that could replace a running body once its worker's lease has expired."""
+    """The kind of task that could replace a running body once its worker's lease has expired.
 
-    ANY = 0  # such as the next call that waits for its lock; the body is not spared
+    ANY means that the body is not spared, because any task could replace it, such as the next call that waits
+    for its lock. NEXT_RUN is the next run of its job. REDELIVERY is for a subtask with the window "run",
+    which has a key and no claim. CALL is the next call that wants a key on the worker's lock lease. A
+    scheduled run with such a key has both rivals, CALL_OR_RERUN.
+    """
+
+    ANY = 0
     RERUN = 1
-    NEXT_RUN = 2  # of its job
-    REDELIVERY = 3  # of a subtask with the window "run", which has a key and no claim
-    CALL = 4  # the next one that wants its key, which is on the worker's lock lease
-    CALL_OR_RERUN = 5  # the same in a scheduled run
+    NEXT_RUN = 2
+    REDELIVERY = 3
+    CALL = 4
+    CALL_OR_RERUN = 5
 
 
 @dataclass(frozen=True, slots=True)
 class Sparing:
-    """What decides for how long a body may outlive its lease: see worker/spared_time.py."""
+    """What decides for how long a body may outlive its lease: see worker/spared_time.py.
+
+    The rival does not start before the `boottime` in `not_before`, whatever the beats do.
+    """
 
     rival: Rival = Rival.ANY
-    not_before: float = 0.0  # by `boottime`; the rival does not start earlier, whatever the beats do
+    not_before: float = 0.0
 
     @property
     def keeps_claim(self) -> bool:
@@ -65,17 +75,23 @@ class WorkerLease:
 
     Before it expires, a running body is asked to stop (at `stop_at`), and then its process is killed (at
     `kill_at`). So no body runs after the lease, unless it is spared: see worker/spared_time.py.
+
+    All times are by `boottime`. The lease lives at least until `expires_at`. The store's next renewal or
+    grant is expected at `answer_due_at`, which is in the past while the store is unreachable. Before
+    `spared_until`, no beat gives up a spared body of this worker. Before `no_rerun_until`, no beat starts a
+    rerun or revokes the lock lease. `spared_s` is copied into each claim: see `Active`. New calls put their
+    keys on `lock_lease`, unless that is 0, and it may expire at `locks_until`: see runs/lock_leases.py.
     """
 
     id: int = 0
-    expires_at: float = 0.0  # by `boottime`; the lease lives at least until then
+    expires_at: float = 0.0
     ttl: float = 0.0
-    answer_due_at: float = math.inf  # the store's next renewal or grant; in the past while it is unreachable
-    spared_s: float = 0.0  # as in Active
-    spared_until: float = 0.0  # no beat gives up a spared body of this worker before then
-    no_rerun_until: float = 0.0  # and none starts a rerun, or revokes the lock lease
-    lock_lease: int = 0  # for the keys of new calls, if not 0: see runs/lock_leases.py
-    locks_until: float = math.inf  # when that lease may expire
+    answer_due_at: float = math.inf
+    spared_s: float = 0.0
+    spared_until: float = 0.0
+    no_rerun_until: float = 0.0
+    lock_lease: int = 0
+    locks_until: float = math.inf
 
     @property
     def stop_at(self) -> float:
@@ -93,7 +109,10 @@ class WorkerLease:
         return self.id != 0 and boottime() < self.stop_at
 
     def for_body(self, claimed_on: int, ttl: float, sparing: Sparing) -> "WorkerLease":
-        """Return what stands in for the lease `claimed_on` of a spared body; for others, this lease."""
+        """Return the lease that decides when to stop a body whose claim was made on the lease `claimed_on`.
+
+        A spared body gets a stand-in, which expires when its rival could start. Other bodies get this lease.
+        """
         if sparing.rival is Rival.ANY:
             return self
         own = self.expires_at if self.id == claimed_on else 0.0
@@ -110,7 +129,8 @@ class LeaseFile:
 
     def __init__(self, files: MemoryFiles) -> None:
         self._files = files
-        self._last: tuple[bytes | None, WorkerLease] = None, WorkerLease()  # a run reads it several times
+        # The last record is kept unpacked, because each run reads the lease several times.
+        self._last: tuple[bytes | None, WorkerLease] = None, WorkerLease()
 
     def write(self, lease: WorkerLease) -> None:
         self._files.write("lease", self._RECORD.pack(*astuple(lease)))
@@ -124,20 +144,30 @@ class LeaseFile:
 
 
 class Activity(IntEnum):
-    """What a pool process does now, as it reports to the worker's main process."""
+    """What a pool process does now, as it reports to the worker's main process.
 
-    NOTHING = 0  # or recording an outcome: no code of the user's runs
-    STOPPABLE = 1  # a body under a claim, which must be dead before the lease expires
-    UNSTOPPABLE = 2  # a body that may continue, by on_suspect "continue": fencing protects what it writes
-    CLAIMING = 3  # or it has the claim already, and its body has not begun
+    NOTHING means that none of the user's code runs, although the process may be recording an outcome. A
+    STOPPABLE body must be dead before its lease expires. An UNSTOPPABLE one may continue, as with
+    `on_suspect: continue`, and only fencing protects what it writes. CLAIMING lasts until the body begins.
+    """
+
+    NOTHING = 0
+    STOPPABLE = 1
+    UNSTOPPABLE = 2
+    CLAIMING = 3
 
 
 @dataclass(frozen=True, slots=True)
 class ActivityReport:
-    incarnation: str  # empty for a body that runs in the main process
+    """What a process has reported about one claim, which has the name `nonce` and was made on `lease`.
+
+    `incarnation` is empty for a body that runs in the main process.
+    """
+
+    incarnation: str
     activity: Activity
     nonce: str
-    lease: int  # of the claim
+    lease: int
     sparing: Sparing = NOT_SPARED
 
     @property
@@ -218,7 +248,9 @@ class WorkerDirectory:
 
     @classmethod
     def make(cls, *, spawns: bool = True) -> "WorkerDirectory":
-        """Make a directory for a worker that boots. `spawns` says that its pool processes may be no forks."""
+        """Make the directory of a booting worker. With `spawns`, its pool processes may be spawned, not
+        forked.
+        """
         # A bootstep's constructor calls this, so the directory exists before the first pool process.
         descriptor, path = new_file("jobguard-worker", for_spawned=spawns)
         os.environ[ENVIRONMENT] = address = f"{os.getpid()} {path}"
@@ -260,7 +292,8 @@ class WorkerDirectory:
                 self.files.remove(name)
 
     def note_kill(self, pid: int, reason: str) -> None:
-        with suppress(OSError), self.files.locked(f"killed-{pid}", wait=False):  # the kill must follow anyway
+        # Neither wait nor fail here, because the kill must follow in any case.
+        with suppress(OSError), self.files.locked(f"killed-{pid}", wait=False):
             self.files.write(f"killed-{pid}", reason.encode())
 
     def why_killed(self, pid: int | None) -> str:

@@ -1,7 +1,8 @@
-"""Make the stack of a running body readable, and let its worker's main process read it, in whichever pool.
+"""Let a worker's main process read the stack of a running body, in any kind of pool.
 
-In a pool process, a thread looks for requests, and writes the stack to a file. It cannot while C code holds
-the GIL. `faulthandler` could, but it reads frames without a lock, and may crash the process if they change.
+In a pool process, a thread looks for requests, and writes the stack to a file. That thread cannot run while C
+code holds the GIL. `faulthandler` could, but it reads frames without a lock, and may crash the process if
+they change.
 """
 
 import json
@@ -24,8 +25,10 @@ from jobguard.system.threads import native_thread, start_without_signals
 logger = get_logger(__name__)
 
 _LOOK_S, _PAUSE_S = 0.5, 0.02
-_ANSWER_S = 2.5  # for the thread to look, and to get the GIL
-_running: dict[str, tuple[StoppableBody, object]] = {}  # by nonce, with the greenlet
+# Within this time, the pool process's thread sees the request and gets the GIL.
+_ANSWER_S = 2.5
+# This has each running body and its greenlet, by nonce.
+_running: dict[str, tuple[StoppableBody, object]] = {}
 
 
 @contextmanager
@@ -47,7 +50,8 @@ def _offer(files: MemoryFiles, pid: int) -> None:
     def serve() -> None:
         answered = None
         while not stopped.wait(_LOOK_S):
-            with suppress(OSError):  # this operator gets no stack
+            # If the files fail, this request gets no answer, and the thread continues.
+            with suppress(OSError):
                 if _running and (request := files.read(f"ask-{pid}")) and request != answered:
                     answered = request
                     files.write(f"dump-{pid}", request + json.dumps(_only_stack()).encode())
@@ -80,7 +84,8 @@ def stack_of(directory: WorkerDirectory, nonce: str) -> list[Call] | None:
     if pid is None:
         return _stack_here(nonce)
     calls = _ask(directory.files, pid)
-    return calls if _process_with(directory, nonce) == pid else []  # else they may be those of its next task
+    # If the process has moved on meanwhile, the calls may be those of its next task.
+    return calls if _process_with(directory, nonce) == pid else []
 
 
 def _ask(files: MemoryFiles, pid: int) -> list[Call]:

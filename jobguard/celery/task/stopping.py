@@ -37,7 +37,8 @@ LEASE_ENDED = "the worker's lease ended before the body began"
 NOT_RENEWED = "the worker's lease was not renewed in time, so the job may start elsewhere"
 UNREACHABLE = "the worker's lease was not renewed, and remote control did not reach it either"
 
-_QUIET_ROUNDS = 8  # without a body, before the watchdog sleeps until the next one
+# After this many rounds without a body, the watchdog sleeps until the next body begins.
+_QUIET_ROUNDS = 8
 
 
 class RunAborted(BaseException):
@@ -46,17 +47,22 @@ class RunAborted(BaseException):
 
 @dataclass(slots=True, eq=False)
 class StoppableBody:
-    """A call of a task's body that can be stopped. `flagged` is the reason to stop, once there is one."""
+    """A call of a task's body that can be stopped. `flagged` is the reason to stop, once there is one.
 
-    nonce: str  # of its claim
+    `nonce` names its claim. A body that `may_be_spared` is spared as soon as it has its key on the lock
+    lease. `regain` puts its key on a new lease, and returns False if another call has the key. `warned` means
+    that `check()` has raised, so the body may have left work undone.
+    """
+
+    nonce: str
     frame: FrameType | None = field(default=None, repr=False)
     flagged: str | None = None
     flagged_at: float = 0.0
     sparing: Sparing = NOT_SPARED
-    may_be_spared: bool = False  # by its claim, as soon as it has its key on the lock lease
-    regain: Callable[[int], bool] | None = None  # puts its key on a new lease; False if another call has it
+    may_be_spared: bool = False
+    regain: Callable[[int], bool] | None = None
     regained_on: int = 0
-    warned: bool = False  # `check()` has raised, so it may have left work undone
+    warned: bool = False
 
     def flag(self, reason: str, at: float) -> None:
         """Mark the body to be stopped. Its attempt then counts as lost, however the body ends."""
@@ -91,7 +97,7 @@ class Stopper:
 
     def interrupt(self, body: StoppableBody) -> None:
         if self._body is body:
-            # To the main thread, where it also interrupts a blocking call.
+            # Send the signal to the main thread, so that it also interrupts a blocking call there.
             signal.pthread_kill(threading.main_thread().ident or 0, self.signum)
 
     def _on_signal(self, _signum: int, interrupted: FrameType | None) -> None:
@@ -113,7 +119,7 @@ class Watchdog:
     def __init__(self, directory: WorkerDirectory, signum: int) -> None:
         self._directory, self._lease_file = directory, directory.lease_file()
         self._stopper = Stopper(signum)
-        self._watched: tuple[StoppableBody, WorkerLease] | None = None  # with its lease as it was claimed
+        self._watched: tuple[StoppableBody, WorkerLease] | None = None
         self._wake = threading.Event()
         self._asleep = True
         self._thread: threading.Thread | None = None
@@ -151,14 +157,16 @@ class Watchdog:
 
     def _sleep_until_next_body(self) -> None:
         self._wake.clear()
-        self._asleep = True  # before the last look, so a body that begins now either wakes us or is seen
+        # Set this before the last look, so that a body that begins now either wakes us or is seen.
+        self._asleep = True
         if self._watched is None:
             self._wake.wait()
 
     def _look(self, body: StoppableBody, lease: WorkerLease) -> None:
         """Stop the body if its lease or claim is lost. Kill the process if the body does not stop in time."""
         if body.regain and (new := self._lease_file.read().id) not in (0, lease.id, body.regained_on):
-            with suppress(JobguardError):  # the next look tries again
+            # If the store does not answer, the next look tries again.
+            with suppress(JobguardError):
                 if not body.regain(new):
                     body.flag(KEY_TAKEN, boottime())
                 body.regained_on = new
@@ -198,7 +206,8 @@ def without_soft_limit() -> Iterator[None]:
 
 def lead_group() -> None:
     """Make this process lead a process group, so that killing the group also ends what the body started."""
-    with suppress(PermissionError):  # already a session leader
+    # A session leader gets this error, and leads a group already.
+    with suppress(PermissionError):
         os.setpgid(0, 0)
 
 

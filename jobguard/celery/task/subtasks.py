@@ -48,7 +48,8 @@ from jobguard.system.struct_types import build_decoders
 logger = get_logger(__name__)
 
 _SECOND = timedelta(seconds=1)
-_unpublished: dict[str, SubtaskEnd] = {}  # by the id of the task that is sending a chord's callback
+# These failures count unless a chord's callback is published. The keys are the ids of the sending tasks.
+_unpublished: dict[str, SubtaskEnd] = {}
 
 
 class Counter(Record, frozen=True, kw_only=True):
@@ -61,11 +62,15 @@ class Counter(Record, frozen=True, kw_only=True):
 
 
 class News(Record, frozen=True, kw_only=True):
-    """What a pool process knows of a run's subtasks, and Celery does not pass to the main process."""
+    """What a pool process knows of a run's subtasks, and Celery does not pass to the main process.
+
+    `failure` is set if a subtask has stored FAILURE and then returned, or was not published. `callback` is
+    the digest of a chord's callback that was sent.
+    """
 
     origin: Origin
-    failure: SubtaskEnd | None = None  # a subtask has stored FAILURE and then returned, or was not published
-    callback: str = ""  # the digest of a chord's callback that was sent
+    failure: SubtaskEnd | None = None
+    callback: str = ""
 
 
 def parent_run() -> ParentRun:
@@ -98,17 +103,19 @@ def as_parent(header: Header, policy: Policy, task_id: str, *, has_claim: bool) 
         nominal=header.nominal,
         tolerated=policy.subtasks_may_fail,
         timeout_s=policy.subtasks_timeout,
-        waits=policy.subtasks == "wait" and has_claim and header.asks,  # see `note_replacement`
+        # A beat before 0.3.0 does not set `asks`, and would take a waiting run for a lost retry.
+        waits=policy.subtasks == "wait" and has_claim and header.asks,
     )
     return Subtask(origin=origin, n=header.n, task_id=task_id, sender="", number=0, depth=0)
 
 
 def awaited(notes: Notes, done: Done, *, is_replaced: bool) -> Waiting | None:
-    """Return what a run must wait for whose task has succeeded, or None if `done` is its verdict."""
+    """Return what a run still waits for after its task has succeeded, or None if `done` ends the run."""
     if notes.parent is None or not (notes.parent.origin.waits or is_replaced):
         return None
     waits, timeout_s = notes.parent.origin.waits, notes.parent.origin.timeout_s
-    if not waits:  # it holds up no other run, and its user has not asked for a limit
+    # The run waits only for its workflow. It holds up no other run, and the user has set no limit for that.
+    if not waits:
         timeout_s = max(timeout_s, RERUN_WAIT_MAX.total_seconds())
     sent = {name: series.sent for name, series in notes.sent.items()}
     return Waiting(done=done, workflow=is_replaced, subtasks=waits, sent=sent, timeout_s=timeout_s)
@@ -123,14 +130,16 @@ def opened_account(notes: Notes) -> OpenAccount | None:
 
 def _mark(headers: dict[str, Any], **message: Any) -> None:
     request = compat.delivered_request()
-    if request is None or "id" not in headers:  # Celery's first message protocol has no id there
+    # Version 1 of Celery's message protocol has no id in the headers.
+    if request is None or "id" not in headers:
         return
     notes, task_id = noted(request) or Notes(), headers["id"]
     parent = notes.parent or read_subtask(getattr(request, SUBTASK, None), request.id)
     if parent is None or headers.get(HEADER) is not None:
         return
     if task_id == request.id and not (notes.body.workflow if notes.parent else notes.replacing):
-        if not notes.parent:  # a retry, perhaps with headers of its own
+        # This is the retry of a subtask. It keeps its mark, even if it was given other headers.
+        if not notes.parent:
             headers[SUBTASK] = encode(parent).decode()
         return
     headers.pop(SUBTASK, None)
@@ -204,13 +213,15 @@ def _one_subtask(headers: dict[str, Any], message: dict[str, Any], behind_once: 
 def _whole_seconds(text: object) -> datetime | None:
     try:
         return datetime.fromisoformat(str(text)).astimezone(UTC).replace(microsecond=0) if text else None
-    except (ValueError, OverflowError):  # the worker that gets the message rejects it
+    # The worker that gets the message will reject it for this value.
+    except (ValueError, OverflowError):
         return None
 
 
 def _next_number(directory: WorkerDirectory, origin: Origin, one: Series) -> Counter | None:
     """Count one more subtask in its series, and return the counter. None if the series is full."""
-    # A series waits for its latest subtask. So a delay that is far longer begins a series of its own.
+    # A series waits for the subtask that is due last. So a subtask with a far longer delay begins a series of
+    # its own.
     delay_s = (one.due - one.began).total_seconds() if one.due and one.began else 0.0
     delay = int(max(delay_s, 0.0) // origin.timeout_s).bit_length()
     kind = one.task, one.queue, one.steps_after, one.behind_once, delay, bool(one.expires)
@@ -244,14 +255,17 @@ def note_replacement(request: Context, *, is_workflow: bool) -> None:
 
 
 def watch_for_return() -> None:
-    """Call this when a subtask stores the state FAILURE, so that other workers pay for no receiver."""
+    """Listen for the end of tasks. Call this only when a subtask stores FAILURE, so other workers pay
+    nothing.
+    """
     signals.task_postrun.connect(_after_return, weak=False, dispatch_uid=__name__)
 
 
 def _after_return(task: Task, state: str, **_: object) -> None:
     """Tell the main process of a subtask that stored FAILURE and then returned, as Superset's reports do.
 
-    Celery passes only a success to it, and that follows this signal.
+    Celery reports such a task to the main process as a success. It does so after this signal, so our news is
+    there first.
     """
     request, directory = task.request, WorkerDirectory.announced()
     failure = notes.body.failure if state == SUCCESS and (notes := noted(request)) else ""

@@ -17,7 +17,7 @@ def time_limit_s(task: Task, request: Context) -> float | None:
 def own_time_limit_s(task: Task, request: Context) -> float:
     """Return the limit that a person has chosen for this task or entry, or 0.
 
-    Newer Celery copies the app's limits into each task and its messages, so only another value is their own.
+    Newer Celery copies the app's limits into each task and message. So only a value that differs counts.
     """
     limits = zip(_limits(task, request), ("task_time_limit", "task_soft_time_limit"), strict=True)
     return (
@@ -36,6 +36,7 @@ def _seconds(limit: object) -> float | None:
     return float(limit) if isinstance(limit, int | float) and 0 < limit <= _SECONDS_MAX else None
 
 
-@lru_cache(maxsize=2)  # Celery's settings are slow to read, and its worker reads these only once, too
+# Celery's settings are slow to read. Celery's worker also reads these two only once.
+@lru_cache(maxsize=2)
 def _setting(app: Celery, name: str) -> object:
     return getattr(app.conf, name)

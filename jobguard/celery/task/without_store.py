@@ -39,7 +39,8 @@ class _UnstoredProgress:
         Position.of(value, done, total)
 
     def last_checkpoint(self) -> None:
-        if (self.delivery.header.n, self.delivery.r) != (1, 0):  # with None, it would repeat all its work
+        # A later attempt or retry may have a checkpoint. If we returned None, it would repeat all its work.
+        if (self.delivery.header.n, self.delivery.r) != (1, 0):
             raise Unavailable(f"{self.delivery} runs without the store, which has its last checkpoint")
 
     def last_success(self) -> datetime | None:
@@ -62,7 +63,10 @@ class RunWithoutStore:
             return body()
 
     def record(self, end: BodyEnd) -> None:
-        """Leave a verdict. Without one, the run continues in another message, which a beat may send."""
+        """Leave the verdict for the main process to send.
+
+        Some endings have no verdict. The run then continues in another message, which a beat may send.
+        """
         process, delivery = self._process, self._delivery
         ended = ending(end, body := notes_of(delivery.request).body)
         if ended.step is ClaimStep.GIVE_BACK:
@@ -77,5 +81,5 @@ class RunWithoutStore:
             step = delivery.ending_without_store(
                 process.keys, ended.verdict, body.skipped or self._why, **more
             )
-            # All runs of a batch have the same nonce.
+            # The name gets a random part, because all runs of a batch have the same nonce.
             process.leave_unsent(f"{delivery.nonce}-unguarded-{secrets.token_hex(4)}", step)

@@ -60,7 +60,8 @@ def _guard_spawned_process(sender: str, **_: object) -> None:
 
 
 def _refuse_eventlet(pool: str) -> None:
-    # A green thread would renew the lease. So a task that waits in C code would lose its claim.
+    # With eventlet, a green thread would renew the lease. A task that waits in C code would block it, and
+    # lose its claim.
     patcher = sys.modules.get("eventlet.patcher")
     if pool == "eventlet" or (patcher and patcher.is_monkey_patched("thread")):
         raise CannotGuard(
@@ -101,8 +102,9 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         app = worker.app
         settings = Settings.from_app(app)
         for job in settings.jobs:
-            policy_of(settings.jobs, job)  # so that a mistake shows now, and not at the first delivery
-        # guard_if_spawned has connected it if another worker's body started this worker.
+            # Read each policy, so that a mistake shows now, and not at the first delivery.
+            policy_of(settings.jobs, job)
+        # `guard_if_spawned` has connected this receiver if a task of another worker has started this worker.
         signals.worker_process_init.disconnect(dispatch_uid=__name__)
         pool = worker.pool_cls.__module__.rpartition(".")[2]
         _refuse_eventlet(pool)
@@ -203,7 +205,8 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
             time.sleep((transport.polling_interval or _BRPOP_S) + _BRPOP_S / 2)
         for request in unstarted:
             # Not `request.reject`, which leaves the work to an event loop that has ended.
-            with suppress(*worker.consumer.connection_errors):  # then the beat resends the run
+            # If the broker is unreachable, the leading beat sends the run again.
+            with suppress(*worker.consumer.connection_errors):
                 request.message.requeue()
 
     def register_with_event_loop(self, worker: Any, hub: Any) -> None:
@@ -213,6 +216,7 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
         maintain = getattr(worker.pool, "maintain_pool", None)
         if maintain is None:
             return
-        if self._timer is not None:  # from an earlier connection to the broker
+        # An earlier connection to the broker may have left a timer.
+        if self._timer is not None:
             self._timer.cancel()
         self._timer = hub.call_repeatedly(_MAINTAIN_S, maintain)

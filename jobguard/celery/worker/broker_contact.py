@@ -20,7 +20,8 @@ from jobguard.system.threads import LOOK_S, Work
 
 logger = get_logger(__name__)
 
-_OVERDUE = 0.6  # of the TTL is left; a lease is renewed at two thirds
+# A lease is renewed when two thirds of its TTL are left. With less than this share left, it is overdue.
+_OVERDUE = 0.6
 
 
 def _ping(previous: Callable[..., dict[str, Any]], state: Any, **arguments: object) -> dict[str, Any]:
@@ -48,7 +49,9 @@ def spared(state: Any, nonces: list[str], stop: list[str], **_: object) -> dict[
     """
     shared: Shared = getattr(state.app, SPARED)
     running, unsent = _running(shared), shared.directory.unsent()
-    if nonces:  # the beat that asks has the store, and may have joined since the election was read
+    # The beat that asks can reach the store, and may have joined after we read the election. So forget the
+    # promises.
+    if nonces:
         shared.events.append(Beats())
     for nonce in running.intersection(stop):
         shared.directory.ask_to_stop(nonce)
@@ -89,7 +92,8 @@ def _listen(app: Celery, shared: Shared) -> None:
     """Answer our commands in a worker that is shutting down. Celery stops before the last task has ended."""
     mailbox = app.control.mailbox
     node = mailbox.Node(shared.name, state=SimpleNamespace(app=app), handlers=Panel.data)
-    queue = mailbox.get_queue(f"{shared.name}.stopping")  # the worker's successor may have the same name
+    # The queue has a name of its own, because the worker's successor may have the same name.
+    queue = mailbox.get_queue(f"{shared.name}.stopping")
 
     def answer(body: dict[str, Any], message: Any) -> None:
         if body.get("method") in (SPARED, PROMISE) or CLOCK in (body.get("arguments") or ()):

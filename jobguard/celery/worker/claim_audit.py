@@ -17,7 +17,8 @@ from jobguard.runs.restore import is_from_backup
 
 logger = get_logger(__name__)
 
-Claims = dict[bytes, tuple[int, Active]]  # by key, with their tokens
+# This has the token and the record of each claim, by its key.
+Claims = dict[bytes, tuple[int, Active]]
 
 
 def regain_claims(shared: Shared, lease: int) -> None:
@@ -42,7 +43,8 @@ def regain_claims(shared: Shared, lease: int) -> None:
 
 
 def compare_claims(shared: Shared, lease: int) -> list[ActivityReport]:
-    """Free claims that no process reports. Return the bodies that were asked to stop, as theirs are gone.
+    """Free the claims that no process reports, and stop the bodies whose claims are gone. Returns those
+    bodies.
 
     Call `regain_claims` for a new lease first, so that spared bodies have their claims on it.
 
@@ -96,7 +98,8 @@ def _stop_bodies_without_claim(
         missing -= {decode(kv.value, Active).nonce for kv in active if kv.lease == lease}
         places = shared.client.prefix(shared.keys.prefix("locks"), keys_only=True).kvs
         missing -= {kv.key.rpartition(b"/")[2].decode() for kv in places}
-        missing &= {report.nonce for report in shared.reports() if report.has_body}  # not ended since
+        # A body that has ended meanwhile needs no claim any more.
+        missing &= {report.nonce for report in shared.reports() if report.has_body}
     # If the lease has expired meanwhile, all its claims are missing. Spared bodies get theirs back.
     if missing and shared.client.time_to_live(lease).TTL < 0:
         missing -= {report.nonce for report in reports if report.sparing != NOT_SPARED}
@@ -113,7 +116,8 @@ def _free_abandoned(shared: Shared, claims: Claims, places: dict[bytes, str]) ->
     # that is in no report was abandoned or has just ended. If it has ended, freeing it changes nothing,
     # because the store rejects its token.
     known = {report.nonce for report in shared.reports()}
-    known |= {name.partition("-")[0] for name in shared.directory.unsent()}  # a batch leaves several
+    # A batch leaves several transactions, whose names are its nonce with a suffix.
+    known |= {name.partition("-")[0] for name in shared.directory.unsent()}
     for key, (token, active) in claims.items():
         if active.nonce not in known:
             reason = "no process of its worker runs it"

@@ -28,20 +28,24 @@ from jobguard.system.clock import boottime
 
 logger = get_logger(__name__)
 
-_ROUND_S = 300.0  # an ended claim stays in the journal for at least one round
-_FILES_MAX = 500  # with more, a round ends early
+# An ended claim stays in the journal for at least one round. A round ends early if the journal has more than
+# _FILES_MAX files.
+_ROUND_S = 300.0
+_FILES_MAX = 500
 _JOINS_MAX = 100
-# A full disk must not fill the log, too.
+# A lost journal is begun again no more often than this, so that a full disk does not also fill the log.
 _RENEW_S = 60.0
 _ANSWER_S = 1.0
-_REPLAYED_FOR = timedelta(minutes=10)  # after a failover; the store keeps each report for as long
+# Journals are replayed for this long after a failover. The store keeps each worker's report just as long.
+_REPLAYED_FOR = timedelta(minutes=10)
 
 
 class ClaimReplay:
     def __init__(self, shared: Shared) -> None:
         self._shared, self._coverage = shared, Coverage()
         self._failover: Failover | None = None
-        self._round: tuple[float, int, list[str]] = (time.monotonic(), 0, [])  # its start, revision, files
+        # This has the round's start, the store's revision then, and the files of the claims that had ended.
+        self._round: tuple[float, int, list[str]] = (time.monotonic(), 0, [])
         self._renew_at = 0.0
         self.journal: ClaimJournal | None = None
         try:
@@ -56,7 +60,9 @@ class ClaimReplay:
     # --- on ordinary days ---
 
     def join(self, lease: int) -> None:
-        """Have a new lease counted, before any run is claimed on it."""
+        """Count a new lease in the store and in the journal. Call this before any run is claimed on that
+        lease.
+        """
         key = self._shared.keys.joins()
         answer = self._shared.client.txn_until_known(success=(put_op(key, b'{"v":1}'), get_op(key)))
         join = Join(cluster_name(answer.cluster_id), int(lease), int(kvs(answer, 1)[0].version))
@@ -111,7 +117,7 @@ class ClaimReplay:
                 self.journal.cover(coverage)
 
     def close(self) -> None:
-        """Remove the journal, unless the store is unreachable, so that a failover may be under way."""
+        """Remove the journal. It stays if the store is unreachable, because a failover may be under way."""
         if self.journal and self._shared.lease.answer_due_at > boottime() - _ANSWER_S:
             # Without this journal, those of earlier workers would seem to have all claims of this host.
             for each in (*self.journal.of_dead_workers(), self.journal):
@@ -149,7 +155,8 @@ class ClaimReplay:
         for entry in journal.entries():
             if failover.has_lost(entry) or keys.running(entry.run.occurrence) in begun:
                 self._write_claim(failover, entry, leases.get(entry.attempt.nonce, 0))
-                # Read only now. The body may have ended meanwhile, and the store has rejected its outcome.
+                # Read the ending only now, because the body may have ended meanwhile. The store has rejected
+                # that outcome if the claim was still missing.
                 if ending := journal.ending(entry):
                     step = wire.decode(ending, wire.TxnRequest)
                     client.txn_until_known(step.compare, step.success, step.failure)

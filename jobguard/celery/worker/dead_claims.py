@@ -22,7 +22,8 @@ def free_claim(
 ) -> tuple[Death, Delivery]:
     """Free the claim of a dead pool process, if it has one. `report` is the last report of that process.
 
-    Returns when the process died, and the delivery with what the run's record says about it.
+    Returns the moment at which the process died, and the delivery. That has `own_call` set if the run's
+    record has.
     """
     keys, run, at = shared.keys, delivery.occurrence, (delivery.header.n, delivery.r)
     if ending is Verdict.LOST and report.activity is Activity.CLAIMING:
@@ -47,7 +48,8 @@ def free_claim(
             late = report.sparing.keeps_claim
             shared.send(finish(attempt=held.as_attempt(), counts_late=True) if late else finish())
     elif opened and standing in (Standing.OPEN, Standing.EARLY):
-        if opened.record.own_call:  # the header of an old worker's retry does not say so
+        # If a worker of an older version has sent this retry, only the record says `own_call`.
+        if opened.record.own_call:
             return Death.BEFORE_BODY, delivery.with_header(own_call=True)
         # If it had a body, that ran without the store, and a beat sends the run again.
         return Death.NOT_NEEDED if report.has_body else Death.BEFORE_BODY, delivery
@@ -58,7 +60,10 @@ def free_claim(
 
 
 def lose_unstarted(shared: Shared, header: Header, attempt: Attempt) -> float | None:
-    """Claim a retry that no process can begin, and give it up as lost. Repeated if it is too early."""
+    """Claim a retry that no process can begin, and give it up as lost.
+
+    Returns the seconds until the next try if the retry cannot be claimed yet.
+    """
     keys, run, lease = shared.keys, header.occurrence, shared.lease.id
     if not lease:
         return AGAIN_S

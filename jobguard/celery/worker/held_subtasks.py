@@ -17,9 +17,8 @@ from jobguard.celery.compat import Request
 from jobguard.runs.records.subtasks import Holding, Origin, Subtask
 
 T = TypeVar("T")
-_Held = tuple[
-    ref[Request], Subtask
-]  # Celery drops a request when it has ended, or has gone back to the broker
+# The reference is weak, because Celery drops a request when it has ended, or has gone back to the broker.
+_Held = tuple[ref[Request], Subtask]
 
 
 class HeldSubtasks:
@@ -45,7 +44,9 @@ class HeldSubtasks:
         self._has_stopped = True
 
     def changes(self) -> Iterator[tuple[Origin, Holding | None]]:
-        """Yield what the worker holds of each run for which that has changed since the last call."""
+        """Yield each run whose subtasks on this worker have changed since the last call, with what it holds
+        now.
+        """
         before, self._reported = self._reported, self._holdings()
         for origin in before | self._reported:
             if before.get(origin) != self._reported.get(origin):
@@ -62,7 +63,7 @@ class HeldSubtasks:
         for _, subtask in self._running:
             running[subtask.origin].append(subtask)
         for origin, unstarted in list(self._unstarted.items()):
-            # One request is enough. A worker may hold a million, if they have an ETA.
+            # It is enough to find one unstarted request. A worker may hold a million, if they have an ETA.
             while unstarted and (self._has_stopped or not _is_unstarted(unstarted[0])):
                 unstarted.popleft()
             if not unstarted and origin not in running:

@@ -35,7 +35,7 @@ _KEEP_S = 0.25
 
 
 class LeaseKeeper:
-    """`have_lease` runs in the background thread, and the rest in a `thread` of its own."""
+    """Keeps the worker's lease. `have_lease` runs in the background thread, and the rest in `thread`."""
 
     def __init__(
         self, shared: Shared, entry: WorkerEntry, replay: ClaimReplay | None, *, has_remote_control: bool
@@ -44,9 +44,12 @@ class LeaseKeeper:
         self._published: Session | None = None
         self._lease_file = shared.directory.lease_file()
         self._spared = SparedTime(has_remote_control)
-        self._kill_at: dict[int, float] = {}  # by lease: when no body may run under it any more
-        self._logged: set[str] = set()  # nonces of bodies that cannot be stopped
-        self._no_lease: set[str] = set()  # the reasons that were logged since there was a lease
+        # For each lease, this is the time from which no body may run under it.
+        self._kill_at: dict[int, float] = {}
+        # These keep the log from repeating itself: the nonces of bodies that cannot be stopped, and the
+        # reasons why there is no lease.
+        self._logged: set[str] = set()
+        self._no_lease: set[str] = set()
         self.stopping = threading.Event()
         self.thread = native_thread(self._keep, "jobguard-keeper", self.stopping.set)
 
@@ -93,15 +96,18 @@ class LeaseKeeper:
         now = WorkerLease(answer_due_at=min(self._shared.lease.answer_due_at, boottime()))
         if session is not None:
             deadline, ttl = session.deadline, session.ttl
-            held = WorkerLease(session.lease_id, deadline, ttl, deadline - ttl * 2 / 3)  # as Session renews
-            if session.state is not State.LOST:  # read last, because a lost session has no valid end
+            # Session renews the lease when two thirds of its TTL are left, so the next answer is due then.
+            held = WorkerLease(session.lease_id, deadline, ttl, deadline - ttl * 2 / 3)
+            # Read the state last, because the deadline of a lost session is not valid.
+            if session.state is not State.LOST:
                 now = held
         while self._shared.events:
             self._spared = self._spared.after(self._shared.events.popleft())
         before, self._published = self._published, session
         failed_over = bool(self._replay and before and before.why_lost == REPLACED)
         now = self._spared.added_to(now, self._shared.lease, boottime(), failed_over=failed_over)
-        now = self._with_lock_lease(now)  # after the events, because it may have ended before `Regained`
+        # Read the lock lease after the events, because it may have ended before a `Regained` among them.
+        now = self._with_lock_lease(now)
         if now == self._shared.lease:
             return
         gone = self._shared.lease
@@ -132,7 +138,9 @@ class LeaseKeeper:
                 return report.lease in late
             return moment >= shared.lease.for_body(report.lease, ttl, report.sparing).kill_at
 
-        if not late and moment < shared.lease.for_body(0, ttl, Sparing(Rival.CALL)).kill_at:  # the earliest
+        # No spared body is killed earlier than one whose rival is CALL. So mostly the reports need not be
+        # read.
+        if not late and moment < shared.lease.for_body(0, ttl, Sparing(Rival.CALL)).kill_at:
             return
         for pid, report in shared.directory.reports().items():
             if report.activity is Activity.STOPPABLE and is_late(report) and is_running(pid):
@@ -143,7 +151,10 @@ class LeaseKeeper:
         self._kill_at = {lease: at for lease, at in self._kill_at.items() if at > moment - 60}
 
     def log_unstoppable(self, reports: Iterable[ActivityReport], problem: str, counts: bool = False) -> None:
-        """Log each body once. With `counts`, the outcome of a spared body is still recorded."""
+        """Log, once for each, the bodies in the main process that should stop and cannot be stopped.
+
+        `counts` says that the outcome of a spared body will still be recorded.
+        """
         found = [report for report in reports if report.has_body and not report.incarnation]
         for report in found:
             if report.nonce not in self._logged:

@@ -20,8 +20,11 @@ logger = get_logger(__name__)
 class LockLeaseKeeper:
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
-        self._stored: tuple[LockLease, int] | None = None  # with the worker's lease; None if that is unsure
-        self.is_wanted = False  # the worker has tasks with a `jobguard` option, and remote control
+        # This is what the store has, with the worker's lease to which it is tied. It is None if we are not
+        # sure.
+        self._stored: tuple[LockLease, int] | None = None
+        # A worker wants a lock lease if it has tasks with a `jobguard` option, and has remote control.
+        self.is_wanted = False
 
     def keep(self, lease: int, beats: frozenset[str]) -> None:
         """Have a lock lease that is tied to the worker's `lease`, and that only these `beats` revoke."""
@@ -40,7 +43,8 @@ class LockLeaseKeeper:
                 shared.locks_go_with, self._stored = 0, None
                 shared.lock_session = Session(shared.client, lock_leases.TTLS * shared.ttl)
                 self._bind(shared.lock_session, record, lease, is_new=True)
-        except ServerError as error:  # such as a full store, or a lease that has just ended
+        # The store may be full, or the lease may just have ended.
+        except ServerError as error:
             logger.info("jobguard: locks end with the worker's lease for now: %s", error)
             if shared.lock_session:
                 shared.lock_session.abandon()

@@ -44,14 +44,17 @@ class MainProcess:
 
     def __init__(self, shared: Shared, worker: Worker) -> None:
         self.shared, self._pid = shared, os.getpid()
-        self._regained_on = 0  # the lease that has the claims of all spared bodies
+        # This is the lease that has the claims of all spared bodies.
+        self._regained_on = 0
         self.outbox, self.unclaimed_runs = WorkerOutbox(shared), UnclaimedRuns(shared)
         self.entry = WorkerEntry(shared, worker, self.unclaimed_runs)
         self.replay = ClaimReplay(shared) if shared.client.endpoints.kind.may_lose_writes else None
         self.keeper = LeaseKeeper(shared, self.entry, self.replay, has_remote_control=bool(worker.answers))
         self.lock_lease = LockLeaseKeeper(shared)
         self.reaper = Reaper(shared, self.outbox, self.unclaimed_runs)
-        self.broker_calls = BackgroundWork("broker")  # needed just when the calls to the store hang
+        # Calls to the broker have their own thread, because they are needed just when calls to the store
+        # hang.
+        self.broker_calls = BackgroundWork("broker")
         self.subtasks = SubtaskReports(shared, worker)
         self._stack_requests = StackRequests(shared.client, partial(stack_of, shared.directory))
 
@@ -94,7 +97,10 @@ class MainProcess:
         return self.shared.settings.session_ttl / 3
 
     def _prepare_for_outage(self, lease: int) -> None:
-        """Note the store's clock, and the beats. If two beats have the same name, no promise counts."""
+        """Note the store's clock, and which beats must promise to start no rerun during an outage.
+
+        If two beats have the same name, their promises cannot be told apart, so none counts.
+        """
         shared = self.shared
         shared.clock_offset = shared.client.clock_offset()
         candidates = shared.client.prefix(shared.keys.prefix("elections", "beat")).kvs

@@ -39,7 +39,8 @@ class OtherBeatMessages:
         self._shared = shared
         self._latest: dict[tuple[str, str], BeatMessage] = {}
         self._written: tuple[int, tuple[BeatMessage, ...]] = (0, ())
-        self._marked: dict[BeatMessage, BeatMessage] = {}  # each once, because the beats may restart later
+        # Each message is marked as `alone` or not only once, because the beats may restart later.
+        self._marked: dict[BeatMessage, BeatMessage] = {}
 
     def listen(self) -> None:
         """Note each message that this worker receives from now on. Only one object in a process can do so."""
@@ -50,7 +51,8 @@ class OtherBeatMessages:
         headers = request.request_dict
         if not headers.get(BEAT_HEADER) or HEADER in headers or headers.get("retries"):
             return
-        args, kwargs, _embedded = request.message.payload  # Celery has decoded it already
+        # Celery has decoded the payload already, so this costs nothing.
+        args, kwargs, _embedded = request.message.payload
         message = BeatMessage(
             task=request.name,
             call=call_digest(args, kwargs),
@@ -58,7 +60,8 @@ class OtherBeatMessages:
             at=datetime.now(UTC),
         )
         key = message.task, message.call
-        self._latest.pop(key, None)  # so that the new one comes last, and the oldest goes first
+        # Remove the old message, so that the new one comes last in the dict, and is dropped last.
+        self._latest.pop(key, None)
         if len(self._latest) >= _KEPT_MAX:
             del self._latest[next(iter(self._latest))]
         self._latest[key] = message

@@ -19,15 +19,19 @@ from jobguard.system.threads import LOOK_S
 logger = get_logger(__name__)
 
 REJECTED_S = 1.0
-_EXHAUSTED = 8  # the gRPC code of a full store, which may have room again later
+# This is the gRPC code of a full store, which may have room again later.
+_EXHAUSTED = 8
 
 
 class WorkerOutbox:
-    """Its methods run in the background thread, and return the seconds until their next call."""
+    """Sends what pool processes have left. The background thread calls each method again after the seconds it
+    returns.
+    """
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
-        self._kept: set[str] = set()  # nonces of transactions that the store may accept later
+        # These are the nonces of rejected transactions that the store may accept later.
+        self._kept: set[str] = set()
         # A new rejected delivery takes the place of the oldest.
         self._slots = (shared.keys.refusal(shared.name, n) for n in itertools.cycle(range(REJECTED_MAX)))
 
@@ -40,7 +44,8 @@ class WorkerOutbox:
             try:
                 self._shared.client.txn_until_known(step.compare, step.success, step.failure)
             except ServerError as error:
-                if error.code == _EXHAUSTED or isinstance(error, NotPermitted):  # an operator can fix both
+                # An operator can fix both errors, so the transaction is kept.
+                if error.code == _EXHAUSTED or isinstance(error, NotPermitted):
                     if nonce not in self._kept:
                         why = "is full" if error.code == _EXHAUSTED else "refuses this worker's login"
                         logger.error(

@@ -25,23 +25,28 @@ if TYPE_CHECKING:
     from jobguard.postgres.login import Login
 
 TRY_AGAIN_S = 5.0
-_WAIT_S = 0.2  # at a time, because the same thread keeps the worker's lease
+# Wait for a login only this long at a time, because the same thread keeps the worker's lease.
+_WAIT_S = 0.2
 _ASK_S = 1.0
 
 
 class PoolLogins:
-    """`check` runs in the background thread of the worker's main process."""
+    """Finds out whether the database accepts new logins. `check` runs in the main process's background
+    thread.
+    """
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
         self._is_in_doubt = False
         self._login: Login | None = None
         self._refused_since: datetime | None = None
-        self._written: tuple[int, RefusedLogin] | None = None  # with its lease
+        self._written: tuple[int, RefusedLogin] | None = None
         self._may_be_stored = False
 
     def check(self) -> float | None:
-        """Try a login if that is in doubt. Return the seconds until the next call, if one is needed."""
+        """Try a login if a pool process got no answer. Return the seconds until the next call, or None for
+        never.
+        """
         shared = self._shared
         if not shared.client.endpoints.kind.may_refuse_new_logins:
             return None
@@ -62,7 +67,8 @@ class PoolLogins:
                 self._end()
             else:
                 self._refused(reason)
-        except JobguardError:  # our own connection has failed too, and that is another problem
+        # Our own connection has failed too. That is an outage, and not a refused login.
+        except JobguardError:
             self._refused_since = None
         return TRY_AGAIN_S
 
@@ -72,7 +78,7 @@ class PoolLogins:
         return node.endpoint.begin_login(node.login.credentials() if node.login else None)
 
     def _refused(self, reason: str) -> None:
-        """Store the second refusal in a row. A single one may have met the end of an outage."""
+        """Store a refusal if it is the second in a row. A single one may come from the end of an outage."""
         shared, lease = self._shared, self._shared.lease.id
         if self._refused_since is None:
             shared.client.txn(timeout=_ASK_S)

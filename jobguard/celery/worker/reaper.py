@@ -41,7 +41,8 @@ _EXIT_TIMEOUT_S = 2.0
 _EXIT_PAUSE_S = 0.01
 _STOP_PAUSE_S = 0.02
 
-Found = tuple[Death, Delivery] | None  # None if the store has not answered, or if the task was not scheduled
+# This is None if the store has not answered, or if the task was not a scheduled run.
+Found = tuple[Death, Delivery] | None
 Callback = Callable[[Found], None]
 
 
@@ -53,9 +54,11 @@ class Reaper:
         self.in_loop: Callable[[Callable[[], None]], None] = lambda call: call()
         self._seen_dead: set[int] = set()
         self._loop_went_round = True
-        self._reaping: list[int | None] = []  # a process id for each delivery that is not settled yet
-        self._pending: list[Callback] = []  # calls of `then` for these deliveries
-        self._reaped: deque[tuple[Callback, Found]] = deque()  # Celery's part, to be called in the event loop
+        # For each delivery that is not settled yet, `_reaping` has its process id, and `_pending` its
+        # callback. `_reaped` has the callbacks that are ready for the event loop.
+        self._reaping: list[int | None] = []
+        self._pending: list[Callback] = []
+        self._reaped: deque[tuple[Callback, Found]] = deque()
 
     def process_ended(
         self,
@@ -88,8 +91,10 @@ class Reaper:
             nonlocal to_end
             if to_end is not None:
                 if not end_process_group(to_end):
-                    return AGAIN_S  # this thread also gets the worker its lease
-                to_end = None  # only once, because the system may soon give its id to another process
+                    # Do not wait longer here, because this thread also gets the worker its lease.
+                    return AGAIN_S
+                # End the process only once, because the system may soon give its id to another one.
+                to_end = None
             found: Found = None
             try:
                 found = self._reap(pid, delivery, ending, reason)
@@ -129,9 +134,11 @@ class Reaper:
         while self._reaping and boottime() < until:
             time.sleep(_STOP_PAUSE_S)
         self._shared.background.stop(timeout_s)
-        while self._pending:  # the store is unreachable, and callers need not wait for it
+        # The store has not answered for these, and their callers should not wait for it.
+        while self._pending:
             self._pending.pop()(None)
-        self._call_reaped()  # the event loop, which would call them, may have ended
+        # The event loop would make these calls, but it may have ended.
+        self._call_reaped()
 
     def _reap(self, pid: int | None, delivery: Delivery | None, ending: Verdict, reason: str) -> Found:
         shared, report = self._shared, self._clean_up_after(pid)
@@ -143,7 +150,8 @@ class Reaper:
         death, delivery = free_claim(shared, delivery, report, ending, reason)
         logger.warning("%s: its process, %s pid %s, has ended: %s", delivery, HOST, pid or "unknown", reason)
         if death is Death.BEFORE_BODY and delivery.task.name in self._unclaimed_runs.tasks:
-            self._unclaimed_runs.check(delivery)  # its process does not report when such a body begins
+            # This task bypasses the guard, so its body may have begun without a report.
+            self._unclaimed_runs.check(delivery)
             death = Death.OTHERWISE
         return death, delivery
 
@@ -151,7 +159,8 @@ class Reaper:
         """Free the lock that a dead pool process's task held, and return the process's last report."""
         shared = self._shared
         report = None if pid is None else shared.directory.reports().get(pid)
-        self._outbox.send_unsent()  # first, because a run whose outcome the process left behind is not lost
+        # Send these first, because a run is not lost if the process has left its outcome behind.
+        self._outbox.send_unsent()
         if report is not None and (lease := self._delete_incarnation(report)):
             free_places(shared, lease, report.nonce)
         return report or ActivityReport("none", Activity.NOTHING, "", 0)
@@ -159,15 +168,17 @@ class Reaper:
     def _delete_incarnation(self, report: ActivityReport) -> int:
         """Delete a process's key from the store, which then rejects its claims. Returns the key's lease."""
         shared = self._shared
-        if lease := report.lease or shared.lease.id:  # between deliveries, a process reports no lease
+        # Between two deliveries, a process reports no lease.
+        if lease := report.lease or shared.lease.id:
             shared.client.txn_until_known(success=(delete_op(shared.keys.child(lease, report.incarnation)),))
         return lease
 
     def forget_dead_processes(self) -> None:
         # Celery's event loop tells us how a delivery ended, even if its process has died since. We need the
         # process's files then, and perhaps twice: a task may end just as its time limit strikes, and the
-        # process takes another one before it is killed. So forget a process only if the previous call found
-        # it dead as well, and the loop has gone round since. It is blocked while it waits for a broker.
+        # process takes another task before it is killed. So forget a process only if the previous call found
+        # it dead as well, and the loop has gone round since. That can take long, because the loop is blocked
+        # while it waits for a broker.
         went_round, self._loop_went_round = self._loop_went_round, False
         if went_round:
             self.in_loop(self._note_round)
@@ -198,13 +209,15 @@ def end_process_group(pid: int) -> bool:
     until = time.monotonic() + _EXIT_TIMEOUT_S
     while is_running(pid):
         if time.monotonic() >= until + _EXIT_TIMEOUT_S / 2:
-            kill_group(pid)  # in case this process was suspended until now
+            # Kill once more, in case we were suspended and have missed the kill below.
+            kill_group(pid)
             return False
         if time.monotonic() >= until:
             kill_group(pid)
         time.sleep(_EXIT_PAUSE_S)
     with suppress(ProcessLookupError, PermissionError):
-        os.killpg(pid, signal.SIGKILL)  # a group outlives its leader
+        # A process group outlives its leader, so kill the rest of it.
+        os.killpg(pid, signal.SIGKILL)
     return True
 
 

@@ -37,13 +37,14 @@ lost. The key is the request's `id()`.
 
 messages_taken: Counter[tuple[str, int]] = Counter()
 """Messages of any kind, by routing key and priority. Beats learn from it how far a queue has advanced."""
-_KEYS_MAX = 100  # a queue of a topic exchange may get a routing key for each customer
+# The keys are limited, because a queue of a topic exchange may get a routing key for each customer.
+_KEYS_MAX = 100
 
 
 def count_message(request: Request) -> None:
     how = request.request_dict.get("delivery_info") or {}
     key = str(how.get("routing_key")), priority_number(how.get("priority"))
-    # A redelivered message goes ahead of those that wait.
+    # A redelivered message is not counted, because it goes ahead of those that wait.
     if not how.get("redelivered") and (key in messages_taken or len(messages_taken) < _KEYS_MAX):
         messages_taken[key] += 1
 
@@ -66,8 +67,8 @@ def received(state: Any, ids: list[str], tasks: list[str], **_: object) -> dict[
     Beats ask only about runs that are not claimed. So a message whose process hangs is left out, and the
     leading beat sends it again.
 
-    Also returns `counts`, and which of `tasks` are unknown here, so Celery throws their messages away. Beats
-    of 0.2.0 need to know which have a rate limit.
+    The answer also has `counts`, and those `tasks` that this worker does not know, whose messages Celery
+    throws away. For beats of 0.2.0, it lists the tasks that have a rate limit, too.
     """
     wanted = set(ids)
     asked = [request for request in held_requests() if request.id in wanted]
@@ -81,16 +82,20 @@ def received(state: Any, ids: list[str], tasks: list[str], **_: object) -> dict[
 
 
 def _has_ended(request: Request) -> bool:
-    # A request that waits is not acknowledged yet. One that runs is in Celery's list of requests.
-    # A request and its timer refer to each other. If the worker drops it with the connection to the broker,
-    # it stays in memory until Python looks for such circles, which may take hours in a quiet worker.
+    # A request has ended if it is in none of Celery's lists, and was acknowledged or had a timer. The timer
+    # matters because it and its request refer to each other. If the worker drops such a request with the
+    # connection to the broker, it stays in memory until Python collects cycles, which may take hours in a
+    # quiet worker.
     return (request.acknowledged or compat.has_timer(request)) and not _is_listed(request)
 
 
 def _is_listed(request: Request) -> bool:
-    # Not by its id: a retry has the same one, and may arrive before the delivery that asked for it has ended.
-    scheduled = getattr(worker_state, "scheduled_requests", ())  # since Celery 5.7
-    # In the order in which a request passes through them, because another thread may move it meanwhile.
+    # Look for the object and not its id. A retry has the same id, and may arrive before the delivery that
+    # asked for it has ended.
+    # Celery has this list since 5.7.
+    scheduled = getattr(worker_state, "scheduled_requests", ())
+    # Search the lists in the order in which a request passes through them, because another thread may move it
+    # meanwhile.
     lists = scheduled, worker_state.reserved_requests, worker_state.active_requests
     return any(request in each for each in lists)
 
@@ -103,7 +108,8 @@ SERVES = "jobguard_serves"
 Beats use it to ask workers that their store does not list. Such a worker may be another project's, and know
 no command of ours.
 """
-_CARRIER = "celery.backend_cleanup"  # every worker has this task
+# The attribute is set on this task, because every worker has it.
+_CARRIER = "celery.backend_cleanup"
 _LOGIN = re.compile(r"(?<=//)[^/@]*@")
 
 
@@ -111,12 +117,14 @@ class Serves(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The store and the namespace that a worker uses, as reported to beats.
 
     Beats of other versions read it, so fields may be added, but never renamed or removed.
+
+    `identity` is None until a beat has written it. `cluster` is the store's cluster, as records name it.
     """
 
     namespace: str
     endpoints: tuple[str, ...]
-    identity: Identity | None = None  # None until a beat has written it
-    cluster: str = ""  # the store's, as records name it
+    identity: Identity | None = None
+    cluster: str = ""
 
 
 build_decoders(Serves)

@@ -51,23 +51,30 @@ from jobguard.system.threads import AGAIN_S
 logger = get_logger(__name__)
 
 _HANGS_S = 60.0
-"""After so long, a process that has a message and has not claimed its run probably hangs."""
+"""After this time, a process that has a message and has not claimed its run probably hangs."""
 _LATE_S = 0.5
-"""How exactly the store's time is known. It is less than DEADLINE_GRACE, because an overloaded worker hands
-its pool only messages that are just this late, and those must still be in time for their claims."""
+"""A message is dropped when it is this late, which allows for the error in the store's time. It is less than
+DEADLINE_GRACE, because an overloaded worker gives its pool only messages that are almost this late, and their
+claims must still be in time.
+"""
 _LATE_IN_A_ROW, _late_messages = 50, itertools.count(1)
-"""After each message that is dropped so, Celery takes the next one by recursion. So some go to the pool."""
+"""After a dropped message, Celery takes the next by recursion. So every 50th late one goes to the pool."""
 _UNSTARTED = (Death.BEFORE_BODY, Death.NOT_NEEDED)
 _PROCESS_IS_GONE = (WorkerLostError, Terminated, TimeLimitExceeded, SystemExit, KeyboardInterrupt)
 
 
 class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
-    """Mixed into a task's Request class, to tell the main process how deliveries of scheduled runs end."""
+    """Mixed into a task's Request class, to tell the main process how deliveries of scheduled runs end.
+
+    `_goes_back` is set when Celery returns the message to the broker. `_hangs` is None until it is decided
+    whether its process hangs. `_future` is from the pool `threads`, which is given messages before a thread
+    is free.
+    """
 
     _main: MainProcess
-    _goes_back = False  # Celery returns the message to the broker
-    _hangs: bool | None = None  # whether its process hangs, once that is decided
-    _future: object = None  # of the pool `threads`, which is given messages before a thread is free
+    _goes_back = False
+    _hangs: bool | None = None
+    _future: object = None
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -111,13 +118,14 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
     def drop_if_late(self) -> None:
         """Raise TaskRevokedError if this is the first message of a run whose deadline has passed.
 
-        To find that out in the store may cost as much as to run the task. A worker that has fallen behind
-        would then do nothing else. The leading beat gives the run its verdict, and notifies its callers.
+        Asking the store about the deadline may cost as much as running the task, so a worker that has fallen
+        behind would never catch up. The leading beat gives the run its verdict, and notifies its callers.
         """
         header, offset = read_header(self.request_dict[HEADER]), self._main.shared.clock_offset
         if header is None or offset is None or not 0 < header.deadline < time.time() + offset - _LATE_S:
             return
-        if send_locks.library_of(self.task):  # a pool process frees its lock, because that may block
+        # A library's lock must be freed, which may block. So leave this message to a pool process.
+        if send_locks.library_of(self.task):
             return
         delivery = Delivery(self.task, context_of(self), header, header.occurrence)
         message, is_ours = delivery.message, header.ns == self._main.shared.keys.namespace
@@ -144,7 +152,8 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
         if isinstance(exc, Dropped):
             self._announce(exc)
         if return_ok or not isinstance(exc, _PROCESS_IS_GONE):
-            return proceed()  # the body raised it, perhaps about another process
+            # The process lives. The body raised this error, perhaps about another process.
+            return proceed()
         delivery = Delivery.of(self.task, context_of(self))
         reason = f"{type(exc).__name__}: {exc}".rstrip(".")
         if why := self._main.shared.directory.why_killed(self.worker_pid):
@@ -178,7 +187,8 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
 
     def _announce(self, dropped: Dropped) -> None:
         self.send_event(**dropped.event)
-        if isinstance(dropped, Revoked):  # or the application's own record of the task would wait forever
+        # Without this signal, the application's own record of the task would stay open forever.
+        if isinstance(dropped, Revoked):
             how = {"terminated": False, "signum": None, "expired": False, "by_jobguard": True}
             signals.task_revoked.send(self.task, request=context_of(self), **how)
 
@@ -188,7 +198,8 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
         With jobguard, such a run counts as lost, so the policy `on_lost` says how often it is repeated.
         """
         acknowledges = getattr(self.task, "acks_on_timeout", None)
-        if acknowledges is None:  # before Celery 5.7
+        # Celery has this option only since 5.7.
+        if acknowledges is None:
             acknowledges = self.task.acks_on_failure_or_timeout
         return self.task.acks_late and not acknowledges
 
@@ -273,7 +284,8 @@ def _noticing_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
             error = _unwrapped(value.exception) if failed else None
             comes_again = isinstance(error, Reject) and error.requeue
             if not comes_again and not isinstance(error, _PROCESS_IS_GONE):
-                if not isinstance(error, Dropped):  # which only the guard raises
+                # Only the guard raises Dropped, so such a delivery has not bypassed it.
+                if not isinstance(error, Dropped):
                     self._main.unclaimed_runs.ended(self, retried=isinstance(error, Retry))
                 # Its retry has the same id, so Celery's list of requests cannot show that this one has ended.
                 remote_control.requests_received.pop(id(self), None)
@@ -318,7 +330,8 @@ def on_revoked(
         return
     why = "its message expired" if expired else "its task was revoked"
     verdict, reason = Verdict.EXPIRED, f"{why} before a worker started it"
-    if terminated and any(each.runs_without_store for each in shared.reports()):  # it may have begun
+    # The body may have begun without the store, and so without a claim.
+    if terminated and any(each.runs_without_store for each in shared.reports()):
         verdict, reason = Verdict.FAILED, "terminated by a revoke"
     done = delivery.done_without_claim(verdict, reason, nonce=f"{request.id}-expired")
     shared.background.add(partial(_settle, shared, delivery, done))
@@ -333,6 +346,7 @@ def _settle(shared: Shared, delivery: Delivery, done: Done) -> float | None:
     retry = opened.record if opened and r else None
     at = claims.retry_to_settle(opened, n, r)
     step = claims.settle(keys, run, n, at, done, identity=delivery.header.identity, unanswered=retry)
-    if opened is None and delivery.header.without_store:  # or the beat would plan it later, and send it again
+    # Record the run although it is not planned. Otherwise a beat would plan it later, and send it again.
+    if opened is None and delivery.header.without_store:
         step = claims.record_without_claim(keys, run, n, r, done, identity=delivery.header.identity)
     return None if shared.send(step) or not waits else AGAIN_S

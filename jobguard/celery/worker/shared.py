@@ -24,17 +24,28 @@ class Shared:
         name: str,
         reports_here: Callable[[], list[ActivityReport]] = list,
     ) -> None:
+        """The state that the threads of a worker's main process share.
+
+        `name` is Celery's name for the worker. `reports_here` lists the bodies that run in the main process
+        itself, in pools without processes. `clock_offset` is a copy of the client's, for code that must not
+        ask the store.
+
+        The background thread sets `session` and `lock_session`, which are None until their first leases. The
+        lock lease is tied to the worker's lease `locks_go_with`. If that is 0, new calls do not use it: see
+        runs/lock_leases.py. The keeper's thread sets `lease` to what the pool processes know, and takes the
+        `events`, to which any thread may append.
+        """
         self.settings, self.directory, self.keys = settings, directory, Keys(settings.namespace)
-        self.name = name  # Celery's name for the worker
-        self.reports_here = reports_here  # of bodies in the main process itself, in pools without processes
+        self.name = name
+        self.reports_here = reports_here
         self.client = Client.from_settings(settings, timeout=min(settings.timeout, settings.session_ttl / 3))
         self.background = BackgroundWork()
-        self.session: Session | None = None  # set by the background thread, from the first lease on
-        self.lease = WorkerLease()  # set by the keeper's thread, as the pool processes know it
-        self.lock_session: Session | None = None  # as `session`; see runs/lock_leases.py
-        self.locks_go_with = 0  # the worker's lease to which that is tied; 0 if new calls are not to use it
-        self.clock_offset: float | None = None  # as the client knows it, for code that must not ask the store
-        self.events: deque[Event] = deque()  # any thread appends, and the keeper's thread takes them
+        self.session: Session | None = None
+        self.lease = WorkerLease()
+        self.lock_session: Session | None = None
+        self.locks_go_with = 0
+        self.clock_offset: float | None = None
+        self.events: deque[Event] = deque()
 
     @property
     def ttl(self) -> float:

@@ -21,22 +21,29 @@ from dataclasses import dataclass, field, replace
 
 from jobguard.celery.task.shared_files import WorkerLease
 
-_UNASKED_TTLS, _UNASKED_MAX_S = 5, 75.0  # without remote control; enough for a restart of a minute
+# A worker without remote control gets this fixed time, which is enough for a restart of a minute.
+_UNASKED_TTLS, _UNASKED_MAX_S = 5, 75.0
 
 
 @dataclass(frozen=True, slots=True)
 class Regained:
-    lease: int  # which now has the claims of all spared bodies
+    """The claims of all spared bodies are now on this lease."""
+
+    lease: int
 
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    until: float  # a TTL after remote control has reached this worker
+    """Remote control has reached this worker, and `until` is one TTL after that."""
+
+    until: float
 
 
 @dataclass(frozen=True, slots=True)
 class Beats:
-    names: frozenset[str] = frozenset()  # all that could start a rerun; empty if they are not known
+    """These are all beats that could start a rerun. `names` is empty if they are not known."""
+
+    names: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,12 +57,15 @@ Event = Regained | Reached | Beats | Promised
 
 @dataclass(frozen=True, slots=True)
 class SparedTime:
-    """The sum of all events so far. Only the keeper's thread has one, and other threads post the events."""
+    """The sum of all events so far. Only the keeper's thread has one, and other threads post the events.
+
+    `promises` has each known beat, with the time until which it starts no rerun.
+    """
 
     has_remote_control: bool
     regained_on: int = 0
     reached_until: float = 0.0
-    promises: Mapping[str, float] = field(default_factory=dict)  # by each beat that is known
+    promises: Mapping[str, float] = field(default_factory=dict)
 
     def after(self, event: Event) -> "SparedTime":
         match event:
@@ -83,7 +93,9 @@ class SparedTime:
         if before.id not in (0, lease.id) and now < before.expires_at and not failed_over:
             # The lease was revoked, so a rerun may start at once.
             no_rerun_until = min(no_rerun_until, now + before.ttl / 5)
-        elif now < no_rerun_until:  # after a gap, a beat may have started the rerun before its promise
+        # Promises only extend a time that has not passed. After a gap, a beat may have started the rerun
+        # already.
+        elif now < no_rerun_until:
             no_rerun_until = max(no_rerun_until, min(self.promises.values(), default=0.0))
         claimed_until += unasked_s if claimed_until else 0.0
         spared_until = max(before.spared_until, self.reached_until, claimed_until, no_rerun_until)

@@ -42,16 +42,20 @@ from jobguard.runs.subtasks.counting import EXPIRED, Report, SubtaskEnd, Subtask
 if TYPE_CHECKING:
     from jobguard.celery.compat import Request
 else:
-    Request = object  # `guarded_request` supplies the real class
+    # `guarded_request` supplies the real base class.
+    Request = object
 
 logger = get_logger(__name__)
 
 REPORT_S = 1.0
-_BUSY_S = 0.5  # then the thread's other work comes first
+# After reporting for this long, the thread does its other work first.
+_BUSY_S = 0.5
 _IDLE_S = 60.0
-"""A counter is removed after so long without a send. A run that the store does not know is forgotten then."""
-_WAITING_MAX = 200_000  # outcomes; about 50 MB
-_RETRIES_MAX = 10_000  # of one run, between two reports
+"""A counter is removed after this time without a send. A run that the store does not know is kept as long."""
+# This many outcomes take about 50 MB.
+_WAITING_MAX = 200_000
+# This limit is for one run, between two reports.
+_RETRIES_MAX = 10_000
 _TRIES = 3
 
 
@@ -59,12 +63,14 @@ class SubtaskReports:
     def __init__(self, shared: Shared, worker: Worker) -> None:
         self._shared, self._incarnation = shared, worker.incarnation
         self.held = HeldSubtasks(worker.worker)
-        self._noted: deque[tuple[SubtaskEnd, bool]] = deque()  # each with whether it ends a workflow
+        # Each outcome comes with whether it ends a workflow.
+        self._noted: deque[tuple[SubtaskEnd, bool]] = deque()
         self._retries: deque[SubtaskRetry] = deque()
         self._in_batches: deque[Subtask] = deque()
         self._unsent: dict[Origin, Report] = {}
         self._unknown_since: dict[Origin, float] = {}
-        self._counters: dict[str, tuple[Counter, float]] = {}  # by name: as last read, and since when
+        # This has each counter by name, as it was last read, and when it last changed.
+        self._counters: dict[str, tuple[Counter, float]] = {}
         self._reporting = threading.Lock()
 
     def read(self, headers: dict[str, Any]) -> Subtask | None:
@@ -99,7 +105,8 @@ class SubtaskReports:
         """Receive Celery's signal for a message that it discards, because this worker lacks its task."""
         if SUBTASK in (message.headers or ()) and (subtask := self.read(message.headers)):
             following: dict[str, Any] = {}
-            with suppress(KombuError):  # it has failed in any case
+            # The subtask has failed even if its message cannot be decoded.
+            with suppress(KombuError):
                 following = message.decode()[2] or {}
             ended = SubtaskEnd(subtask, message.headers["task"], datetime.now(UTC), error_text(exc))
             self.note(ended, following.get("chain"), following.get("chord"))
@@ -112,7 +119,8 @@ class SubtaskReports:
             for origin in list(self._unsent):
                 if time.monotonic() > until:
                     return 0.0
-                report = self._unsent[origin] = self._unsent.pop(origin)  # the others come first next time
+                # Move this run to the end, so that the others come first next time.
+                report = self._unsent[origin] = self._unsent.pop(origin)
                 try:
                     if any(self._store(origin, report) for _ in range(_TRIES)):
                         del self._unsent[origin]
@@ -138,7 +146,8 @@ class SubtaskReports:
     def _collect(self) -> None:
         """Gather the outcomes, and then the counters."""
         directory, namespace = self._shared.directory, self._shared.keys.namespace
-        # Before the outcomes, so that a subtask that is ending just now is in at least one of the two.
+        # Read what the worker holds before the outcomes, so that a subtask that is ending just now is in at
+        # least one of the two.
         for origin, holding in self.held.changes():
             self._report_of(origin).holders[self._incarnation] = holding
         room = _WAITING_MAX - sum(len(each.ended) for each in self._unsent.values())
@@ -150,7 +159,7 @@ class SubtaskReports:
             report.retries[sender] = max(retry.due, report.retries.get(sender, retry.due))
             if len(report.retrying) < _RETRIES_MAX:
                 report.retrying[sender, retry.subtask.number] = retry
-        # After the outcomes, because a pool process leaves its news before its task ends.
+        # Read the news after the outcomes, because a pool process leaves its news before its task ends.
         for news in (decode(each, News) for each in directory.take_subtask_news()):
             if news.origin.ns == namespace and news.failure:
                 noted.append((news.failure, False))
@@ -166,7 +175,8 @@ class SubtaskReports:
         for name in directory.subtask_counters():
             try:
                 self._read_counter(name)
-            except (OSError, msgspec.DecodeError) as error:  # also if it is locked, and so not idle
+            # A locked counter raises OSError, too. It is in use then, and must stay.
+            except (OSError, msgspec.DecodeError) as error:
                 logger.debug("jobguard: the counter %s is left as it is: %r", name, error)
 
     def _read_counter(self, name: str) -> None:
@@ -189,7 +199,7 @@ class SubtaskReports:
         now, has_failures = shared.client.store_time(), any(each.error for each in report.ended)
         seen = shared.send(transactions.look(keys, origin.occurrence, now, may_fail=has_failures))
         if not seen.is_known:
-            # Its history is trimmed. Or it ran without the store, and its verdict is still on its way.
+            # The run's history was trimmed. Or it ran without the store, and its verdict is still on its way.
             since = self._unknown_since.pop(origin, time.monotonic())
             if time.monotonic() - since < _IDLE_S:
                 self._unknown_since[origin] = since
@@ -199,13 +209,18 @@ class SubtaskReports:
 
 
 class ReportsSubtask(Request):
-    """Mixed into a task's Request class, to note the final outcome of a subtask's delivery."""
+    """Mixed into a task's Request class, to note the final outcome of a subtask's delivery.
 
-    _main: Any  # the MainProcess
+    `_is_terminated` is set by a revoke, which may name a stamp instead of the task's id. `_death` is the
+    error to report if Celery gives the task up because its process died.
+    """
+
+    # This is the worker's MainProcess.
+    _main: Any
     _subtask: Subtask | None = None
     _is_noted = False
-    _is_terminated = False  # by a revoke, which may name a stamp instead of its id
-    _death = "its process was lost"  # the error, if Celery gives the task up for it
+    _is_terminated = False
+    _death = "its process was lost"
 
     def note_receipt(self) -> None:
         self._subtask = subtask = self._main.subtasks.read(self.request_dict)
@@ -222,7 +237,8 @@ class ReportsSubtask(Request):
     def note_body_end(self, error: BaseException | None) -> None:
         """Note what the pool has returned: the error of the body, or None."""
         match error:
-            case None | Revoked() | Skipped():  # by its `jobguard` option: another call does the work
+            # A call that its `jobguard` option skips is no failure, because another call does the work.
+            case None | Revoked() | Skipped():
                 self._note("")
             case Retry() if self._subtask:
                 count = context_of(self).retries + 1

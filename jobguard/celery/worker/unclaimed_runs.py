@@ -36,7 +36,7 @@ from jobguard.system.threads import AGAIN_S
 logger = get_logger(__name__)
 
 UNSEEN_S = 2.0
-"""How long after a library took a message its process has surely begun the body."""
+"""This long after a library has taken a message, its process has surely begun the body."""
 
 
 class UnclaimedRuns:
@@ -44,7 +44,7 @@ class UnclaimedRuns:
         self.tasks: tuple[str, ...] = ()
         self._shared = shared
         self._pid = os.getpid()
-        self._guarded: set[tuple[int | None, str]] = set()  # by process and task
+        self._guarded: set[tuple[int | None, str]] = set()
 
     def ended(self, request: Request, *, retried: bool) -> None:
         """After a task has ended, check that its run was claimed. `retried` says that it wants a retry."""
@@ -85,7 +85,8 @@ class UnclaimedRuns:
 
     def is_guarded(self, pid: int | None, task: str) -> bool:
         """Whether a pool process guards the task. Without `pid`, whether any of this worker's does."""
-        where = pid, self._pid  # ours too, because Celery gives a greenlet's id in place of the process's
+        # Look at our own process too, because with greenlets Celery gives a greenlet's id as the pid.
+        where = pid, self._pid
         if any((each, task) in self._guarded for each in where):
             return True
         found = {(each, task) for each in where if self._shared.directory.is_guarded(each, task)}
@@ -94,7 +95,8 @@ class UnclaimedRuns:
 
     def forget(self, pid: int) -> None:
         """Forget a pool process that has ended, because a new one may get its id."""
-        self._guarded = {each for each in self._guarded.copy() if each[0] != pid}  # the event loop adds
+        # Copy the set, because the event loop may add to it meanwhile.
+        self._guarded = {each for each in self._guarded.copy() if each[0] != pid}
 
     def _end_if_unclaimed(self, delivery: Delivery, retried: bool) -> float | None:
         """Record a run as `unclaimed`, unless a delivery has claimed the attempt.
@@ -112,11 +114,13 @@ class UnclaimedRuns:
         if not planned_here or not unclaimed_here or state.attempt or (seen and seen.record.n != n):
             return None
         if state.active:
-            return AGAIN_S  # the retry before this one is about to end
+            # The retry before this one still has its claim, and is about to end.
+            return AGAIN_S
         self._log_task(delivery.task.name)
         reason = f"its body ran past the guard on {shared.name}, so it is not known how it ended"
         unclaimed = delivery.done_without_claim(Verdict.UNCLAIMED, reason)
-        if seen is None:  # a beat sent it while the store was unreachable, and has not planned it yet
+        # A beat sent the message while the store was unreachable, and has not planned the run yet.
+        if seen is None:
             step = claims.record_without_claim(keys, occurrence, n, r, unclaimed)
         else:
             step = claims.note_escape(keys, seen, r, None if retried else unclaimed, worker=shared.name)

@@ -29,17 +29,21 @@ from jobguard.system.threads import AGAIN_S, LOOK_S
 _LEAVE_S = 0.2
 HELD_S = 2.0
 """How often a worker that cannot be asked notes which messages it holds, if they have changed."""
-_FULL_S = 10.0  # a pool counts as full only after this time, so that short tasks cause no writes
-_TAKEN_S = 10.0  # how often it notes its counts, which change with every message
+# A pool counts as full only after this time, so that short tasks cause no writes.
+_FULL_S = 10.0
+# The counts of taken messages change with every message, so they are noted only this often.
+_TAKEN_S = 10.0
 
 
 class WorkerEntry:
     def __init__(self, shared: Shared, worker: Worker, unclaimed_runs: UnclaimedRuns) -> None:
         self._shared, self._unclaimed_runs = shared, unclaimed_runs
         self._stops = False
-        self._consumer = b""  # the key that says from which broker we take messages
-        self._written = 0, worker  # on which lease, and what
-        self._celery: Any = None  # Celery's own object for this worker
+        # This key says from which broker the worker takes messages.
+        self._consumer = b""
+        # This is the entry as it was last written, with its lease.
+        self._written = 0, worker
+        self._celery: Any = None
         self._identity: Identity | None = None
         self._deliveries = worker.deliveries
         self._held_at = self._taken_at = self._had_room_at = time.monotonic()
@@ -78,7 +82,10 @@ class WorkerEntry:
         self._written = lease, entry
 
     def _note_no_queues(self, lease: int, entry: Worker) -> None:
-        """Try once and briefly, because the worker may be stopping. If that fails, the next call tries."""
+        """Write an entry without queues. Try once and briefly, because the worker may be stopping.
+
+        If that fails, the next call of `write` tries again.
+        """
         put = put_op(self._shared.keys.worker(entry.worker), encode(entry), lease)
         with suppress(JobguardError):
             self._shared.client.txn(success=(put,), timeout=_LEAVE_S)
@@ -87,7 +94,8 @@ class WorkerEntry:
     def _is_full(self) -> bool:
         now, size = time.monotonic(), self._written[1].concurrency
         size = getattr(getattr(self._celery, "autoscaler", None), "max_concurrency", size)
-        if self._stops or not size or len(worker_state.reserved_requests) < size:  # running or ready to run
+        # Celery's reserved requests are those that are running or ready to run.
+        if self._stops or not size or len(worker_state.reserved_requests) < size:
             self._had_room_at = now
         return now - self._had_room_at >= _FULL_S
 
@@ -117,13 +125,15 @@ class WorkerEntry:
         If a project moves to another broker, its beats wait until no worker takes messages from the old one.
         They need not wait for this worker.
         """
-        self._stops = True  # without a lock, because Celery calls this in a signal handler
+        # No lock is taken, because Celery calls this in a signal handler.
+        self._stops = True
 
     def leave_broker(self) -> float | None:
         if not self._stops:
             return LOOK_S
         if self._consumer:
-            with suppress(JobguardError):  # the key ends with the lease, so a stopping worker need not wait
+            # The key ends with the lease anyway, so a stopping worker need not wait for the store.
+            with suppress(JobguardError):
                 self._shared.client.txn(success=(delete_op(self._consumer),), timeout=_LEAVE_S)
                 return None
         return AGAIN_S
@@ -132,7 +142,8 @@ class WorkerEntry:
         try:
             found = see(self._shared.client.get(self._shared.keys.identity()), Identity)
         except JobguardError:
-            self._identity = None  # the store may be another one now
+            # The worker may be talking to another store by now.
+            self._identity = None
             raise
         self._identity = found.record if found else None
 
@@ -144,7 +155,8 @@ class WorkerEntry:
         shared = self._shared
         if not shared.lease.id:
             return None
-        shared.background.add(self._read_identity)  # for the next question; this answer comes from memory
+        # This answer comes from memory. Read the identity again for the next question.
+        shared.background.add(self._read_identity)
         return remote_control.Serves(
             namespace=shared.settings.namespace,
             endpoints=shared.settings.endpoints,
@@ -164,12 +176,14 @@ def advertisement(hostname: str, pool: str, concurrency: int, app: Celery | None
         version=version("jobguard"),
         incarnation=secrets.token_hex(6),
         pool=pool,
-        concurrency=1 if pool == "solo" else concurrency,  # Celery counts the CPUs for that pool, too
+        # Celery reports the number of CPUs even for the pool `solo`.
+        concurrency=1 if pool == "solo" else concurrency,
         turns=True,
         stacks=True,
         obeys_holds=True,
         remaps_sigterm=os.environ.get("REMAP_SIGTERM") == "SIGQUIT",
         answers=remote_control.COMMANDS if answers else (),
         broker=remote_control.asked_at(app) if app else "",
-        deliveries=None if answers and pool != "solo" else Deliveries(),  # solo answers only between tasks
+        # A worker that cannot be asked lists its messages here. The pool `solo` answers only between tasks.
+        deliveries=None if answers and pool != "solo" else Deliveries(),
     )

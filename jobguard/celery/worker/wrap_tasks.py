@@ -38,7 +38,8 @@ from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.subtasks import SUBTASK
 
 _MARK = "__jobguard__"
-_NOT_THE_BODY = ("jobguard.celery.", "jobguard.body.", "celery.app.trace")  # between the tracer and a body
+# The frames of these modules lie between Celery's tracer and a body.
+_NOT_THE_BODY = ("jobguard.celery.", "jobguard.body.", "celery.app.trace")
 
 Method = Callable[..., Any]
 
@@ -58,9 +59,12 @@ def wrap_tasks(app: celery.Celery, guard: TaskGuard, main: MainProcess | None = 
     for name, task in app.tasks.items():
         try:
             _wrap_class(type(task), guard, main)
-            if other_libraries.AIO_POOL not in sys.modules:  # its hooks and its body see different requests
+            # With celery-aio-pool, a task's hooks and its body see different requests, so nothing is held
+            # back.
+            if other_libraries.AIO_POOL not in sys.modules:
                 held_hooks.hold_back(task)
-            task._jobguard_option = read_option(task)  # on the task, because a class may have several
+            # The option is set on the task, because several tasks may share one class.
+            task._jobguard_option = read_option(task)
         except (TypeError, AttributeError, ImportError, ConfigurationError) as error:
             raise CannotGuard(f"task {name} cannot be guarded: {error}") from error
 
@@ -74,7 +78,8 @@ def _wrap_class(cls: Any, guard: TaskGuard, main: MainProcess | None) -> None:
         raise TypeError("it is an instance of celery's Task itself; give it a class of its own")
     if main is not None:
         cls.Request = guarded_request(symbol_by_name(cls.Request), main)
-    cls._jobguard_guard = guard  # at each call, because tests start several workers in one process
+    # Set the guard at each call, because tests start several workers in one process.
+    cls._jobguard_guard = guard
     if _is_marked(cls):
         return
     for wrapper in (on_replace, retry, signature_from_request, update_state):
@@ -128,7 +133,8 @@ def _wrapped_call(cls: type) -> Method:
         def call_body() -> Any:
             nonlocal args, kwargs
             if held_hooks.catch_up(notes):
-                args, kwargs = tuple(request.args or ()), dict(request.kwargs or {})  # a hook may change them
+                # A hook that was held back may have changed the arguments.
+                args, kwargs = tuple(request.args or ()), dict(request.kwargs or {})
             if option is None or notes.asked_for_key:
                 return previous(self, *args, **kwargs)
             notes.asked_for_key = True
@@ -191,7 +197,8 @@ def retry(self: Task, previous: Method, /, *args: Any, **kwargs: Any) -> Any:
     except Retry as published:
         _note_retry(request, published)
         raise
-    _note_retry(request, returned)  # with throw=False, the body continues
+    # With throw=False, Celery returns the Retry, and the body continues.
+    _note_retry(request, returned)
     return returned
 
 
@@ -251,9 +258,9 @@ def _failure_text(meta: object) -> str:
 
 def _as_delivered(task: Task, request: Context) -> Context:
     """Return the request of the delivery in which a body runs, if `request` may be a copy of it."""
-    # The guard reads its notes from that one. Celery makes a copy if a body calls its own task, and for every
-    # body in a worker that was not started by `celery worker`, such as that of its test fixtures. With
-    # celery-aio-pool there is no stack.
+    # The guard reads its notes from the original request. Celery makes a copy if a body calls its own task.
+    # It also does so for every body in a worker that `celery worker` has not started, as in its test
+    # fixtures. With celery-aio-pool, the stack of requests is empty.
     return next((each for each in task.request_stack.stack if each.id == request.id), request)
 
 

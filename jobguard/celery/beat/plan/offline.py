@@ -36,7 +36,8 @@ class OfflineSender:
             each.job for each in definitions.planned.values() if each.job.policy.no_quorum == "run-unguarded"
         ]
         self._after = {job.name: definitions.planned[job.name].cursor.record.nominal for job in self._jobs}
-        for name in self._after.keys() & sent.keys():  # the store was back too briefly to record these
+        # These runs were sent in an earlier outage, and the store was back too briefly to record them.
+        for name in self._after.keys() & sent.keys():
             self._after[name] = max(self._after[name], *sent[name])
         self._controls = {name: each.record for name, each in definitions.controls.items() if each}
         self._postponed_until: dict[str, datetime] = {}
@@ -45,9 +46,11 @@ class OfflineSender:
         """Send the message of each run that is due by now, once. Never raises."""
         try:
             now = self._clock()
-        except LeadershipEnded:  # this host's clock is wrong, so it does not know which runs are due
+        # This host's clock is wrong, so the beat does not know which runs are due.
+        except LeadershipEnded:
             return
-        if self._definitions.hold.active(now):  # as last read: without the store, only its time can end it
+        # This is the hold as it was last read. Without the store, it can end only by running out.
+        if self._definitions.hold.active(now):
             return
         for job in self._jobs:
             try:

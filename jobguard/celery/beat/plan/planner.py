@@ -44,10 +44,11 @@ from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Wr
 logger = get_logger("jobguard.beat")
 
 _TICK = 1000
-"""Jobs planned in one tick. Ten thousand may be due after a downtime, and a leader whose tick takes too long
-resigns."""
+"""One tick plans at most this many jobs. Ten thousand may be due after a downtime, and a leader whose tick
+takes too long resigns.
+"""
 _TICK_S = 5.0
-"""After so long, a tick takes up no further job. A schedule that can only be polled may take seconds."""
+"""After this time, a tick takes up no further job. A schedule that must be polled may take seconds."""
 _UNSURE_AGAIN = timedelta(seconds=0.25)
 
 
@@ -68,7 +69,8 @@ class _Agenda:
 
     def __init__(self) -> None:
         self._moments: dict[str, datetime] = {}
-        self._heap: list[tuple[datetime, str]] = []  # also holds moments that were changed since
+        # The heap also has outdated moments, which `take` skips.
+        self._heap: list[tuple[datetime, str]] = []
 
     def put(self, name: str, moment: datetime | None) -> None:
         """Set when to plan the job next; None for never."""
@@ -94,15 +96,20 @@ class _Agenda:
 
 @dataclass
 class Planner:
-    """Plans the jobs during one term of leadership, and gives their new runs to the `dispatcher`."""
+    """Plans the jobs during one term of leadership, and gives their new runs to the `dispatcher`.
+
+    `sent_offline` has, by job, the runs that were sent while the store was unreachable. `faults` says why
+    each postponed job cannot be planned. The next run of a job in `_starving` may wait for a day: see
+    planning.py.
+    """
 
     store: LeaderStore
     definitions: Definitions
     dispatcher: Dispatcher
-    sent_offline: Mapping[str, Collection[datetime]]  # as in `Lasting`
+    sent_offline: Mapping[str, Collection[datetime]]
     on_planned: Callable[[list[Open], list[Done], datetime], None]
-    faults: dict[str, str] = field(default_factory=dict)  # why each postponed job cannot be planned
-    _starving: set[str] = field(default_factory=set)  # jobs whose next run may wait for a day
+    faults: dict[str, str] = field(default_factory=dict)
+    _starving: set[str] = field(default_factory=set)
     _agenda: _Agenda = field(default_factory=_Agenda)
 
     # --- which jobs to plan ---
@@ -166,7 +173,8 @@ class Planner:
             return
         try:
             self.definitions.install(part)
-        except ServerError:  # one job may be at fault, and only that one is to be postponed
+        # One job may be at fault. Install each alone, so that only that job is postponed.
+        except ServerError:
             for each in part:
                 self._install([each])
             return
@@ -180,7 +188,8 @@ class Planner:
 
     def _postpone(self, name: str, error: Exception) -> None:
         self._agenda.put(name, self.store.clock() + AFTER_FAILURE)
-        if not is_store_full(error):  # that is no fault of this job
+        # A full store is not the fault of this job.
+        if not is_store_full(error):
             self.faults[name] = f"planning it fails ({error_text(error)})"
 
     def _put_on_agenda(self, name: str) -> None:
@@ -194,7 +203,7 @@ class Planner:
         job, cursor = planned.job, planned.cursor
         if is_from_backup(cursor.record, self.store.cluster):
             # The first planning after a restore starts no run that is due by then, because it may have run
-            # before. So plan at once. At the next due time, that run would be left out, too.
+            # before. So plan at once. If we waited for the job's next run, that run would be left out, too.
             return self.store.clock()
         due = next_look(job.times, cursor.record.nominal)
         return due and due + job.delay
@@ -204,12 +213,15 @@ class Planner:
     def plan_due(self, *, after_outage: bool = False) -> datetime | None:
         """Plan and publish due runs of a limited number of jobs. Return when the next job is due."""
         now, until = self.store.clock(), time.monotonic() + _TICK_S
-        if self.definitions.hold.active(now):  # the cursors stay, so each job catches up afterwards
+        # During a hold the cursors do not move, so each job catches up afterwards.
+        if self.definitions.hold.active(now):
             return self.definitions.hold.end
         unsure = self._jobs_with_claims() if after_outage else ()
         due = deque[str]()
         for name in self._agenda.take(now, _TICK):
-            if name in unsure:  # its run may have ended in the outage, so it must not make the next one skip
+            # The job's claimed run may have ended during the outage. Wait for its report, or the next run
+            # would be skipped.
+            if name in unsure:
                 self._agenda.put(name, now + _UNSURE_AGAIN)
             else:
                 due.append(name)
@@ -248,7 +260,8 @@ class Planner:
 
     def _plan_job(self, name: str, now: datetime, intent: str) -> Plan | None:
         """Return the plan for a job's due runs; None if there is nothing to write."""
-        if name not in self.definitions.planned:  # it was postponed before it was understood
+        # The job was postponed before its definition was chosen.
+        if name not in self.definitions.planned:
             self._reconcile_alone(name, now)
         if (planned := self.definitions.planned.get(name)) is None:
             return None
@@ -278,8 +291,8 @@ class Planner:
     def _facts(self, planned: Planned, now: datetime, intent: str) -> JobFacts:
         name, cursor, client = planned.job.name, planned.cursor.record, self.store.client
         control, own = self.definitions.controls[name], self.definitions.code.get(name)
-        # Ask only once. If the client finds a restored store before this plan is written, the runs in it must
-        # still count as from the old one, because they may have happened there.
+        # Read the cluster only once. If the client finds a restored store before this plan is written, its
+        # runs must still count as the old store's, because they may have happened there.
         cluster = self.store.cluster
         replaced_at, offset = client.store_replaced_at, client.clock_offset()
         unsure_until = may_have_run_until(
@@ -314,7 +327,8 @@ class Planner:
     def _write(self, plans: Sequence[Plan]) -> list[Seen[Open]]:
         try:
             outcomes = self.store.send_all([plan.step for plan in plans])
-        except ServerError:  # one job may be at fault, and only that one is to be postponed
+        # One job may be at fault. Write each plan alone, so that only that job is postponed.
+        except ServerError:
             if len(plans) > 1:
                 return [planned for plan in plans for planned in self._write([plan])]
             with self._isolated(plans[0].job):

@@ -28,21 +28,28 @@ _FAULTY = "planning the job failed when it was due, and the leading beat's log h
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobFacts:
-    """What the leader knows about a job when it plans it."""
+    """What the leader knows about a job when it plans it.
+
+    `cluster` is the store's. After a restore, the runs up to `unsure_until` may have happened in the old
+    store. `last_sent` is the last run that the project's own scheduler has recorded, and `sent_offline` has
+    the runs that were sent while the store was unreachable. `was_faulty` says that the last try to plan the
+    job failed, and `starves` is explained under "backlogs" below. `nonce` identifies this leader. `intent` is
+    that nonce, or empty if messages have to wait. `hold` is the latest hold, which is over.
+    """
 
     job: Job
     cursor: Cursor
     control: Control
     now: datetime
-    cluster: str  # of the store
-    unsure_until: datetime | None  # after a restore, the runs up to then may have happened in the old store
-    last_sent: datetime | None  # as the project's own scheduler has recorded it
-    sent_offline: Collection[datetime]  # the runs that were sent while the store was unreachable
-    was_faulty: bool  # the last try to plan it has failed
-    starves: bool  # see "backlogs" below
-    nonce: str  # of this leader
-    intent: str  # the same, or empty if messages have to wait
-    hold: HoldState = NO_HOLD  # the latest one, which is over
+    cluster: str
+    unsure_until: datetime | None
+    last_sent: datetime | None
+    sent_offline: Collection[datetime]
+    was_faulty: bool
+    starves: bool
+    nonce: str
+    intent: str
+    hold: HoldState = NO_HOLD
 
 
 def find_due(facts: JobFacts) -> tuple[Due, Cursor]:
@@ -52,7 +59,8 @@ def find_due(facts: JobFacts) -> tuple[Due, Cursor]:
     if is_from_backup(cursor, facts.cluster):
         until = unsure_until or until
     elif facts.last_sent and after < facts.last_sent <= facts.now:
-        after = facts.last_sent  # jobguard was switched off, and the scheduler's own beat has sent those runs
+        # jobguard was switched off for a while, and the scheduler's own beat has sent the runs up to then.
+        after = facts.last_sent
         if (
             not isinstance(job.times, Polled)
             and (due := next_look(job.times, cursor.nominal))
@@ -62,11 +70,13 @@ def find_due(facts: JobFacts) -> tuple[Due, Cursor]:
     polled = job.times if isinstance(job.times, Polled) else None
     if polled:
         polled.resume(after, cursor.not_due_at)
-    # Each run that was sent without the store gets a record of its own, and a transaction has only so many.
+    # Each run that was sent without the store gets a record of its own, and one transaction has room for only
+    # TOGETHER of them.
     sent = heapq.nsmallest(TOGETHER, (each for each in facts.sent_offline if each > after))
     found = job.due(after, sent[-1] + job.delay if sent else until)
     if facts.control.until and not unsure_until and _spans_end_of_pause(job, found, facts.control):
-        found = job.due(after, facts.control.until - timedelta.resolution)  # the next plan has the rest
+        # Plan only up to the end of the pause. The next plan has the rest.
+        found = job.due(after, facts.control.until - timedelta.resolution)
     reached = found.upto or after
     following = replace(cursor, nominal=reached, not_due_at=polled.not_due_at(reached) if polled else None)
     return found.not_started(RESTORED, unsure_until) if unsure_until else found, following
@@ -98,7 +108,8 @@ def records(facts: JobFacts, found: Due, others: Collection[RunState]) -> tuple[
 def _missed(facts: JobFacts, missed: Missed) -> Open | Done:
     job, control = facts.job, facts.control
     done = job.missed(missed, facts.now, facts.nonce)
-    # This store never hears of a run that was sent without the old one, and a pause may have ended there.
+    # A run that a restore has ruled out stays missed. The old store may have had it, or may have ended its
+    # pause, and this store would not know.
     if missed.is_ruled_out:
         return done
     if missed.count == 1 and missed.nominal in facts.sent_offline:
@@ -180,8 +191,10 @@ def _joins_backlog(job: Job, nominal: datetime, now: datetime, others: Collectio
             continue
         record = each.open.record
         if record.unguarded:
-            return False  # a worker without jobguard never reports that the next run may start
+            # A worker without jobguard never reports that the next run may start.
+            return False
         if record.claimed or (each.running and now - each.running.record.since >= period):
-            return False  # this is a real overlap, and the backlog of a slow job would grow without end
+            # The runs really overlap. If they lined up, the backlog of a slow job would grow without end.
+            return False
         behind = behind or not each.begun or record.overlap == "wait"
     return behind

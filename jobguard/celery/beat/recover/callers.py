@@ -12,7 +12,8 @@ from jobguard.runs.records.run import Unanswered
 
 logger = get_logger("jobguard.beat")
 
-CALLERS_S = 4.0  # between two rounds of `CallerNotifier`
+# This is the time between two rounds of `CallerNotifier`.
+CALLERS_S = 4.0
 _CALLERS_AFTER_FAILURE_S = 30.0
 
 
@@ -38,7 +39,8 @@ class CallerNotifier:
         for kv in due:
             try:
                 given_up = decode(kv.value, Unanswered)
-                if store.clock() - given_up.at <= DAY:  # after that, no caller waits any more
+                # After a day, no caller waits any more.
+                if store.clock() - given_up.at <= DAY:
                     self._notify(store.keys.parts(kv.key)[1], given_up)
                 store.client.delete(kv.key)
             except Exception as failure:  # noqa: BLE001 - each result backend has errors of its own

@@ -1,10 +1,11 @@
 """Ask a worker whose lease has expired whether it is dead, or only cut off from the store.
 
-If it answers, this beat does in the store what the worker cannot. It holds the claim for another TTL, so the
-job's `overlap` policy still applies, or it records how the body has ended.
+If the worker answers, this beat writes to the store in its place. It holds the claim for another TTL, so that
+the job's `overlap` policy still applies, or it records how the body has ended.
 
-Invariant: an attempt is given up only after its worker has not answered for `Active.spared_s`, or after its
-body has needed this beat's promise, and has not had it for so long. See worker/spared_time.py.
+Invariant: an attempt is given up only if its worker has been silent for `Active.spared_s`. A body that may be
+rerun needs this beat's promise, and is also given up if it has had none for that long. See
+worker/spared_time.py.
 """
 
 import time
@@ -29,15 +30,23 @@ from jobguard.runs.records.run import Active
 
 logger = get_logger("jobguard.beat")
 
-_SILENCE_MAX_S = 2 * WORKER_ANSWER_S  # for one question, because this beat itself may have been frozen
-_IF_UNASKED = 0.1  # how much the time counts in which the broker took no question; every run needs a verdict
+# One question adds at most this much silence, because this beat itself may have been frozen.
+_SILENCE_MAX_S = 2 * WORKER_ANSWER_S
+# While the broker takes no question, silence counts at this rate. It must count, because every run needs a
+# verdict in the end.
+_IF_UNASKED = 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class _Lapsed:
+    """An attempt whose lease has expired. Its worker had been silent for `silent_s` at the time `since`.
+
+    `run` is None if an operator has released the attempt, so that its body is to stop.
+    """
+
     claim: Active
-    run: Occurrence | None  # None if an operator has released it, so its body is to stop
-    since: float  # when the silence was last counted
+    run: Occurrence | None
+    since: float
     silent_s: float = 0.0
 
 
@@ -47,17 +56,20 @@ class CutOffWorkers:
     def __init__(self, app: Celery, store: LeaderStore, quiet_s: Callable[[], float]) -> None:
         self._app, self._client, self._keys, self._fence = app, store.client, store.keys, store.fence
         self._quiet_s, self._probe = quiet_s, Probe[tuple[_Lapsed, ...]]("cut-off")
-        self._asked: dict[str, _Lapsed] = {}  # by nonce, in the last round
-        self._wanted: dict[str, _Lapsed] = {}  # in this round
+        # These are the attempts of the last round and of this round, by nonce.
+        self._asked: dict[str, _Lapsed] = {}
+        self._wanted: dict[str, _Lapsed] = {}
 
     def keep_asking(self, run: Occurrence | None, claim: Active, *, has_rerun: bool = False) -> bool:
         """Have `ask` ask about a lapsed attempt. Return False once it may be given up."""
-        # The worker knew of this beat when it lost the store, so a body with a rerun has stopped in time.
+        # This beat has long been in the election without a promise. So the worker knew of it when it lost the
+        # store, and has stopped a body that may be rerun.
         if has_rerun and self._quiet_s() > 2 * claim.spared_s and claim.nonce not in self._asked:
             return False
         known = self._asked.get(claim.nonce) or _Lapsed(claim, run, time.monotonic())
         self._wanted[claim.nonce] = replace(known, run=run)
-        if has_rerun:  # a worker that lives on the promises of other beats answers at once
+        # A worker whose body still runs on the promises of other beats answers at once, so wait only briefly.
+        if has_rerun:
             return self._quiet_s() < claim.spared_s or known.silent_s < claim.spared_s / 5
         return known.silent_s < claim.spared_s
 
@@ -109,7 +121,8 @@ class CutOffWorkers:
             # A claim that is given back also gives up the key of its pool process.
             of_runs = (key for key in _keys_written(step) if not key.startswith(keys.prefix("children")))
             if any(keys.occurrence(key) != run for key in of_runs):
-                raise ValueError("it concerns another run")  # the broker must not be a way into the store
+                # Write nothing else, or anyone who can use the broker could write to the store.
+                raise ValueError("it concerns another run")
             client.txn_until_known(step.compare, step.success, step.failure)
             return
         unclaimed, lease = compare_absent(keys.active(run)), client.grant(claim.spared_s).id

@@ -28,21 +28,25 @@ from jobguard.runs.transaction_parts import only_if
 logger = get_logger("jobguard.beat")
 
 _IN_TOUCH_S = 15.0
-"""After an outage of the store or the broker, workers get so long to connect and report."""
-_DEAD_S = 20.0  # a worker counts as dead if it has had no lease and has not answered for so long
+"""After an outage of the store or the broker, workers get this long to connect and report."""
+# A worker counts as dead if it has had no lease, and has not answered, for this long.
+_DEAD_S = 20.0
 _ASK_S, _ASK_WHILE_IDLE_S, _FRESH_S = 15.0, 60.0, 5.0
 _WRITE_EVERY, _TAKEOVER = timedelta(minutes=1), timedelta(minutes=5)
-"""The lookout is stored so often, and the next leader continues it if it is no older than the second time."""
+"""The lookout is stored every _WRITE_EVERY. The next leader continues it if it is within _TAKEOVER."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Census:
-    """Which workers there are. Those that report subtasks are known by their `Worker.incarnation`."""
+    """Which workers there are. Those that report subtasks are known by their `Worker.incarnation`.
+
+    `served` has the queues of those workers, and `others` the queues of all other workers.
+    """
 
     at: float
     reporting: set[str]
-    served: set[str]  # their queues
-    others: set[str]  # the queues of all other workers
+    served: set[str]
+    others: set[str]
 
 
 class WorkerWatch:
@@ -56,7 +60,8 @@ class WorkerWatch:
         self._written: Lookout | None = None
         self._in_touch_since: float | None = None
         self._missing_since: dict[str, float] = {}
-        self._lengths: dict[str | None, int | None] = {}  # as of the census
+        # The lengths of queues are kept until the next census.
+        self._lengths: dict[str | None, int | None] = {}
         self._has_failed = False
 
     def lose_touch(self) -> None:
@@ -96,7 +101,8 @@ class WorkerWatch:
         age = moment - self._census.at
         if has_accounts:
             return age >= (_FRESH_S if is_needed or self._has_failed else _ASK_S)
-        # Later subtasks are in doubt for as long as such a worker is not known to be gone.
+        # Keep asking about workers that cannot report. Until they are known to be gone, later subtasks are in
+        # doubt.
         return bool(self._census.others) and age >= _ASK_WHILE_IDLE_S
 
     def _ask(self, now: datetime, *, has_accounts: bool) -> None:

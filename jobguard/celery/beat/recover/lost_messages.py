@@ -25,20 +25,25 @@ from jobguard.runs.recovery import Workers, whereabouts
 from jobguard.runs.transaction_parts import Fence
 
 _FRESH_S = 10.0
-_GAP_S = 2.0  # the shortest time between two questions
+# This is the shortest time between two questions.
+_GAP_S = 2.0
 
 
 def _is_time_to_ask(last: Findings, now: float, *, has_messages: bool) -> bool:
     if has_messages:
         return now - last.at >= _GAP_S
-    # Then the question is only which workers there are. A worker without jobguard may have taken a message
-    # that seems lost, so the beat must know when that worker has stopped.
+    # With no message to look for, the question is only which workers there are. A worker without jobguard may
+    # have taken a message that seems lost, so the beat must know when that worker has stopped.
     has_doubts = last.state is Workers.UNKNOWN or bool(last.unguarded or last.unclear)
     return has_doubts and now - last.at >= _FRESH_S
 
 
 def _workers_for(record: Open, answer: Findings, now: float, *, unguarded: bool, unclear: bool) -> Workers:
-    """Return what an answer says of a run's message. The flags say whether such workers could run it."""
+    """Return what an answer says of a run's message.
+
+    `unguarded` says that a worker without jobguard could run it, and `unclear` that a worker could which has
+    not yet said whether it guards its tasks.
+    """
     if now - answer.at >= _FRESH_S or answer.state is Workers.UNKNOWN:
         return Workers.UNKNOWN
     state: Workers = answer.state
@@ -47,12 +52,13 @@ def _workers_for(record: Open, answer: Findings, now: float, *, unguarded: bool,
     if state is Workers.UNASKED:
         # Without remote control, only the message's trail shows whether an unguarded worker may have it.
         state = found or (Workers.UNKNOWN if answer.blind else Workers.UNASKED)
-    elif found in (Workers.RECEIVED, Workers.QUEUED):  # while no worker answers, no message counts as lost
+    # While no worker answers, a message may be found, but it never counts as lost.
+    elif found in (Workers.RECEIVED, Workers.QUEUED):
         state = found
     if state is Workers.RECEIVED:
         return state
     if unguarded:
-        # Once the run has a note about them, only the question to the guarded workers is open.
+        # Once the run's record names the unguarded workers, all that is left is to ask the guarded ones.
         return state if record.unguarded and state is Workers.UNASKED else Workers.MIXED
     return Workers.UNKNOWN if unclear else state
 
@@ -65,8 +71,9 @@ class LostMessages:
         self._search = MessageSearch(app, client, keys, all_guarded=all_guarded)
         self._probe = Probe[Findings]("workers")
         self._findings = Findings()
-        self._unanswered_since: float | None = None  # the first question since the last answer
-        self._fence: Fence | None = None  # of the present term
+        # This is the time of the first question since the last answer.
+        self._unanswered_since: float | None = None
+        self._fence: Fence | None = None
 
     def begin_term(self, fence: Fence) -> None:
         """Forget the last findings, because another beat may have led since, and has met other workers."""
@@ -84,12 +91,15 @@ class LostMessages:
         is_overdue = self._unanswered_since is not None and now - self._unanswered_since >= UNANSWERED_MAX_S
         keeps_trying = self._probe.is_open() or now - found.at < UNANSWERED_MAX_S
         if is_overdue and keeps_trying:
-            return Workers.MIXED if unguarded else Workers.NONE  # the run waits no longer for an answer
+            # The workers have been silent for too long, so the run stops waiting for their answer.
+            return Workers.MIXED if unguarded else Workers.NONE
         unclear = bool(self._may_run(found.unclear, record, job))
         return _workers_for(record, found, now, unguarded=unguarded, unclear=unclear)
 
     def is_held_up(self, record: Open) -> bool:
-        """Return whether a run's message waits in or for a busy worker, or in a queue that workers read."""
+        """Return whether a run's message is waiting: in a worker, for a busy worker, or in a queue that
+        moves.
+        """
         look = trail.last if (trail := self._collect().trail_of(record)) else None
         return bool(look and (look.held or look.busy or (look.length and any(look.taken.values()))))
 
@@ -112,7 +122,8 @@ class LostMessages:
     def _collect(self) -> Findings:
         """Take over what the search has found since the last call, and return the findings that count."""
         if new := self._probe.take():
-            if new.fence != self._fence:  # only where the messages were seen is still true
+            # These findings are from an earlier term. Only their trails of the messages are still true.
+            if new.fence != self._fence:
                 new = replace(self._findings, trails=new.trails)
             elif not new.failed:
                 self._unanswered_since = None

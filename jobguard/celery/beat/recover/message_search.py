@@ -1,7 +1,7 @@
 """Look for messages that no worker has claimed, and for the workers that may have taken them.
 
 The broker says how long a queue is. Remote control says which workers there are, whether they guard their
-tasks, and which messages they hold. A worker that cannot be asked writes the last into the store instead.
+tasks, and which messages they hold. A worker that cannot be asked lists its messages in the store instead.
 
 All this runs in the `Probe` of lost_messages.py, one search at a time.
 """
@@ -43,30 +43,39 @@ from jobguard.runs.transaction_parts import Fence
 
 logger = get_logger("jobguard.beat")
 
-_GONE_S = 30.0  # a worker that stopped answering within this time may have taken a message along
+# A worker that stopped answering within this time may have taken a message with it.
+_GONE_S = 30.0
 UNANSWERED_MAX_S = 30.0
-"""If questions have failed for so long, runs no longer wait for an answer."""
-_TRAIL_S = 120.0  # for how long the beat remembers a message that it no longer looks for
+"""If questions have failed for this long, runs no longer wait for an answer."""
+# The beat remembers a message for this long after it last looked for it.
+_TRAIL_S = 120.0
 SQS_LAG_S = 60.0
-"""A new message may be missing from the length of an SQS queue for so long."""
+"""A new message may be missing from the length of an SQS queue for this long."""
 
 
-_CopyKey = tuple[Occurrence, int, int, datetime | None]  # run, attempt, retry, and when a beat last sent it
+# A copy of a message is known by its run, its attempt, its retry, and when a beat last sent it.
+_CopyKey = tuple[Occurrence, int, int, datetime | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """Sums up what all workers on the broker have answered."""
+    """Sums up what all workers on the broker have answered.
+
+    `state` is UNKNOWN, NONE or UNASKED. `blind` says that some workers cannot be asked, and `failed` that the
+    broker has failed. `unguarded` includes the workers that stopped answering a moment ago. `unclear` workers
+    have yet to say whether they guard their tasks. `trails` says where each message has been seen. `fence` is
+    that of the term in which the search began.
+    """
 
     at: float = float("-inf")
-    state: Workers = Workers.UNKNOWN  # or NONE, or UNASKED
-    blind: bool = False  # some workers cannot be asked
+    state: Workers = Workers.UNKNOWN
+    blind: bool = False
     a_worker_stops: bool = False
-    unguarded: tuple[WorkerNode, ...] = ()  # with those that stopped answering a moment ago
-    unclear: tuple[WorkerNode, ...] = ()  # have yet to say whether they guard their tasks
-    failed: bool = False  # at the broker
-    trails: Mapping[_CopyKey, Trail] = field(default_factory=dict)  # where each message has been seen
-    fence: Fence | None = None  # of the term in which they were asked for
+    unguarded: tuple[WorkerNode, ...] = ()
+    unclear: tuple[WorkerNode, ...] = ()
+    failed: bool = False
+    trails: Mapping[_CopyKey, Trail] = field(default_factory=dict)
+    fence: Fence | None = None
 
     def trail_of(self, record: Open) -> Trail | None:
         return self.trails.get(_copy_key(record))
@@ -94,17 +103,25 @@ class Routes:
 
 @dataclass(frozen=True, slots=True)
 class _Census:
-    """Sorts the guarded workers by how the beat learns which messages they hold."""
+    """Sorts the guarded workers by how the beat learns which messages they hold.
 
-    stopping: Set[str]  # count as holding nothing, even if they still answer, as with gevent
-    unaskable: Set[str]  # have no remote control
-    to_ask: Set[str]  # have answered in this search, and can say what they hold
-    absent: Set[str]  # could have answered, and have not
-    stored: Mapping[str, Deliveries]  # what workers have written into the store
+    Workers that are `stopping` count as holding nothing, even if they still answer, as they do with gevent.
+    `unaskable` workers have no remote control. Those `to_ask` have answered in this search, and can say what
+    they hold. `absent` ones could have answered, and have not. `stored` is what workers have listed in the
+    store.
+    """
+
+    stopping: Set[str]
+    unaskable: Set[str]
+    to_ask: Set[str]
+    absent: Set[str]
+    stored: Mapping[str, Deliveries]
 
     @classmethod
     def of(cls, listed: Mapping[str, Worker | None], answering: Set[str], able: Set[str]) -> "_Census":
-        """`listed` are in the store now. `able` have a version that can say which messages it holds."""
+        """Sort the workers that are `listed` in the store. Those that are `able` can say which messages they
+        hold.
+        """
         stopping = {name for name, each in listed.items() if each and each.shutting_down}
         staying = {name: each for name, each in listed.items() if name not in stopping}
         unaskable = {name for name, each in staying.items() if each and each.is_unaskable}
@@ -123,12 +140,15 @@ class MessageSearch:
     def __init__(self, app: Celery, client: Client, keys: Keys, all_guarded: bool) -> None:
         self._app, self._client, self._keys = app, client, keys
         self._routes, self._all_guarded = Routes(app), all_guarded
-        self._trails: Mapping[_CopyKey, Trail] = {}  # replaced as a whole, because findings refer to it
-        self._refused_since: float | None = None  # since when the broker refuses remote control
-        self._listed: dict[str, Worker | None] = {}  # all workers that the store has listed so far
-        self._nodes: dict[str, WorkerNode] = {}  # what each guarded worker answered last
+        # The trails are replaced and never changed, because `Findings` refer to them.
+        self._trails: Mapping[_CopyKey, Trail] = {}
+        # This is set while the broker refuses remote control. `_listed` has all workers that the store has
+        # ever listed, and `_nodes` the last answer of each guarded worker.
+        self._refused_since: float | None = None
+        self._listed: dict[str, Worker | None] = {}
+        self._nodes: dict[str, WorkerNode] = {}
         self._unguarded = _UnguardedNodes(app, client, keys)
-        self._said: set[str] = set()  # in the log
+        self._said: set[str] = set()
 
     def run(
         self, jobs: Mapping[str, Job], due: Sequence[Open], fence: Fence | None, before: Findings
@@ -159,11 +179,12 @@ class MessageSearch:
         }
         self._nodes |= guarded
         blind = not can_ask or any(each and each.is_unaskable for each in listed.values())
-        # If no worker answers, one without jobguard may be too busy to.
+        # If no worker answers, a worker without jobguard may still be there, and too busy to answer.
         state = Workers.UNASKED if guarded or blind or self._all_guarded else Workers.NONE
         able = {name for name, each in self._listed.items() if each and RECEIVED in each.answers}
         census = _Census.of(listed, guarded.keys(), able)
-        if messages and (state is Workers.UNASKED or census.stored):  # a busy solo worker still writes there
+        # A busy worker with the pool `solo` does not answer, but still lists its messages in the store.
+        if messages and (state is Workers.UNASKED or census.stored):
             self._look_for(messages, census, can_ask=can_ask and state is Workers.UNASKED)
         self._unguarded.note(nodes, routes, asked, guarded_before=self._listed.keys() | self._nodes.keys())
         self._unguarded.report(routes, fence)
@@ -201,10 +222,11 @@ class MessageSearch:
         return text if self._all_guarded else f"{text}. {UNSEEN_WORKERS}: {SAY_ALL_GUARDED}"
 
     def _list_guarded_workers(self) -> dict[str, Worker | None]:
-        """Map each worker's name to its record. If that cannot be read, the worker still guards."""
+        """Sort the workers `listed` in the store. The `able` ones can say which messages they hold."""
         kvs = self._client.prefix(self._keys.prefix("workers")).kvs
         listed = {self._keys.parts(kv.key)[1]: first_readable([kv], Worker) for kv in kvs}
-        self._listed |= listed  # leases expire while the store is unreachable
+        # Keep the earlier workers, because their entries expire while the store is unreachable.
+        self._listed |= listed
         return listed
 
     def _look_for(
@@ -213,7 +235,8 @@ class MessageSearch:
         """Add a look to the trail of each message."""
         ids = [each.task_id or task_id(self._keys.namespace, each.occurrence, each.n) for each, _ in messages]
         routes = {route for _, route in messages}
-        # The broker first. Otherwise a message could move from its queue to a worker that has answered.
+        # Ask the broker first. Otherwise a message could move unseen from its queue to a worker that has
+        # already answered.
         lengths = queue_lengths(self._app, {route.queue for route in routes})
         answers = self._ask_for_deliveries(sorted(census.to_ask), ids, routes)
         deliveries = {**census.stored, **answers}
@@ -221,7 +244,8 @@ class MessageSearch:
         busy = [name for name in silent if (entry := self._listed.get(name)) and entry.full]
         now, on_sqs, looks = time.monotonic(), broker_kind(self._app) == "sqs", {}
         for route in routes:
-            # Where one worker has remote control off, its neighbours without jobguard may have it off, too.
+            # If one worker on this route has remote control off, workers without jobguard may have it off,
+            # too.
             all_answer = can_ask and not any(self._may_hold(name, route) for name in census.unaskable)
             looks[route] = Look(
                 at=now,
@@ -291,11 +315,15 @@ class _UnguardedNodes:
 
     def __init__(self, app: Celery, client: Client, keys: Keys) -> None:
         self._app, self._client, self._keys = app, client, keys
-        self._met: dict[str, tuple[float, WorkerNode]] = {}  # when each unguarded worker answered last
-        self._unclear: dict[str, tuple[float, WorkerNode]] = {}  # when each unclear worker was first asked
-        self._in_touch_since = float("inf")  # the first question since the broker last failed
-        self._named: frozenset[str] = frozenset()  # those that a warning has named
-        self._recorded: tuple[Fence | None, UnguardedWorkers] | None = None  # in which term, and what
+        # These say when each unguarded worker last answered, and when each unclear worker was first asked.
+        self._met: dict[str, tuple[float, WorkerNode]] = {}
+        self._unclear: dict[str, tuple[float, WorkerNode]] = {}
+        # This is the time of the first question since the broker last failed.
+        self._in_touch_since = float("inf")
+        # A warning has named these workers.
+        self._named: frozenset[str] = frozenset()
+        # This is what the store has, with the term in which it was read or written.
+        self._recorded: tuple[Fence | None, UnguardedWorkers] | None = None
 
     @property
     def nodes(self) -> tuple[WorkerNode, ...]:
@@ -336,7 +364,8 @@ class _UnguardedNodes:
         guarding = [node.name for node in nodes if node.guards and node.name in self._unclear]
         stats, now = ask(self._app, "stats", guarding), time.monotonic()
         for name, (since, node) in tuple(self._unclear.items()):
-            if name in stats and now - stats[name]["uptime"] - 0.5 <= since:  # Celery rounds it to seconds
+            # The process that answers is the one that was first asked. Celery rounds its uptime to seconds.
+            if name in stats and now - stats[name]["uptime"] - 0.5 <= since:
                 del self._unclear[name]
             elif name in stats or name in self._met or now - since >= _GONE_S:
                 del self._unclear[name]
@@ -358,7 +387,8 @@ class _UnguardedNodes:
         for name, queues in recorded.queues.items():
             _, node = self._met.get(name, (now, WorkerNode(name, frozenset(queues))))
             self._met[name] = now, node
-        self._named |= recorded.queues.keys()  # that beat has warned of them
+        # The last leader has warned of these workers already.
+        self._named |= recorded.queues.keys()
         self._recorded = fence, recorded
 
     def report(self, routes: Collection[TaskRoute], fence: Fence | None) -> None:
@@ -371,7 +401,8 @@ class _UnguardedNodes:
             self._recorded = fence, now
 
     def _warn(self, routes: Collection[TaskRoute]) -> None:
-        ours = [route for route in routes if not route.task.startswith("celery.")]  # every worker knows those
+        # Every worker knows Celery's own tasks, so they prove nothing.
+        ours = [route for route in routes if not route.task.startswith("celery.")]
         nodes = {node.name: node for node in self.nodes if any(node.may_run(route) for route in ours)}
         named = frozenset(nodes)
         for name in sorted(named - self._named):

@@ -16,11 +16,15 @@ from jobguard.runs.transaction_parts import Seen
 
 @dataclass(frozen=True)
 class OpenRuns:
-    """The open runs and their claims, as read from the store at one revision."""
+    """The open runs and their claims, as read from the store at one revision.
+
+    `stops` are the keys of attempts that operators have released. The workers' `lock_leases` are read with
+    the runs, to save a request.
+    """
 
     states: dict[Occurrence, RunState]
-    stops: Collection[KeyValue] = ()  # of attempts that operators have released
-    lock_leases: Collection[KeyValue] = ()  # of workers; read here to save a request
+    stops: Collection[KeyValue] = ()
+    lock_leases: Collection[KeyValue] = ()
 
     @cached_property
     def opened(self) -> dict[Occurrence, Seen[Open]]:
@@ -57,12 +61,16 @@ class OpenRuns:
         begun = self.states[occurrence].begun
         if self._running_count[occurrence.job] > begun:
             return True
-        # A run that is to be rerun does not wait for an earlier one that has yet to start. That one waits for
-        # the rerun. If both waited, neither would start.
+        # A run that is to be rerun does not wait for an earlier run that has yet to start, because that run
+        # waits for the rerun. If both waited, neither would start.
         return not begun and self._earliest.get(occurrence.job, occurrence) < occurrence
 
     def starving(self, is_held_up: Callable[[Open], bool], now: datetime) -> set[str]:
-        """Return the jobs with a run that was held up for half its time, and none that may wait for a day."""
+        """Return the jobs that starve: see planning.py.
+
+        A job starves if busy workers have held up one of its runs for half the time to its deadline, and none
+        of its runs may wait for a day yet.
+        """
         found: set[str] = set()
         served: set[str] = set()
         for record in (each.open.record for each in self.states.values() if each.open and not each.begun):

@@ -1,4 +1,4 @@
-"""Tell the workers that this beat has no store either, so that it starts no rerun for a TTL.
+"""Promise the workers that this beat starts no rerun for a TTL, while it cannot reach the store either.
 
 cut_off_workers.py keeps the promise. The workers' side is in worker/spared_time.py.
 """
@@ -35,10 +35,12 @@ class Promises:
     def renew(self) -> float | None:
         if not self._are_possible:
             return None
-        with suppress(ServerError):  # such as a refused login, which the tick reports
+        # The store has answered with an error, such as a refused login. The tick reports that.
+        with suppress(ServerError):
             if not self._store_answers(self._ttl / 15):
                 self._unanswered_at = time.monotonic()
-        if time.monotonic() < self._unanswered_at + self._ttl / 3:  # workers need time to get new leases
+        # Continue for a while after the store is back, because workers need time to get new leases.
+        if time.monotonic() < self._unanswered_at + self._ttl / 3:
             try:
                 self._promise()
             except Exception as error:  # noqa: BLE001 - each transport has errors of its own

@@ -60,13 +60,21 @@ from jobguard.runs.transaction_parts import Seen, Written, first, kvs, see
 logger = get_logger("jobguard.beat")
 
 _ROUND_S = 5.0
-"""After so long, a round takes up no further run, because nothing is planned meanwhile. Thousands of runs may
-have waited for the broker."""
+"""After this time, a round takes up no further run, because no job is planned meanwhile. Thousands of runs
+may have waited for the broker.
+"""
 
 
 @dataclass
 class Recovery:
-    """Looks after the open runs during one term of leadership. The loop often calls `round`."""
+    """Looks after the open runs during one term of leadership. The loop often calls `round`.
+
+    `open_runs` and the `starving` jobs are those of the last round: see planning.py. If that round ran out of
+    time, the next one resumes at `_resume_from`. A run is `_set_aside` for a while after an error.
+    `_received_at` says when a worker last had a run's message. Within one round, `_unclear` collects the runs
+    to ask the workers about, and `_reran` says that a rerun is due at once. `_listed` has the workers in the
+    store, which are read only if a run is late.
+    """
 
     store: LeaderStore
     definitions: Definitions
@@ -74,16 +82,16 @@ class Recovery:
     lost_messages: LostMessages
     pace: ResendPace = PACE
     cut_off: CutOffWorkers | None = None
-    open_runs: Collection[Occurrence] = ()  # in the last round
-    starving: Set[str] = frozenset()  # the jobs that starved then; see planning.py
-    _resume_from: Occurrence | None = None  # where a round ran out of time
+    open_runs: Collection[Occurrence] = ()
+    starving: Set[str] = frozenset()
+    _resume_from: Occurrence | None = None
     _warned: set[str] = field(default_factory=set)
-    _set_aside: dict[Occurrence, datetime] = field(default_factory=dict)  # until when, after an error
-    _received_at: dict[Occurrence, datetime] = field(default_factory=dict)  # a worker had the message then
-    _unclear: list[Seen[Open]] = field(default_factory=list)  # to ask the workers whether they have these
-    _reran: bool = False  # this round has opened a rerun that is due at once
+    _set_aside: dict[Occurrence, datetime] = field(default_factory=dict)
+    _received_at: dict[Occurrence, datetime] = field(default_factory=dict)
+    _unclear: list[Seen[Open]] = field(default_factory=list)
+    _reran: bool = False
     _after_outage: bool = False
-    _listed: list[Worker] | None = None  # read at most once in a round, and only if a run is late
+    _listed: list[Worker] | None = None
 
     def round(self, *, after_outage: bool = False) -> None:
         """Do what each open run needs, such as a rerun. If time runs out, the next round continues.
@@ -94,9 +102,11 @@ class Recovery:
         self._reran, self._after_outage, self._unclear = False, after_outage, []
         self._listed, until = None, time.monotonic() + _ROUND_S
         self._advance_all(runs := self._read(), until)
-        if self._reran:  # publish the reruns that need not wait
+        # Go through the runs again, to publish the reruns that need not wait.
+        if self._reran:
             self._advance_all(self._read(), until)
-        # The job says in which queue to look for a message, and may be gone from the schedule.
+        # A run's job says in which queue to look for its message. Add the jobs that have left the schedule
+        # since.
         theirs = {job.name: job for job in map(self._job, self._unclear) if job}
         jobs, unclear = self.definitions.jobs, [each.record for each in self._unclear]
         self.lost_messages.ask_about({**jobs, **theirs} if unclear else jobs, unclear)
@@ -132,7 +142,9 @@ class Recovery:
     def _advance(self, occurrence: Occurrence, runs: OpenRuns) -> None:
         """Gather the facts about one run, let `decide` choose its next step, and carry that out."""
         opened, store = runs.opened[occurrence], self.store
-        if store.past.is_replayed(opened.record):  # workers may start it once it names this cluster
+        # The claims of the run's former cluster were replayed. Workers may start it once it names this
+        # cluster.
+        if store.past.is_replayed(opened.record):
             ours = msgspec.structs.replace(opened.record, cluster=store.cluster)
             store.send(beat_transactions.note(store.keys, store.fence, opened, ours))
             return
@@ -281,7 +293,8 @@ class Recovery:
         job = opened.record.job
         if self._job(opened) is None:
             self._warn_once(job, f"jobguard: {job} is open, but this beat has no such entry")
-            return False  # if no beat knows the job, the run ends as late
+            # If no beat knows the job, the run ends as late.
+            return False
         return True
 
     def _rerun(self, opened: Seen[Open], lost: Attempt | None, not_before: datetime, reason: str) -> None:

@@ -31,7 +31,8 @@ from jobguard.runs.subtasks.problems import RETIRED_FOR
 from jobguard.runs.transaction_parts import only_if
 
 _ROUND_S, _IDLE_S = 2.0, 5.0
-_BUSY_S = 5.0  # then a round ends, because what it knows of the workers is getting old
+# A round ends after this time, because what it knows of the workers is getting old.
+_BUSY_S = 5.0
 _PROBLEMS_S = 10.0
 
 
@@ -100,9 +101,11 @@ class _Accounts:
         store, keys = self.store, self.store.keys
         try:
             seen = store.send(transactions.look(keys, run, store.clock(), may_fail=True))
-        except msgspec.DecodeError:  # newer code has written it
+        # A newer version of jobguard has written the record.
+        except msgspec.DecodeError:
             return
-        if not seen.is_known:  # an older beat has trimmed the run
+        # A beat of an older version has trimmed the run, and left its account.
+        if not seen.is_known:
             store.send(only_if([store.fence.holds()], delete_op(keys.open_account(run))))
             return
         tally = seen.tally.record if seen.tally else None

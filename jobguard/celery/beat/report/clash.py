@@ -25,7 +25,8 @@ class ClashReport:
     ttl: float
     _since: float | None = None
     _is_reported: bool = False
-    _lease: int = 0  # of the record
+    # The record of the clash is stored on this lease.
+    _lease: int = 0
 
     def look(self, objection: str) -> None:
         """Report a lasting `objection`, or that it is over. Call this several times in each TTL."""

@@ -56,6 +56,7 @@ class Heartbeat:
 
     def _record(self, error: str) -> None:
         """Let `jobguard doctor` know on any host that there is a heartbeat."""
-        with suppress(JobguardError):  # the next call records itself
+        # If the store does not answer, the next call writes a new record.
+        with suppress(JobguardError):
             record = Receipt(at=self._client.store_time(), error=error)
             self._client.put(Keys(self._client.namespace).heartbeat(), encode(record))

@@ -39,7 +39,8 @@ class Leftovers:
 
     def __init__(self, app: Celery, client: Client, leads: Callable[[], object]) -> None:
         self._app, self._client, self._leads = app, client, leads
-        self.found = _NONE  # why each is not sent, by name. Each look replaces it, so any thread may read it
+        # This says why each entry is not sent. Each look replaces the mapping, so any thread may read it.
+        self.found = _NONE
         self._has_failed = False
 
     def are_possible(self) -> bool:

@@ -19,7 +19,8 @@ from jobguard.runs.transaction_parts import put_as_leader
 
 _MARGIN = timedelta(seconds=30)
 """A beat may notice an outage only after a timeout, and an election follows it."""
-_DELAY_MIN = timedelta(seconds=5)  # an ordinary change of leader takes almost as long
+# A shorter delay is not reported, because an ordinary change of leader takes almost as long.
+_DELAY_MIN = timedelta(seconds=5)
 
 
 class OutageReport:
@@ -27,14 +28,16 @@ class OutageReport:
 
     def __init__(self) -> None:
         self._since: datetime | None = None
-        self._until: datetime | None = None  # None while the outage lasts
-        self._delays: dict[str, float] = {}  # by job, the longest in seconds
+        # `_until` is None while the outage lasts. `_delays` has the longest delay of each job, in seconds.
+        self._until: datetime | None = None
+        self._delays: dict[str, float] = {}
         self._dropped: set[str] = set()
         self._has_news = False
         self._has_seen_waiting = False
 
     def note_store_down(self, at: datetime) -> None:
-        if not self._covers(at):  # otherwise the store was back only for a moment, if at all
+        # If the last outage covers this moment, the store was back only briefly, and that outage continues.
+        if not self._covers(at):
             self._since, self._delays, self._dropped, self._has_news = at, {}, set(), False
         self._until, self._has_seen_waiting = None, False
 
@@ -43,9 +46,8 @@ class OutageReport:
 
     def note_planned(self, opens: Iterable[Open], dones: Iterable[Done], now: datetime) -> None:
         for run in opens:
-            if (
-                self._covers(run.eta or run.nominal) and not run.published
-            ):  # else it was sent without the store
+            # A run that is already published was sent without the store, so it was not delayed.
+            if self._covers(run.eta or run.nominal) and not run.published:
                 self._note_delay(run.job, now - (run.eta or run.nominal))
         for done in dones:
             if self._covers(done.until or done.nominal) and done.read_reason()[0] is Ground.NO_BEAT:
@@ -58,7 +60,8 @@ class OutageReport:
             return
         opened, running = (store.client.prefix(store.keys.prefix(part)).kvs for part in ("open", "running"))
         states = states_of(store.keys, opened, running, unreadable=lambda *_: None)
-        self._has_seen_waiting = True  # runs that wait at a later look may wait for other reasons
+        # Look only once, because runs that wait later may wait for other reasons.
+        self._has_seen_waiting = True
         busy = {run.job for run, state in states.items() if state.begun}
         for run in (state.open.record for state in states.values() if state.open):
             if run.job in busy or run.waiting or run.unguarded:

@@ -9,7 +9,8 @@ from jobguard.celery.beat.role import Action, Role
 
 logger = get_logger("jobguard.beat")
 
-_AGAIN_S = 60.0  # before a new reason for the same state is logged; each try may word it differently
+# A new reason for the same state is logged only after this time, because each try may word it differently.
+_AGAIN_S = 60.0
 
 
 class RoleLog:
@@ -26,5 +27,6 @@ class RoleLog:
             logger.error("jobguard: %s", new.why)
         elif old.state == "no store":
             logger.info("jobguard: the store is reachable again")
-        elif old.action is not Action.RESIGN or not old.fault:  # only a leader would see that fault again
+        # A beat that resigned for a fault may still have it, because some faults show only in a leader.
+        elif old.action is not Action.RESIGN or not old.fault:
             logger.info("jobguard: this beat is healthy again")

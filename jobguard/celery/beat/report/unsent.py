@@ -18,7 +18,8 @@ class UnsentReport:
 
     def __init__(self, store: LeaderStore) -> None:
         self._store = store
-        self._written: Unsent | None = None  # None until the store has been read
+        # This is None until the store has been read.
+        self._written: Unsent | None = None
 
     def write(
         self, reasons: Mapping[str, str], stale_policies: Collection[str], disabled: Collection[str]
@@ -38,7 +39,9 @@ class UnsentReport:
         self._written = unsent
 
     def _stored(self) -> Unsent:
-        """Return what this leader has reported so far. A changed schedule begins a new term, too."""
+        """Return what this leader has stored so far. It may have, because a changed schedule begins a new
+        term.
+        """
         found = first_readable([self._store.client.get(self._store.keys.unsent())], Unsent)
         is_ours = found is not None and found.leader == self._store.fence.create_revision
         return replace(found, leader=0) if found and is_ours else Unsent()

@@ -38,19 +38,26 @@ from jobguard.runs.transaction_parts import Led, Seen, Transaction, Written, fir
 
 logger = get_logger("jobguard.beat")
 
-READ_TOGETHER = 32  # jobs, because etcd allows 128 operations in a transaction
+# This many jobs are read at once, because etcd allows 128 operations in a transaction.
+READ_TOGETHER = 32
 _SHADOWED = "a schedule that was created at run time has the same name: rename or remove one of the two"
 
 
 class Choice(Enum):
-    """What the leader does with a job that the store has a definition of."""
+    """What the leader does with a job that the store has a definition of.
 
-    KEEP_RUN_TIME = auto()  # plan it as an operator has defined it
-    KEEP_OTHER_CODE = auto()  # plan it as the active version of the code has defined it
-    INSTALL = auto()  # store this code's definition, unless the stored one says the same
-    FINISH = auto()  # its row has had its last run, and stays in sight for a day
-    DISABLE = auto()  # its row was disabled, and stays in sight
-    WITHDRAW = auto()  # remove it from the schedule
+    KEEP_RUN_TIME plans the job as an operator has defined it, and KEEP_OTHER_CODE as the active version of
+    the code has. INSTALL stores this code's definition, unless the stored one says the same. FINISH is for a
+    row that has had its last run, and stays listed for a day. DISABLE is for a disabled row, which stays
+    listed, too. WITHDRAW removes the job from the schedule.
+    """
+
+    KEEP_RUN_TIME = auto()
+    KEEP_OTHER_CODE = auto()
+    INSTALL = auto()
+    FINISH = auto()
+    DISABLE = auto()
+    WITHDRAW = auto()
 
 
 def choose(
@@ -61,7 +68,10 @@ def choose(
     has_just_ended: bool,
     is_disabled: bool,
 ) -> Choice:
-    """Decide between a job's `stored` definition and this beat's code. The last two flags concern rows."""
+    """Decide between a job's `stored` definition and this beat's code.
+
+    `has_just_ended` and `is_disabled` are about the job's row in a project's own scheduler.
+    """
     if stored.made_at_run_time:
         return Choice.KEEP_RUN_TIME
     if not is_code_active:
@@ -83,21 +93,27 @@ class _StoredJob(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """A job that the leader plans."""
+    """A job that the leader plans.
+
+    Its definition was stored at `revision`, and it is planned up to `cursor`.
+    """
 
     job: Job
-    revision: int  # at which its definition was stored
-    cursor: Seen[Cursor]  # up to when it is planned
+    revision: int
+    cursor: Seen[Cursor]
 
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """A job's definition from this beat's code, with the transaction that writes it to the store."""
+    """A job's definition from this beat's code, with the transaction that writes it to the store.
+
+    `what` describes the change for the log.
+    """
 
     job: Job
     cursor: Cursor
     step: Transaction[Led]
-    what: str  # for the log
+    what: str
 
 
 @dataclass
@@ -106,19 +122,23 @@ class Definitions:
 
     `code` has this beat's own jobs. They replace the stored ones if the `registration` activates them. Jobs
     from a project's own scheduler always do, as long as `is_code_current`.
+
+    `left_out` says why a job in `code` is not installed. `hold` is the one that the planner has last read.
+    The schedule was read at the store's `revision`.
     """
 
     registration: Registration
     code: Mapping[str, Job]
     is_code_current: bool = True
-    left_out: dict[str, str] = field(default_factory=dict)  # why a job in `code` is not installed, by name
+    left_out: dict[str, str] = field(default_factory=dict)
     planned: dict[str, Planned] = field(default_factory=dict)
     controls: dict[str, Seen[Control] | None] = field(default_factory=dict)
-    hold: HoldState = NO_HOLD  # as the planner has last read it
-    revision: int = 0  # of the store, when the schedule was read
+    hold: HoldState = NO_HOLD
+    revision: int = 0
     _is_code_active: bool = False
     _stored: dict[str, _StoredJob] = field(default_factory=dict)
-    _jobs: Mapping[str, Job] | None = None  # until a job changes
+    # This caches `jobs` until a job changes.
+    _jobs: Mapping[str, Job] | None = None
 
     def __post_init__(self) -> None:
         self.store, self.source = self.registration.store, self.registration.source
@@ -176,7 +196,8 @@ class Definitions:
         parts = (self.store.keys.schedule, self.store.keys.cursor, self.store.keys.control)
         answer = self.store.client.txn(success=[get_op(key(name)) for name in names for key in parts])
         if self._is_code_active:
-            self.rows.note_planned()  # at the latest in `begin`
+            # By now, `begin` has installed the scheduler's jobs.
+            self.rows.note_planned()
         found = (first(answer, position) for position in range(len(answer.responses)))
         for name in names:
             self._stored[name] = _StoredJob(*islice(found, len(parts)))
@@ -219,7 +240,8 @@ class Definitions:
             own = self.rows.settled(own, old, cursor, now)
         if old is None:
             return self._installation(own, None, cursor, now) if own and self._is_code_active else None
-        # The cursor of a job that has left the code. Only for such a job are the stored times parsed.
+        # `gone` is the cursor of a job that has left the code. The stored times are parsed only for such a
+        # job.
         gone = cursor.record if cursor and own is None and self._is_code_active else None
         choice = choose(
             old.record,
@@ -308,7 +330,9 @@ class Definitions:
     def _disabling(
         self, old: Seen[StoredSchedule], cursor: Seen[Cursor], now: datetime
     ) -> Installation | None:
-        """Prepare to end the times of a disabled row, whose job stays in sight; None if they have ended."""
+        """Prepare to end the times of a disabled row, whose job stays listed. None if they have ended
+        already.
+        """
         if old.record.disabled or old.record.times is None:
             self._adopt(stored_job(old.record), old, cursor)
             return None
@@ -348,13 +372,16 @@ class Definitions:
         """Return a job whose times are new, since when these count, and after which time it is planned."""
         change = start_of_new_times(self.registration.owner, now)
         since = job.since if job.since and job.since < now else change
-        # The old store may have had another delay, and so may have started a run that looks held back.
+        # After a restore, skip this. The old store may have had another delay, and may have started a run
+        # that looks held back here.
         if old and cursor and not is_from_backup(cursor.record, self.store.cluster):
-            if (held := old.record.since_of_new_times(change)) < change:  # `spread` is holding a run back
+            # The policy `spread` is still holding back a run of the old times.
+            if (held := old.record.since_of_new_times(change)) < change:
                 since = min(since, held)
             job = replace(job, owed=self._owed_run(job, old.record, cursor.record, now))
         start = max(cursor.record.nominal, since) if cursor else since
-        if job.owed:  # the job has no run from then on, so the cursor may go back
+        # The job has had no run since the owed one, so the cursor may go back.
+        if job.owed:
             since = start = min(start, job.owed - timedelta(microseconds=1))
         return job, since, start
 
@@ -368,7 +395,8 @@ class Definitions:
         asked = [msgspec.structs.replace(each, **newest) for each in asked]
         found = Reader(self.store.client).read(*asked).ranges
         times = (self.store.keys.occurrence(kv.key).nominal for kvs in found for kv in kvs)
-        planned = [each for each in times if not each.microsecond]  # the others were started by operators
+        # A time with microseconds belongs to a run that an operator started.
+        planned = [each for each in times if not each.microsecond]
         return owed_run(before, job.times, planned, since=old.since, cursor=cursor.nominal, now=now)
 
     def _install_step(
@@ -405,7 +433,8 @@ class Definitions:
         self.rows.note_withdrawn(name, old.record.row)
         audited = self._audited(name, now, old.record, None)
         step = beat_transactions.withdraw(self.store.keys, self.store.fence, old, **audited)
-        if self.store.send(step):  # otherwise the watch brings the change that won
+        # If another change came first, the watch will bring it.
+        if self.store.send(step):
             logger.info("jobguard: %s is no longer in the schedule, and is no longer planned", name)
 
     def _audited(

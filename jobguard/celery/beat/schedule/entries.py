@@ -32,20 +32,25 @@ class Reading:
     """The jobs of a source, and why each of its other entries cannot be planned, both by name.
 
     In the readings of a project's own scheduler, an unchanged job is the same object as before.
+
+    `disabled` has the disabled entries, as far as the scheduler shows them. `stale_policies` are the names in
+    jobguard_jobs that no entry has. The reading began in the `term` of leadership with this number: see
+    `JobSource.begin_term`.
     """
 
     jobs: dict[str, Job] = field(default_factory=dict)
     unsent: dict[str, str] = field(default_factory=dict)
-    disabled: frozenset[str] = frozenset()  # as far as the scheduler shows them
-    stale_policies: frozenset[str] = frozenset()  # names in jobguard_jobs that no entry has
-    term: int = 0  # of leadership, in which the reading began; see `JobSource.begin_term`
+    disabled: frozenset[str] = frozenset()
+    stale_policies: frozenset[str] = frozenset()
+    term: int = 0
 
 
 def read_entries(
     app: Celery, schedule: Mapping[str, Any], settings: Settings, last_sent: Mapping[str, datetime]
 ) -> Reading:
     """Return the jobs of these beat entries. Raises ConfigurationError for a mistake in jobguard_jobs."""
-    for name in settings.jobs:  # no worker starts with such a mistake either
+    # Check all policies first. A worker does not start with a wrong one either.
+    for name in settings.jobs:
         policy_of(settings.jobs, name)
     found = Reading(stale_policies=stale_names(settings.jobs, schedule))
     for name, entry in schedule.items():
@@ -92,7 +97,8 @@ def configured(app: Celery) -> Reading:
 
 def _plain_message(name: str, entry: Any) -> PlainMessage | None:
     try:
-        entry.args = tuple(entry.args or ())  # a generator would be empty after one message
+        # The arguments may be a generator, which would be empty after one message.
+        entry.args = tuple(entry.args or ())
         message = PlainMessage(list(entry.args), dict(entry.kwargs or {}), dict(entry.options or {}))
     except (TypeError, ValueError) as error:
         raise ConfigurationError(
@@ -117,7 +123,8 @@ def _reruns(app: Celery, task: str, policy: Policy) -> int:
     if policy.on_lost is not None:
         return policy.on_lost
     known = app.tasks.get(task)
-    for option in ("acks_late", "retry_on_worker_lost"):  # the second one is new in Celery 5.7
+    # `retry_on_worker_lost` is new in Celery 5.7.
+    for option in ("acks_late", "retry_on_worker_lost"):
         if app.conf.get(f"task_{option}") if known is None else getattr(known, option, False):
             return 3
     return 0

@@ -39,7 +39,8 @@ def _take_back(
     if copy and (record := first_readable([copy], StoredSchedule)) and record.made_at_run_time:
         seen.append(compare_mod(copy.key, copy.mod_revision))
         writes.append(put_op(copy.key, encode(msgspec.structs.replace(record, source=source))))
-    if pause and pause.mod_revision == note.mod_revision:  # the import wrote it, because the row was disabled
+    # The import wrote this pause, because the row was disabled then.
+    if pause and pause.mod_revision == note.mod_revision:
         seen.append(compare_mod(pause.key, pause.mod_revision))
         writes.append(delete_op(pause.key))
     return only_if(seen, *writes)

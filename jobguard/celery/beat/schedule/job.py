@@ -46,7 +46,15 @@ class PlainMessage:
 
 @dataclass(frozen=True)
 class Job:
-    """A scheduled job, from a beat entry of this app or, if `stored` is set, from a stored definition."""
+    """A scheduled job, from a beat entry of this app or, if `stored` is set, from a stored definition.
+
+    `options` are those of `apply_async`, and `digest` is a hash of the arguments. `former_fingerprint` is how
+    versions that kept zones without a name wrote the same times. The last missed run is caught up for
+    `catch_up_within` after it was due. `owed` is set if the crontab was moved to a time that had already
+    passed. `refusal` says why the run for which this job was chosen must not be sent. `last_sent` is the last
+    run that its scheduler has recorded, perhaps while jobguard was off. With `locks_when_sent`, no later run
+    is sent while a message waits: see send_locks.py.
+    """
 
     name: str
     task: str
@@ -56,19 +64,20 @@ class Job:
     plain: PlainMessage | None = None
     stored: StoredSchedule | None = None
     timing: Timing = AT_ONCE
-    options: Mapping[str, Any] = field(default_factory=dict)  # of apply_async
-    former_fingerprint: str = ""  # of the same times, as written by versions that kept zones without a name
-    catch_up_within: timedelta = DAY  # how long after it was due the last missed run is caught up
+    options: Mapping[str, Any] = field(default_factory=dict)
+    former_fingerprint: str = ""
+    catch_up_within: timedelta = DAY
     source: str = CODE
-    owed: datetime | None = None  # its crontab was moved to this time, which had passed by then
-    digest: str = ""  # of its arguments
-    refusal: str = ""  # why the run for which this job was chosen must not be sent
-    last_sent: datetime | None = None  # as its scheduler has recorded it, perhaps while jobguard was off
-    locks_when_sent: bool = False  # no later run is sent while a message waits: see send_locks.py
-    # If a project's own scheduler is the source:
+    owed: datetime | None = None
+    digest: str = ""
+    refusal: str = ""
+    last_sent: datetime | None = None
+    locks_when_sent: bool = False
+    # These are set if a project's own scheduler is the source. `entry` is a plain beat entry with the job's
+    # message, and the job is to have all runs after `since`.
     row: Row | None = None
-    entry: Any = None  # a plain beat entry with the job's message
-    since: datetime | None = None  # the runs after this time are owed
+    entry: Any = None
+    since: datetime | None = None
 
     @property
     def delay(self) -> timedelta:
@@ -89,7 +98,8 @@ class Job:
     def due(self, cursor: datetime, now: datetime) -> Due:
         """Return the runs due after `cursor` whose delay is over by `now`, and which of them start."""
         is_owed = self.owed is not None and cursor < self.owed and self.catch_up_within == DAY
-        limit = timedelta.max if is_owed else self.catch_up_within  # Celery's beat has none by default
+        # An owed run is caught up however old it is, because by default Celery's beat has no limit either.
+        limit = timedelta.max if is_owed else self.catch_up_within
         return due(self.times, cursor, now - self.delay, catch_up=self.policy.catch_up, within=limit)
 
     def definition(self, since: datetime, version: int, by: str = "") -> StoredSchedule:
@@ -142,7 +152,8 @@ class Job:
         expires = self.timing.planned_expiry(nominal, deadline)
         if self._extension:
             deadline = max(deadline, expires or now + self._extension)
-        if behind:  # only now, because a run in a backlog keeps its deadline
+        # Set this after the deadline, because a run in a backlog keeps its usual deadline.
+        if behind:
             overlap = "wait"
         return Open(
             n=1,
@@ -164,11 +175,14 @@ class Job:
         """Return a new run's start deadline, before its message's `countdown` and `expires` extend it."""
         usual = start_deadline(self.times, nominal, now, self.policy.start_deadline)
         if self.policy.start_deadline is not None:
-            return usual + self.delay  # the user's choice holds, counted from the end of the `spread`
+            # The user's own deadline holds. It counts from the end of the `spread`.
+            return usual + self.delay
         if waits:
-            return now + DAY  # it can start only when another run ends, however long that takes
+            # The run can start only when another run ends, however long that takes.
+            return now + DAY
         if (starves or self.locks_when_sent) and self.timing.expires is None:
-            return now + DAY  # plain Celery would run it late, too
+            # Plain Celery would run it late, too, and not drop it.
+            return now + DAY
         return usual
 
     @property

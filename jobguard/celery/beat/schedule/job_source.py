@@ -23,11 +23,15 @@ logger = get_logger("jobguard.beat")
 
 
 class JobSource(Protocol):
-    """Gives the loop its jobs, and sends their messages. A method with a body may be left as it is."""
+    """Gives the loop its jobs, and sends their messages. A method with a body may be left as it is.
 
-    name: str  # stored as the `source` of its jobs
-    loaded_at: float  # by `boottime`; of two schedules with the same version, the later one is installed
-    reading: Reading  # the latest one; any thread may read it
+    `name` is stored as the `source` of its jobs. `loaded_at` is by `boottime`, and of two schedules with the
+    same version, the later one is installed. `reading` is the latest one, and any thread may read it.
+    """
+
+    name: str
+    loaded_at: float
+    reading: Reading
 
     def load(self) -> None:
         """Load the jobs as beat starts. Raises ConfigurationError if none can be planned."""
@@ -79,7 +83,7 @@ class BeatSchedule(JobSource):
         self._read()
 
     def refresh(self) -> None:
-        # `schedules_equal` would compare entries with themselves, field by field.
+        # Do not use Celery's `schedules_equal`, which would compare each entry with itself, field by field.
         if self._scheduler.schedule != self._scheduler.old_schedulers:
             self._read()
 

@@ -1,8 +1,8 @@
 """Find the definition with which an open run began, if its job was changed or removed since.
 
-A run is finished as it began. It stores nothing for this, because its record's create_revision says when it
-was opened. Whoever changes or removes a definition keeps a copy for the open runs
-(`beat_transactions.keep_for_open_runs`).
+A run finishes with the definition that it began with. Its record need not store that, because its
+create_revision says when it was opened. Each transaction that changes or removes a definition keeps a copy
+for the open runs (`beat_transactions.keep_for_open_runs`).
 
 Invariant: no attempt continues the work of an earlier one with another task or other arguments.
 """
@@ -29,15 +29,19 @@ OTHER_CALL = (
     "original message: start the run again with --start-over"
 )
 _ROUTE = ("queue", "exchange", "exchange_type", "routing_key", "priority")
-_TIDY = timedelta(minutes=1)  # between two searches for copies of definitions that no run needs
+# Copies of definitions that no run needs are looked for this often.
+_TIDY = timedelta(minutes=1)
 
 
 @dataclass
 class OriginalJobs:
-    """Remembers the former definitions that open runs need, during one term of leadership."""
+    """Remembers the former definitions that open runs need, during one term of leadership.
+
+    `source` is where this beat's schedule comes from.
+    """
 
     store: LeaderStore
-    source: str  # of this beat's schedule
+    source: str
     _records: dict[tuple[str, int], StoredSchedule | None] = field(default_factory=dict)
     _tidy_at: datetime = LONG_AGO
 
@@ -50,12 +54,15 @@ class OriginalJobs:
             return present
         try:
             original = stored_job(_sendable(record, present))
-        except ConfigurationError:  # newer code has added a policy
+        # The definition has a policy that only a newer version knows.
+        except ConfigurationError:
             return None
         if present and _sends_the_same(present, record):
             return replace(present, policy=original.policy)
         if record.portable or (record.is_from_scheduler and record.source == self.source):
-            return original  # in the second case, the scheduler's entry is compared when it is sent
+            # If the job is from this beat's scheduler, its entry is compared with the original when it is
+            # sent.
+            return original
         # Only the former code had the message. A run that has not started yet can begin with the new one.
         return replace(present, refusal=OTHER_CALL) if present and opened.record.claimed else present
 
@@ -79,7 +86,8 @@ class OriginalJobs:
             opened_at.setdefault(keys.parts(run.key)[1], []).append(int(run.create_revision))
         unneeded = []
         for kv in copies:
-            with suppress(ValueError):  # newer code may have written the key
+            # A newer version may have written the key in another form.
+            with suppress(ValueError):
                 job, revisions = keys.when_active(kv)
                 if not any(each in revisions for each in opened_at.get(job, ())):
                     unneeded.append(kv.key)
@@ -97,7 +105,7 @@ def _sendable(record: StoredSchedule, present: Job | None) -> StoredSchedule:
         record = msgspec.structs.replace(record, fingerprint=At(record.since).fingerprint)
     if present is None or present.task != record.task:
         return record
-    # The deploy may have stopped the workers of the former queue.
+    # Use today's route, because the deploy may have stopped the workers of the former queue.
     options = {name: value for name, value in record.options.items() if name not in _ROUTE}
     route = {name: value for name, value in present.options.items() if name in _ROUTE}
     return msgspec.structs.replace(record, options=options | route)

@@ -27,7 +27,8 @@ from jobguard.system.clock import host_zone, local_zone
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 _PLANNABLE = "use a crontab, an interval or a subclass of celery.schedules.BaseSchedule"
 _NOTHING, _MINUTE, _HOUR = timedelta(), timedelta(minutes=1), timedelta(hours=1)
-_POLL_S = 60.0  # how soon to poll a schedule again that does not say when
+# A schedule that does not say when to ask again is polled after this time.
+_POLL_S = 60.0
 _SAMPLES = [datetime(2026, 1, 1, tzinfo=UTC) + hours * timedelta(hours=6) for hours in range(2 * 365 * 4)]
 """Every six hours of two years. Zones whose clocks agree at all of these have the same rules."""
 _TOLERATED = timedelta(minutes=1)
@@ -90,7 +91,8 @@ def _polled(schedule: Any, text: str = "") -> Polled:
 
     identity = f"{kind.__module__}.{kind.__qualname__} {text}"
     polled = Polled(described=f"as {kind.__qualname__} says: {text}", identity=identity, ask=ask)
-    if kind.__module__ == celery_schedules.__name__:  # Celery's own classes only compute
+    # Celery's own classes only compute, so they cannot hang and need no thread.
+    if kind.__module__ == celery_schedules.__name__:
         return polled
 
     thread = thread_of(f"{kind.__module__}.{kind.__qualname__}")
@@ -137,7 +139,8 @@ def _cron(name: str, schedule: Any, policy: Policy) -> Times:
     zone = policy.zone or zone_of(schedule)
     if zone is None:
         return _polled(schedule)
-    are_fields = all(isinstance(each, str | int) for each in spelled)  # a list of minutes is no cron field
+    # A crontab may be written with lists, such as a list of minutes, which are no cron fields.
+    are_fields = all(isinstance(each, str | int) for each in spelled)
     return Cron(
         minutes=frozenset(schedule.minute),
         hours=frozenset(schedule.hour),
@@ -182,7 +185,8 @@ def zone_of(crontab: Any) -> tzinfo | None:
     shown = crontab.nowfun()
     if shown.tzinfo is not None:
         return _zone_shown(crontab.remaining_delta(shown)[0])
-    if _is_utc(shown):  # Celery takes every time without a zone for UTC
+    # Celery takes every time without a zone for UTC.
+    if _is_utc(shown):
         return named_zone(crontab.tz)
     return process_zone() if named_zone(crontab.tz) is UTC else None
 

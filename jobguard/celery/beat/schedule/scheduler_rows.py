@@ -22,14 +22,18 @@ from jobguard.runs.transaction_parts import Seen, first, see
 
 @dataclass
 class SchedulerRows:
-    """Knows which rows of the scheduler `source` are new, renamed, disabled or finished. It never writes."""
+    """Knows which rows of the scheduler `source` are new, renamed, disabled or finished. It never writes.
+
+    `_has_planned` says that a beat has installed jobs from `source` before. `_names` has the name under which
+    each row is stored, by the row's id. `_finished` says until when each finished job stays in the schedule.
+    """
 
     store: LeaderStore
     source: str
     _disabled: Set[str] = frozenset()
-    _has_planned: bool = False  # whether a beat has installed jobs from `source` before
-    _names: dict[str, str] = field(default_factory=dict)  # under which each row is stored, by its id
-    _finished: dict[str, datetime] = field(default_factory=dict)  # until when each stays in the schedule
+    _has_planned: bool = False
+    _names: dict[str, str] = field(default_factory=dict)
+    _finished: dict[str, datetime] = field(default_factory=dict)
 
     def begin(self, planned: Iterable[KeyValue]) -> None:
         """Start from the stored definitions that have a cursor."""
@@ -57,7 +61,8 @@ class SchedulerRows:
         assert own.row is not None
         past = self._past(own.name, own.row, old, cursor)
         if old and cursor and self._was_sent_elsewhere(own, old.record, cursor.record, now):
-            own = replace(own, row=replace(own.row, rewritten=now))  # so an interval counts from that run
+            # Mark the row as rewritten, so that an interval counts from the run that the other beat sent.
+            own = replace(own, row=replace(own.row, rewritten=now))
         return self._renamed(own, now) or own.settled(old.record if old else None, now, past)
 
     def _was_sent_elsewhere(self, own: Job, old: StoredSchedule, cursor: Cursor, now: datetime) -> bool:
@@ -70,7 +75,8 @@ class SchedulerRows:
     def _past(
         self, name: str, row: Row, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None
     ) -> Past:
-        if cursor is None:  # without an id, a row that has run may be a renamed one
+        # A row that has no id and has run before may be a renamed row, and so not a new one.
+        if cursor is None:
             return Past(is_new=bool(row.id) or not (self._has_planned and row.last_run))
         if row.last_run or (old and not old.record.disabled):
             return Past(planned_until=cursor.record.nominal)
@@ -79,7 +85,7 @@ class SchedulerRows:
         return Past(is_new=open_run is None, planned_until=cursor.record.nominal, open_run=open_run)
 
     def _renamed(self, own: Job, now: datetime) -> Job | None:
-        """If a row is still stored under another name, return its job, to be planned from where that ends.
+        """If a row is still stored under another name, return its job, which continues at that name's cursor.
 
         The planner reconciles the names in `code` first, so the former name has not been withdrawn yet.
         """

@@ -27,7 +27,8 @@ _HARMLESS = frozenset(
     )
 )
 _SERIALIZERS = (None, "json", "msgpack")
-_PROTOCOL_HEADERS = ("task", "compression", "jobguard")  # besides the attributes of a request
+# These headers are reserved, and so is each attribute of Celery's request.
+_PROTOCOL_HEADERS = ("task", "compression", "jobguard")
 _LOOK_S = 3.0
 
 
@@ -37,7 +38,8 @@ class AllowedTasks:
     def __init__(self, patterns: Sequence[str] | None) -> None:
         self._patterns = patterns
         self._refused: dict[str, str] = {}
-        self._checked: tuple[Mapping[str, Job], Mapping[str, Job]] = {}, {}  # `jobs` and `code` at that time
+        # These are `jobs` and `code` as they were at the last look.
+        self._checked: tuple[Mapping[str, Job], Mapping[str, Job]] = {}, {}
         self._next_look = 0.0
 
     def refusal(self, job: Job, code: Mapping[str, Job]) -> str:
@@ -89,7 +91,7 @@ class AllowedTasks:
         if not isinstance(callback, dict):
             yield from self._forbidden(callback, {})
         elif kind := callback.get("subtask_type"):
-            # Celery ignores its `task`, and starts those in its kwargs.
+            # For a canvas, Celery ignores the field `task`, and starts the tasks in its kwargs.
             yield f"a {kind} inside a callback"
         else:
             yield from self._forbidden(callback.get("task"), callback.get("options", {}))

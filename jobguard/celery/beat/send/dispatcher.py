@@ -29,11 +29,14 @@ from jobguard.runs.transaction_parts import Seen, Written
 
 logger = get_logger("jobguard.beat")
 
-MessageKey = tuple[str, datetime, int, int]  # job, planned time, attempt, retry
+# A message is known by its job, its planned time, its attempt and its retry.
+MessageKey = tuple[str, datetime, int, int]
 
-_WITHOUT_BROKER = timedelta(seconds=5)  # until the next message is tried, because each try may take seconds
+# After the broker has failed, no message is tried for this long, because each try may take seconds.
+_WITHOUT_BROKER = timedelta(seconds=5)
 _NOT_YET = timedelta(seconds=5)
-_SETBACK_ENDS = 2 * AFTER_FAILURE  # without another failure
+# A setback is over after this time without another failure.
+_SETBACK_ENDS = 2 * AFTER_FAILURE
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +45,8 @@ class _Rejections:
 
     since: datetime
     last: datetime
-    jobs: frozenset[str]  # at most two
+    # Two jobs are enough to show that the failure is not one job's own, so no more are kept.
+    jobs: frozenset[str]
     error: str
 
 
@@ -54,8 +58,9 @@ class Dispatcher:
     definitions: Definitions
     publish: PublishRun
     nonce: str = field(default_factory=lambda: secrets.token_hex(8))
-    _attempted: set[MessageKey] = field(default_factory=set)  # messages that may be out
-    _paused: dict[MessageKey, datetime] = field(default_factory=dict)  # not to be sent again before then
+    # The messages in `_attempted` may be out. Those in `_paused` are not sent again before their time.
+    _attempted: set[MessageKey] = field(default_factory=set)
+    _paused: dict[MessageKey, datetime] = field(default_factory=dict)
     _broker_down_until: datetime = LONG_AGO
     _rejections: _Rejections | None = None
 
@@ -99,7 +104,8 @@ class Dispatcher:
         """Return whether this or an earlier leader may have sent the message of the run's present attempt."""
         if record.published or record.planner not in ("", self.nonce):
             return True
-        # Without a planner, none is out: no beat has sent one, or a worker has used it up (`claims.wait`).
+        # With an empty `planner`, no message is out. Either no beat has sent one, or a worker has taken it
+        # and returned the run (`claims.wait`).
         return record.planner == self.nonce and _message_key(record) in self._attempted
 
     def forget_closed(self, opened: Collection[Seen[Open]]) -> None:
@@ -161,7 +167,8 @@ class Dispatcher:
     def _remember(self, message: MessageKey, result: SendResult) -> None:
         """Remember whether a message may be out, and for how long to pause it, or all messages."""
         sent = result.sent
-        if result.may_be_out and sent is not Sent.PENDING:  # else no next try would fetch the outcome
+        # A PENDING message does not count, or there would be no next try to fetch its outcome.
+        if result.may_be_out and sent is not Sent.PENDING:
             self._attempted.add(message)
         if result.has_left:
             self._rejections = None

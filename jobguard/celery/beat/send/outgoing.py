@@ -19,15 +19,21 @@ from jobguard.runs.records.run import BROADCAST
 
 
 class Departure(NamedTuple):
-    """What was seen of a run's message."""
+    """What was seen of a run's message.
 
-    task_id: str = ""  # set once the message has the header
-    has_left: bool = False  # the broker has taken it
+    `task_id` is set once the message has our header, and `has_left` once the broker has taken it. If the
+    message was a broadcast, `broadcast` is the reason for the run's verdict. `other_task` is the first other
+    task that was sent meanwhile. `locked_by` names a library that has sent nothing, because another call has
+    the task's lock.
+    """
+
+    task_id: str = ""
+    has_left: bool = False
     queue: str = ""
-    broadcast: str = ""  # if it was one, the reason for the run's verdict
-    other_task: str = ""  # the first one that was sent beside it
+    broadcast: str = ""
+    other_task: str = ""
     error: Exception | None = None
-    locked_by: str = ""  # the library that has sent nothing, because another call has the task's lock
+    locked_by: str = ""
 
 
 class Outgoing:
@@ -43,7 +49,7 @@ class Outgoing:
         self.seen = Departure()
 
     def __enter__(self) -> Self:
-        # Only now, so that the receivers of other libraries come first.
+        # Connect only now, so that the receivers of other libraries are called before ours.
         before_task_publish.connect(self._before, weak=False, dispatch_uid=id(self))
         after_task_publish.connect(self._after, weak=False, dispatch_uid=id(self))
         return self
@@ -64,7 +70,8 @@ class Outgoing:
     def _is_locked_out(self) -> bool:
         if self.seen.task_id or self.seen.other_task:
             return False
-        if error := self.seen.error:  # Celery's beat wraps it
+        # Celery's beat may have wrapped the library's error in one of its own.
+        if error := self.seen.error:
             return send_locks.is_refusal(error) or send_locks.is_refusal(error.__context__)
         return not self._app.conf.task_always_eager
 
@@ -85,7 +92,8 @@ class Outgoing:
                 task_id=headers["id"], queue=queue_of_message(**how), broadcast=broadcast
             )
         elif threading.get_ident() == self._thread:
-            headers.pop(BEAT_HEADER, None)  # or workers would report a beat without jobguard
+            # With Celery's header and without ours, workers would report a beat without jobguard.
+            headers.pop(BEAT_HEADER, None)
 
     def _after(self, sender: str, headers: dict[str, Any], **_: Any) -> None:
         if self.seen.task_id and headers.get("id") == self.seen.task_id:

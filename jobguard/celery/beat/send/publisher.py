@@ -47,20 +47,26 @@ logger = get_logger("jobguard.beat")
 Send = Callable[["Publisher", Message], SendResult]
 
 _CONFIRM_S = 3.0
-"""How long to wait for RabbitMQ's confirmation. A broker without memory never sends one, and the leader would
-wait forever."""
+"""How long to wait for RabbitMQ's confirmation. A broker that is out of memory never sends one, and the
+leader would wait forever.
+"""
 _REMEMBERED_MAX = 10_000
 _ERROR_MAX = 300
-_INVALID_PUBLISH = (406, (60, 40))  # in AMQP: PRECONDITION_FAILED, in answer to Basic.Publish
-_UNSEEN = SendResult(Sent.MAYBE)  # a hook has not called `apply_async`, and may have sent it another way
+# In AMQP, this is PRECONDITION_FAILED in answer to Basic.Publish.
+_INVALID_PUBLISH = (406, (60, 40))
+# This is the result if a hook does not call `apply_async`. It may have sent the message another way.
+_UNSEEN = SendResult(Sent.MAYBE)
 
 
 @dataclass
 class _Sending:
-    """The run for which Celery's `apply_entry` is being called, which may call `apply` several times."""
+    """The run for which Celery's `apply_entry` is being called, which may call `apply` several times.
+
+    `is_repeat` says that a message of this run has left before.
+    """
 
     message: Message
-    is_repeat: bool  # a message of this run has left before
+    is_repeat: bool
     result: SendResult = _UNSEEN
     calls: int = 0
 
@@ -71,10 +77,13 @@ class Publisher:
     def __init__(self, scheduler: Any, settings: Settings, own_jobs: Callable[[], Mapping[str, Job]]) -> None:
         self._scheduler, self._namespace, self._own_jobs = scheduler, settings.namespace, own_jobs
         self._allowed = AllowedTasks(settings.allowed_tasks)
-        self._secret = secrets.token_bytes(32)  # from which all copies of a message get the same `result_key`
+        # From this secret, all copies of a message get the same `result_key`.
+        self._secret = secrets.token_bytes(32)
         self._sending: _Sending | None = None
-        self._broker_failed = False  # at the last message
-        # Runs with messages that no worker can claim, and the reason for a broadcast. The store may lag.
+        # This says whether the broker failed at the last message.
+        self._broker_failed = False
+        # These runs have sent messages that no worker can claim. Each has the reason if it was a broadcast.
+        # They are remembered here, because the store may not know of them yet.
         self._sent_unclaimable: dict[Occurrence, str] = {}
 
     def broker_error(self) -> str:
@@ -86,7 +95,8 @@ class Publisher:
         self, send: Send, record: Open, job: Job, *, identity: str = "", without_store: bool = False
     ) -> SendResult:
         """Connect to the broker, and let the source `send` a run. `identity` is that of the namespace."""
-        if record.eta is None:  # an operator started it, and the store does not have the message's options
+        # An operator may have started the run, and could not see the message's options in the store.
+        if record.eta is None:
             record = msgspec.structs.replace(record, eta=job.timing.start(record.nominal))
         if error := self._connect():
             logger.error("jobguard: no connection to the broker; %s is published later: %s", job.name, error)
@@ -100,7 +110,7 @@ class Publisher:
             _ = self._scheduler.producer
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
             return stored_error(error)
-        # Ask first, because a message that gets no answer may have arrived.
+        # After a failure, test the broker before sending. A message that got no answer might have arrived.
         return self.broker_error() if self._broker_failed else ""
 
     def send_entry(self, message: Message, entry: Any) -> SendResult:
@@ -141,7 +151,7 @@ class Publisher:
             if not is_run and (sending.is_repeat or not sending.result.has_left):
                 return None
             entry = copy.copy(entry)
-            # Only now, because hooks may have changed the options until here.
+            # Add the run's options only now, because hooks may have changed the entry's options until here.
             entry.options = self._options(sending.message, entry.options, is_run=is_run)
             send = partial(apply_async, entry, advance=False)
             return self._apply_run(sending, entry, send) if is_run else send()
@@ -187,7 +197,8 @@ class Publisher:
 
     def _is_unsendable(self, error: BaseException, seen: Departure) -> bool:
         """Return whether the message itself is at fault: its arguments are wrong, or it is too large."""
-        if isinstance(error, TypeError):  # once Celery has built the message, it comes from the transport
+        # Wrong arguments raise TypeError before Celery has built the message. A later one is the transport's.
+        if isinstance(error, TypeError):
             return not seen.task_id
         if (getattr(error, "reply_code", None), getattr(error, "method_sig", None)) == _INVALID_PUBLISH:
             # Without confirmations, RabbitMQ's complaint is about an earlier message.
@@ -221,7 +232,8 @@ class Publisher:
 
 def _has_declined(app: Any, name: str, answer: Any, own_id: str) -> bool:
     """Return whether a task's own `apply_async`, which has published nothing, has not accepted the call."""
-    stock = getattr_static(celery.Task, "apply_async")  # a tracer's wrapper differs at each `getattr`
+    # Plain `getattr` would give a new object each time if a tracer has wrapped the method.
+    stock = getattr_static(celery.Task, "apply_async")
     has_own = getattr_static(app.tasks.get(name), "apply_async", stock) is not stock
     return has_own and getattr(answer, "id", None) != own_id and not app.conf.task_always_eager
 
@@ -235,7 +247,8 @@ def timed_options(record: Open, options: dict[str, Any]) -> dict[str, Any]:
     changed = _copied(options)
     if record.r:
         changed["retries"] = record.r
-    if record.eta:  # a countdown would start again with each message
+    # Send a fixed time, because a countdown would start again with each copy of the message.
+    if record.eta:
         changed |= {"countdown": None, "eta": record.eta if record.eta > _now() else None}
     if record.expires:
         changed["expires"] = record.expires
@@ -259,7 +272,8 @@ def _is_unanswered(error: BaseException, connection_errors: tuple[type[Exception
 
 
 def _sqs_code(error: BaseException) -> object:
-    response = getattr(error, "response", None)  # of botocore's ClientError
+    # botocore's ClientError has this attribute.
+    response = getattr(error, "response", None)
     return response.get("Error", {}).get("Code") if isinstance(response, dict) else None
 
 

@@ -11,42 +11,62 @@ from jobguard.runs.records.run import Ground, Open
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A run that is to be sent now."""
+    """A run that is to be sent now.
+
+    `refusal` says why `jobguard_allowed_tasks` forbids the job's stored message, if it does.
+    """
 
     record: Open
     job: Job
     header: dict[str, Any]
-    refusal: str  # why `jobguard_allowed_tasks` forbids the job's stored message, if it does
+    refusal: str
 
 
 class Sent(Enum):
+    """Whether a message was sent.
+
+    These have certainly not left. NO means that there is no connection to the broker. NOT_YET was not tried,
+    for a reason that concerns this job alone. Celery or the broker has REJECTED it. UNSENDABLE is a fault of
+    the message itself that no later try can fix, so the run fails. LOCKED means that the task's own library
+    has sent nothing, because another call has its lock. If it is FORBIDDEN, this beat must send no message
+    for the run, so the run fails.
+
+    These may have left, like MAYBE. While it is PENDING, a project's own scheduler is still sending it, and
+    the next try gets the outcome. If it is UNSEEN, the task's own `apply_async` has published nothing, but
+    may do so later. If it is UNANSWERED, the broker is silent or gone, so the next message has to wait.
+
+    An UNCLAIMABLE message counts as sent, but no worker can claim it, as with a broadcast.
+    """
+
     YES = auto()
-    NO = auto()  # there is no connection to the broker
-    NOT_YET = auto()  # not tried, for a reason that concerns this job alone
-    PENDING = auto()  # a project's own scheduler is still sending it; the next try gets the outcome
-    REJECTED = auto()  # by Celery or by the broker, so it has not arrived
-    UNSENDABLE = (
-        auto()
-    )  # likewise, for a fault of the message itself that no later try can fix; the run fails
-    LOCKED = auto()  # the task's own library has sent nothing, because another call has its lock
-    UNSEEN = auto()  # the task's own `apply_async` has published nothing, but may do so later
+    NO = auto()
+    NOT_YET = auto()
+    PENDING = auto()
+    REJECTED = auto()
+    UNSENDABLE = auto()
+    LOCKED = auto()
+    UNSEEN = auto()
     MAYBE = auto()
-    UNANSWERED = auto()  # perhaps sent, but the broker is silent or gone, so the next message has to wait
-    UNCLAIMABLE = auto()  # it counts as sent, but no worker can claim it, as with a broadcast
-    FORBIDDEN = auto()  # this beat must not send any message for the run, so the run fails
+    UNANSWERED = auto()
+    UNCLAIMABLE = auto()
+    FORBIDDEN = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class SendResult:
-    """What became of a message."""
+    """What became of a message.
+
+    `why` is the error, or the reason for the run's verdict, and `ground` is the ground of that verdict.
+    `queue` is where the message went, and is empty if only the broker knows.
+    """
 
     sent: Sent
-    why: str = ""  # the error, or the reason for the run's verdict
-    queue: str = ""  # where it went; empty if only the broker knows
-    # Set if a project's own scheduler has sent it. No beat sends such a run again, because that would repeat
-    # whatever else the scheduler does for a message.
+    why: str = ""
+    queue: str = ""
+    # This is set if a project's own scheduler has sent the message. No beat sends such a run again, because
+    # that would repeat whatever else the scheduler does for a message.
     task_id: str = ""
-    ground: Ground = Ground.OTHER  # of the run's verdict
+    ground: Ground = Ground.OTHER
 
     @property
     def has_left(self) -> bool:
