@@ -28,16 +28,18 @@ GRACE_S = 10.0
 """How long a command may take to end after SIGTERM. It gets less if its lease ends before."""
 
 LEFT_BEHIND_S = 2.0
-"""How long what the command has started may continue after it, such as a `tee` that reads its output."""
+"""How long the command's children may outlive it. One may be a `tee` that still reads its output."""
 
 LEASE, TIMEOUT = "lease", "timeout"
 """Why a command was stopped."""
 
 _NEVER = float("inf")
-_WITNESS_S = 0.25  # how long SIGTERM is held back, to see whether its sender signals the other processes, too
+# SIGTERM is held back for this long, to see whether its sender signals the other processes, too.
+_WITNESS_S = 0.25
 _SAME_SIGNAL_S = 2.0
 _LOOK_AGAIN_S = 0.05
-_LONGEST_SLEEP_S = 1.0  # short, because `poll` does not count the time while the machine sleeps
+# Sleeps are short, because `poll` does not count the time while the machine is suspended.
+_LONGEST_SLEEP_S = 1.0
 
 _IGNORED = (
     *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2),
@@ -52,28 +54,34 @@ class Group:
     """A command and its descendants, which end by themselves, or by SIGTERM and then SIGKILL.
 
     All of them must be descendants of this process. Processes in the process group `spared` are left alone.
+
+    `status` is the leader's, as `os.waitpid` returns it. `stopped` is LEASE or TIMEOUT if we stopped the
+    leader, and `cut_short` says that we stopped processes that had outlived it. `witnessed_at` is when this
+    process itself last got SIGTERM.
     """
 
     def __init__(self, leader: int, clock: int, stop_at: float, kill_at: float, *, spared: int = 0) -> None:
         self.leader = leader
         self.stop_at = stop_at
         self.kill_at = kill_at
-        self.status: int | None = None  # of the leader, as `os.waitpid` returns it
-        self.stopped = ""  # why we began to stop the leader: LEASE or TIMEOUT
-        self.cut_short = False  # whether we stopped processes that had outlived the leader
-        self.witnessed_at = -_NEVER  # when this process last got SIGTERM itself
+        self.status: int | None = None
+        self.stopped = ""
+        self.cut_short = False
+        self.witnessed_at = -_NEVER
         self._clock = clock
         self._spared = spared
         self._stop_early_at = self._timeout_at = self._pass_on_at = _NEVER
         self._stopping = ""
-        self._terminated: set[int] = set()  # the processes that have got SIGTERM
-        self._has_process_group = True  # once that is empty, another process may get its id
+        # These processes have got SIGTERM.
+        self._terminated: set[int] = set()
+        # Once the process group is empty, it gets no more signals, because another process may get its id.
+        self._has_process_group = True
 
     def now(self) -> float:
         return time.clock_gettime(self._clock)
 
     def stop_in(self, seconds: float = 0.0) -> None:
-        """Stop the group then, even if its lease lives on."""
+        """Stop the group in `seconds`, even if its lease lives on."""
         self._stop_early_at = min(self._stop_early_at, self.now() + seconds)
 
     def time_out_in(self, seconds: float) -> None:
@@ -100,7 +108,8 @@ class Group:
                 os.killpg(self.leader, number)
         except ProcessLookupError:
             self._has_process_group = False
-        except PermissionError:  # such as `sudo`, which runs as another user
+        # The group has only processes of another user, as after `sudo`.
+        except PermissionError:
             pass
         return self._has_process_group
 
@@ -144,7 +153,7 @@ class Group:
     def _pass_on_sigterm(self, now: float) -> None:
         """Send SIGTERM, unless its sender has signalled every process, as systemd and a shutdown do.
 
-        The sign of that is that this process has got it, too. A repeated SIGTERM is always passed on.
+        We assume that if the watchdog has just got SIGTERM, too. A repeated SIGTERM is always passed on.
         """
         self._pass_on_at = _NEVER
         if not self._terminated and now - self.witnessed_at < _SAME_SIGNAL_S:
@@ -161,7 +170,8 @@ class Group:
         else:
             others = self.signal_all(signal.SIGTERM)
         self.cut_short |= self.status is not None and bool(others)
-        self.signal_all(signal.SIGCONT)  # a suspended process would not see the first one
+        # Resume them all, because a suspended process would not see the SIGTERM.
+        self.signal_all(signal.SIGCONT)
 
     def extend(self, stop_at: float, kill_at: float) -> None:
         if not self._stopping:
@@ -181,14 +191,17 @@ def _descendants() -> dict[int, int]:
     """
     me, session = os.getpid(), os.getsid(0)
     try:
-        if os.readlink("/proc/self") != str(me):  # the /proc of another PID namespace
+        # This /proc belongs to another PID namespace.
+        if os.readlink("/proc/self") != str(me):
             return {}
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # raises if there is no child
+        # This raises OSError if there is no child, which saves reading /proc.
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except OSError:
         return {}
     children: dict[int, list[tuple[int, int, bool]]] = {}
     for name in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as stat:  # it may have ended
+        # The process may have ended since /proc was listed.
+        with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as stat:
             state, *numbers = stat.read().rpartition(b")")[2].split()[:4]
             parent, group, its_session = map(int, numbers)
             counts = its_session == session and (state != b"Z" or parent == me)
@@ -208,7 +221,8 @@ def given_environment() -> dict[str, str]:
     If no locale is set, as in cron, Python sets LC_CTYPE (PEP 538), and the command would inherit that.
     """
     env = dict(os.environ)
-    with suppress(OSError), open("/proc/self/environ", "rb") as given:  # as it was at the start
+    # This file has the environment as it was when the process started.
+    with suppress(OSError), open("/proc/self/environ", "rb") as given:
         if not any(each.startswith(b"LC_CTYPE=") for each in given.read().split(b"\0")):
             env.pop("LC_CTYPE", None)
     return env
@@ -256,7 +270,8 @@ def _watch(group: Group, orders: int, reports: int) -> None:
             elif text := os.read(orders, 65536):
                 for line in text.decode().splitlines():
                     _obey(group, *line.split())
-            else:  # `jobguard run` has ended, or was killed
+            # The pipe is closed, so `jobguard run` has ended or was killed.
+            else:
                 events.unregister(orders)
                 group.stop_in()
 
@@ -273,7 +288,8 @@ def _obey(group: Group, order: str, *values: str) -> None:
 
 
 def _report(reports: int, *words: object) -> None:
-    with suppress(BrokenPipeError):  # `jobguard run` was killed
+    # The pipe is broken if `jobguard run` was killed.
+    with suppress(BrokenPipeError):
         os.write(reports, f"{' '.join(map(str, words))}\n".encode())
 
 
@@ -284,7 +300,8 @@ def _start(command: list[str], reports: int) -> int:
     if leader == 0:
         try:
             os.setpgid(0, 0)
-            # The last help, if the watchdog and `jobguard run` are both killed.
+            # As a last resort, the kernel kills the command if both the watchdog and `jobguard run` are
+            # killed.
             _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
             if os.getppid() == watchdog:
                 _report(reports, "started", os.getpid())
@@ -293,7 +310,8 @@ def _start(command: list[str], reports: int) -> int:
             _report(reports, "failed", error.errno)
         finally:
             os._exit(127)
-    with suppress(OSError):  # the child has done it already
+    # Parent and child both make this call, and it fails here if the child was faster.
+    with suppress(OSError):
         os.setpgid(leader, leader)
     for number in _IGNORED:
         signal.signal(number, signal.SIG_IGN)
@@ -301,14 +319,15 @@ def _start(command: list[str], reports: int) -> int:
 
 
 def _execute(command: list[str]) -> None:
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the command would inherit that
+    # Python ignores these signals, and the command would inherit that.
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     try:
         os.execvpe(command[0], command, given_environment())
     except OSError as error:
         if error.errno != errno.ENOEXEC:
             raise
-        # A script without `#!`, which shells and `env` also give to /bin/sh.
+        # The file is a script without `#!`. Give it to /bin/sh, as shells and `env` do.
         os.execve("/bin/sh", ["sh", error.filename, *command[1:]], given_environment())
 
 
@@ -319,7 +338,8 @@ def main() -> None:
         os.set_inheritable(each, False)
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    signal.signal(signal.SIGCHLD, lambda *_: None)  # so that it wakes `poll`
+    # With a handler, the signal wakes `poll`.
+    signal.signal(signal.SIGCHLD, lambda *_: None)
     adopt_orphans()
     _watch(Group(_start(sys.argv[6:], reports), clock, stop_at, kill_at), orders, reports)
 

@@ -17,13 +17,16 @@ COMMAND_MAX = 998
 """How many bytes of a command Debian's cron accepts."""
 
 _NAME_MAX = 60
-_BLANKS = " \t"  # cron knows no others
+# cron knows no other blanks.
+_BLANKS = " \t"
 _LINE = re.compile(r"(?P<times>-?@\w+|(?:[^ \t]+[ \t]+){4}[^ \t]+)(?P<gap>[ \t]+)(?P<command>[^ \t].*)")
 _REASON = "# Not converted: "
 _NAMED = re.compile(r"jobguard run --once ([\w.-]+)")
 _SETTING = re.compile(r"""(?P<name>\w+)[ \t]*=[ \t]*["']?(?P<value>[\w/.:+-]*)""")
-_CRONS_OPTIONS = re.compile(r"(?:-[nqs][ \t]+)*")  # of cronie and the BSDs, such as -n: mail only on failure
-_BEFORE_INPUT = re.compile(r"(?:\\.?|[^\\%])*")  # cron gives the command what follows a % as its input
+# cronie and the BSDs allow options before the command, such as -n to mail only on failure.
+_CRONS_OPTIONS = re.compile(r"(?:-[nqs][ \t]+)*")
+# cron gives the command what follows a % as its input.
+_BEFORE_INPUT = re.compile(r"(?:\\.?|[^\\%])*")
 _QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|`[^`]*`""")
 _COMMENT = re.compile(r"[ \t]+#")
 _BACKGROUND = re.compile(r"(?<![&<>|])&(?![&>])")
@@ -38,7 +41,8 @@ _SHELL_WORDS = frozenset(
         *("ulimit", "umask", "unset", "wait"),
     )
 )
-_OPENING = re.compile(r"""^\(|\s-l?c\s+['"]""")  # of a subshell, or of the script of `sh -c`
+# This finds the opening of a subshell, or of the script of `sh -c`.
+_OPENING = re.compile(r"""^\(|\s-l?c\s+['"]""")
 _PREPARATION = re.compile(r"(?:^|(?<=[;&]))\s*(?:cd|source|\.|export|eval)\s[^;&]+(?:&&|;)")
 _WRAPPER_WITH_NAME = re.compile(r"(?<!\S)(?:\S*/)?(?:flock(?:\s+(?:-\S+|\d+))*|sudo\s+-u)\s+\S+")
 _BEFORE_PROGRAM = _SHELL_WORDS.union(
@@ -51,10 +55,14 @@ _SUBCOMMAND = re.compile(r"[A-Za-z][\w:-]*")
 
 @dataclass(frozen=True, slots=True)
 class Daemon:
-    """What decides when cron starts a line."""
+    """What decides when cron starts a line.
 
-    zone: str = "UTC"  # the host's; empty if it has no name
-    knows_cron_tz: bool = True  # cronie does; Debian's cron and busybox do not
+    `zone` is the host's, and is empty if it has no name. cronie knows CRON_TZ, and Debian's cron and busybox
+    do not.
+    """
+
+    zone: str = "UTC"
+    knows_cron_tz: bool = True
 
 
 class _NotConverted(Exception):
@@ -73,7 +81,8 @@ def converted(crontab: str, *, users: bool = False, daemon: Daemon | None = None
     for line in _lines(crontab):
         if setting := _SETTING.match(line.lstrip(_BLANKS)):
             settings[setting["name"]] = setting["value"]
-        elif line.startswith(_REASON):  # of an earlier conversion
+        # An earlier conversion has left this comment.
+        elif line.startswith(_REASON):
             continue
         elif found := _line(line):
             try:
@@ -123,13 +132,14 @@ def _seems_to_begin_with_user(
     """Tell `www-data ./poll` from `python work/poll`. None if this host has no such user or program."""
     first, second = words[:2]
     runs = first in _SHELL_WORDS or is_program(first)
-    if first in users:  # as in `mysql mysqldump shop`, but not in `mysql shop`
+    # The first word is a user in `mysql mysqldump shop`, but a program in `mysql shop`.
+    if first in users:
         return not runs or second in _SHELL_WORDS or bool(is_program(second))
     return False if runs else None
 
 
 def _lines(crontab: str) -> Iterable[str]:
-    """Split as cron does. `splitlines` would make a live line of a comment's rest after a form feed."""
+    """Split as cron does. `splitlines` also splits at a form feed, which would end a comment early."""
     return crontab.replace("\r\n", "\n").removesuffix("\n").split("\n") if crontab else ()
 
 
@@ -152,7 +162,8 @@ def _converted(
     if "jobguard run " in command:
         return None
     _check_length(line["times"] + command)
-    times = " ".join(line["times"].removeprefix("-").split())  # with the dash, cronie does not log the line
+    # A leading dash only tells cronie not to log the line.
+    times = " ".join(line["times"].removeprefix("-").split())
     if why := _why_no_times(times):
         raise _NotConverted(why)
     if _OF_EACH_HOST.search(command):
@@ -209,7 +220,10 @@ def _bare(command: str) -> str:
 
 
 def _without_input(line: str) -> tuple[str, str]:
-    """Split off what the shell may not get: the input after a %, or a comment, which busybox cuts off."""
+    """Split off the part that the shell may not get.
+
+    That is the input after a %, or a comment, which busybox cuts off.
+    """
     command, rest = _split(_BEFORE_INPUT, line)
     if comment := _COMMENT.search(_bare(command)):
         return line[: comment.start()], line[comment.start() :]

@@ -38,22 +38,27 @@ with open(1, "wb") as target:
         target.write(data)
         target.flush()
 """
-"""`cat`, which an image with nothing but Python lacks."""
+"""This does the work of `cat`, which an image with nothing but Python lacks."""
 
 _LEASE_ENDED = "its lease was not renewed in time"
 
 
 @dataclass(frozen=True, slots=True)
 class CommandEnded:
-    """How a command ended, and the end of what it had written."""
+    """How a command ended, and the end of what it had written.
+
+    If a `signal` ended it, the exit code is the one that a shell gives for that signal. `stopped` says why we
+    stopped it, if we did. `error` says why it could not be started, or why its output is incomplete.
+    `cut_short` means that it left processes behind, and we had to stop them.
+    """
 
     exit_code: int
-    signal: int = 0  # that ended it, if any; the exit code is then the shell's for it
-    stopped: str = ""  # why we stopped it, if we did
-    error: str = ""  # why it could not be started, or its output is not whole
+    signal: int = 0
+    stopped: str = ""
+    error: str = ""
     output: bytes = b""
     timed_out: bool = False
-    cut_short: bool = False  # it left processes behind, and we had to stop them
+    cut_short: bool = False
 
 
 class LeasedCommand:
@@ -101,7 +106,7 @@ class LeasedCommand:
         return until - self._ttl / 5, until - self._ttl / 20
 
     def extend(self, until: float) -> None:
-        """Say that the lease was renewed, and lives until then."""
+        """Tell the watchdog that the lease was renewed, and now lives until `until`."""
         if until != self._until:
             self._until = until
             self._order("lease", *self._stop_and_kill_at(until))
@@ -123,7 +128,8 @@ class LeasedCommand:
                 self._wants_terminal = False
                 self.signal(signal.SIGCONT)
             left = deadline - time.monotonic()
-            # Half of the time after which the watchdog should have killed it.
+            # The watchdog should kill the command a twentieth of the TTL before the lease ends. If it is
+            # silent when half of that time is gone, it hangs.
             too_late = self._until - self._ttl / 40 - boottime()
             if events.poll(max(min(left, too_late), 0.0) * 1000):
                 if not (text := os.read(self._reports, 4096)):
@@ -131,7 +137,7 @@ class LeasedCommand:
                 *lines, self._unread = (self._unread + text).split(b"\n")
                 for line in lines:
                     self._note(*line.decode().split())
-            elif too_late <= 0:  # the watchdog hangs
+            elif too_late <= 0:
                 self._watchdog_hung = True
                 os.kill(self._watchdog, signal.SIGKILL)
             elif left <= 0:
@@ -208,8 +214,10 @@ class _Output:
     def __init__(self, tail: int) -> None:
         self._size = tail
         self._tail = b""
-        self.error = ""  # why stdout is not whole, if it goes elsewhere than stderr
-        self._targets: dict[int, int] = {}  # for each pipe from the command, where its output goes
+        # This says why stdout is incomplete. It is set only if stdout goes elsewhere than stderr.
+        self.error = ""
+        # For each pipe from the command, this has the descriptor to which its output goes.
+        self._targets: dict[int, int] = {}
         self._pipes: dict[tuple[int, int], tuple[int, int]] = {}
         self.file_actions: list[tuple[int, int, int]] = []
         for target in (1, 2):
@@ -292,8 +300,10 @@ class _Output:
         target = self._targets[pipe]
         try:
             return bool(chunk) and _write(target, chunk)
-        except OSError as error:  # a full disk, which need not end the command
-            if target == 1 and len(self._pipes) == len(self.file_actions):  # else it is a log
+        # A full disk need not end the command.
+        except OSError as error:
+            # If stdout shares its place with stderr, it is only a log, and its loss is no failure.
+            if target == 1 and len(self._pipes) == len(self.file_actions):
                 self.error = os.strerror(error.errno or 0)
             return True
 
@@ -305,6 +315,7 @@ def _write(target: int, data: bytes) -> bool:
             data = data[os.write(target, data) :]
         except BrokenPipeError:
             return False
-        except BlockingIOError:  # another program has made the pipe or terminal non-blocking
+        # Another program has made the pipe or terminal non-blocking.
+        except BlockingIOError:
             select.select([], [target], [])
     return True

@@ -59,10 +59,14 @@ from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.once")
 
-_WATCH_MAX_S = 30.0  # then the store is read again, as in lock_queue
-_PAUSE_S = 0.5  # after the store has not answered
-_HELD_S = 1.0  # between two looks at a hold
-_STORE_WAIT_S = 300.0  # after a try has begun. Without the store, no other host can take over either
+# After watching for this long, read the store again, as lock_queue does.
+_WATCH_MAX_S = 30.0
+# This is the pause after the store has not answered.
+_PAUSE_S = 0.5
+# This is the time between two looks at a hold.
+_HELD_S = 1.0
+# Once a try has begun, wait this long for the store. Without the store, no other host can take over either.
+_STORE_WAIT_S = 300.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,19 +85,23 @@ class Ended:
 
 @dataclass(kw_only=True, eq=False)
 class Start(ABC):
-    """One start of a job in this process, over all its tries. Subclasses say how it fits the job's times."""
+    """One start of a job in this process, over all its tries. Subclasses say how it fits the job's times.
+
+    `times` is the schedule as people read it, and `task` is the command or function. `work` is explained in
+    `OnceRun`, and the fields from `queues` to `start_over` in `Candidate`.
+    """
 
     client: EtcdClient
     name: str
     planned: datetime
-    times: str  # as people read them
+    times: str
     fingerprint: str
     zone: str
     ttl: float
     started_by: host_runs.StartedBy
-    task: str  # the command or function
-    work: str  # as in OnceRun
-    queues: bool  # this and the next four as in Candidate
+    task: str
+    work: str
+    queues: bool
     stands_by: bool = True
     tries: int = 1
     again: bool = False
@@ -104,12 +112,17 @@ class Start(ABC):
     def __post_init__(self) -> None:
         self.keys = Keys(self.client.namespace)
         self.wait = Wait()
-        self.joined: datetime | None = None  # the run that another host has made of this start
-        self.stood_by = False  # while another process had the run
-        self.began: datetime | None = None  # the first try that it has seen
-        self.other_work = ""  # what another process runs under this name
-        self.former = ""  # the nonce of its try before
-        self.survived = False  # the loss of its try before, and the store does not know it yet
+        # `joined` is the run that another host has made of this start. This process `stood_by` if it waited
+        # while another one had the run. `began` is when the first try that it has seen began, and
+        # `other_work` is what another process runs under this name.
+        self.joined: datetime | None = None
+        self.stood_by = False
+        self.began: datetime | None = None
+        self.other_work = ""
+        # `former` is the nonce of this process's previous try. It has `survived` if it lost that try, and the
+        # store does not know that yet.
+        self.former = ""
+        self.survived = False
 
     @abstractmethod
     def _run_to_join(self, now: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
@@ -154,7 +167,8 @@ class Start(ABC):
             session = borrow(self.client, self.ttl)
             try:
                 found = self._wait_for_turn(self._candidate(session.lease_id, seen), session)
-            except (LeaseExpired, LeaseNotFound) as error:  # this host was asleep, or cut off from the store
+            # This host was suspended, or cut off from the store.
+            except (LeaseExpired, LeaseNotFound) as error:
                 log.warning("%s: %s; waiting again", self.name, error)
                 seen, self.survived = True, False
             finally:
@@ -227,7 +241,8 @@ class Start(ABC):
                     case host_runs.Refuse(why):
                         raise ConfigurationError(why)
                     case host_runs.Write(transaction):
-                        transaction.send(self.client)  # the next read shows whether it succeeded
+                        # The next read shows whether this write succeeded.
+                        transaction.send(self.client)
                     case host_runs.StandBy():
                         self._wait_for_change(now.revision, session)
                     case host_runs.Held(hold):
@@ -353,7 +368,8 @@ class Turn:
             return False
         self.progress.commits.close()
         if error and not final and self.progress.is_interrupted:
-            self.lose()  # probably `checkpoint` has raised LockLost, and the rest of the work is still to do
+            # Probably `checkpoint` has raised LockLost, and the rest of the work is still to do.
+            self.lose()
             return True
         try:
             again = self._write_end(kept_text(error), ground, masked(output), stays=stays, final=final)
@@ -380,7 +396,9 @@ class Turn:
                     stays=stays,
                     final=final,
                 )
-                if end is None and not (sent and error):  # else an earlier sending has left it to others
+                # The run is no longer ours. That is no loss if an earlier send of this failure has left it to
+                # other hosts.
+                if end is None and not (sent and error):
                     raise LockLost(
                         f"the run of {start.name!r} was lost before it finished; another host may have run it"
                     )
@@ -407,7 +425,8 @@ class Body:
         first: FrameType | None = None,
         *,
         retries: bool = False,
-        interruptions: type[BaseException] = HandedOver,  # of the Celery task around the block
+        # HandedOver comes from a Celery task around the block.
+        interruptions: type[BaseException] = HandedOver,
     ) -> None:
         self._turn, self._start, self._first = turn, turn._start, first
         self._retries, self._interruptions = retries, interruptions
@@ -441,7 +460,8 @@ class Body:
         return self.__enter__()
 
     async def __aexit__(self, kind: object, failure: BaseException | None, *_: object) -> bool:
-        self._context.close()  # here, because the thread has other context variables
+        # Close it here, because the other thread has its own context variables.
+        self._context.close()
         return await in_own_thread(partial(self.__exit__, kind, failure))
 
 
@@ -450,13 +470,14 @@ def is_clean_exit(failure: BaseException) -> bool:
     if not isinstance(failure, SystemExit) or failure.code not in (None, 0):
         return False
     for (caller, _), (frame, _) in pairwise(traceback.walk_tb(failure.__traceback__)):
-        for value in frame.f_locals.values():  # a handler gets the frame that it interrupts as an argument
+        # A signal handler is recognised by its argument: the frame that it has interrupted.
+        for value in frame.f_locals.values():
             if any(each is caller for each in (value if type(value) is tuple else (value,))):
                 return False
     return True
 
 
 def work_digest(module: str, arguments: list[object]) -> str:
-    """Return what tells calls of one function apart. It is short, so that it gives no argument away."""
+    """Return a digest that tells calls of one function apart. It is short, so it gives no argument away."""
     script = getattr(sys.modules.get(module), "__file__", "") if module == "__main__" else ""
     return hashlib.sha256(ascii([os.path.basename(script), arguments]).encode()).hexdigest()[:6]

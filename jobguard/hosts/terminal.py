@@ -7,7 +7,7 @@ import os
 import signal
 
 WANTS_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU, signal.SIGTSTP)
-"""With SIGTSTP, so that Ctrl-Z has no effect. The lease of a suspended command would be renewed forever."""
+"""SIGTSTP is included, so that Ctrl-Z has no effect. A suspended command would keep its lease forever."""
 
 
 class LentTerminal:
@@ -26,7 +26,7 @@ class LentTerminal:
     def take_back_from(self, group: int) -> None:
         if self._descriptor is None:
             return
-        # Otherwise the terminal would suspend this process, which is in the background until then.
+        # Block SIGTTOU, or the terminal would suspend this process, which is still in the background.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         if os.tcgetpgrp(self._descriptor) == group:
             os.tcsetpgrp(self._descriptor, os.getpgrp())
