@@ -10,7 +10,7 @@ HostTimes = Cron | Every | FromMidnight
 
 EARLY_MAX = timedelta(seconds=30)
 ANOTHER_START = timedelta(seconds=50)
-"""Two starts that are this far apart are not the same one on two hosts: cron's are a minute apart."""
+"""Two starts this far apart are different starts, and not one on two hosts. cron's are a minute apart."""
 
 CLOCK_OFF_MAX = timedelta(minutes=1)
 """How far a host's clock may be from the store's. Beyond that the host must not say which run is due."""
@@ -92,7 +92,8 @@ def fits(times: HostTimes, planned: datetime, start: datetime) -> bool:
     starts in that pause would count as the last run before it.
     """
     step, following = step_before(times, planned), next(times.after(planned), None)
-    pauses = following is None or following - planned > 1.5 * step  # months and days vary by less
+    # The factor is 1.5, because the lengths of months and days vary by less.
+    pauses = following is None or following - planned > 1.5 * step
     return not pauses or start - planned < step - _early(step)
 
 

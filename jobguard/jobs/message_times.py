@@ -12,7 +12,8 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from numbers import Real
 from typing import Any
 
-_LONGEST_S = 100 * 366 * 86400.0  # any date of today plus this is still a date that Python knows
+# Any date of today plus this is still a date that Python knows.
+_LONGEST_S = 100 * 366 * 86400.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +36,8 @@ class Timing:
     def planned_expiry(self, nominal: datetime, deadline: datetime) -> datetime | None:
         """Return when a run expires, counted from its planned time.
 
-        Returns None if the run could then expire before its `deadline`. Then the sending counts.
+        Returns None if the run could then expire before its `deadline`. `expires` then counts from the
+        sending.
         """
         if isinstance(self.expires, timedelta) and nominal + self.expires >= deadline:
             return nominal + self.expires
@@ -62,7 +64,8 @@ def _seconds(value: object) -> timedelta | None:
     try:
         seconds = float(value) if isinstance(value, Real) else None
         return None if seconds is None else timedelta(seconds=max(min(seconds, _LONGEST_S), -_LONGEST_S))
-    except (ValueError, OverflowError):  # float('nan') and 10**400
+    # These come from values such as float('nan') and 10**400.
+    except (ValueError, OverflowError):
         return None
 
 
@@ -72,5 +75,6 @@ def _moment(value: object, zone: tzinfo) -> datetime | None:
         if not isinstance(moment, datetime):
             return None
         return (moment if moment.tzinfo else moment.replace(tzinfo=zone)).astimezone(UTC)
-    except (ValueError, OverflowError):  # not a time, or one that is before the year 1 in UTC
+    # The value is no time, or it is before the year 1 in UTC.
+    except (ValueError, OverflowError):
         return None

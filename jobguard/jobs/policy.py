@@ -30,9 +30,11 @@ DEFAULTS = "*"
 
 _FAILURES_MAX, _DESCRIPTION_MAX = 1000, 500
 WAIT_MIN_S, _WAIT_MAX_S = 30, 30 * 86400
-_CATCH_UP_MAX = 50  # one transaction of the store carries so many, with the missed ones
+# One transaction of the store has room for this many runs, together with the missed ones.
+_CATCH_UP_MAX = 50
 _SPREAD_MAX_S = 86400
-_SECONDS_MAX = 36525 * 86400.0  # any date of today plus this is still a date that Python knows
+# Any date of today plus this is still a date that Python knows.
+_SECONDS_MAX = 36525 * 86400.0
 
 
 # --- what a job is, for those who get its alarms ---
@@ -40,14 +42,19 @@ _SECONDS_MAX = 36525 * 86400.0  # any date of today plus this is still a date th
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AboutField:
-    """How users write a field of `About`, and how it is shown."""
+    """How users write a field of `About`, and how it is shown.
 
-    read: Callable[[Any], Any]  # returns the value to store; raises ValueError for a wrong one
-    kind: Literal["TEXT", "URL", "N", "TIME"]  # also the placeholder in its option's help
-    help: str  # of its option
-    label: str  # in the form
+    `read` returns the value to store, and raises ValueError for a wrong one. `help` is for its option on the
+    command line, where `kind` is also the placeholder. `label` and `hint` are for the form, and `title` and
+    `shown` for the job's facts.
+    """
+
+    read: Callable[[Any], Any]
+    kind: Literal["TEXT", "URL", "N", "TIME"]
+    help: str
+    label: str
     hint: str
-    title: str  # among the job's facts
+    title: str
     shown: str = "{}"
     in_webhook: bool = False
 
@@ -63,16 +70,17 @@ class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     owner: str = ""
     runbook: str = ""
     alert_after: int = 1
-    alert_if_waiting: float | None = None  # seconds
-    alert_if_running: float | None = None  # seconds
+    # These two are in seconds.
+    alert_if_waiting: float | None = None
+    alert_if_running: float | None = None
 
     @classmethod
     def of(cls, holder: object) -> "About":
-        """Collect the attributes of these names, unchecked."""
+        """Collect the attributes of `holder` that have the names of our fields, without checking them."""
         return cls(**{name: getattr(holder, name) for name in ABOUT})
 
     def checked(self) -> "About":
-        """Raises ConfigurationError if a value cannot be used."""
+        """Return a copy with cleaned values. Raises ConfigurationError if a value cannot be used."""
         found = {}
         for name, row in ABOUT.items():
             try:
@@ -86,7 +94,7 @@ class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def shortened(description: str) -> str:
-    """Fit a description from another scheduler, whose length is no reason to refuse a job."""
+    """Cut another scheduler's description to fit, because its length is no reason to refuse a job."""
     return " ".join(description.split())[:_DESCRIPTION_MAX]
 
 
@@ -190,7 +198,7 @@ NOTHING = About()
 
 
 class Unchosen(StrEnum):
-    """Stands for a stored default that must not pass for the user's choice when a schedule is changed."""
+    """Marks a stored default, so that it is not taken for the user's choice when a schedule is changed."""
 
     FAIL = "fail"
 
@@ -305,24 +313,24 @@ class Policy:
     """Where the hours of a crontab are counted. None: in the time zone of the app."""
 
     dst: str = _policy("once", _one_of("skip", "once", "both"))
-    """How often a crontab's hour counts that the clocks skip or repeat."""
+    """How often a crontab runs in an hour that the clocks skip or repeat."""
 
     until: datetime | None = _policy(None, _moment)  # noqa: RUF009 - a field like the others
     """The job's end date: no run is due at this time or later."""
 
     spread: float = _policy(0.0, _window)
-    """The seconds within which each run is delayed. It is stored next to what `stored` returns."""
+    """Each run is delayed by up to this many seconds. It is stored next to what `stored` returns."""
 
     subtasks: str = _policy("report", _one_of("report", "wait", "ignore"))
     """Whether the tasks that a run sends are counted, and whether the run waits until they have ended."""
 
     subtasks_timeout: float = _policy(3600.0, _seconds)
-    """A run's subtasks are given up if they are due, and none has reported for so many seconds."""
+    """A run's subtasks are given up if they are due, and none has reported for this many seconds."""
 
     subtasks_may_fail: str = _policy("0", _number_or_share)
     """How many subtasks of a run may fail or be lost: a number, or a share such as "1%"."""
 
-    # For alarms. These are stored as an `About`, and never by `stored`.
+    # These are for alarms. They are stored as an `About`, and never by `stored`.
     description: str = _about("description")
     owner: str = _about("owner")
     runbook: str = _about("runbook")
@@ -363,7 +371,7 @@ def policy_of(jobs: Mapping[str, Mapping[str, Any]], name: str) -> Policy:
 
 
 def is_set(jobs: Mapping[str, Mapping[str, Any]], name: str, policy: str) -> bool:
-    """Return whether the user has set a policy for this job or for all, be it to its default."""
+    """Return whether the user has set a policy for this job or for all jobs, even if to its default."""
     return policy in jobs.get(name, ()) or policy in jobs.get(DEFAULTS, ())
 
 

@@ -23,9 +23,12 @@ from urllib.parse import quote
 from jobguard.jobs.window import ALWAYS, Window
 
 _SECOND, _MICROSECOND = timedelta(seconds=1), timedelta(microseconds=1)
-_LOOKS = 5000  # questions about the past in a row without a nominal time; after these, ask about the present
-_LOOKS_IN_ALL = 100_000  # questions that a beat may need if none led for weeks; they take some seconds
-_REMEMBERED = 10_000  # nominal times, for a beat that continues while the store is unreachable
+# After this many questions in a row about the past without a run, ask about the present instead.
+_LOOKS = 5000
+# A beat may need this many questions if no beat led for weeks. They take some seconds.
+_LOOKS_IN_ALL = 100_000
+# This many nominal times are kept, for a beat that continues while the store is unreachable.
+_REMEMBERED = 10_000
 _NEVER = datetime.max.replace(tzinfo=UTC)
 
 
@@ -47,10 +50,17 @@ Ask = Callable[[datetime, datetime], PollAnswer]
 
 @dataclass(slots=True)
 class _Answers:
-    times: list[datetime] = field(default_factory=list)  # where the search began, then the nominal times
-    next: datetime = _NEVER  # the moment to ask about next
-    timeless: bool = False  # of the last answer
-    not_due_at: datetime | None = None  # the moment of the last answer, if that was "not due" by the clock
+    """What a schedule has answered so far.
+
+    `times` has the moment where the search began, and then the nominal times. `next` is the moment to ask
+    about next. `timeless` is about the last answer, and `not_due_at` is its moment if it was "not due" by the
+    clock.
+    """
+
+    times: list[datetime] = field(default_factory=list)
+    next: datetime = _NEVER
+    timeless: bool = False
+    not_due_at: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +69,12 @@ class Polled:
 
     Each answer also says when to ask again. Every beat rounds this moment up to a whole second, so all beats
     ask about the same moments. The nominal times are those at which the schedule was due.
+
+    `identity` tells it from other schedules.
     """
 
     described: str
-    identity: str  # what distinguishes it from other schedules
+    identity: str
     ask: Ask = field(compare=False)
     window: Window = ALWAYS
     _answers: _Answers = field(default_factory=_Answers, compare=False, repr=False)
@@ -95,7 +107,8 @@ class Polled:
         moment = self._not_before_start(moment)
         found = self._since(moment)
         if found.not_due_at and now - found.next >= found.next - found.not_due_at:
-            found.next = found.not_due_at  # several questions are overdue, so first see if that answer holds
+            # Several questions are overdue, so first see whether the last answer still holds.
+            found.next = found.not_due_at
         looks = fruitless = 0
         while found.next <= now and not self.window.has_ended(found.next):
             looks, fruitless = looks + 1, fruitless + 1

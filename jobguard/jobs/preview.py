@@ -12,7 +12,8 @@ from jobguard.jobs.times import DAY, At, Cron, Every, FromMidnight, Times, upcom
 _ANY_DAY = datetime(1970, 1, 1)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _HOUR = timedelta(hours=1)
-_SHIFTED = re.compile(r"\bevery ([\d.]+) s, ([\d.]+) s later")  # as in `Every.text`
+# This matches what `Every.text` writes for an interval with an offset.
+_SHIFTED = re.compile(r"\bevery ([\d.]+) s, ([\d.]+) s later")
 _UNITS = {"week": 604800, "day": 86400, "hour": 3600, "minute": 60, "second": 1}
 _CYCLES = (range(60), "hour", "at minute"), (range(24), "day", "at hour"), (range(1, 32), "month", "on day")
 
@@ -43,7 +44,8 @@ def preview(times: Times, moment: datetime, count: int) -> list[Fire]:
 def at_clock_changes(times: Times, moment: datetime) -> Iterator[str]:
     """Say for each change of the clocks in the next year whether it skips or repeats a time of the job."""
     if not isinstance(times, Cron) or times.wildcard:
-        return  # such times follow elapsed time
+        # Such times follow elapsed time, so a change of the clocks does not affect them.
+        return
     for change in clock_changes(times.zone, moment):
         start, end = change - 2 * _HOUR, change + 2 * _HOUR
         for wall in times.missing(start, end)[:1]:
@@ -90,7 +92,8 @@ def in_words(times: Times, text: str) -> str:
             said = "" if any(_uneven_steps(written)) else _with_even_steps(written)
             said = said or _explained(" ".join(times.fields))
             return said if times.either_day else said.replace(" and on ", " if it's on ")
-        case At() if text.startswith("once"):  # otherwise it is only the next of its times
+        # With another text, this moment is only the next of the job's times.
+        case At() if text.startswith("once"):
             return "Once"
     return ""
 
@@ -168,7 +171,8 @@ def _notes(times: Cron, before: datetime, nominal: datetime) -> list[str]:
         kept = "is left out" if times.dst == "skip" else "runs here instead"
         notes.append(f"{wall:%Y-%m-%d %H:%M} does not exist and {kept}")
     first, second = (local.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
-    if first < second:  # for an hour that is skipped the first is the later one, but no run is due then
+    # This local time comes twice. For a time that is skipped, `first` would be later, but no run is due then.
+    if first < second:
         which = "first" if nominal == first else "second"
         notes.append(f"{local:%H:%M} comes twice; this is the {which}")
     return notes

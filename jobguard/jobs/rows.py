@@ -11,29 +11,39 @@ from jobguard.jobs.times import At, Cron, Every, Times, latest, within
 
 _ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND, _INSTANT = timedelta(seconds=1), timedelta(microseconds=1)
-_EDIT_DELAY = timedelta(seconds=5)  # between an edit and the reading that finds it
+# This much time may pass between an edit and the reading that finds it.
+_EDIT_DELAY = timedelta(seconds=5)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """What a scheduler knows about a job's times besides its schedule."""
+    """What a scheduler knows about a job's times besides its schedule.
 
-    id: str = ""  # its primary key, which stays if it is renamed
+    `id` is its primary key, which stays if it is renamed. A job that has never run counts from `changed`.
+    `rewritten` is when a beat found that the application had changed `last_run`. With `once`, it runs one
+    more time, and then its scheduler disables it.
+    """
+
+    id: str = ""
     last_run: datetime | None = None
-    changed: datetime | None = None  # a job that has never run counts from here
-    rewritten: datetime | None = None  # when a beat found that the application had changed `last_run`
+    changed: datetime | None = None
+    rewritten: datetime | None = None
     start: datetime | None = None
     until: datetime | None = None
-    once: bool = False  # it runs one more time, and then its scheduler disables it
+    once: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Past:
-    """What jobguard's own records say about a row's runs."""
+    """What jobguard's own records say about a row's runs.
 
-    is_new: bool = False  # it may owe a run from before a jobguard beat planned it, under any name
+    A row that `is_new` may be owed a run from before any jobguard beat planned it, under any name. `open_run`
+    is its latest open run, which is needed only if the row has no last run.
+    """
+
+    is_new: bool = False
     planned_until: datetime | None = None
-    open_run: datetime | None = None  # the latest one; needed only if the row has no last run
+    open_run: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +66,8 @@ def settle(said: Times, row: Row, stored: Times | None, now: datetime, past: Pas
     after = row.last_run or min(row.changed or now, now)
     if start and (row.last_run is None or row.last_run < start):
         after = max(start, _rounded_up(min(after, now))) - _INSTANT
-        phase = after + _INSTANT  # the first run of an interval is at its start
+        # The first run of an interval is at its start.
+        phase = after + _INSTANT
     else:
         phase = after.replace(microsecond=0)
     times = within(said, start if row.once else _postponed(start, row, stored, seen), row.until)
@@ -72,19 +83,22 @@ def settle(said: Times, row: Row, stored: Times | None, now: datetime, past: Pas
             times, after = _in_phase(times, _rounded_up(seen)), seen - _INSTANT
     if row.once:
         return _one_run(times, min(after, now), stored, now)
-    if not is_new:  # it was edited or enabled again, and that must not start an extra run
+    # The row was edited or enabled again, and that must not start an extra run.
+    if not is_new:
         after = max(after, now - _EDIT_DELAY)
     return Settled(times, _before_owed_run(times, after, now))
 
 
 def _completed(row: Row, past: Past) -> Row:
-    """Fill in from when a row counts that has no last run."""
+    """For a row without a last run, fill in the time from which it counts."""
     if row.last_run:
         return row
-    if past.open_run:  # a row counts a run only once it has ended
+    # A row counts a run only once it has ended, so the open run is its last.
+    if past.open_run:
         return replace(row, last_run=past.open_run)
     if past.planned_until and row.changed and row.id and not row.once:
-        # Disabling a row clears its last run. Under its scheduler's own beat, each run is a change.
+        # Disabling a row clears its last run. Its scheduler's own beat would have moved `changed` with each
+        # run, so count from the last planned one.
         return replace(row, changed=max(row.changed, past.planned_until))
     return row
 
@@ -96,7 +110,8 @@ def _postponed(start: datetime | None, row: Row, stored: Times | None, seen: dat
         held = row.last_run.replace(microsecond=0) + _SECOND
     elif held and held > seen + _SECOND:
         return start
-    # A start that has passed stays, because other times would not catch up what these have missed.
+    # Keep a start that has passed. Without it the times would count as new, and missed runs would not be
+    # caught up.
     return max(filter(None, (start, held)), default=None)
 
 
@@ -126,7 +141,8 @@ def _one_run(times: Times, after: datetime, stored: Times | None, now: datetime)
 def _before_owed_run(times: Times, after: datetime, now: datetime) -> datetime:
     """Return a time just before the latest run that was due since `after`, or `now` if none was.
 
-    Celery's own beat starts one run for all that it has missed. The others get no verdict here either.
+    Celery's own beat starts one run for all that it has missed, and forgets the earlier ones. So they get no
+    verdict here either.
     """
     owed = None
     if isinstance(times, Cron | Every):

@@ -27,7 +27,8 @@ def zone_called(name: str) -> tzinfo:
         return timezone(-east if sign == "-" else east)
     try:
         return ZoneInfo(name)
-    except (OSError, KeyError, ValueError) as error:  # ZoneInfoNotFoundError is a KeyError
+    # ZoneInfoNotFoundError is a KeyError.
+    except (OSError, KeyError, ValueError) as error:
         return _spelled_otherwise(name, error)
 
 
@@ -46,7 +47,7 @@ def _spelled_otherwise(name: str, error: Exception) -> ZoneInfo:
 
 
 def _meant(name: str, known: Mapping[str, str]) -> str:
-    """Guess only at an offset or a misspelt city. PST looks like MST, but its hours differ."""
+    """Guess the zone for an offset or a misspelt city. Not for PST, which looks like MST but is another."""
     if offset := _LOOSE_OFFSET.fullmatch(name):
         return f"UTC{offset[1]}{offset[2]:0>2}:{offset[3] or '00'}"
     cities = {
@@ -63,5 +64,6 @@ def zone_or_utc(name: str) -> tzinfo:
     """Return the zone of a stored job, or UTC if this host does not know it."""
     try:
         return zone_called(name)
-    except ValueError:  # the beat's host has a newer time zone database
+    # The beat's host has a newer time zone database than this one.
+    except ValueError:
         return UTC

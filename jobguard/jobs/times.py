@@ -22,15 +22,21 @@ from jobguard.jobs.polled import Polled
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.jobs.window import ALWAYS, Window, split_window, utc_text
 
-_ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)  # fixed, so every beat counts the same intervals
+# The anchor is fixed, so that every beat counts the same intervals.
+_ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _LEAP_YEAR = 2024
 _DST_SHIFT_MAX = timedelta(hours=3)
-_KEEP = 60  # so many missed runs get a record each, and all before them share one
-_COUNTED = 5000  # and that record has their number, up to so many
-_SHARED = 2048  # results that are kept, because thousands of jobs have the same few schedules
-_EACH, _EITHER = "each-", "+either-day"  # in the last word of a cron's fingerprint
-_BY_POSITION = re.compile(r"LW?|[0-6](L|#[1-5])")  # a day that is named by its position in the month
+# The newest _KEEP missed runs get a record each. All earlier ones share one record, which has their number if
+# that is at most _COUNTED.
+_KEEP = 60
+_COUNTED = 5000
+# This many results are cached, because thousands of jobs have the same few schedules.
+_SHARED = 2048
+# These appear in the last word of a cron's fingerprint.
+_EACH, _EITHER = "each-", "+either-day"
+# This matches a day that is named by its position in the month.
+_BY_POSITION = re.compile(r"LW?|[0-6](L|#[1-5])")
 
 _WEEKDAYS = ("sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday")
 _MONTHS = (
@@ -111,14 +117,16 @@ class FromMidnight:
 
     @property
     def fingerprint(self) -> str:
-        # Release 0.1.0 fails on a form that it does not know. It reads this one as midnight, which is due.
+        # Release 0.1.0 fails on a form that it does not know. So this looks like a daily cron at midnight,
+        # which is one of the real times.
         return f"cron 0 0 * * * {zone_name(self.zone)} {_EACH}{self.period.total_seconds():.0f}"
 
     def after(self, moment: datetime) -> Iterator[datetime]:
         moment = moment.astimezone(UTC)
         while True:
             end = moment + self.period
-            offsets = {self._offset(moment), self._offset(end)}  # two, if the clocks change in between
+            # There are two offsets if the clocks change in between.
+            offsets = {self._offset(moment), self._offset(end)}
             found = ((end - (end - _ANCHOR + offset) % self.period, offset) for offset in offsets)
             yield from sorted(each for each, offset in found if self._offset(each) == offset)
             moment = end
@@ -135,16 +143,19 @@ class Cron:
 
     A day that is named by its position in the month is a text: L or LW among `days`, 2#2 or 5L among
     `weekdays`. Release 0.1.0 cannot read such a fingerprint, and leaves the job to newer beats.
+
+    `days` are those of the month, and weekday 0 is Sunday. `dst` is skip, once or both, for an hour that the
+    clocks skip or repeat. `wildcard` says that the minute or the hour began with a star.
     """
 
     minutes: frozenset[int]
     hours: frozenset[int]
-    days: frozenset[int | str]  # of the month
+    days: frozenset[int | str]
     months: frozenset[int]
-    weekdays: frozenset[int | str]  # 0 is Sunday
+    weekdays: frozenset[int | str]
     zone: tzinfo = UTC
-    dst: str = "once"  # for an hour that the clocks skip or repeat: skip, once, both
-    wildcard: bool = False  # whether minute or hour began with a star
+    dst: str = "once"
+    wildcard: bool = False
     spelled: str = field(default="", compare=False)
     window: Window = ALWAYS
     either_day: bool = False
@@ -157,7 +168,8 @@ class Cron:
     @property
     def fingerprint(self) -> str:
         dst = self.dst if self._by_wall_clock else "elapsed"
-        dst += _EITHER if self.either_day else ""  # release 0.1.0 reads past it, and expects fewer runs
+        # Release 0.1.0 ignores this suffix, and so expects fewer runs.
+        dst += _EITHER if self.either_day else ""
         return f"cron {self._expression()} {zone_name(self.zone)} {dst}{self.window.fingerprint}"
 
     @property
@@ -176,7 +188,8 @@ class Cron:
     def _after(self, moment: datetime) -> Iterator[datetime]:
         last = moment
         for each in self._times(moment):
-            if each > last:  # all hours that one change of the clocks skips give the same instant
+            # All local times that one change of the clocks skips give the same instant. Yield it only once.
+            if each > last:
                 yield each
                 last = each
 
@@ -218,7 +231,8 @@ class Cron:
         `first` and `second` are `wall` in UTC, by the offset before a change of the clocks and by the one
         after it.
         """
-        if first > second:  # the clocks skip this local time
+        # The clocks skip this local time.
+        if first > second:
             return () if self.dst == "skip" or not self._by_wall_clock else (_after_gap(wall, self.zone),)
         runs_twice = first < second and (self.dst == "both" or not self._by_wall_clock)
         return (first, second) if runs_twice else (first,)
@@ -312,7 +326,8 @@ def cron(fields: str, zone: str = "UTC", dst: str = "once", *, either_day: bool 
     except CronSimError as error:
         raise ValueError(f"{fields!r} names no times: {error}") from None
     minutes, hours = read.minutes, read.hours
-    if not a_date_exists(read.days, read.months):  # cronsim's numbers for L and LW are below any day
+    # L and LW pass this test, because cronsim's numbers for them are below any day.
+    if not a_date_exists(read.days, read.months):
         raise ValueError(f"{fields!r} names no times: none of these months has such a day")
     times = Cron(
         minutes=frozenset(minutes),
@@ -440,14 +455,18 @@ def _after_gap(wall: datetime, zone: tzinfo) -> datetime:
 
 @dataclass(frozen=True, slots=True)
 class Missed:
-    """Runs that will not start, from the one due at `nominal` to the one due at `until`."""
+    """Runs that will not start, from the one due at `nominal` to the one due at `until`.
+
+    `count` is 0 if there are too many to count, and `detail` is as in `Done`. They are ruled out if
+    `Due.not_started` says so. Otherwise they were missed because no beat led in time.
+    """
 
     nominal: datetime
     until: datetime
-    count: int  # 0 if there are too many to count
+    count: int
     reason: str
-    detail: str | None = None  # as in Done
-    is_ruled_out: bool = False  # by `Due.not_started`; otherwise no beat led in time
+    detail: str | None = None
+    is_ruled_out: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -526,10 +545,12 @@ def _newest(times: Times, cursor: datetime, now: datetime, want: int) -> tuple[l
 
     If there are more than `want`, the oldest may be left out.
     """
-    if isinstance(times, Polled):  # each time depends on the one before, so begin at the cursor
+    # Each polled time depends on the one before, so the search must begin at the cursor.
+    if isinstance(times, Polled):
         return times.until(cursor, now), True
     now = min(now, times.window.until or now)
-    step = timedelta(minutes=1)  # grows, so the search is fast even if the cursor is years ago
+    # The step grows, so the search is fast even if the cursor is years ago.
+    step = timedelta(minutes=1)
     while True:
         start = max(cursor, now - step)
         found = list(_between(times, start, now))
@@ -551,7 +572,8 @@ def delay_of(job: str, spread_s: float) -> timedelta:
 
 
 def period_after(times: Times, nominal: datetime) -> timedelta:
-    if times.window != ALWAYS:  # the last run before an end date has the period of all others
+    # Ignore the window, so that the last run before an end date has the same period as all others.
+    if times.window != ALWAYS:
         times = replace(times, window=ALWAYS)
     if isinstance(times, Polled):
         return times.period(nominal) or timedelta.max
@@ -587,7 +609,7 @@ def upcoming(times: Times, moment: datetime, count: int) -> list[datetime]:
 # --- what a moved crontab owes ---
 
 RUNS_COMPARED = 100
-"""So many of a job's newest runs count. A job with more in one period is never owed one."""
+"""This many of a job's newest runs are compared. A job with more in one period is never owed a run."""
 
 
 def owed_run(
@@ -604,7 +626,8 @@ def owed_run(
     passed = latest(new, now)
     if passed is None or (old.fields, zone_name(old.zone)) == (new.fields, zone_name(new.zone)):
         return None
-    # Verdicts may have been deleted, but the cursor stays. It is a run's time once it has moved.
+    # Verdicts may have been deleted, but the cursor stays. Once it has moved past `since`, it is the time of
+    # a run.
     runs = {*planned, cursor} if cursor > since else set(planned)
     if any(each >= passed for each in runs):
         return None
@@ -614,7 +637,8 @@ def owed_run(
         promised = next(old.after(cursor), None)
         if promised is None or _start_of_period(new, promised) != start:
             return None
-        if not runs and now - passed > DAY:  # more likely, a mistake in a new job was corrected
+        # The job has never run, so more likely a mistake in a new job was corrected.
+        if not runs and now - passed > DAY:
             return None
     # If the zone has changed, the same period may have begun earlier in the old one.
     counted_from = min(start, start.astimezone(new.zone).replace(tzinfo=old.zone))

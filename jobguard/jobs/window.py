@@ -7,7 +7,8 @@ from itertools import takewhile
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
-_START_MAX = datetime(9000, 1, 1, tzinfo=UTC)  # the times after it must still be dates that Python knows
+# The times after a start must still be dates that Python knows.
+_START_MAX = datetime(9000, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
