@@ -41,15 +41,19 @@ def acknowledge(
     check_note(actor)
     view, keys = observe.overview(client), Keys(client.namespace)
     concern, now = _find(view.attention, problem), client.store_time()
-    concerns = [*view.attention, *store_concerns(view.cluster)]  # also those that were dismissed
-    if concern.kind is Kind.SUBTASKS_NOT_REPORTED:  # it has no alarm to mute
+    # This includes the store's problems that were dismissed.
+    concerns = [*view.attention, *store_concerns(view.cluster)]
+    # This kind of problem has no alarm to mute.
+    if concern.kind is Kind.SUBTASKS_NOT_REPORTED:
         return _close(client, concern, problem, actor)
     jobs = concern.jobs[:JOBS_KEPT] if concern.is_about_jobs else []
     record = Acknowledgement(by=actor.by, at=now, note=actor.reason, jobs=jobs)
     writes = [put_op(keys.acknowledged(concern.cause), encode(record)), *_sweep(client, concerns, now)]
-    if concern.kind is Kind.ENDED_WITHOUT_JOB:  # so that a later run's problem leaves these runs out
+    # Note the time, so that the problem of a later run leaves these runs out.
+    if concern.kind is Kind.ENDED_WITHOUT_JOB:
         writes.append(put_op(keys.acknowledged(concern.kind), encode(replace(record, at=concern.since))))
-    if concern.kind is Kind.EMPTIED:  # nothing else would end it
+    # This problem never ends by itself, so acknowledging it deletes it.
+    if concern.kind is Kind.EMPTIED:
         writes = [delete_op(keys.emptied())]
     if concern.kind in WITHDRAWN:
         writes = [delete_prefix_op(keys.prefix("gone"))]
@@ -85,7 +89,8 @@ def _close(client: Client, concern: observe.Concern, problem: str, actor: Actor)
             nested((compare_mod(kv.key, kv.mod_revision),), (delete_op(kv.key),))
             for kv in client.prefix(keys.prefix("open-accounts", job)).kvs
             for account in readable([kv], OpenAccount)
-            if account.look_at and record.at >= account.look_at + GIVEN_UP_WITHIN  # no beat judges it
+            # Delete an account that is so overdue that no beat seems to judge it.
+            if account.look_at and record.at >= account.look_at + GIVEN_UP_WITHIN
         ][:TOGETHER]
         commit(client, actor.audit("close", f"the problem '{concern.state}' of {job}"), (), writes)
     return replace(concern, acknowledged=Acknowledged(by=record.by, at=record.at, note=record.note))
@@ -104,7 +109,7 @@ def _silence(client: Client, problem: str, until: datetime, actor: Actor) -> obs
 
 
 def unacknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
-    """End the silence of a job or of a cause's jobs. Without one, take back an acknowledgement, if any.
+    """End the silence of a job, or of a cause's jobs. If none is silenced, take back an acknowledgement.
 
     Raises NotFound if there is no such problem now.
     """

@@ -43,7 +43,8 @@ class Actor:
     reason: str = ""
 
     def __post_init__(self) -> None:
-        # A user's id or a missing reason would make the records unreadable that name this actor.
+        # Turn each value into text. A numeric user id or None would make the records that name this actor
+        # unreadable.
         for name in ("by", "via", "reason"):
             value = getattr(self, name)
             object.__setattr__(self, name, "" if value is None else str(value))

@@ -13,7 +13,8 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
 
 _LOOK_S = 0.5
-_DONE = (Verdict.RAN, "ran with failures")  # of subtasks, which the job's policy tolerates
+# A run "ran with failures" if some subtasks failed, and the job's policy tolerates that.
+_DONE = (Verdict.RAN, "ran with failures")
 
 
 class RunFailed(JobguardError):

@@ -46,7 +46,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
 def compare_stores(source: Client, client: Client, prefix: str) -> Comparison:
     """Compare the keys below `prefix` in `source` with those in the client's store."""
     try:
-        source.endpoints.page("/version", source.timeout)  # does not wait for nodes that refuse connections
+        # Unlike a request for keys, this fails at once if the nodes refuse connections.
+        source.endpoints.page("/version", source.timeout)
     except Unavailable as error:
         raise SourceUnavailable(str(error)) from error
     missing = same = leased = 0
@@ -72,7 +73,8 @@ def copy_keys(source: Client, client: Client, prefix: str, *, overwrite: bool) -
     for part in _parts(source, prefix):
         marks = {kv.key: keys for kv in part if (keys := _namespace_of_mark(kv, prefix))}
         yield _copy(client, [kv for kv in part if not kv.lease and kv.key not in marks], overwrite)
-        for keys in marks.values():  # whose verdicts have been copied, because their keys come first
+        # The verdicts of these namespaces have been copied by now, because their keys sort before the mark.
+        for keys in marks.values():
             if overwrite or client.get(keys.summarised()) is None:
                 _set_mark(source, client, keys)
                 yield 1

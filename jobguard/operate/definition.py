@@ -32,21 +32,26 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     task: str
     cron: str = ""
     every_seconds: float | None = None
-    offset_seconds: float = 0.0  # of `every_seconds`, which is counted from 1970 on, or from so much later
+    # `every_seconds` is counted from 1970 on, or from this many seconds later.
+    offset_seconds: float = 0.0
     at: datetime | None = None
     until: datetime | None = None
-    zone: str = "UTC"  # of `cron`
-    dst: str = ""  # of `cron`: skip, once, both; empty means once, and the doctor asks whether that is meant
+    # These two are for `cron`. `dst` is skip, once or both. Empty means once, and the doctor asks whether
+    # that is meant.
+    zone: str = "UTC"
+    dst: str = ""
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
-    options: dict[str, Any] = {}  # of apply_async: queue, priority …
+    # These are options of `apply_async`, such as queue and priority.
+    options: dict[str, Any] = {}
     policy: dict[str, Any] = {}
     description: str = ""
     owner: str = ""
-    runbook: str = ""  # a link
-    alert_after: int = 1  # how many runs in a row must end badly before an alarm is sent
-    alert_if_waiting: float | None = None  # how many seconds a run may wait before an alarm is sent
-    alert_if_running: float | None = None  # after how many seconds a run counts as hanging
+    runbook: str = ""
+    # An alarm is sent after this many bad runs in a row, or if a run waits or runs for this many seconds.
+    alert_after: int = 1
+    alert_if_waiting: float | None = None
+    alert_if_running: float | None = None
 
     def times(self) -> Times:
         """Return the planned times of this definition. Raises ConfigurationError if they are invalid."""
@@ -111,14 +116,16 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
             spread=policy.spread,
             source=RUN_TIME,
             by=by,
-            args=[] if self.args is None else self.args,  # as in Celery
+            # None means no arguments, as in Celery.
+            args=[] if self.args is None else self.args,
             kwargs={} if self.kwargs is None else self.kwargs,
             options={} if self.options is None else self.options,
             portable=True,
             about=About.of(self).checked(),
         )
         try:
-            decode(encode(record), StoredSchedule)  # Python has not checked the types, and every reader will
+            # Python has not checked the types, and every reader of the store will. So check them now.
+            decode(encode(record), StoredSchedule)
         except msgspec.ValidationError as error:
             raise ConfigurationError(f"the schedule has a value of the wrong type: {error}") from None
         except (TypeError, ValueError) as error:
@@ -130,7 +137,8 @@ def likely_slips(definition: Definition) -> Iterator[str]:
     """Yield a warning for each part of a valid definition that probably does not do what its author means."""
     if isinstance(times := definition.times(), Cron):
         yield from cron_surprises(times)
-    for name in definition.options.keys() - _OPTIONS:  # Celery accepts any name, and passes it to the broker
+    # Celery accepts any name for an option, and passes it to the broker, so a typo goes unnoticed.
+    for name in definition.options.keys() - _OPTIONS:
         for close in get_close_matches(name, _OPTIONS, n=1, cutoff=0.8):
             yield f"Celery has no option {name!r}. Did you mean {close!r}?"
 

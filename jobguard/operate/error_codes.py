@@ -97,7 +97,7 @@ KINDS: tuple[tuple[type[JobguardError], ErrorKind], ...] = tuple(
 
 
 def error_to_report(error: JobguardError) -> JobguardError:
-    """Return the error to report. After Unavailable the last step was not done, but earlier ones may be."""
+    """Return the error to report. It is PartlyDone if the store fell silent after some changes were made."""
     made = changes_made()
     if not made or not isinstance(error, Unavailable | OutcomeUnknown):
         return error
@@ -107,7 +107,8 @@ def error_to_report(error: JobguardError) -> JobguardError:
 
 def kind_of(error: JobguardError) -> ErrorKind:
     kind = kind_of_family(type(error))
-    if kind.next_step == _FIND_THE_STORE and DATABASE_SCHEME in str(error):  # the text says what was asked
+    # The error's text has the address, which shows whether the store is a database.
+    if kind.next_step == _FIND_THE_STORE and DATABASE_SCHEME in str(error):
         return replace(kind, next_step=_FIND_THE_DATABASE)
     return replace(kind, next_step=f"The store is full: {MAKE_ROOM}.") if is_full(error) else kind
 

@@ -22,10 +22,12 @@ from jobguard.runs.records.worker import Worker
 from jobguard.runs.transaction_parts import only_if
 
 HOLD_VARIABLE = "INSIDE_JOBGUARD_HOLD"
-"""Gives a command the id of its hold. Released builds refuse unknown variables that begin with JOBGUARD_."""
+"""Gives a command the id of its hold. It does not begin with JOBGUARD_, because released builds refuse
+unknown variables that do.
+"""
 
 _WHY_MAX = 200
-"""The reason is cut, because each skipped run repeats it."""
+"""The reason is cut to this length, because each skipped run repeats it."""
 
 
 class NotHeld(JobguardError):
@@ -97,7 +99,10 @@ class KeptHold:
         return commit(self._client, self._actor.audit("hold", "all jobs"), [state.unchanged(keys)], writes)
 
     def standstill(self) -> Standstill:
-        """Raises NotHeld if the hold is over, or if a beat has joined that would not obey."""
+        """Return how far the jobs have stopped.
+
+        Raises NotHeld if the hold is over, or if a beat has joined that would not obey.
+        """
         reader = Reader(self._client)
         found = reader.read(reader.part("elections", "beat"), *map(reader.part, (HOLD, *PARTS)))
         beats, hold, *parts = found.ranges
@@ -112,7 +117,9 @@ class KeptHold:
         )
 
     def renew(self, *, lasts: timedelta | None = None) -> None:
-        """Keep the hold, from now on for `lasts` at most. Raises NotHeld if it is over."""
+        """Renew the hold. With `lasts`, it ends that long from now at the latest. Raises NotHeld if it is
+        over.
+        """
         is_alive = self._client.keepalive(self._lease)
         while True:
             state, now = hold_state(self._client), self._client.store_time()
@@ -172,7 +179,10 @@ def hold_state(client: Client) -> HoldState:
 
 
 def end_hold(client: Client, *, actor: Actor, only: str = "") -> HoldState:
-    """End the latest hold, even an expired one, and return its state before. `only` names an active one."""
+    """End the latest hold, even an expired one, and return its state before that.
+
+    With `only`, end it only if it has this id and is still active.
+    """
     keys = Keys(client.namespace)
     while True:
         state, now = hold_state(client), client.store_time()
@@ -186,7 +196,10 @@ def end_hold(client: Client, *, actor: Actor, only: str = "") -> HoldState:
 
 
 def _check_beats(candidates: KeyValues) -> None:
-    """A standby counts, too, because it takes over when the deploy restarts the leader."""
+    """Raise NotHeld if a beat is too old to obey a hold.
+
+    A standby counts, too, because it takes over when the deploy restarts the leader.
+    """
     for beat in map(contender, candidates):
         if beat.level < OBEYS_HOLDS:
             raise NotHeld(

@@ -1,7 +1,7 @@
 """Bring the schedules of another scheduler into the store, as schedules made at run time.
 
-`jobguard.celery.old_schedules` reads them. An import can be repeated. It then brings what is new there or was
-changed there, unless somebody has changed the job here, too.
+`jobguard.celery.old_schedules` reads them. An import can be repeated. It then brings the jobs that are new or
+changed in the other scheduler, unless an operator has changed them in jobguard, too.
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,14 +27,18 @@ from jobguard.runs.transaction_parts import first, see
 
 
 class OldSchedule(msgspec.Struct, frozen=True, kw_only=True):
-    """A job as another scheduler has it. Without a `definition`, `problem` says why it cannot be imported."""
+    """A job as another scheduler has it. Without a `definition`, `problem` says why it cannot be imported.
+
+    `digest` changes when the job is edited in that scheduler, but not when it runs. The runs that were due
+    since `last_run_at` are owed, and without it none are. `paused` says why it does not run now.
+    """
 
     job: str
     definition: Definition | None = None
     problem: str = ""
-    digest: str = ""  # changes when somebody changes the job there, and not when it runs
-    last_run_at: datetime | None = None  # what was due since is owed; without it, nothing is
-    paused: str = ""  # why it does not run now
+    digest: str = ""
+    last_run_at: datetime | None = None
+    paused: str = ""
     paused_until: datetime | None = None
 
 
@@ -65,16 +69,19 @@ def imported(client: Client, scheduler: str) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class _Stored:
-    """What the store has of a job that is imported."""
+    """What the store has of a job that is imported.
+
+    `noted` is the note that the last import wrote. `cursor` is None until a beat has planned the job.
+    """
 
     schedule: KeyValue | None
     control: KeyValue | None
-    noted: KeyValue | None  # by the last import
-    cursor: KeyValue | None  # once a beat has planned it
+    noted: KeyValue | None
+    cursor: KeyValue | None
 
     @property
     def is_as_imported(self) -> bool:
-        """Whether nobody has changed the schedule here since the last import wrote it."""
+        """Whether the stored schedule is unchanged since the last import wrote it."""
         return bool(self.schedule and self.noted and self.schedule.mod_revision == self.noted.mod_revision)
 
     @property
@@ -82,7 +89,7 @@ class _Stored:
         return bool(self.control and self.noted and self.control.mod_revision == self.noted.mod_revision)
 
     def has_seen(self, old: OldSchedule) -> bool:
-        """Whether the job is still as the last import had found it there."""
+        """Whether the job in the other scheduler is still as the last import found it."""
         return self.noted is not None and decode(self.noted.value, Imported).digest == old.digest
 
 
@@ -106,7 +113,8 @@ def _move(client: Client, scheduler: str, old: OldSchedule, actor: Actor, write:
         if not commit(client, audit, [unchanged], writes):
             return Move(job=old.job, step="differs", text="it was changed meanwhile")
     elif write and not stored.has_seen(old) and (old.digest or not stored.noted):
-        # An unreadable job keeps its note. A new note would make it look changed here once it is fixed.
+        # A job that cannot be read keeps its old note. With a new note it would look edited in jobguard once
+        # it is fixed.
         client.txn_until_known(success=[note])
     return move
 
@@ -120,7 +128,8 @@ def _new_record(client: Client, old: OldSchedule, stored: _Stored, actor: Actor)
     if not stored.is_as_imported or (stored.has_seen(old) and stored.cursor):
         return None
     record = preview_change(client, old.job, old.definition, actor=actor).after
-    if not stored.cursor and old.last_run_at:  # the old beat may have kept running after the last import
+    # The old beat may have kept running after the last import, so count from its last run.
+    if not stored.cursor and old.last_run_at:
         record = msgspec.structs.replace(record, since=old.last_run_at)
     same = stored.has_seen(old) and decode(stored.schedule.value, StoredSchedule).says_the_same(record)
     return None if same else record

@@ -11,8 +11,10 @@ from jobguard.history.budget import SHRUNK_TO, weighed
 from jobguard.history.summarise import catch_up
 from jobguard.runs.trimming import budget
 
-_ALARM_GOES_S = 10.0  # after our store has last shrunk
-_ROOMY = 0.9  # of the quota
+# Our store's alarm goes within this time after the store has last shrunk.
+_ALARM_GOES_S = 10.0
+# The store has room again if it uses at most this share of its quota.
+_ROOMY = 0.9
 _LAST_RESORT = (
     ". Or add --include-uncounted, to also delete successes that the statistics have not counted yet"
 )
@@ -39,7 +41,8 @@ def make_room(client: Client, *, include_uncounted: bool = False) -> Room:
     """
     space, deleted, unsummarised = _space(client), 0, 0
     is_full = bool(space_alarms(client))
-    # Until old revisions are gone, it is not known how much the other data takes.
+    # The first step does not count the store's other data, because its size is not known until old revisions
+    # are gone.
     steps = [(False, False), (True, False), *([(True, True)] if include_uncounted else [])]
     for others_count, last_resort in steps if space.quota else ():
         catch_up(client)

@@ -48,11 +48,13 @@ AT_ONCE = 200
 BACKFILL_MAX = 1000
 """The most runs in one backfill."""
 
-_BACKFILL_STEP = 50  # runs in one transaction, with two compares each
+# This many runs go into one transaction, with two compares each.
+_BACKFILL_STEP = 50
 
 Moment = Annotated[datetime, msgspec.Meta(tz=True)]
 
-_UNDONE_SUBTASKS = (Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST)  # the unreported ones may have been done
+# Unreported subtasks are not included, because their work may have been done.
+_UNDONE_SUBTASKS = (Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST)
 _MICROSECOND = timedelta(microseconds=1)
 
 
@@ -72,7 +74,8 @@ def started_by_hand(schedule: StoredSchedule, nominal: datetime, now: datetime, 
     timing = timing_of(schedule.options)
     try:
         period_s = known_period_s(times_of(schedule.fingerprint), nominal)
-    except ValueError:  # only the beat's code knows its times
+    # Only the beat's code knows the job's times.
+    except ValueError:
         period_s = 0
     return Open(
         n=1,
@@ -158,13 +161,15 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
         )
         if commit(client, audit, [unchanged, *seen], writes):
             return after
-        if not client.txn(seen).succeeded:  # otherwise only the schedule was changed meanwhile
+        # If these compares hold, only the schedule was changed meanwhile, so try again.
+        if not client.txn(seen).succeeded:
             return None
 
 
 def _check_same_call(client: Client, run: Occurrence, last: Checkpoint, present: StoredSchedule) -> None:
     keys = Keys(client.namespace)
-    # A copy was made as its run was opened. For a checkpoint of release 0.2.0, this is the best guess.
+    # A copied checkpoint has no `opened`, and was written when its run was opened. One of release 0.2.0 has
+    # none either, and its first revision is the best guess.
     opened = last.opened or (kv.create_revision if (kv := client.get(keys.checkpoint(run))) else 0)
     original = record_at(client, keys, run.job, opened)
     if original is None or not original.calls_the_same(present):
@@ -201,11 +206,13 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     """Which of the unhealthy jobs are meant. What is not given does not matter."""
 
     job: str = ""
-    containing: str = ""  # in the name of the job
+    # `containing` is a part of the job's name, and `error` a part of its error. `problem` is the `cause` of a
+    # problem, as the status has it. `since` and `until` are about when the run was due.
+    containing: str = ""
     verdict: list[str] = []
-    error: str = ""  # a part of it
-    problem: str = ""  # the `cause` of a problem, as the status has it
-    since: Moment | None = None  # when the run was due
+    error: str = ""
+    problem: str = ""
+    since: Moment | None = None
     until: Moment | None = None
 
     def has(self, job: JobHealth) -> bool:
@@ -296,7 +303,8 @@ def run_all_again(
     )
     started = []
     for run_id in request.same_runs(find):
-        with suppress(NotFound, CannotResume):  # the job was removed meanwhile, or changed
+        # The job may have been removed or changed meanwhile.
+        with suppress(NotFound, CannotResume):
             started.append(repeat_of(client, run_id, actor=actor, start_over=start_over))
     return started
 
@@ -311,7 +319,8 @@ class Window(msgspec.Struct, frozen=True, kw_only=True):
     count: int
     first: datetime | None = None
     last: datetime | None = None
-    overlap: str = ""  # wait: one after the other; allow: side by side
+    # With "wait" the runs go one after the other, and with "allow" side by side.
+    overlap: str = ""
 
 
 def preview_backfill(client: Client, job: str, start: datetime, end: datetime) -> Window:

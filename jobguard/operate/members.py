@@ -21,14 +21,15 @@ from jobguard.inputs.urls import is_loopback
 R = TypeVar("R", bound=wire.Response)
 
 MEMBER_CHANGE_S = 15.0
-"""The store never takes longer, and its answer is worth more than OutcomeUnknown."""
+"""The store never takes longer for a change, and waiting for its answer beats raising OutcomeUnknown."""
 
 LIST = "`jobguard cluster member list`"
 _TAKEN = f"A member has this peer URL already: find it in {LIST}, and remove it first if its data is gone"
 _SENTENCES = {
     "etcdserver: member not found": f"No member has this id any more: see {LIST}",
     "etcdserver: Peer URLs already exists": _TAKEN,
-    "etcdserver: member ID already exist": _TAKEN,  # etcd's ids are hashes of the URLs and the second
+    # etcd makes an id from the URLs and the current second, so the same id means the same URLs.
+    "etcdserver: member ID already exist": _TAKEN,
     "etcdserver: given member URLs are invalid": (
         "The peer URLs are not of the form http://host:port: correct --peer-urls"
     ),
@@ -158,7 +159,8 @@ def cost_of_removing(seen: observe.Cluster, member_id: int) -> str:
     """
     rest = [each for each in seen.members if not each.learner and each.id != f"{member_id:x}"]
     if len(rest) == len([each for each in seen.members if not each.learner]):
-        return ""  # a learner costs nobody a quorum
+        # The member is a learner, which does not count for the quorum.
+        return ""
     if not rest:
         return "This is the only member that votes: without it there is no store"
     alive, needed = sum(each.state != "unreachable" for each in rest), len(rest) // 2 + 1

@@ -31,7 +31,9 @@ class KnownPerson(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def digest(token: str) -> str:
-    """Return what the store keeps of a token. It is long and random, so nobody can guess it from this."""
+    """Return the digest that the store keeps of a token. Tokens are long and random, so it cannot be
+    reversed.
+    """
     return sha256(token.encode()).hexdigest()
 
 

@@ -31,10 +31,13 @@ from jobguard.runs.transaction_parts import Seen, see
 
 
 class Then(StrEnum):
-    """What happens to a run after an operator has taken it from its worker."""
+    """What happens to a run after an operator has taken it from its worker.
 
-    END = "end"  # its verdict is `released`
-    RERUN = "rerun"  # the leading beat publishes the next attempt
+    With END, its verdict is `released`. With RERUN, the leading beat publishes the next attempt.
+    """
+
+    END = "end"
+    RERUN = "rerun"
 
 
 class HolderChanged(JobguardError):
@@ -50,7 +53,9 @@ class HolderChanged(JobguardError):
 
 @dataclass(frozen=True, slots=True)
 class ReleasedLock:
-    lock: observe.Lock  # as it was before its release
+    """A lock as it was before its release, and the audit entry of that release."""
+
+    lock: observe.Lock
     audit: Audit
 
 
@@ -72,7 +77,8 @@ def effect_on_process(lock: observe.Lock) -> str:
             f"The worker's pool is {lock.pool or 'not known'}. Only a prefork worker can interrupt a task, "
             "so this task may keep running alongside the job's next attempt or run."
         )
-    code = "it" if lock.limit > 1 else "code that does not check its token"  # a semaphore does not fence
+    # A semaphore does not fence, so there any code may continue.
+    code = "it" if lock.limit > 1 else "code that does not check its token"
     may_continue = f"{code} may keep running alongside the next holder"
     if lock.pool:
         return f"The task is not stopped, because only a prefork worker can do that: {may_continue}."
@@ -100,7 +106,8 @@ def release(client: Client, id: str, *, revision: int, actor: Actor, then: Then 
         taken = _take_from_host(client, lock, audit, then)
     elif lock.kind == "run":
         audit = actor.audit("release", _title(lock), before=held_by, after=then)
-        audit = msgspec.structs.replace(audit, at=store_time(client))  # a rerun may start from this time on
+        # Use the store's time, because a rerun may start from this time on.
+        audit = msgspec.structs.replace(audit, at=store_time(client))
         taken = _take_run(client, lock, audit, then)
     else:
         audit = actor.audit("release", _title(lock), before=held_by)
@@ -129,11 +136,13 @@ def _take_run(client: Client, lock: observe.Lock, audit: Audit, then: Then) -> b
     assert lock.nominal_time is not None, "a run has a nominal time"
     occurrence = Occurrence(lock.name, lock.nominal_time)
     nonce = secrets.token_hex(8)
-    while True:  # again, if the leading beat has changed the run's record meanwhile
+    # Try again if the leading beat has changed the run's record meanwhile.
+    while True:
         seen = see(client.get(keys.open(occurrence)), Open)
         if seen is None:
             return False
-        if seen.record.waiting and then is Then.RERUN:  # the next attempt would wait for the same subtasks
+        # The next attempt would wait for the same subtasks.
+        if seen.record.waiting and then is Then.RERUN:
             raise ConfigurationError("this run waits for its subtasks: end it, and then run it again")
         tried = see(client.get(keys.attempt(occurrence, seen.record.n, seen.record.r)), Attempt)
         # No beat starts a run that comes from a backup. If an operator does, the run belongs to this cluster.
@@ -158,13 +167,15 @@ def _take_from_host(client: Client, lock: observe.Lock, audit: Audit, then: Then
     keys = Keys(client.namespace)
     assert lock.nominal_time is not None, "a run has a nominal time"
     look = host_runs.read(keys, lock.name, lock.nominal_time)
-    while True:  # again, if a host has changed the job's record meanwhile
+    # Try again if a host has changed the job's record meanwhile.
+    while True:
         now = look.read(client.txn(look.compare, look.success, look.failure))
         if not now.holder or now.holder.create_revision != lock.revision:
             return False
         step = host_runs.release(keys, now, audit, end=then is Then.END)
         if commit(client, audit, step.compare, step.success):
-            client.revoke(int(lock.lease_id, 16))  # nothing else is on it, and so the process notices
+            # Revoke the lease, so that the process notices. Nothing else is on it.
+            client.revoke(int(lock.lease_id, 16))
             return True
 
 
@@ -208,7 +219,8 @@ def run_to_stop(client: Client, job: str, planned: datetime | None = None) -> ob
     runs, _ = unended(Reader(client), job)
     runs = [each for each in runs if planned in (None, each.nominal_time)]
     if not runs:
-        observe.schedule(client, job)  # raises NotFound if the name is misspelt
+        # This raises NotFound if the job's name is misspelt.
+        observe.schedule(client, job)
         which = f" planned for {stamp(planned)}" if planned else ""
         raise observe.NotFound(f"{job} has no running or waiting run{which}")
     return min(runs, key=lambda run: (not run.is_at_work, run.started_at or run.nominal_time))
@@ -231,7 +243,8 @@ def stop_run(client: Client, run: observe.Run, *, actor: Actor, then: Then = The
     occurrence = run.occurrence
     audit = actor.audit("release", f"run {run.job} due {occurrence.stamp}", after=then)
     end = _end_for_hosts if run.trigger == "host" else _end_for_workers
-    while not end(client, occurrence, audit):  # again, if only its record has changed
+    # Try again if only the run's record has changed, and no process has started it.
+    while not end(client, occurrence, audit):
         if lock_id := run_to_stop(client, run.job, run.nominal_time).lock_id:
             raise HolderChanged(observe.lock(client, lock_id))
     return audit

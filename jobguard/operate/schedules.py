@@ -46,7 +46,8 @@ from jobguard.runs.transaction_parts import Seen, see
 
 _BEFORE_ALL = datetime(1970, 1, 1, tzinfo=UTC)
 _CHANGES = ("change", "remove", "install", "withdraw")
-_REQUEST_BYTES_MAX = 1_570_000  # the store's 1.5 MiB, less some room for keys
+# This is the store's limit of 1.5 MiB, less some room for keys.
+_REQUEST_BYTES_MAX = 1_570_000
 
 
 class ScheduleExists(JobguardError):
@@ -294,7 +295,8 @@ def _made_at_run_time(client: Client, job: str, revision: int | None) -> Seen[St
 
 
 def _check_revision(client: Client, job: str, seen: Seen[Any], revision: int | None) -> None:
-    # A pause changes the ETag that callers see, but not the definition that they want to replace.
+    # `revision` may also be the job's ETag. That differs from the schedule's revision after a pause, which
+    # does not change the definition.
     if revision not in (None, seen.mod_revision) and revision != (now := observe.schedule(client, job)).etag:
         raise ScheduleChanged(now)
 

@@ -102,7 +102,8 @@ def _ask(client: Client, nonce: str) -> StackAnswer | None:
         with Watch(client, keys.stack_answer(id), prefix=False, start_revision=asked.revision) as watch:
             batch = watch.poll(STACK_ANSWER_S)
     finally:
-        with suppress(JobguardError):  # then the lease expires
+        # If the store does not answer, the lease expires by itself.
+        with suppress(JobguardError):
             client.revoke(lease)
     answer = batch.events[0].kv if batch else None
     return decode(answer.value, StackAnswer) if answer else None

@@ -35,7 +35,7 @@ _AFTERWARDS = "It cannot start during the hold."
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """A run that is not finished, or its subtasks. `jobguard runs stop` can stop only the former."""
+    """A run that is not finished, or its subtasks. `jobguard runs stop` can stop a run, but not subtasks."""
 
     run: Occurrence
     why: str

@@ -31,8 +31,10 @@ _ROOT_IS_NEEDED = "etcdserver: invalid auth management"
 
 @dataclass(frozen=True, slots=True)
 class StoreUser:
+    """A user of the store. `may_use` has "everything", or each key or interval with the kind of access."""
+
     name: str
-    may_use: tuple[str, ...]  # "everything", or each key or interval with the kind of access
+    may_use: tuple[str, ...]
 
 
 def list_users(client: Client) -> list[StoreUser]:
@@ -92,7 +94,8 @@ def check_login(client: Client) -> None:
     try:
         client.range(client.key("nothing"), serializable=True)
     except NotPermitted as error:
-        if DENIED not in error.text:  # otherwise it has logged in, as a user of another namespace
+        # DENIED is fine here. It means that the client has logged in, as a user of another namespace.
+        if DENIED not in error.text:
             raise
 
 
