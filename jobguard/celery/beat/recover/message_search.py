@@ -222,7 +222,7 @@ class MessageSearch:
         return text if self._all_guarded else f"{text}. {UNSEEN_WORKERS}: {SAY_ALL_GUARDED}"
 
     def _list_guarded_workers(self) -> dict[str, Worker | None]:
-        """Sort the workers `listed` in the store. The `able` ones can say which messages they hold."""
+        """Map each worker's name to its record. If that is unreadable it is None, but the worker guards."""
         kvs = self._client.prefix(self._keys.prefix("workers")).kvs
         listed = {self._keys.parts(kv.key)[1]: first_readable([kv], Worker) for kv in kvs}
         # Keep the earlier workers, because their entries expire while the store is unreachable.
