@@ -17,9 +17,10 @@ from jobguard.observe.wording import named
 from jobguard.runs.records.schedule import CLEAN_UP
 
 _CONSUMER_TIMEOUT_S = 1800.0
-"""RabbitMQ closes the channel of a consumer that has not acknowledged a message for so long."""
+"""RabbitMQ closes the channel of a consumer that has not acknowledged a message for this long."""
 
-_ENOUGH = 2.0  # times the longest run seen, because the next may take longer
+# A timeout should be this many times the longest run seen, because the next run may take longer.
+_ENOUGH = 2.0
 
 
 def broker(app: Celery) -> Finding:
@@ -200,7 +201,10 @@ def strangers(app: Celery, tasks_by_worker: Mapping[str, Iterable[str]], planned
 
 
 def unconsumed_queues(app: Celery, queues: Mapping[str, str | None], consumed: set[str]) -> Iterator[Finding]:
-    """`queues` has the queue of each job. Celery adds its clean-up job even where it has nothing to do."""
+    """Report the queues that no worker consumes. `queues` has the queue of each job.
+
+    Celery adds its clean-up job even where it has nothing to do, so that job alone is at most a warning.
+    """
     for queue in sorted({each for each in queues.values() if each} - consumed):
         jobs = [name for name, each in queues.items() if each == queue]
         text = f"no worker that answers consumes queue {queue}, which gets the runs of {named(jobs)}"

@@ -71,16 +71,22 @@ _KILLS_BODIES = "prefork"
 
 @dataclass(frozen=True, slots=True)
 class WorkerReports:
-    """What the workers answered and what they have written into the store, each by node name."""
+    """What the workers answered and what they have written into the store, each by node name.
 
-    answered: Mapping[str, Mapping[str, Any]]  # their settings
+    `answered` has their settings. Workers that are `cut_off` guard their tasks, but have no lease and so no
+    entry in the store. `elsewhere` describes those with another namespace. `unasked` says why there is no
+    remote control, and `busy` are solo workers that have not answered. In both cases, the workers' entries
+    stand in for their answers.
+    """
+
+    answered: Mapping[str, Mapping[str, Any]]
     tasks: Mapping[str, Iterable[str]]
     guarding: Mapping[str, Worker]
-    cut_off: frozenset[str] = frozenset()  # guard their tasks, but have no lease and so no entry
-    elsewhere: Mapping[str, str] = field(default_factory=dict)  # those with another namespace, and which
+    cut_off: frozenset[str] = frozenset()
+    elsewhere: Mapping[str, str] = field(default_factory=dict)
     queues: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    unasked: str = ""  # why there is no remote control; then the workers' entries stand for their answers
-    busy: frozenset[str] = frozenset()  # solo workers that have not answered. Their entries do instead
+    unasked: str = ""
+    busy: frozenset[str] = frozenset()
 
     @property
     def nodes(self) -> list[WorkerNode]:
@@ -196,7 +202,8 @@ def _unset(app: Celery) -> Iterator[Finding]:
             key is None
             or app.conf.get(f"jobguard_{name}") is not None
             or variable(f"JOBGUARD_{name.upper()}")
-            or getattr(Settings.from_app(app), name) != getattr(Settings(), name)  # from a config folder
+            # The value may come from a config folder.
+            or getattr(Settings.from_app(app), name) != getattr(Settings(), name)
         ):
             continue
         default = getattr(Settings(), name)
@@ -233,7 +240,8 @@ def _install(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
 
 def _guardable(app: Celery) -> Iterator[Finding]:
     app.loader.import_default_modules()
-    app.finalize()  # some projects add their beat entries only then
+    # Some projects add their beat entries only when the app is finalized.
+    app.finalize()
     # Wrap all tasks in guards, as a worker does. That changes them, but this process never runs them.
     try:
         wrap_tasks(app, TaskGuard(app))
@@ -271,7 +279,8 @@ def _check_schedule(
 
     What the leading beat has `reported` is left out, because `check_store` has listed it.
     """
-    if kept:  # only a beat may create that scheduler, because it writes to its tables
+    # Read the stored jobs. Only a beat may create the project's scheduler, because that writes to its tables.
+    if kept:
         planned = jobs_of_scheduler(client, kept) if store_answers else {}
         if store_answers:
             with_policy = Settings.from_app(app).jobs.keys() - reported.stale_policies
@@ -318,7 +327,8 @@ def changed_since_import(app: Celery, client: Client) -> Iterator[Finding]:
         try:
             found = old_schedules(app, scheduler) if known else []
         except ConfigurationError:
-            continue  # the project has given up the old scheduler's package, or its tables
+            # The project has removed the old scheduler's package, or its tables.
+            continue
         changed = [each.job for each in found if each.digest and known.get(each.job) != each.digest]
         if changed:
             yield warned(
@@ -347,7 +357,7 @@ def _clock_changes(app: Celery, planned: Mapping[str, Job]) -> Iterator[Finding]
 
 
 def policy_line(app: Celery, job: str, **policy: object) -> str:
-    """Show how to set a policy. As a variable, the line keeps the policies that the variable has now."""
+    """Return a line that sets a job's policy. If it sets JOBGUARD_JOBS, it keeps the present policies."""
     uses_variables = os.environ.get("JOBGUARD_ENABLED") or os.environ.get("JOBGUARD_JOBS")
     if app.conf.get("jobguard_jobs") or not uses_variables:
         return f"jobguard_jobs = {json.dumps({job: policy}, ensure_ascii=False)}"
@@ -505,7 +515,8 @@ def call_limits(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
     There, jobguard is not installed, or is older than the option.
     """
     asking = {name for name, task in app.tasks.items() if getattr(task, OPTION, None) is not None}
-    known = workers.tasks.keys() - workers.cut_off  # only a worker's entry says whether it knows the option
+    # Leave out workers without an entry in the store, because only that says whether they know the option.
+    known = workers.tasks.keys() - workers.cut_off
     knowing = {node: asking & task_names(workers.tasks[node]) for node in known}
     giving = {node for node, worker in workers.guarding.items() if worker.turns}
     without = {node: tasks for node, tasks in knowing.items() if tasks and node not in giving}
@@ -527,7 +538,8 @@ def _tasks(task_by_job: Mapping[str, str], workers: WorkerReports) -> Iterator[F
     unknown = {
         name: task
         for name, task in task_by_job.items()
-        if task not in known and not task.startswith("celery.")  # workers do not name Celery's own tasks
+        # Workers do not list Celery's own tasks.
+        if task not in known and not task.startswith("celery.")
     }
     for name, task in sorted(unknown.items()):
         yield failed(

@@ -71,7 +71,8 @@ def _obstacles(server: Server) -> Iterator[Finding]:
         fix = "ALTER SYSTEM SET synchronous_standby_names = ''; SELECT pg_reload_conf()"
         fix = f"start that standby. To continue without it, and risk lost writes, {_AS_ADMIN} {fix}"
         yield failed("database", "commits wait for a synchronous standby, which does not answer", fix)
-    if not server.has_rights and server.shared_role:  # a grant would last only until the next login
+    # The logins change, so a grant would last only until the next one.
+    if not server.has_rights and server.shared_role:
         text = f"the schema jobguard belongs to the login {server.owner}, and not to {server.shared_role}"
         fix = f"REASSIGN OWNED BY {server.owner} TO {server.shared_role}"
         yield failed("rights", text, f"to pass on all that this login owns, {_AS_ADMIN} {fix}")
@@ -101,7 +102,7 @@ def _check_durability(server: Server) -> Iterator[Finding]:
 
 
 def _check_alembic(server: Server) -> Iterator[Finding]:
-    """Judge by the project's env.py. Where that is not at hand, the database gives a hint."""
+    """Warn if Alembic would drop our tables. Go by the project's env.py, or else by the database."""
     scripts = list(_alembic_scripts())
     unfiltered = [each for each in scripts if not re.search("include_name|jobguard", each)]
     if any(re.search(r"include_schemas\W+True", each) for each in unfiltered) or (

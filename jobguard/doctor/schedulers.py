@@ -41,11 +41,14 @@ from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, StoredSchedule
 from jobguard.settings import is_enabled
 
-_FRESH_S = 600.0  # stock beat writes its file every three minutes, and django-celery-beat its tables
+# A trace this old is still fresh, because Celery's beat writes its file, and django-celery-beat its tables,
+# every three minutes.
+_FRESH_S = 600.0
 _REDIS_S = 3.0
 _REDIS = ("redis", "rediss", "sentinel")
 
-_LATEST = 20  # verdicts looked at, of each job
+# This many of each job's latest verdicts are looked at.
+_LATEST = 20
 _SKIPPED_MIN = 3
 _OFTEN = 0.25
 _NO_JOBS = warned(
@@ -57,26 +60,33 @@ _NO_JOBS = warned(
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What the doctor knows of the workers and the schedule when it looks for other schedulers."""
+    """What the doctor knows of the workers and the schedule when it looks for other schedulers.
 
-    workers: Mapping[str, Mapping[str, Any]]  # the settings of each
-    tasks: Mapping[str, str]  # of each job that jobguard sends
+    `workers` has each worker's settings, and `tasks` the task of each job that jobguard sends. `kept` is the
+    project's own scheduler, if the jobs come from it. A trace from before `guarded_since` may come from the
+    beat that jobguard has replaced.
+    """
+
+    workers: Mapping[str, Mapping[str, Any]]
+    tasks: Mapping[str, str]
     broker_answers: bool
-    kept: str = ""  # the project's own scheduler, if the jobs come from it
+    kept: str = ""
     a_beat_leads: bool = False
-    guarded_since: datetime | None = None  # an older trace may come from the beat that jobguard has replaced
+    guarded_since: datetime | None = None
 
 
 def kept_scheduler(app: Celery, leader: Schedulers) -> str:
     """Return the name of the project's own scheduler if the jobs come from it. Raises ConfigurationError."""
-    if leader.leading:  # only a beat knows what its -S says
+    # Believe the leading beat, because only a beat knows its own option -S.
+    if leader.leading:
         return leader.leading if leader.is_kept else ""
     kind = scheduler_class(_named_scheduler(app)) if is_enabled(app) else Scheduler
     return name_of(kind) if is_kept(kind) else ""
 
 
 def _named_scheduler(app: Celery) -> Any:
-    return os.environ.get("CELERY_BEAT_SCHEDULER") or app.conf.beat_scheduler  # the variable stands for -S
+    # Celery reads this variable in place of the option -S.
+    return os.environ.get("CELERY_BEAT_SCHEDULER") or app.conf.beat_scheduler
 
 
 # --- the active schedule --------------------------------------------------------------------------
@@ -86,7 +96,8 @@ def active_schedule(client: Client, planned: Mapping[str, Job], version: int) ->
     """Compare this code's schedule with the stored one. `version` is this app's jobguard_schedule_version."""
     deploy = find_deploy(client)
     if deploy is None:
-        return  # no beat has led yet, and another check says so
+        # No beat has led yet, and another check says so.
+        return
     stored = {each.job: each for each in Reader(client).records("schedules", StoredSchedule)}
     yield compared(planned, stored, deploy, version)
 
@@ -130,7 +141,8 @@ def compared(
 def _difference(record: StoredSchedule, job: Job) -> str:
     """Return how this code's job differs from the stored one; empty if beats would plan both the same."""
     ours = job.definition(record.since, record.version, record.by)
-    if job.is_planned_as(record):  # an older version may have written the same times in another way
+    # An older version may have written the same times in another way.
+    if job.is_planned_as(record):
         same = {name: getattr(record, name) for name in ("fingerprint", "text", "zone")}
         ours = msgspec.structs.replace(ours, **same)
     return "" if record.says_the_same(ours) else ours.changes_from(record) or "in its times"
@@ -225,7 +237,8 @@ def _another_is_set_elsewhere(app: Celery, facts: Facts) -> Iterator[Finding]:
 
 
 def _stock_beat_wrote(app: Celery, facts: Facts) -> Iterator[Finding]:
-    if facts.kept:  # it may write this file itself
+    # The project's own scheduler may write this file itself.
+    if facts.kept:
         return
     path = Path(app.conf.beat_schedule_filename)
     times = [each.stat().st_mtime for each in path.parent.glob(f"{path.name}*") if not _is_from_reading(each)]
@@ -244,7 +257,7 @@ def _is_from_reading(file: Path) -> bool:
 
 
 def _trace(text: str, at: datetime, guarded_since: datetime | None, fix: str) -> Finding:
-    """Report another beat's trace. One from before the switch does not say whether that beat still runs."""
+    """Report another beat's trace. If it is older than jobguard's beat, that other beat may have stopped."""
     if guarded_since and at < guarded_since:
         return warned(
             "schedulers",

@@ -49,13 +49,15 @@ _SET_HEARTBEAT = (
 
 _TIMEOUT_S = 2.0
 _RUNS_MAX = 2000
-_PROBLEMS_MAX = 20  # of jobs
+# At most this many problems of jobs are listed.
+_PROBLEMS_MAX = 20
 _BALANCED_ASKS = 6
 _FULL = 0.8
 _TAKEN_WITHIN_S = 60.0
 _HEARTBEAT_KEPT_S = 300.0
 _EVENT_KEPT_S = 86400.0
-_CHANGES_MAX = 10_000  # about 2,000 runs
+# This many changes are about 2,000 runs.
+_CHANGES_MAX = 10_000
 
 _FIXED = {(3, 4): 42, (3, 5): 32, (3, 6): 12}
 """The first patch of each series without known faults in leases and revisions, by etcd's changelog."""
@@ -70,7 +72,8 @@ def check_store(client: Client) -> Iterator[Finding]:
     """Check the store from this host. If no endpoint answers, that is the only finding."""
     if not client.endpoints.kind.has_nodes:
         is_usable = True
-        for each in check_database(client, max(_TIMEOUT_S, client.timeout)):  # a login may be slow
+        # Allow more time than for a node, because a login may be slow.
+        for each in check_database(client, max(_TIMEOUT_S, client.timeout)):
             is_usable &= each.status != "fail"
             yield each
         if is_usable:
@@ -100,7 +103,8 @@ def check_store(client: Client) -> Iterator[Finding]:
     yield from _check_clock(client)
     is_down = any(each.status == "fail" for each in about_cluster)
     if is_down and (unreadable := list(run_check("jobs", lambda: _try_to_read(client)))):
-        yield from unreadable  # each further check would wait for the same timeout
+        # Stop here, because each further check would wait for the same timeout.
+        yield from unreadable
         return
     yield from _check_contents(client)
 
@@ -346,7 +350,7 @@ def _check_webhook(client: Client) -> Iterator[Finding]:
     """Warn if events about jobs wait for the webhook's receiver."""
     now = datetime.now(UTC)
     ages = [(now - each.at).total_seconds() for each in Reader(client).records("events", JobEvent)]
-    # Older ones are left from a webhook that was turned off.
+    # Events older than a day are left from a webhook that was turned off.
     waiting = [age for age in ages if _TAKEN_WITHIN_S < age < _EVENT_KEPT_S]
     if waiting:
         yield warned(
