@@ -40,7 +40,8 @@ COMMANDS = {
     "workers": ("jobguard.cli.status", "List the workers, and what each is running."),
 }
 
-_NOT_ESCAPED = ("demo", "run", "store", "web")  # their output is that of other programs, or a log
+# The output of these commands is not escaped, because it comes from other programs or is a log.
+_NOT_ESCAPED = ("demo", "run", "store", "web")
 
 
 class _StoreImport(click.Command):
@@ -56,7 +57,8 @@ class Commands(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
-        except click.ClickException as error:  # it is printed after the context has closed
+        # click prints this error after the context has closed, when the output is no longer escaped.
+        except click.ClickException as error:
             error.message = escaped(error.message)  # type: ignore[misc]
             raise
 
@@ -90,7 +92,8 @@ class Commands(click.Group):
             formatter.write_dl([(name, summary) for name, (_, summary) in sorted(COMMANDS.items())])
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        from jobguard.system.manual import manual_folder  # slow to import
+        # This module is slow to import.
+        from jobguard.system.manual import manual_folder
 
         super().format_epilog(ctx, formatter)
         if folder := manual_folder():
@@ -99,7 +102,8 @@ class Commands(click.Group):
 
 def _from_extra(name: str) -> object:
     """Load a command that an optional extra of the package brings, or say how to install that extra."""
-    from importlib.metadata import entry_points  # slow to import, and few commands need it
+    # This module is slow to import, and few commands need it.
+    from importlib.metadata import entry_points
 
     try:
         (found,) = entry_points(group="jobguard.commands", name=name)

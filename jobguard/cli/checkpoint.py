@@ -25,7 +25,8 @@ from jobguard.runs.transaction_parts import see
 
 LAST, _RUN = "JOBGUARD_ONCE_CHECKPOINT", "JOBGUARD_ONCE_RUN"
 _WITHOUT_STORE = "unguarded"
-_FILES = ("cacert", "cert", "key", "_file", "_dir")  # options that end so name a path
+# An option whose name has one of these endings names a path.
+_FILES = ("cacert", "cert", "key", "_file", "_dir")
 
 
 class _Attempt(msgspec.Struct, frozen=True):
@@ -34,7 +35,8 @@ class _Attempt(msgspec.Struct, frozen=True):
     token: int
     lost: int
     ttl: float
-    options: dict[str, str]  # of `jobguard run`, which say where the store is
+    # These are the options of `jobguard run` that say where the store is.
+    options: dict[str, str]
 
 
 def variables(turn: Turn | None, options: Mapping[str, str | None]) -> dict[str, str]:
@@ -42,7 +44,7 @@ def variables(turn: Turn | None, options: Mapping[str, str | None]) -> dict[str,
     if turn is None:
         return {LAST: "", _RUN: _WITHOUT_STORE}
     progress, last = turn.progress, turn.progress.last_checkpoint()
-    # The command may change its directory.
+    # Make the paths absolute, because the command may change its directory.
     given = {name: os.path.abspath(v) if name.endswith(_FILES) else v for name, v in options.items() if v}
     attempt = _Attempt(
         progress.run.job, turn.planned, int(progress.token), progress.lost, float(turn.session.ttl), given
@@ -97,5 +99,6 @@ def _store(attempt: _Attempt, value: str, done: int | None, total: int | None) -
             lost=attempt.lost,
             found=before.record if before else None,
             revision=before.mod_revision if before else 0,
-            was_read=True,  # a command has the last checkpoint in its environment
+            # The command has the last checkpoint in its environment, so that counts as read.
+            was_read=True,
         ).checkpoint(value, done, total)

@@ -29,7 +29,8 @@ from jobguard.settings import Settings
 if TYPE_CHECKING:
     from jobguard.operate.import_schedules import OldSchedule
 
-_COLUMN_MAX = 80  # a longer cell shifts only its own line
+# A longer cell does not widen its column, and shifts only its own line.
+_COLUMN_MAX = 80
 
 
 OUTPUT = click.option(
@@ -72,12 +73,15 @@ class CeleryProject:
     """The app that `celery -A proj jobguard` names: its time zone, its tasks, and its old schedules.
 
     `another_environment` returns a sentence if the store's jobs are known to be another environment's.
+
+    `old_schedules` reads the jobs of a scheduler that was used before jobguard, and `old_beat` says which
+    beat of that scheduler may still run.
     """
 
     zone: Callable[[], tzinfo]
     knows: Callable[[str], bool]
-    old_schedules: Callable[[str], "list[OldSchedule]"]  # of a scheduler that was used before jobguard
-    old_beat: Callable[[Client, str, "list[OldSchedule]"], str]  # which beat of that scheduler may still run
+    old_schedules: Callable[[str], "list[OldSchedule]"]
+    old_beat: Callable[[Client, str, "list[OldSchedule]"], str]
     another_environment: Callable[[Client], str]
 
 
@@ -135,7 +139,7 @@ def page_options(limit: int) -> Callable[[Any], Any]:
 
 def print_error_and_exit(error: JobguardError, output: str, *, changes: bool, not_set: str = "") -> NoReturn:
     """Print the error and its next step. `not_set` replaces the details of a store that does not answer."""
-    # Slow to import, and most commands end without an error.
+    # These modules are slow to import, and most commands end without an error.
     from jobguard.observe.wording import sentence
     from jobguard.operate.error_codes import body, current, error_to_report, kind_of
 
@@ -147,7 +151,8 @@ def print_error_and_exit(error: JobguardError, output: str, *, changes: bool, no
         click.echo(msgspec.json.encode(body(kind, str(error), current=current(error))), err=True)
     else:
         text = str(error).rstrip(".")
-        if kind.status >= 500 and kind.next_step:  # the text of a network error needs a heading
+        # The text of a network error needs a heading.
+        if kind.status >= 500 and kind.next_step:
             text = f"{kind.title}: {text}"
         ended = text if text.endswith("?") else f"{text}."
         if changes and isinstance(error, Unavailable):
@@ -162,7 +167,8 @@ def print_error_and_exit(error: JobguardError, output: str, *, changes: bool, no
 def by_cli(reason: str) -> Actor:
     try:
         name = getpass.getuser()
-    except (KeyError, OSError):  # a container's uid need not be in its passwd
+    # A container's uid need not be in its /etc/passwd.
+    except (KeyError, OSError):
         name = f"uid {os.getuid()}"
     return Actor(by=name, via="cli", reason=reason)
 

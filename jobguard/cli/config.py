@@ -33,7 +33,8 @@ def get(call: Invocation, key: str | None) -> None:
         call.answer(page, lambda: _print_entries(entries))
     else:
         entries = [observe.config_value(call.client, key, stale=call.stale)]
-        text = entries[0].text  # a script gets bytes, which are not escaped
+        # A script gets the value as bytes, because those are not escaped.
+        text = entries[0].text
         call.answer(entries[0], lambda: click.echo(text if sys.stdout.isatty() else text.encode()))
     for refusal in {
         (each.host, each.pid, each.prefix): each for e in entries for each in e.refused_by
@@ -164,6 +165,7 @@ def _print_change(call: Invocation, keys: Keys, event: Event) -> None:
     if call.output == "json":
         value = None if deleted else entry.value
         change = {"key": entry.key, "value": value, "deleted": deleted, "revision": entry.revision}
-        click.echo(to_json(change))  # on one line, so that a program can read change by change
+        # Each change is on one line, so that a program can read them one by one.
+        click.echo(to_json(change))
     else:
         click.echo(f"{entry.key} is no longer set" if deleted else f"{entry.key} = {entry.text}")

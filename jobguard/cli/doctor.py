@@ -56,7 +56,8 @@ def _findings(given: Mapping[str, str | None], examine: Examine) -> Iterable[Fin
     try:
         with client, only_reading():
             for each in examine(client):
-                notice.cancel()  # the first finding is about the store, so it has answered
+                # The first finding is about the store, so the wait for it is over.
+                notice.cancel()
                 found.append(each)
     finally:
         notice.cancel()

@@ -18,7 +18,7 @@ from jobguard.hosts.leased_command import CommandEnded, LeasedCommand
 from jobguard.inputs.harmful_text import escaped
 
 OUR_FAILURE = 125
-"""The exit code if jobguard failed, and not the command. `env` and `timeout` have the same."""
+"""The exit code if jobguard failed, and not the command. `env` and `timeout` use the same code."""
 
 CUT_SHORT = (
     "the command left processes behind, which had to be stopped: let it `wait` for them, or start a daemon "
@@ -48,13 +48,16 @@ class Foreground:
         self._timeout = timeout
         self._command: LeasedCommand | None = None
         self._starting = False
-        self._early: list[int] = []  # signals that came while the command was started
-        self.ending_signals: set[int] = set()  # those that this process has got
+        # These signals came while the command was being started.
+        self._early: list[int] = []
+        # These are the signals of ENDING that this process has got.
+        self.ending_signals: set[int] = set()
         for number in _PASSED_ON:
-            # `nohup` ignores SIGHUP, for us and the command.
+            # A signal that is ignored stays so. `nohup` ignores SIGHUP, for us and the command.
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, self._on_signal)
-        # Ctrl-Z would suspend this process, whose lease would end. A handler is not inherited by the command.
+        # Ctrl-Z would suspend this process, and its lease would end. Use a handler that does nothing, because
+        # the command would inherit SIG_IGN.
         signal.signal(signal.SIGTSTP, lambda *_: None)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
@@ -92,7 +95,7 @@ class Foreground:
 
 
 def _open_standard_files() -> None:
-    """Open /dev/null for those that a daemon has closed, or the next file would take their place."""
+    """Open /dev/null for a closed stdin, stdout or stderr, or the next file would take its place."""
     while (opened := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(opened, True)
     os.close(opened)
@@ -118,7 +121,8 @@ def say(text: str) -> None:
 
 def why(error: JobguardError) -> str:
     """Return the error's text, with what to do about it if the other commands say that, too."""
-    from jobguard.operate.error_codes import kind_of  # slow to import, and most runs end without an error
+    # This module is slow to import, and most runs end without an error.
+    from jobguard.operate.error_codes import kind_of
 
     text = f"the store does not answer: {error}" if isinstance(error, Unavailable) else str(error)
     next_step = kind_of(error).next_step
@@ -138,8 +142,10 @@ def end_by(number: int) -> NoReturn:
     """End this process by a signal, so that a shell stops its script after Ctrl-C, for example."""
     sys.stdout.flush()
     sys.stderr.flush()
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # the command has left its core, if any
+    # Write no core dump of this process. The command has written its own, if any.
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if number != signal.SIGKILL:
         signal.signal(number, signal.SIG_DFL)
     os.kill(os.getpid(), number)
-    sys.exit(128 + number)  # the first process of a container gets no such signals
+    # The first process of a container survives that signal, so exit with the shell's code for it.
+    sys.exit(128 + number)

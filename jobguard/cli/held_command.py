@@ -32,7 +32,7 @@ class HeldCommand:
         self._terminal, self._wants_terminal = LentTerminal(), False
 
     def __enter__(self) -> "HeldCommand":
-        # `nohup` ignores SIGHUP, for this process and the command.
+        # A signal that is ignored stays so. `nohup` ignores SIGHUP, for this process and the command.
         heeded = [each for each in ENDING if signal.getsignal(each) is not signal.SIG_IGN]
         self._handlers = {each: signal.signal(each, self._on_signal) for each in heeded}
         return self
@@ -49,7 +49,7 @@ class HeldCommand:
             raise EndedBySignal(self._received[0])
 
     def start(self, argv: Sequence[str], env: Mapping[str, str]) -> None:
-        """Raises OSError if the command cannot be run, and EndedBySignal if it is no longer wanted."""
+        """Start the command. Raises OSError if it cannot be run, and EndedBySignal after a signal."""
         self.check_signals()
         self._process = subprocess.Popen(argv, env=env, process_group=0)
         self._group = Group(self._process.pid, CLOCK, inf, inf, spared=os.getpgrp())
@@ -74,7 +74,8 @@ class HeldCommand:
             self._look_at_leader()
         if (code := self._process.returncode) is None:
             return False
-        # A script that ends by itself may leave a server behind. Ctrl-C may come directly from the terminal.
+        # A script that ends by itself may leave a server running, so do not wait for its children. But do
+        # wait if a signal has ended it, because Ctrl-C may have come directly from the terminal.
         if not self._received and code >= 0:
             return True
         self._group.reap()

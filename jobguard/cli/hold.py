@@ -41,7 +41,9 @@ from jobguard.runs.keys import Keys
 from jobguard.settings import is_switched_off
 
 LASTS, LASTS_MAX = timedelta(hours=1), timedelta(hours=12)
-"""With a wait of the same length, a daily run can still be caught up after the longest hold."""
+"""A hold's default and longest length. After 12 h of waiting and 12 h of hold, a daily run can still be
+caught up.
+"""
 
 RESTART_MAX = timedelta(minutes=5)
 """How long `--until-restart` keeps the hold at most, after the command."""
@@ -52,7 +54,7 @@ _NAMED_MAX = 10
 
 
 class _CheckedFirst(click.Command):
-    """Checks the options, and whether there is anything to hold, before the settings can be refused."""
+    """Checks the options, and whether there is anything to hold, before wrong settings can fail the call."""
 
     def invoke(self, ctx: click.Context) -> Any:
         _check_options(**ctx.params)
@@ -150,7 +152,8 @@ def _store_options() -> dict[str, str | None]:
 def _off_without_store() -> str:
     """Say why no store can be used, if jobguard is switched off. Otherwise the result is empty.
 
-    A store that answers is held even then, because the release that switches jobguard off may also migrate.
+    If a store answers, its jobs are held even then, because the release that switches jobguard off may also
+    migrate the database.
     """
     is_off = False
     try:
@@ -360,7 +363,8 @@ def _breach(kept: KeptHold) -> str:
         return f"work of {named(jobs)} has started despite the hold" if jobs else ""
     except NotHeld as error:
         return str(error)
-    except JobguardError:  # while the store is down for all, no lease expires
+    # While the store is down for all hosts, no lease expires.
+    except JobguardError:
         return "" if kept.is_surely_kept() else "the store does not answer, so the hold may have ended"
 
 

@@ -66,7 +66,8 @@ def _print_jobs(call: Invocation, page: observe.Page[observe.Schedule]) -> None:
             *(_due_next(each), _times(each), each.task, _origin(each), pause_text(each)),
         )
         for each in page.items
-        if each.job in health  # or it was removed between the two readings
+        # A job is missing here if it was removed between the two readings.
+        if each.job in health
     ]
     heads = ("JOB", "STATE", "LAST RUN", "DUE NEXT", "TIMES", "TASK", "FROM", "PAUSED")
     print_table(heads, rows, "No jobs are planned.", page.next_cursor)

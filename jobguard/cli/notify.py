@@ -1,4 +1,4 @@
-"""`jobguard notify` and `jobguard acknowledge`: check that alarms arrive, and say who is on a problem."""
+"""`jobguard notify` and `jobguard acknowledge`: check that alarms arrive, and acknowledge problems."""
 
 import secrets
 import sys
@@ -83,7 +83,8 @@ def send_test(settings: Settings, client: Client, by: str) -> list[Trial]:
     with ThreadPoolExecutor(len(sends)) as threads:
         trials = list(threads.map(_try, sends, sends.values()))
     keys = Keys(client.namespace)
-    with suppress(JobguardError):  # the time is only for the web UI
+    # The time of the delivery is only shown in the web UI, so the store may be down.
+    with suppress(JobguardError):
         client.txn(success=[op for each in trials if not each.error for op in delivered(keys, each.receiver)])
     return trials
 

@@ -13,7 +13,7 @@ from jobguard.jobs.policy import ABOUT, About
 from jobguard.settings import Settings, has_endpoints, with_namespace_in_use
 
 SETTING = "setting_"
-"""Begins the parameters of all settings, so that none has the name of a command's own argument."""
+"""The prefix of all settings' parameters, so that none has the name of a command's own argument."""
 
 
 NAME_THE_STORE = (
@@ -72,9 +72,8 @@ def read_settings(options: Mapping[str, str | None]) -> Settings:
     if chosen.get("password_file"):
         chosen["password"] = None
     settings = replace(Settings.current(folder=chosen.get("config_dir")), **chosen)
-    return (
-        settings if "namespace" in chosen else with_namespace_in_use(settings)
-    )  # in the store that they name
+    # Without a chosen namespace, use the one that is in use in the store that these settings name.
+    return settings if "namespace" in chosen else with_namespace_in_use(settings)
 
 
 def no_store_is_set(options: Mapping[str, str | None], settings: Settings) -> str:

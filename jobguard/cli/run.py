@@ -42,7 +42,8 @@ _REVOKE_S = 2.0
 _OUTPUT_KEPT = 4096
 _BY_KEYBOARD = frozenset((signal.SIGINT, signal.SIGQUIT))
 _SILENT_S = 5.0
-_LAST_TIMEOUT_S = 1.0  # with a store that no longer renews the lock
+# The release gets only this long if the store has stopped renewing the lock.
+_LAST_TIMEOUT_S = 1.0
 
 
 class _RunCommand(click.Command):
@@ -202,7 +203,7 @@ def run(
 
 
 def _let_leases_go() -> None:
-    """Wait until the leases of this process are revoked, or others would wait until they expire."""
+    """Wait until this process has revoked its leases, or other hosts would wait until they expire."""
     deadline = time.monotonic() + _REVOKE_S
     for thread in threading.enumerate():
         if thread.name.startswith("jobguard-lease-"):
@@ -243,7 +244,8 @@ def _run_once(
             found.lose()
             failed = replace(ended, exit_code=OUR_FAILURE, signal=0)
         elif _is_interrupted(foreground, ended):
-            found.session.close()  # without a verdict, as if this host had died
+            # Leave the run without a verdict, as if this host had died.
+            found.session.close()
             say("the command was interrupted by SIGTERM; a standby host, or the next start, takes over")
             return ended
         else:
@@ -261,7 +263,8 @@ def _run_once(
         return failed
     if found.warning:
         say(found.warning)
-    elif sys.stderr.isatty():  # cron would send it as a mail from each host
+    # Say this only on a terminal, because cron would send it as a mail from each host.
+    elif sys.stderr.isatty():
         say(f"nothing to do: {found.why}")
     return CommandEnded(OUR_FAILURE if found.undone else 0)
 
@@ -276,7 +279,7 @@ def _finish(
     foreground: Foreground, command: Sequence[str], turn: Turn, ended: CommandEnded
 ) -> tuple[CommandEnded, bool]:
     """Write how a try has ended. Returns how this process would end, and whether another try follows."""
-    # A command that has the terminal gets Ctrl-C alone.
+    # If the command has the terminal, only it gets Ctrl-C, and we see that in its exit code.
     cancelled = bool(foreground.ending_signals & _BY_KEYBOARD) or ended.exit_code == 128 + signal.SIGINT
     final = cancelled or ended.timed_out or ended.cut_short
     failure = _failure(command, ended)
@@ -284,7 +287,8 @@ def _finish(
         failure = "; ".join(filter(None, (failure, CUT_SHORT)))
         ended = replace(ended, exit_code=OUR_FAILURE, signal=0)
     output, stays = ended.output.decode(errors="replace"), not foreground.ending_signals
-    ground = Ground.OTHER if ended.error else Ground.EXIT_CODE  # with an error, it could not be started
+    # With an `error`, the exit code is ours and not the command's.
+    ground = Ground.OTHER if ended.error else Ground.EXIT_CODE
     with _recording_the_end():
         return ended, turn.finish(error=failure, ground=ground, output=output, stays=stays, final=final)
 
@@ -305,7 +309,8 @@ def _failure(command: Sequence[str], ended: CommandEnded) -> str:
     if ended.error:
         return f"{_readable(command[0])}: {ended.error}"
     if ended.signal:
-        names = {each.value: each.name for each in signal.Signals}  # real-time signals have none
+        # Real-time signals have no name.
+        names = {each.value: each.name for each in signal.Signals}
         return f"the command was ended by {names.get(ended.signal, f'signal {ended.signal}')}"
     return f"the command ended with exit code {ended.exit_code}" if ended.exit_code else ""
 
@@ -377,13 +382,14 @@ def _run_with_lock(
 def _looking_after(client: Client, lock: Lock) -> Iterator[threading.Event]:
     """Ask the store after each third of the TTL for the lock's key. The event says that the key is gone.
 
-    An operator may delete it. The lease lives on then, so its renewals do not show it.
+    An operator may delete the key. The lease lives on then, so its renewals would not show that.
     """
     taken, over, guard = threading.Event(), threading.Event(), lock.guard
 
     def look() -> None:
         while not taken.is_set() and not over.wait(lock.ttl / 3):
-            with suppress(JobguardError):  # without an answer, the lease decides
+            # Without an answer, the lease decides when the command stops.
+            with suppress(JobguardError):
                 if not client.txn((guard,)).succeeded and lock.is_valid():
                     taken.set()
 
@@ -406,7 +412,8 @@ def _release(lock: Lock, *, report_loss: bool) -> None:
     try:
         lock.release()
     except (Unavailable, OutcomeUnknown):
-        pass  # it is free within its TTL
+        # The lock is free within its TTL anyway.
+        pass
     except LockLost as error:
         if report_loss:
             say(str(error))

@@ -97,10 +97,12 @@ def _run_that_matters(call: Invocation, job: str) -> str:
     health = next((each for each in job_health(call.client, stale=call.stale).items if each.job == job), None)
     found = observe.runs(call.client, job=job, stale=call.stale).items
     if health and health.run_id:
-        with suppress(observe.NotFound):  # its history is trimmed
+        # The run may have been trimmed from the history.
+        with suppress(observe.NotFound):
             return observe.run(call.client, health.run_id, stale=call.stale).id
     if not found:
-        observe.schedule(call.client, job, stale=call.stale)  # raises NotFound if the name is misspelt
+        # This raises NotFound if the name is misspelt.
+        observe.schedule(call.client, job, stale=call.stale)
         raise observe.NotFound(f"{job} has no runs yet")
     return max(found, key=lambda run: (run.verdict != "skipped", run.nominal_time)).id
 
@@ -129,7 +131,8 @@ def _longest_running(call: Invocation, job: str) -> datetime:
         run for run in observe.runs(call.client, job=job, verdict="running").items if not run.waits_for
     ]
     if not running:
-        observe.schedule(call.client, job)  # raises NotFound if the name is misspelt
+        # This raises NotFound if the name is misspelt.
+        observe.schedule(call.client, job)
         raise observe.NotFound(f"{job} is not running now")
     return min(running, key=lambda run: run.started_at or run.nominal_time).nominal_time
 
@@ -260,7 +263,8 @@ def _as_json(run: Occurrence) -> dict[str, object]:
 
 
 def _latest_bad_run(call: Invocation, job: str) -> str:
-    defined(call.client, job)  # raises NotFound, which suggests another name
+    # For an unknown job, this raises NotFound and suggests another name.
+    defined(call.client, job)
     found = bad_runs(call.client, Wanted(job=job))
     if found.runs:
         return found.runs[0].run_id
@@ -298,7 +302,8 @@ def _print_run(run: observe.Run) -> None:
         _print_subtasks(run.subtasks)
     if run.trigger == "host":
         _print_details(run)
-        if run.output:  # its only attempt stands in the sentence above
+        # No table of attempts is printed, because the sentence above describes the only one.
+        if run.output:
             _print_block("Its last lines of output", run.output)
         return
     attempts = run.history or []

@@ -45,7 +45,8 @@ def definition_command(group: click.Group, epilog: str) -> Callable[[Callable[..
                 if chosen.keys() & {*TIMES}:
                     cleared = {"cron": "", "every_seconds": None, "offset_seconds": 0.0, "at": None}
                 if chosen.keys() & {"every_seconds", "at"}:
-                    cleared |= {"zone": "UTC", "dst": ""}  # only cron has these
+                    # Only a cron has a zone and a dst.
+                    cleared |= {"zone": "UTC", "dst": ""}
                 return msgspec.structs.replace(before, **{**cleared, **chosen})
 
             function(call, job, define, reason)

@@ -209,7 +209,8 @@ def install(call: Invocation, version: int | None, force: bool, reason: str) -> 
     wanted = call.settings.schedule_version if version is None else version
     deploy = operations.install(call.client, wanted, actor=by_cli(reason), force=force)
     over = f" Other versions up to {deploy.over} stay inactive." if deploy else ""
-    if force and not deploy:  # no beat of the version that was just deployed has led, so nobody knows it
+    # No beat of the version that was just deployed has led yet, so the store does not know that version.
+    if force and not deploy:
         over = " Nothing had to be replaced. If a newer version's beat still leads, repeat this command."
     call.answer(
         lambda: {"version": wanted, "deploy": observe.find_deploy(call.client)},
@@ -432,7 +433,8 @@ def _print_converted(file: BinaryIO, users: bool | None) -> None:
     crontab = _read(file)
     if users is None:
         known = {each.pw_name for each in pwd.getpwall()}
-        place = os.path.abspath(file.name) if os.path.exists(file.name) else ""  # `-` has none
+        # A crontab that is read from `-` has no path.
+        place = os.path.abspath(file.name) if os.path.exists(file.name) else ""
         users = names_users(crontab, place, known, cache(shutil.which))
     if users is None:
         raise ConfigurationError(
@@ -452,14 +454,16 @@ def _read(file: BinaryIO) -> str:
         raise ConfigurationError("a crontab may have 1 MiB at most: check the file, or convert it in parts")
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return data.decode("utf-16", errors="replace")
-    return data.decode("utf-8-sig", errors="surrogateescape")  # its commands may be in any encoding
+    # The commands may be in any encoding, so keep their bytes.
+    return data.decode("utf-8-sig", errors="surrogateescape")
 
 
 def _daemon() -> Daemon:
     """Describe this host's cron. If it has none, believe the crontab's author about CRON_TZ."""
     try:
         zone = host_zone()
-    except ConfigurationError:  # it matters only to lines below TZ=, which then say so
+    # The zone matters only to lines below TZ=, whose comments then say that it is unknown.
+    except ConfigurationError:
         zone = ""
     for program in _DAEMONS:
         with suppress(OSError):
