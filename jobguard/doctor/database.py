@@ -71,7 +71,7 @@ def _obstacles(server: Server) -> Iterator[Finding]:
         fix = "ALTER SYSTEM SET synchronous_standby_names = ''; SELECT pg_reload_conf()"
         fix = f"start that standby. To continue without it, and risk lost writes, {_AS_ADMIN} {fix}"
         yield failed("database", "commits wait for a synchronous standby, which does not answer", fix)
-    # The logins change, so a grant would last only until the next one.
+    # The logins share a role. A grant to this login would not help the next one.
     if not server.has_rights and server.shared_role:
         text = f"the schema jobguard belongs to the login {server.owner}, and not to {server.shared_role}"
         fix = f"REASSIGN OWNED BY {server.owner} TO {server.shared_role}"

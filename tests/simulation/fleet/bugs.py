@@ -228,7 +228,7 @@ _BUGS = [
         "jobguard.celery.task.claiming",
         "_send_claim",
         r"""
--        if not process.may_start_on(lease, may_stop=may_stop):  # its attempt would be lost at once
+-        if not process.may_start_on(lease, may_stop=may_stop):
 +        if False:
 """,
         Temper(faults=("lose_quorum",), pause_s=10, policy={"on_lost": "fail"}, every_s=5),
@@ -294,7 +294,7 @@ _BUGS = [
         "jobguard.celery.beat.term",
         "Term._begin",
         r"""
--            keys.prefix("controls"),  # `OfflineSender` cannot ask whether a job is paused
+-            keys.prefix("controls"),
 """,
         Temper(
             faults=("pause", "lose_quorum"),

@@ -25,13 +25,13 @@ class Message:
 class Sent(Enum):
     """Whether a message was sent.
 
-    These have certainly not left. NO means that there is no connection to the broker. NOT_YET was not tried,
+    In six cases, no message has left. With NO, there is no connection to the broker. NOT_YET was not tried,
     for a reason that concerns this job alone. Celery or the broker has REJECTED it. UNSENDABLE is a fault of
     the message itself that no later try can fix, so the run fails. LOCKED means that the task's own library
     has sent nothing, because another call has its lock. If it is FORBIDDEN, this beat must send no message
     for the run, so the run fails.
 
-    These may have left, like MAYBE. While it is PENDING, a project's own scheduler is still sending it, and
+    MAYBE and three more are unsure. While it is PENDING, a project's own scheduler is still sending it, and
     the next try gets the outcome. If it is UNSEEN, the task's own `apply_async` has published nothing, but
     may do so later. If it is UNANSWERED, the broker is silent or gone, so the next message has to wait.
 
