@@ -282,7 +282,7 @@ class _Output:
                 pass
             return
         os.set_blocking(pipe, True)
-        # Not `os.posix_spawn`, which cannot begin a session in a Python that was built for an old C library.
+        # `os.posix_spawn` would not do: it cannot begin a session in a Python built for an old C library.
         relay = subprocess.Popen(
             (sys.executable, "-I", "-S", "-c", _RELAY),
             stdin=pipe,

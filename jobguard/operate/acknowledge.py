@@ -29,10 +29,11 @@ from jobguard.runs.transaction_parts import TOGETHER, nested
 def acknowledge(
     client: Client, problem: str, *, actor: Actor, until: datetime | None = None
 ) -> observe.Concern:
-    """Take on a problem, also from whoever had it before. `problem` is its `cause`, or one of its jobs.
+    """Acknowledge a problem, replacing any earlier acknowledgement of it.
 
-    The actor's reason is shown as a note. Subtasks that have not reported raise no alarm, so this closes
-    their problem. Raises NotFound if there is no such problem now.
+    `problem` is its `cause`, or one of its jobs. The actor's reason is shown as a note. Subtasks that have
+    not reported raise no alarm, so this closes their problem. Raises NotFound if there is no such problem
+    now.
 
     With `until`, this silences the job, which may be healthy now, or all jobs of the cause.
     """

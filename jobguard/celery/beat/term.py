@@ -52,7 +52,7 @@ class Lasting:
     allowed_tasks: Sequence[str] | None = None
     pace: ResendPace = PACE
     outage: OutageReport = field(default_factory=OutageReport)
-    # By job, the planned times of the runs that were sent while the store was unreachable.
+    # This has, by job, the planned times of the runs that were sent while the store was unreachable.
     sent_offline: dict[str, set[datetime]] = field(default_factory=dict)
 
 

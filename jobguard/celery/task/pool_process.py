@@ -132,7 +132,7 @@ class PoolProcess:
         return now.id == lease.id and boottime() < now.expires_at
 
     def may_start_on(self, lease: WorkerLease, *, may_stop: bool) -> bool:
-        """Whether the lease lives, and for so long that the watchdog would not stop a body at once."""
+        """Whether the lease lives, with enough time left that the watchdog would not stop a body at once."""
         if not (may_stop and self.can_be_stopped()):
             return self.holds(lease)
         now = self.lease()

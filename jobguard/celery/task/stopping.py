@@ -71,7 +71,7 @@ class StoppableBody:
             self.flagged = reason
 
     def call(self, body: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        # By this frame, the signal's handler recognises code that the body called.
+        # The signal's handler looks for this frame in the stack, to know that it has interrupted the body.
         self.frame = sys._getframe()
         try:
             return body(*args, **kwargs)

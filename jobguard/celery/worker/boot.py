@@ -204,7 +204,7 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
             # The worker's last BRPOP still waits in Redis, and would take a message straight back.
             time.sleep((transport.polling_interval or _BRPOP_S) + _BRPOP_S / 2)
         for request in unstarted:
-            # Not `request.reject`, which leaves the work to an event loop that has ended.
+            # Do not use `request.reject`, which leaves the work to an event loop that has ended.
             # If the broker is unreachable, the leading beat sends the run again.
             with suppress(*worker.consumer.connection_errors):
                 request.message.requeue()
