@@ -34,7 +34,7 @@ from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.delivery import Delivery, Dropped, Revoked, noted, notes_of
 from jobguard.celery.task.message_fate import NotRun
 from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.rejected import replay
+from jobguard.celery.task.rejected import recorded_result
 from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory
 from jobguard.celery.task.stopping import CLAIM_TAKEN, LEASE_ENDED, RunAborted
 from jobguard.celery.task.without_store import RunWithoutStore
@@ -84,7 +84,7 @@ class TaskGuard:
             policy, has_claim = process.policy(delivery.header.job), isinstance(claimed, Claim)
             notes.parent = subtasks.as_parent(delivery.header, policy, request.id, has_claim=has_claim)
             if isinstance(claimed, Done):
-                return replay(claimed, delivery)
+                return recorded_result(claimed, delivery)
             if isinstance(claimed, RunWithoutStore):
                 return body_end.run(process, partial(claimed.call, body), claimed.record)
             notes.claimed = claimed.stoppable, claimed.lease

@@ -100,13 +100,13 @@ class Callers(Enum):
     """What happens to the callers who wait for a message's result.
 
     They WAIT if the result belongs to another delivery. REVOKE marks the task as revoked, so that they do not
-    wait forever. With REPLAY they get the result in the run's verdict, so that links and chains continue.
+    wait forever. With RECORDED they get the result from the run's verdict, so that links and chains continue.
     With ERROR, Celery handles the error as it would without jobguard.
     """
 
     WAIT = auto()
     REVOKE = auto()
-    REPLAY = auto()
+    RECORDED = auto()
     ERROR = auto()
 
 
@@ -236,7 +236,7 @@ def decide(event: NotRun | Death, message: MessageFacts) -> Fate:
         case NotRun.MUST_WAIT | NotRun.HELD:
             return Fate(Action.RETURN_TO_BEAT)
         case NotRun.RESULT_MISSING:
-            return Fate(Action.DROP, Callers.REPLAY)
+            return Fate(Action.DROP, Callers.RECORDED)
 
         # Dropping is safe for FORMER_STORE, too. If that store comes back, its beat sends the run again.
         case NotRun.NOT_PLANNED | NotRun.FORMER_STORE | NotRun.OVER:

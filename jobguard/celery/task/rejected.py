@@ -61,7 +61,7 @@ class RunFailed(JobguardError):
     """The recorded error of an attempt that failed, but whose process died before Celery stored the error."""
 
 
-def replay(done: Done, delivery: Delivery) -> Any:
+def recorded_result(done: Done, delivery: Delivery) -> Any:
     """Return the result, or raise the error, of a completed attempt whose outcome Celery has not stored."""
     if done.verdict is Verdict.FAILED:
         raise RunFailed(done.error)
@@ -86,7 +86,8 @@ def reject_other_namespace(process: PoolProcess, delivery: Delivery) -> None:
 def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
     """Drop a delivery whose claim was rejected, by raising Ignore or Reject.
 
-    If the attempt has completed, but Celery has not stored its result, this returns the verdict to `replay`.
+    If the attempt has completed, but Celery has not stored its result, this returns the run's verdict. The
+    caller passes that to `recorded_result`.
     """
     # If the message was sent without the store, another beat may have planned the run to wait for its turn.
     overlap = refused.waiting.record.overlap if refused.waiting else delivery.header.overlap
@@ -98,7 +99,7 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
         process.take_new_incarnation()
     event, why = _event(process, delivery, refused)
     fate = delivery.fate(event)
-    if fate.callers is Callers.REPLAY and refused.done:
+    if fate.callers is Callers.RECORDED and refused.done:
         logger.info("%s not run: %s; returning the recorded outcome", delivery, why)
         return refused.done
     # A beat may have sent this copy just after the run ended, and taken a library's lock for it.

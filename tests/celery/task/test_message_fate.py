@@ -232,7 +232,7 @@ class Worker:
     def answers_celery(self, call: Callable[[], object]) -> None:
         try:
             call()
-            self.tell(Callers.REPLAY)
+            self.tell(Callers.RECORDED)
         except Ignore:
             pass
         except Reject as reject:
