@@ -82,8 +82,8 @@ def note(keys: Keys, fence: Fence, seen: Seen[Open], record: Open, *also: Compar
     The result is Moved if another process has changed or ended the run since it was read. The note is not
     needed then.
     """
-    # Another field must differ. If the records were equal, `put_as_leader` would report a success even if it
-    # wrote nothing.
+    # `record` must differ from the stored one in some field other than `n` and `r`. If the two were equal,
+    # `put_as_leader` would report a success even if it wrote nothing.
     assert (record.n, record.r) == (seen.record.n, seen.record.r)
     key = keys.open(record.occurrence)
     return put_as_leader(fence, key, record, [compare_mod(key, seen.mod_revision), *also])
@@ -158,7 +158,8 @@ def close(
     ]
     if done.verdict is Verdict.RAN:
         also.append(delete_op(keys.checkpoint(occurrence)))
-    elif done.verdict not in (Verdict.FAILED, Verdict.UNCLAIMED):  # of these, a worker may store the result
+    # After a failed or unclaimed run, a worker may store the result, so callers need no notice.
+    elif done.verdict not in (Verdict.FAILED, Verdict.UNCLAIMED):
         also += notify_callers(keys, seen.record, f"{done.verdict}: {done.reason}", done.finished)
     return put_as_leader(fence, keys.done(occurrence), done, _unclaimed_as_seen(keys, seen), also)
 
@@ -192,7 +193,8 @@ def identify(keys: Keys, fence: Fence, identity: Identity, identity_mod: int) ->
 def keep_for_open_runs(keys: Keys, old: Seen[StoredSchedule] | None) -> Ops:
     """Keep a copy of a schedule if its job has open runs. Do this wherever one is replaced or deleted."""
     if old is None or old.record.message_bytes > MESSAGE_BYTES_MAX:
-        return ()  # the request has no room for it, so its runs rely on the audit entry
+        # The request has no room for a copy, so the open runs rely on the audit entry.
+        return ()
     opened, key = keys.prefix("open", old.record.job), keys.former(old.record.job, old.mod_revision)
     return (nested((compare_none(opened, prefix_end(opened)),), (), (put_op(key, encode(old.record)),)),)
 
@@ -254,8 +256,9 @@ def withdraw(
             compare_mod(keys.schedule(job), old.mod_revision),
             compare_mod(keys.deploy(), deploy_mod),
         ),
-        delete_op(keys.schedule(job)),  # but not the cursor, because the job may come back
-        # An older schedule that an operator removed. Older beats would use it for the open runs.
+        # The cursor is not deleted, because the job may come back.
+        delete_op(keys.schedule(job)),
+        # Delete any older schedule that an operator removed, or older beats would use it for the open runs.
         delete_op(keys.removed(job)),
         *([put_op(keys.key("gone", job), encode(gone))] if gone else []),
         *keep_for_open_runs(keys, old),

@@ -51,10 +51,12 @@ class Turn(Record, frozen=True, kw_only=True):
     host: str
     pid: int
     nonce: str
-    since: datetime  # when it got its turn, or began to wait for it
+    # This is when the call got its turn, or began to wait for it.
+    since: datetime
     worker: str = ""
     task_id: str = ""
-    r: int = 0  # Celery's request.retries
+    # This is Celery's `request.retries`.
+    r: int = 0
     most: int = 1
 
     @property
@@ -68,16 +70,18 @@ class Completed(Record, frozen=True, kw_only=True):
     It is stored under completed/<name>, on a lease that lasts longer than `until`. If its window is a run, it
     is stored under subtasks-once/<job>/<nominal>/<digest of the name>, as long as that run's history. Then it
     has neither `name` nor `result`, which may be secret.
+
+    `nonce` is the nonce of the call's `Turn`, and `result` is its return value as JSON.
     """
 
     name: str
     host: str
     pid: int
-    nonce: str  # of its Turn
+    nonce: str
     finished: datetime
     until: datetime
     task_id: str = ""
-    result: str | None = None  # as in Done
+    result: str | None = None
 
 
 build_decoders(Turn, Completed)
@@ -85,12 +89,12 @@ build_decoders(Turn, Completed)
 
 @dataclass(frozen=True, slots=True)
 class QueuedTurn:
-    """The entry of one call in the queue of a lock. `turn` is None if the entry cannot be decoded."""
+    """A call's entry in the queue of a lock. If it cannot be decoded, `turn` is None, but it still counts."""
 
     key: bytes
     token: int
-    turn: Turn | None  # None if it cannot be decoded; it still counts as a call in the queue
-    lease: int = 0  # to which it is attached
+    turn: Turn | None
+    lease: int = 0
 
     @property
     def holder(self) -> str:

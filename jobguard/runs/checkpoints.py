@@ -82,7 +82,7 @@ def of_run(kv: KeyValue | None, opened_at: int) -> Checkpoint | None:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Nothing was written. If the claim `holds`, an earlier write has arrived, and left `there`."""
+    """The checkpoint was not written. If the claim still `holds`, an earlier write has stored `there`."""
 
     holds: bool
     there: Seen[Checkpoint] | None
@@ -116,7 +116,8 @@ def store(
 def forget_orphans(keys: Keys, fence: Fence, runs: list[Occurrence]) -> Transaction[bool]:
     """Delete checkpoints and tallies of those `runs`, up to 60, that are not open and have no verdict.
 
-    An older beat trims a verdict without them. Hosts see to the jobs that they start themselves.
+    An older beat leaves these behind when it trims a verdict. Jobs that hosts start themselves are left
+    alone, because the hosts clean up after them.
     """
 
     def reasons_to_keep(run: Occurrence) -> tuple[bytes, ...]:

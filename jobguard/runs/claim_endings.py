@@ -59,9 +59,12 @@ from jobguard.runs.transaction_parts import (
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """The worker no longer has its claim on the run, which was lost, given back or released."""
+    """The worker no longer has its claim on the run, which was lost, given back or released.
 
-    holder: Active | None = None  # who has the run now; `finish` reads it, for the log
+    For the log, `finish` also reads the `holder` that has the run now.
+    """
+
+    holder: Active | None = None
     done: Done | None = None
 
 
@@ -229,7 +232,7 @@ def _continue_as(
 ) -> Transaction[Written | Gone]:
     occurrence = record.occurrence
     active, own = keys.active(occurrence), keys.attempt(occurrence, ended.n, ended.r)
-    # Not the whole record: the leading beat may have noted since that it has published the run.
+    # Compare only the attempt and the retry, because the leading beat may have changed other fields since.
     still_open = open_at(keys, occurrence, ended.n, ended.r)
     writes: Ops = (put_op(keys.open(occurrence), encode(following)), put_op(own, encode(ended)))
 
@@ -279,7 +282,8 @@ def give_back(
     which each claim needs. The process must take a new key before it claims again.
     """
     own = keys.attempt(occurrence, attempt.n, attempt.r)
-    first_claim = (attempt.n, attempt.r) == (1, 0)  # at a later one the run counts as running already
+    # Undoing a later claim keeps the key under running/, because the run counted as running before it.
+    first_claim = (attempt.n, attempt.r) == (1, 0)
     goes = (delete_op(keys.child(lease, attempt.child)),) if delete_child and attempt.child else ()
     return Transaction(
         compare=(
@@ -319,7 +323,8 @@ def release(
     active, entry = keys.active(occurrence), keys.audit(audit.at, nonce)
     again = next_attempt(seen.record, lost=seen.record.lost, not_before=audit.at)
     outcome = put_verdict(keys, occurrence, done) if done else (put_op(keys.open(occurrence), encode(again)),)
-    # A spared body outlives its lease. If its worker is cut off from the store, the leading beat tells it.
+    # A spared body outlives its lease. If its worker is cut off from the store, the leading beat reads this
+    # key and asks the worker to stop the body.
     stop = (put_op(keys.stop(attempt.nonce), encode(attempt)),) if attempt and attempt.spared_s else ()
 
     return Transaction(

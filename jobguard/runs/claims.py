@@ -39,18 +39,28 @@ from jobguard.runs.transaction_parts import (
 
 
 class RejectionReason(StrEnum):
-    RUNNING = "running"  # this very attempt is running, so this is a second delivery: drop it
-    CLAIMED = "claimed"  # this attempt was started already, and has ended or is lost: drop it
-    PREDECESSOR = "predecessor"  # retry r - 1 had not handed over before this claim: wait, and claim again
-    SUPERSEDED = "superseded"  # a later attempt is open: drop it
-    DONE = "done"  # the run has its verdict: drop the delivery, or pass on the recorded result
-    UNKNOWN = "unknown"  # the run was never planned, or its history is trimmed: drop it
-    OVERLAP = "overlap"  # another run of the job is in progress: end this one as skipped, or leave it open
+    # This very attempt is running, so the message is a second delivery and is dropped.
+    RUNNING = "running"
+    # This attempt has started before, and has ended or is lost. The message is dropped.
+    CLAIMED = "claimed"
+    # The previous retry has not handed the run over yet. The worker waits, and claims again.
+    PREDECESSOR = "predecessor"
+    # A later attempt is open, so the message is dropped.
+    SUPERSEDED = "superseded"
+    # The run has its verdict. The worker drops the message, or passes on the recorded result.
+    DONE = "done"
+    # The run was never planned, or its history is trimmed. The message is dropped.
+    UNKNOWN = "unknown"
+    # Another run of the job is in progress. This run is skipped, or stays open.
+    OVERLAP = "overlap"
     # A deploy holds all jobs, or did a moment ago. The message waits until the hold is over.
     HELD = "held"
-    CHILD = "child"  # the main process has given up this pool process: start nothing
-    NAMESPACE = "namespace"  # the message is of another namespace than the worker's: drop it
-    ELSEWHERE = "elsewhere"  # a beat with another store planned it: send it on to a worker with that store
+    # The worker's main process has given up this pool process, which must start nothing.
+    CHILD = "child"
+    # The message belongs to another namespace than the worker's, and is dropped.
+    NAMESPACE = "namespace"
+    # A beat with another store planned the run. The message is sent on to a worker with that store.
+    ELSEWHERE = "elsewhere"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,15 +74,24 @@ class Claimed:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
+    """The claim was rejected for `reason`, which `text` explains to people.
+
+    `holder` is the claim that is in the way, if any. `token` belongs to that claim, or to the attempt that
+    ended the run. If the holder has another run, `other` is that run. `waiting` is our own run's record, if
+    an overlap or a hold keeps it waiting. `earlier_retry` is that record if it is still at a retry that was
+    never claimed, and should be passed to the next claim. If the run was planned in another store, `since` is
+    when this namespace began.
+    """
+
     reason: RejectionReason
     text: str
-    holder: Active | None = None  # the claim that is in the way, if there is one
+    holder: Active | None = None
     done: Done | None = None
-    token: int = 0  # of that claim, or of the attempt that has ended the run
-    other: Occurrence | None = None  # the run that the holder has, if it is not this one
-    earlier_retry: Seen[Open] | None = None  # for the next claim: the run, at a retry that nobody claimed
-    waiting: Seen[Open] | None = None  # the run, if it overlaps with the other one
-    since: datetime | None = None  # when this namespace began, if the run was planned in another store
+    token: int = 0
+    other: Occurrence | None = None
+    earlier_retry: Seen[Open] | None = None
+    waiting: Seen[Open] | None = None
+    since: datetime | None = None
     hold: HoldState | None = None
 
 
@@ -216,7 +235,7 @@ def _read_claim(
         other, which = decode(others[0].value, Active), keys.occurrence(others[0].key)
         text, token = overlap_text(which, other), others[0].mod_revision
         return Rejected(RejectionReason.OVERLAP, text, other, token=token, other=which, waiting=opened)
-    # If the attempt before has handed over since `earlier_retry` was read, the next claim goes without that.
+    # If the previous retry has handed over since `earlier_retry` was read, the next claim does not need it.
     before = opened if standing is Standing.EARLY and same_attempt else None
     return Rejected(RejectionReason.PREDECESSOR, waits, earlier_retry=before)
 

@@ -26,10 +26,12 @@ from jobguard.runs.records.worker import Worker
 from jobguard.system.struct_types import build_decoders, structs_in
 
 OBEYS_HOLDS = 2
-"""The `level` of a candidate in the beats' election from which on it obeys a hold."""
+"""A candidate in the beats' election obeys holds if its `level` is at least this."""
 
 MARGIN = timedelta(seconds=30)
-"""A run that was due so long before a hold may not be planned yet. And after a hold, runs need a moment."""
+"""A run that was due this long before a hold may not be planned yet. After a hold, runs get this long to
+start.
+"""
 
 _LONG_AGO = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -126,7 +128,8 @@ class HoldState:
         """The reason in the verdict of a run that the hold has kept from starting."""
         assert self.latest
         return (
-            f"the job was paused in a hold by {self.latest.who}"  # builds before 0.5.0 know the first words
+            # Builds before 0.5.0 recognise a pause by the first words of this text.
+            f"the job was paused in a hold by {self.latest.who}"
         )
 
     def unchanged(self, keys: Keys) -> Compare:

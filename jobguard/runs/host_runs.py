@@ -44,10 +44,10 @@ from jobguard.runs.transaction_parts import Ops, Seen, Transaction, first, kvs, 
 from jobguard.system.struct_types import build_decoders, structs_in
 
 LOST_MAX = 3
-"""How many hosts may die one after the other while they have a run. The run may be what kills them."""
+"""How many hosts in a row may die while they have a run. There is a limit because the run may kill them."""
 
 STOPPED_MAX = 10
-"""How often a run may be lost, if its hosts live on. It may be what keeps them from renewing their leases."""
+"""How often a run may be lost by hosts that survive. The run itself may keep them from renewing leases."""
 
 _CLOCKS_APART = timedelta(minutes=2)
 """How far two hosts' clocks may be apart: each may be a minute off the store's."""
@@ -61,17 +61,22 @@ StartedBy = Literal["command", "function", "apscheduler"]
 
 
 class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A run that has no verdict yet. `holder` is the nonce of the process that had it last."""
+    """A run that has no verdict yet. `holder` is the nonce of the process that had it last.
+
+    If the holder `gave_up`, it reported its own failure, so that try was not lost. `survived` is how many of
+    the hosts that lost the run have come back. `error` and `ground` describe the last failure. For a Python
+    call, `work` is a digest of the script and the arguments, which the job's `task` does not show.
+    """
 
     nominal: datetime
     holder: str = ""
-    gave_up: bool = False  # the holder itself has said that it failed, so it was not lost
+    gave_up: bool = False
     failed: int = 0
     lost: int = 0
-    survived: int = 0  # how many of the hosts that lost it have come back
-    error: str = ""  # of the last failure
-    ground: str = ""  # likewise; as in Done
-    work: str = ""  # a digest of what the job's `task` does not say about a Python call: script and arguments
+    survived: int = 0
+    error: str = ""
+    ground: str = ""
+    work: str = ""
 
     @property
     def tries(self) -> int:
@@ -89,11 +94,15 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class OnceJob(StoredSchedule, frozen=True, kw_only=True):
-    """A job that hosts start themselves, stored under once/<job>. Its `by` is the host that wrote it last."""
+    """A job that hosts start themselves, stored under once/<job>. Its `by` is the host that wrote it last.
 
-    latest: datetime  # `latest_run` plus the lead of its times
-    runs: tuple[OnceRun, ...] = ()  # in the order in which they came
-    started_by: str = ""  # a StartedBy; empty if release 0.1.0 wrote the record
+    `latest` is `latest_run` plus the margin that `_lead` explains. `runs` are in the order of their arrival.
+    `started_by` is a `StartedBy`, or is empty if release 0.1.0 wrote the record.
+    """
+
+    latest: datetime
+    runs: tuple[OnceRun, ...] = ()
+    started_by: str = ""
 
     @property
     def latest_run(self) -> datetime:
@@ -102,7 +111,7 @@ class OnceJob(StoredSchedule, frozen=True, kw_only=True):
 
     @property
     def refuses_until(self) -> datetime:
-        """No run due until then can start. Only its verdict keeps a later run from starting again."""
+        """No run due up to this time can start. Only a verdict keeps a later run from starting twice."""
         return self.latest_run - _CLOCKS_APART
 
     def owes_after(self, cursor: Cursor | None) -> datetime:
@@ -116,7 +125,8 @@ def _lead(fingerprint: str) -> timedelta:
     They round a period such as 45m to one that cron fields can express, so they would run the same start
     under another planned time. But they leave a run alone that is `_CLOCKS_APART` older than `latest`.
     """
-    with suppress(ValueError):  # a later version wrote it
+    # A later version may have written a fingerprint that this one cannot read.
+    with suppress(ValueError):
         if isinstance(times := times_of(fingerprint), FromMidnight):
             return times.period + 2 * _CLOCKS_APART
     return timedelta()
@@ -134,7 +144,7 @@ class OnceHolder(Record, frozen=True, kw_only=True):
     nonce: str
     since: datetime
     n: int = 1
-    time_limit_s: float | None = None  # after which its command is stopped
+    time_limit_s: float | None = None
 
     @property
     def where(self) -> str:
@@ -143,21 +153,31 @@ class OnceHolder(Record, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A process that was started for a run, with the options that it was given."""
+    """A process that was started for a run, with the options that it was given.
 
-    job: OnceJob  # as this process knows it
-    holder: OnceHolder  # as it would be written now
+    `job` and `holder` are the records that this process would write. If it `queues`, it waits for the
+    previous run instead of skipping its own. If it `stands_by`, it waits while another process has its run,
+    and takes over if needed. With `again`, it starts the run despite a verdict, and with `start_over` it also
+    ignores the checkpoint. For `work`, see `OnceRun`.
+
+    The process has `seen` its run if it has found it without a verdict before. `former` is the nonce of its
+    previous, failed try. It has `survived` if it had the run, stopped because it lost its lease, and came
+    back. `token` is its fencing token while it has the run.
+    """
+
+    job: OnceJob
+    holder: OnceHolder
     lease: int
-    queues: bool = False  # wait for the run before, instead of skipping this one
-    stands_by: bool = True  # wait while another process has this run, and take it over if need be
+    queues: bool = False
+    stands_by: bool = True
     tries: int = 1
-    seen: bool = False  # whether this process has found its run without a verdict before
-    former: str = ""  # the nonce of its try before, which failed
-    survived: bool = False  # it had the run, stopped its work because the lease was lost, and has come back
-    again: bool = False  # start the run although it has a verdict
-    start_over: bool = False  # and do not resume at its checkpoint
-    token: int = 0  # while it has the run
-    work: str = ""  # as in OnceRun
+    seen: bool = False
+    former: str = ""
+    survived: bool = False
+    again: bool = False
+    start_over: bool = False
+    token: int = 0
+    work: str = ""
 
     @property
     def nominal(self) -> datetime:
@@ -170,17 +190,21 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """What the store says about a job and one of its runs at `revision`."""
+    """What the store says about a job and one of its runs at `revision`.
+
+    `waiting` has the run's stamp and the nonce of each waiting process. `is_planned` says that a beat plans a
+    job of this name, and `cursor` says how far a beat has planned it.
+    """
 
     revision: int
     job: Seen[OnceJob] | None = None
     holder: Seen[OnceHolder] | None = None
-    waiting: frozenset[tuple[str, str]] = frozenset()  # stamp and nonce
+    waiting: frozenset[tuple[str, str]] = frozenset()
     done: Done | None = None
-    is_planned: bool = False  # a beat plans a job of this name
+    is_planned: bool = False
     control: Control | None = None
     checkpoint: Seen[Checkpoint] | None = None
-    cursor: Cursor | None = None  # how far a beat has planned the job
+    cursor: Cursor | None = None
     hold: HoldState = NO_HOLD
 
     def has_open(self, nominal: datetime) -> bool:
@@ -220,7 +244,8 @@ class Situation:
             task, host, work = self.done.task, self.done.host, self.done.work
         else:
             return ""
-        task = masked_command(task)  # older code masks less
+        # Older code masks fewer secrets, so mask the stored command again.
+        task = masked_command(task)
         where = " on this host" if host == me.holder.host else host and f" on {host}"
         other = f"another one{where}, {task!r}"
         if task and me.job.task and task != masked_command(me.job.task):
@@ -235,7 +260,7 @@ class Situation:
 
 @dataclass(frozen=True, slots=True)
 class Proceed:
-    """The run is this process's own."""
+    """This process has the run, and may start its work."""
 
     token: int
 
@@ -249,18 +274,21 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class StandBy:
-    """Look again when something has changed. `behind` is in the way, if it is known."""
+    """Wait, and read the job again when it has changed. `behind` is the process in the way, if known."""
 
     behind: OnceHolder | None
 
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """There is nothing to do. `why` says it in a sentence."""
+    """There is nothing to do. `why` says it in a sentence.
+
+    `is_running` says that another host is running the run.
+    """
 
     why: str
     done: Done | None = None
-    is_running: bool = False  # on another host
+    is_running: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -331,7 +359,8 @@ def _unheld_step(keys: Keys, now: Situation, me: Candidate) -> HostStep:
     if now.holder and now.holder.record.nonce == me.nonce:
         return Proceed(int(now.holder.create_revision))
     if now.is_planned and now.done and now.done.trigger != "host" and not now.has_open(me.nominal):
-        return _name_is_taken(me)  # this verdict is about the beat's task, and not about our command
+        # This verdict is about the beat's task, and not about our command.
+        return _name_is_taken(me)
     if now.done and not now.has_open(me.nominal) and (me.seen or not me.again):
         return _retry(keys, now, now.done, me) or Leave(_verdict_text(now.done), now.done)
     is_resumable = now.checkpoint and now.checkpoint.record.resumable and not now.holder
@@ -346,7 +375,8 @@ def _unheld_step(keys: Keys, now: Situation, me: Candidate) -> HostStep:
         if head is not mine and not _awaited(now, head):
             return Write(_end_as_lost(keys, now, known, me))
         if head is mine and not (head.holder == me.former != "" and _others_wait(now, me)):
-            is_restart = me.again and me.start_over and not me.former  # of a run that its host has left
+            # An operator may start a run from scratch that its host has left open.
+            is_restart = me.again and me.start_over and not me.former
             return Write(_restart(keys, now, known, me) if is_restart else _take(keys, now, known, me))
     holder = now.holder.record if now.holder else None
     if not me.stands_by and head is mine and holder:
@@ -385,7 +415,8 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
     if now.control and now.control.skips(me.nominal) and not me.again:
         return Write(_skip(keys, now, known, me, reason=now.control.skip_reason, ground=Ground.PAUSED))
     if known is None or not known.runs:
-        if now.holder:  # a restored backup has it, until its lease ends
+        # A holder without an open run comes from a restored backup, and stays until its lease ends.
+        if now.holder:
             return StandBy(now.holder.record)
         return Write(_take(keys, now, _admitted(known, me), me, *_from_scratch(keys, now, me)))
     head = known.runs[0]
@@ -562,9 +593,12 @@ def _ran_on(holder: OnceHolder) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """How a process ends its run. `again` says that the run is left to the next try."""
+    """How a process ends its run. `again` says that the run is left to the next try.
 
-    transaction: Transaction[bool] | None  # None if it was written already
+    `transaction` is None if the ending has been written already.
+    """
+
+    transaction: Transaction[bool] | None
     again: bool
 
 

@@ -27,24 +27,31 @@ _TEXT_MAX = 500
 _STEPS = 10
 """Durations of one day are counted in steps of 10 %: e^(1/10)."""
 _WEEK, _MONTH = timedelta(days=7), timedelta(days=30)
-_LONGEST_KEPT = timedelta(days=8)  # so that it has a weekly peak when the next one comes
-_ENOUGH = 3  # days with runs, in either of these
+# With eight days, the last weekly peak is still known when the next one comes.
+_LONGEST_KEPT = timedelta(days=8)
+# A `Pace` needs this many days with runs, both in the week and in the month.
+_ENOUGH = 3
 _Date = date
 
 
 class Day(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How the runs that ended on one day (in UTC) have ended, and how long they took."""
+    """How the runs that ended on one day (in UTC) have ended, and how long they took.
+
+    `bad` counts runs that failed, were lost, missed, late and so on. `other` counts skipped and released
+    runs. Of the successful runs, half took at most `median` seconds, and 95 % at most `slow` seconds.
+    """
 
     date: _Date
     ran: int = 0
-    bad: int = 0  # failed, lost, missed, late and the like
-    other: int = 0  # skipped or released
-    median: float | None = None  # seconds, of the runs that returned
-    slow: float | None = None  # 95 % of them were faster
+    bad: int = 0
+    other: int = 0
+    median: float | None = None
+    slow: float | None = None
 
 
 class Today(Day, frozen=True, kw_only=True, omit_defaults=True):
-    took: dict[int, int] = {}  # how many runs took how long, see `_STEPS`
+    # This counts the runs in each step of duration (see `_STEPS`).
+    took: dict[int, int] = {}
 
     def closed(self) -> Day:
         middle, slow = _quantile(self.took, 0.5), _quantile(self.took, 0.95)
@@ -67,28 +74,40 @@ class Blocked(msgspec.Struct, frozen=True, kw_only=True):
     """The latest runs of a job, which were all skipped although their work was wanted."""
 
     count: int
-    since: datetime  # when the first one was skipped, to the second
+    # This is when the first of them was skipped, to the second.
+    since: datetime
     last: Done
 
 
 class JobSummary(Record, frozen=True, kw_only=True):
-    """The state of a job after its latest verdict, stored under summaries/<job>."""
+    """The state of a job after its latest verdict, stored under summaries/<job>.
 
-    last: Done | None = None  # the latest run that says how the job is, see `add`; without its result
-    succeeded_at: datetime | None = None  # when a run returned for the last time
-    succeeded_for: datetime | None = None  # the latest planned time of a run that returned
-    bad: int = 0  # how many runs in a row have ended badly, up to `last`
-    bad_since: datetime | None = None  # when the first of them ended, or was due if it was late
-    skipped: int = 0  # how many runs were skipped since a run that had started has ended
+    `last` is the latest verdict that says how the job is doing (see `add`), without its result. Up to it,
+    `bad` runs in a row have ended badly. The first of them ended at `bad_since`, or was due then if it was
+    late. `skipped` counts the runs that were skipped since a started run last ended. `ended` counts all the
+    job's runs by verdict. `today` is the day of the latest verdict, and `pace` covers the days before it.
+
+    The last success was at `succeeded_at`, and `succeeded_for` is the latest planned time that succeeded.
+    `took` has the seconds that the latest successful runs took, the oldest first. `retried` has the seconds
+    that they spent retrying, and is empty if none retried. `longest` has the longest duration of each recent
+    day, and a beat before 0.5.0 drops it.
+    """
+
+    last: Done | None = None
+    succeeded_at: datetime | None = None
+    succeeded_for: datetime | None = None
+    bad: int = 0
+    bad_since: datetime | None = None
+    skipped: int = 0
     blocked: Blocked | None = None
-    took: list[float] = []  # how many seconds the latest runs took that returned, the oldest first
-    longest: dict[date, float] = {}  # of those runs, on each of the last days; a beat before 0.5.0 drops it
-    retried: list[float] = []  # how many seconds they were retrying; empty if none of them was
-    today: Today | None = None  # of the day of the latest verdict
-    ended: dict[str, int] = {}  # how many runs have ended with each verdict since the job's first run
-    pace: Pace | None = None  # of the days before `today`
+    took: list[float] = []
+    longest: dict[date, float] = {}
+    retried: list[float] = []
+    today: Today | None = None
+    ended: dict[str, int] = {}
+    pace: Pace | None = None
     recent: Recent | None = None
-    # A beat before 0.6.0 drops these two.
+    # A beat before 0.6.0 drops `hours` and `unneeded_at`.
     hours: Hours | None = None
     # When a run was last skipped because the task's option `once` was met already.
     unneeded_at: datetime | None = None

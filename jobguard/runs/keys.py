@@ -12,7 +12,8 @@ from functools import lru_cache
 from jobguard.etcd import txn
 from jobguard.etcd.wire import KeyValue
 
-_TASK_IDS = bytes.fromhex("6ba6d1f56d9f5b0e9a4f0f2b5d8f4c11")  # a namespace for UUIDs
+# Task ids are UUIDs in this namespace.
+_TASK_IDS = bytes.fromhex("6ba6d1f56d9f5b0e9a4f0f2b5d8f4c11")
 
 REPEATS = timedelta(milliseconds=1)
 """A run that an operator starts again is planned a microsecond later. It is the same work, not later work."""
@@ -22,7 +23,7 @@ RUN_RECORDS = ("done", "attempts", "checkpoints", "subtasks")
 history's budget, and are deleted together."""
 
 SUBTASKS_ONCE = "subtasks-once"
-"""Also counts against the budget. But a run shares these keys with its repeats, so they go with the last."""
+"""These keys also count against the budget. A run shares them with its repeats, so they are deleted last."""
 
 HOLD = "deploy-hold"
 """The keys of a hold begin like `Keys.deploy`, so the leading beat needs only one watch for both."""
@@ -45,13 +46,15 @@ class Occurrence:
         return Occurrence(self.job, self.nominal.replace(microsecond=self.nominal.microsecond // 1000 * 1000))
 
 
-@lru_cache(maxsize=256)  # keys ask for the same one again and again
+# The keys of one run all need the same stamp, so it is cached.
+@lru_cache(maxsize=256)
 def stamp(moment: datetime) -> str:
     """Format a time as keys contain it: in UTC, with microseconds only if there are any."""
     return f"{moment.astimezone(UTC).replace(tzinfo=None).isoformat()}Z"
 
 
-@lru_cache(maxsize=4096)  # the leading beat reads those of all open runs once a second
+# The leading beat parses the times of all open runs once a second, so they are cached.
+@lru_cache(maxsize=4096)
 def moment(text: str) -> datetime:
     """Parse a time that `stamp` has formatted. Raises ValueError for any other text."""
     found = datetime.fromisoformat(text)
@@ -74,7 +77,8 @@ def run_key(namespace: str, run: Occurrence) -> str:
     return _uuid5(namespace, run.job, run.original.stamp, "key")
 
 
-@lru_cache(maxsize=16)  # a beat asks three times for each message
+# A beat needs the same id three times for each message, so it is cached.
+@lru_cache(maxsize=16)
 def _uuid5(*lines: str) -> str:
     """Return what `uuid.uuid5` gives for these lines, as text. That function takes four times as long."""
     digits = hashlib.sha1(_TASK_IDS + "\n".join(lines).encode(), usedforsecurity=False).hexdigest()

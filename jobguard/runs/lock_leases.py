@@ -27,7 +27,8 @@ _ALIVE = b"/alive"
 
 class LockLease(Record, frozen=True, kw_only=True):
     beats: tuple[str, ...]
-    promise_s: float  # for how long the worker relies on a promise
+    # The worker relies on a beat's promise for this many seconds.
+    promise_s: float
 
 
 build_decoders(LockLease)

@@ -36,8 +36,10 @@ from jobguard.runs.restore import RESTORED
 from jobguard.runs.state import Phase, RunState
 from jobguard.runs.subtasks import counting, patience
 
-RETRY_GRACE = timedelta(seconds=30)  # how late the message of a retry may come
-DEADLINE_GRACE = timedelta(seconds=2)  # for a claim that is made at the last moment
+# The message of a retry may arrive this late.
+RETRY_GRACE = timedelta(seconds=30)
+# A claim that is made at the last moment gets this long to reach the store.
+DEADLINE_GRACE = timedelta(seconds=2)
 LEASE_EXPIRED = "its lease expired, so its worker died or was cut off, in which case it may still be running"
 NO_WORKER = "no worker started it before its start_deadline"
 NOT_PUBLISHED = "it could not be published"
@@ -46,34 +48,52 @@ _REPLACED = "it was replaced by a workflow"
 _ALL_REPORTED = timedelta(seconds=2)
 """By then, workers have also reported a run's links, and what a task had sent before its retry."""
 _LOOK_AGAIN = timedelta(seconds=5)
-_RERUN_S = (0, 10, 60, 300, 600)  # the pause before each rerun
-RERUNS = 3  # of a resumable run that makes no progress, if `on_lost` names no number
-RESUMES_MAX = 100  # reruns of one run, however much progress it makes
+# These are the pauses before the first rerun, the second, and so on.
+_RERUN_S = (0, 10, 60, 300, 600)
+# A resumable run that makes no progress gets this many reruns, if `on_lost` names no number.
+RERUNS = 3
+# No run gets more reruns than this, however much progress it makes.
+RESUMES_MAX = 100
 _DISORDER = 2
-"""So many times a queue's length must be taken, because SQS delivers only roughly in order."""
+"""Workers must take this many times a queue's length before a message has left it. SQS keeps no strict order.
+"""
 
 
 class Workers(Enum):
     """What the leading beat knows of the workers that may have a run's message."""
 
-    UNKNOWN = auto()  # not asked lately
-    NONE = auto()  # none answered
-    MIXED = auto()  # some do not guard their tasks, and may have taken the message
-    UNASKED = auto()  # not asked about this run; all guard their tasks, or the run names the others
-    RECEIVED = auto()  # one that guards its tasks has received the message
-    QUEUED = auto()  # the message may be waiting in its queue
-    PERHAPS = auto()  # all guard their tasks; one is silent, or the queue's length is unknown
-    GUARDED = auto()  # all guard their tasks, and the message is lost
-    VANISHED = auto()  # the message is lost, or a worker that the beat cannot see has taken it
+    # The workers were not asked recently.
+    UNKNOWN = auto()
+    # No worker answered.
+    NONE = auto()
+    # Some workers do not guard their tasks, and may have taken the message.
+    MIXED = auto()
+    # The workers were not asked about this run. All guard their tasks, or the run names those that do not.
+    UNASKED = auto()
+    # A worker that guards its tasks has received the message.
+    RECEIVED = auto()
+    # The message may be waiting in its queue.
+    QUEUED = auto()
+    # All workers guard their tasks, but one did not answer, or the queue's length is unknown.
+    PERHAPS = auto()
+    # All workers guard their tasks, and the message is lost.
+    GUARDED = auto()
+    # The message is lost, or a worker that the beat cannot see has taken it.
+    VANISHED = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class ResendPace:
-    """How long to wait before a message that no worker has claimed is sent again."""
+    """How long to wait before a message that no worker has claimed is sent again.
 
-    ask_after: timedelta = timedelta(seconds=2)  # a free worker has claimed the run by then
-    again_s: tuple[float, ...] = (30, 60, 120, 300, 600)  # after the first sending, the second …
-    perhaps_held: timedelta = timedelta(minutes=10)  # before a message is sent again that a worker may hold
+    A free worker claims a run within `ask_after`, so the beat asks the workers only then. `again_s` has the
+    pauses after the first sending, the second, and so on. If a worker may be holding the message, the beat
+    waits for `perhaps_held`.
+    """
+
+    ask_after: timedelta = timedelta(seconds=2)
+    again_s: tuple[float, ...] = (30, 60, 120, 300, 600)
+    perhaps_held: timedelta = timedelta(minutes=10)
 
 
 PACE = ResendPace()
@@ -121,14 +141,20 @@ class Rerun:
 
 @dataclass(frozen=True, slots=True)
 class End:
+    """End the run with a verdict. Most fields are stored in `Done`.
+
+    `at` is when the run's work ended, if that was earlier. `doubt` has the counts of its subtasks if some may
+    not have run. It is not stored, because they may still report.
+    """
+
     verdict: Verdict
     reason: str
     error: str = ""
-    at: datetime | None = None  # when its work has ended, if that was earlier
-    workers: str = ""  # as in Done
-    ground: Ground = Ground.OTHER  # likewise
-    detail: str | None = None  # likewise
-    doubt: str = ""  # the counts, if its subtasks may not have run; not stored, because they may still report
+    at: datetime | None = None
+    workers: str = ""
+    ground: Ground = Ground.OTHER
+    detail: str | None = None
+    doubt: str = ""
 
 
 RecoveryStep = DoNothing | AskWorkers | NoteUnguarded | GiveWay | Publish | Rerun | End
@@ -136,19 +162,29 @@ RecoveryStep = DoNothing | AskWorkers | NoteUnguarded | GiveWay | Publish | Reru
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunFacts:
-    """What the leading beat knows about an open run, besides the run's own records."""
+    """What the leading beat knows about an open run, besides the run's own records.
+
+    The run is `busy` if it must wait for another run of its job. It is `behind_lapsed` if it would be skipped
+    for another run that may be dead. `maybe_sent` says that a beat may have sent the open attempt's message,
+    and `received_at` is when a worker last said that it has that message. If `a_worker_stops`, that worker
+    will not start the messages that it holds.
+
+    The body `may_still_run` if its lease has expired, but it may have been spared. `after_outage` says that
+    the store has just come back, so workers are about to report. `fail_chosen` says that the user has set
+    `on_lost` to "fail", which also applies to a resumable run.
+    """
 
     now: datetime
     from_backup: bool
-    busy: bool  # it must wait for another run of its job
-    maybe_sent: bool  # a beat may have sent the open attempt's message
+    busy: bool
+    maybe_sent: bool
     workers: Workers
-    received_at: datetime | None = None  # when a worker last said that it has the message
-    a_worker_stops: bool = False  # it is shutting down, and will not start the messages that it holds
-    may_still_run: bool = False  # the lease of its attempt has expired, but the body may have been spared
-    after_outage: bool = False  # the store has just come back, so workers are about to report
-    behind_lapsed: bool = False  # it would be skipped for another run, which may be dead
-    fail_chosen: bool = False  # the user has set `on_lost` to "fail", which holds for a resumable run, too
+    received_at: datetime | None = None
+    a_worker_stops: bool = False
+    may_still_run: bool = False
+    after_outage: bool = False
+    behind_lapsed: bool = False
+    fail_chosen: bool = False
     checkpoint: Checkpoint | None = None
     tally: Tally | None = None
     pace: ResendPace = PACE
@@ -310,9 +346,11 @@ def _resend(
         return NoteUnguarded()
     sent = max(record.published_at or record.not_before or record.nominal, record.eta or record.nominal)
     if record.retry_at and sent < record.retry_at:
-        sent = record.retry_at  # Celery sent it when the task asked for the retry
+        # Celery sent the retry's message when the task asked for the retry.
+        sent = record.retry_at
         due = sent + RETRY_GRACE
-        if record.expires:  # after that, it would only keep the job's next run from starting
+        # Once its message has expired, the run would only keep the job's next run from starting.
+        if record.expires:
             due = min(due, max(sent, record.expires) + DEADLINE_GRACE)
     elif record.published == 0:
         due = sent
@@ -355,7 +393,8 @@ def _pause(seconds: tuple[float, ...], count: int) -> timedelta:
 
 # --- what the workers were doing when a run became late ---
 
-_NAMED_MAX = 3  # workers, and jobs of one worker
+# The text names at most this many workers, and this many jobs of each.
+_NAMED_MAX = 3
 _MESSAGE = {
     Workers.RECEIVED: "a worker had its message, and ",
     Workers.QUEUED: "its queue was not empty, and ",
@@ -404,28 +443,41 @@ def _what_it_did(worker: Worker, task: str, jobs: Collection[str]) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Look:
-    """What the broker and the guarded workers said about one message, in this order."""
+    """What the broker and the guarded workers said about one message, in this order.
+
+    `length` is the length of the message's queue, or None if unknown. The message is `held` if a worker that
+    is not shutting down has it. `silent` says that a worker of that queue did not say what it holds. If such
+    a worker is `busy`, the message may lie unread in its connection. The beat `sees_all` if there is no
+    worker without jobguard, or if it would know of one.
+
+    A new message may be missing from `length` for `length_lag_s`. A message may be out of its queue for
+    `held_lag_s` before it counts as held.
+    """
 
     at: float
-    length: int | None  # of its queue; None if that is unknown
-    # By worker: how many messages it has ever taken from that queue, except those of a higher priority.
+    length: int | None
+    # This counts, by worker, all messages ever taken from the queue, except those of a higher priority.
     taken: Mapping[str, int] = field(default_factory=dict)
-    held: bool = False  # by a worker that is not shutting down
-    silent: bool = False  # a worker of that queue did not say what it holds
-    busy: bool = False  # such a worker has no room, so the message may lie unread in its connection
-    sees_all: bool = True  # there is no worker without jobguard, or the beat would know of it
-    length_lag_s: float = 0.0  # how long a new message may be missing from `length`
-    held_lag_s: float = 0.0  # how long a message may be out of its queue before it counts as `held`
+    held: bool = False
+    silent: bool = False
+    busy: bool = False
+    sees_all: bool = True
+    length_lag_s: float = 0.0
+    held_lag_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Trail:
-    """What all looks for one message add up to."""
+    """What all looks for one message add up to.
+
+    The message has left its queue once the workers have taken `ahead` more messages. Since `missing_since`,
+    it was found neither in its queue nor in a worker.
+    """
 
     since: float
     last: Look
-    ahead: float = inf  # the message has left its queue once the workers have taken so many more
-    missing_since: float | None = None  # in neither its queue nor a worker
+    ahead: float = inf
+    missing_since: float | None = None
 
     @property
     def is_too_early(self) -> bool:
@@ -436,12 +488,13 @@ def follow(trail: Trail | None, look: Look) -> Trail:
     """Add a look to the trail of a message. `trail` is None for the first look since the message was sent."""
     begun = Trail(trail.since if trail else look.at, look)
     if look.held or begun.is_too_early:
-        return begun  # a worker may return the message to its queue, so the count starts again
+        # A worker may return the message to its queue, so the count starts again.
+        return begun
     ahead = 0.0 if look.length == 0 else inf
     if trail is not None and ahead:
         before = trail.last.taken
         ahead = trail.ahead - sum(max(now - before.get(name, now), 0) for name, now in look.taken.items())
-        # The length of the last look, because `taken` may be some seconds old. A worker's next count would
+        # Use the previous look's length, because `taken` may be some seconds old. A worker's next count would
         # then include messages that had left the queue before this look.
         if trail.last.length and not trail.last.held and not trail.is_too_early:
             ahead = min(ahead, _DISORDER * trail.last.length)

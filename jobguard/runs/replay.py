@@ -27,7 +27,8 @@ def following(before: Failover | None, new: Failover, *, has_led: bool) -> Failo
     """Add to a `new` failover what is left of the one `before`. `has_led` says that a beat led in between."""
     if before is None or before.cluster != new.losses[0].cluster:
         return new
-    if before.is_replayed:  # some records may still name those clusters
+    # Some records may still name the earlier clusters, so remember that their claims are intact.
+    if before.is_replayed:
         return replace(new, intact=before.formers[-_INTACT_MAX:])
     return new if has_led else replace(new, losses=before.losses + new.losses, intact=before.intact)
 

@@ -24,11 +24,15 @@ RESTORED = "the store was restored to an older state, so it may have run"
 
 @dataclass(frozen=True, slots=True)
 class Past:
-    """What a leading beat has found out about a database before its term. Other stores have the default."""
+    """What a leading beat has found out about a database before its term. Other stores have the default.
 
-    cluster: str = ""  # for which this holds
-    replayed: tuple[str, ...] = ()  # the former clusters whose claims it has, so that no run is in doubt
-    noticed: datetime | None = None  # or else when the beat began to wait for those claims
+    The findings hold for `cluster`. It has all claims of the former clusters in `replayed`, so none of their
+    runs is in doubt. If claims are still missing, `noticed` is when the beat began to wait for them.
+    """
+
+    cluster: str = ""
+    replayed: tuple[str, ...] = ()
+    noticed: datetime | None = None
 
     def is_replayed(self, record: Cursor | Open | Identity) -> bool:
         return record.cluster in self.replayed

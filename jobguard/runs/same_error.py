@@ -36,7 +36,8 @@ _NAME = re.compile(
 _IN_NAME = re.compile(rf"(?<!\d)(?:{_STATUS})(?!\d)")
 
 
-@lru_cache(maxsize=8192)  # each look at the jobs asks about the same errors
+# Each health check asks about the same errors, so their patterns are cached.
+@lru_cache(maxsize=8192)
 def error_pattern(error: str, job: str = "") -> str:
     """Return the first line of an error, without the parts that vary from one occurrence to the next.
 

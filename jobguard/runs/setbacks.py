@@ -23,7 +23,7 @@ from jobguard.runs.same_error import error_pattern
 from jobguard.system.struct_types import build_decoders, structs_in
 
 QUIET = timedelta(days=1)
-"""An episode ends when the job has succeeded, and has had no failure for so long."""
+"""An episode of failures ends when the job has succeeded, and has had no failure for this long."""
 TOO_LONG = timedelta(hours=3)
 """A job that goes without a success for so long cannot count on its next run."""
 CAUSES_MAX = 3
@@ -37,20 +37,26 @@ _CLASS = re.compile(r"(?:\w+\.)*[A-Z]\w{0,79}(?=[:(]|$)")
 
 
 class What(StrEnum):
-    """How a run has gone wrong. Later releases may add to these."""
+    """How a run has gone wrong. Later releases may add to these.
+
+    A run is DROPPED if no worker started it in time, and MISSED if no beat led or no host started it. It is
+    HELD if a deploy's hold skipped it, and STOPPED if an operator ended it. UNKNOWN means that it may have
+    run. SUBTASKS means that some subtasks failed or were lost. RERUN means that an attempt was lost, and its
+    rerun did the work.
+    """
 
     FAILED = "failed"
     LOST = "lost"
-    DROPPED = "dropped"  # no worker started it in time
-    MISSED = "missed"  # no beat led, or no host started it
+    DROPPED = "dropped"
+    MISSED = "missed"
     PAUSED = "paused"
-    HELD = "held"  # skipped in a deploy's hold
+    HELD = "held"
     # Another call has held the task's lock, or a hook has rejected the run.
     REFUSED = "refused"
-    STOPPED = "stopped"  # by an operator
-    UNKNOWN = "unknown"  # it may have run
-    SUBTASKS = "subtasks"  # some of them failed or were lost
-    RERUN = "rerun"  # an attempt was lost, and its rerun did the work
+    STOPPED = "stopped"
+    UNKNOWN = "unknown"
+    SUBTASKS = "subtasks"
+    RERUN = "rerun"
 
 
 _BY_GROUND = {
@@ -78,6 +84,9 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     `what` is failed, lost, dropped, missed, paused, held, refused, stopped, unknown, subtasks or rerun. The
     first run was `due` at that time, and the last one at `until`. `at` is when the last one went wrong.
     `repeated` has the planned times in between that a repeat has made up for, which `runs` does not count.
+
+    With `is_more`, a beat has missed too many runs to count, so there are more than `runs`. Only a job's
+    latest setback of each kind keeps its `error`.
     """
 
     what: str
@@ -85,9 +94,9 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     at: datetime
     until: datetime | None = None
     runs: int = 1
-    is_more: bool = False  # than `runs`, because a beat has missed too many to count
+    is_more: bool = False
     subtasks: int = 0
-    error: str = ""  # only a job's latest setback of each kind keeps it
+    error: str = ""
     repeated: tuple[datetime, ...] = ()
 
     @property
@@ -119,23 +128,32 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Failures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The failed and lost runs of one episode. A *streak* is some of them with no success in between."""
+    """The failed and lost runs of one episode. A *streak* is some of them with no success in between.
+
+    The latest failure was `at`. `succeeded` counts the successes before it, and `succeeded_after` those
+    since. `streak` is the length of the latest streak, which `is_frequent` if a run succeeded shortly before
+    it. `longest` has the length and end of the two longest streaks in the day before that one.
+
+    `relapses` counts the frequent streaks that began with a known cause, and `usual_cause` is the cause of
+    the first. `causes` and `classes` say when each cause and each exception class was first and last seen,
+    with the latest one last.
+    """
 
     since: datetime
-    at: datetime  # of the latest failure
+    at: datetime
     streak_since: datetime
     failed: int = 0
-    succeeded: int = 0  # before the latest failure
+    succeeded: int = 0
     succeeded_after: int = 0
     streaks: int = 0
-    streak: int = 0  # the length of the latest one
-    longest: list[tuple[int, datetime]] = []  # of the day before it, two at most: their lengths and ends
-    is_frequent: bool = False  # a run had succeeded shortly before the latest streak
-    relapses: int = 0  # the frequent streaks that began with a known cause
-    usual_cause: str = ""  # of the first relapse
+    streak: int = 0
+    longest: list[tuple[int, datetime]] = []
+    is_frequent: bool = False
+    relapses: int = 0
+    usual_cause: str = ""
     usual_error: str = ""
-    causes: dict[str, tuple[datetime, datetime]] = {}  # when each was first and last seen; the latest is last
-    classes: dict[str, tuple[datetime, datetime]] = {}  # likewise
+    causes: dict[str, tuple[datetime, datetime]] = {}
+    classes: dict[str, tuple[datetime, datetime]] = {}
 
     def is_over(self, now: datetime) -> bool:
         return self.succeeded_after > 0 and now - self.at >= QUIET
@@ -148,9 +166,9 @@ class Failures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Recent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A job's recent record. A job that has been healthy for days has none."""
+    """A job's recent setbacks, the oldest first, and its failures. After healthy days, a job has none."""
 
-    setbacks: list[Setback] = []  # the oldest first
+    setbacks: list[Setback] = []
     failures: Failures | None = None
     succeeded_at: datetime | None = None
 
@@ -217,7 +235,7 @@ def after_success(recent: Recent | None, at: datetime, repeat: Occurrence | None
     if recent is None:
         return None
     setbacks, failures = made_up(recent.setbacks, repeat) if repeat else recent.setbacks, recent.failures
-    # By the success before this one, so that the end of a monthly job's alarm can still count its runs.
+    # Age setbacks by the previous success, so that the end of a monthly job's alarm can still count its runs.
     if recent.succeeded_at:
         setbacks = [each for each in setbacks if recent.succeeded_at - each.at <= KEPT]
     if failures:
@@ -227,7 +245,7 @@ def after_success(recent: Recent | None, at: datetime, repeat: Occurrence | None
 
 
 def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime) -> Recent:
-    """Return the record with one more failure. Like failures have the same `cause`, but for its ids."""
+    """Return the record with one more failure. Causes that differ only in ids and numbers count as one."""
     was = recent.failures
     if was is None or was.is_over(at):
         was = Failures(since=at, at=at, streak_since=at)

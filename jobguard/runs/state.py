@@ -22,36 +22,49 @@ from jobguard.runs.transaction_parts import Seen, first, see
 
 
 class Phase(StrEnum):
-    """The state of a run that has no verdict yet, in the words of the manual."""
+    """The state of a run that has no verdict yet, in the words of the manual.
+
+    A run has LAPSED if its open attempt was claimed and the claim is gone, so the leading beat must decide.
+    It is WAITING for its first attempt, for a rerun, or for the end of its subtasks or its workflow.
+    """
 
     RUNNING = "running"
-    LAPSED = "lapsed"  # its open attempt was claimed, and the claim is gone; the leading beat decides
+    LAPSED = "lapsed"
     RETRYING = "retrying"
-    WAITING = "waiting"  # for its first attempt, a rerun, or the end of its subtasks or its workflow
+    WAITING = "waiting"
 
 
 class Standing(Enum):
-    """The state of a run, as seen by a message for one attempt and retry."""
+    """The state of a run, as seen by a message for one attempt and retry.
 
-    ENDED = auto()  # the run has its verdict
-    UNKNOWN = auto()  # the run was never planned, or its history is trimmed
-    RUNNING = auto()  # a worker has this attempt now
-    SPENT = auto()  # this attempt was claimed, and has asked for a retry or is lost
-    PASSED = auto()  # never claimed, and a later attempt or retry is open
-    EARLY = auto()  # never claimed, and an earlier attempt or retry is still open
-    OPEN = auto()  # never claimed, and the run waits for it
+    The run has ENDED if it has a verdict, and is UNKNOWN if it was never planned or its history is trimmed.
+    If the message's attempt was claimed, it is RUNNING now, or is SPENT because it asked for a retry or was
+    lost. If it was never claimed, the run may be OPEN for it, may have PASSED it, or may still be at an
+    earlier attempt or retry, so that the message is EARLY.
+    """
+
+    ENDED = auto()
+    UNKNOWN = auto()
+    RUNNING = auto()
+    SPENT = auto()
+    PASSED = auto()
+    EARLY = auto()
+    OPEN = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class RunState:
-    """The records of one run. `attempt` is the one that was asked for, and in a list the open one."""
+    """The records of one run. `attempt` is the one that was asked for, and in a list the open one.
+
+    The run has `begun` if it has a key under running/, even one that only newer code can read.
+    """
 
     open: Seen[Open] | None = None
     running: Seen[Active] | None = None
     active: Seen[Active] | None = None
     attempt: Seen[Attempt] | None = None
     done: Seen[Done] | None = None
-    begun: bool = False  # it has a key under running/, even if only newer code can read that
+    begun: bool = False
 
     @property
     def was_claimed(self) -> bool:

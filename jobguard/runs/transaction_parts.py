@@ -25,13 +25,16 @@ Ops = tuple[RequestOp, ...]
 
 @dataclass(frozen=True, slots=True)
 class Transaction(Generic[T]):
-    """A transaction, and how to `read` its answer. If the answer is lost, it may be sent again."""
+    """A transaction, and how to `read` its answer. If the answer is lost, it may be sent again.
+
+    If it is `likely` to succeed, its first sending leaves out `failure`.
+    """
 
     compare: tuple[Compare, ...]
     success: Ops
     failure: Ops
     read: Callable[[TxnResponse], T]
-    likely: bool = False  # it seldom fails, so its first sending leaves out `failure`
+    likely: bool = False
 
     def send(self, client: "EtcdClient", timeout: float | None = None) -> T:
         """Send this until the store answers. Raises Unavailable or OutcomeUnknown after `timeout` seconds."""
@@ -125,7 +128,8 @@ def put_as_leader(
         if answer.succeeded:
             return Written(answer.revision)
         leader, there = first(answer, 0), first(answer, 1)
-        if there and there.value == value:  # by an earlier sending, whose answer was lost
+        # An earlier sending has written the record, and its answer was lost.
+        if there and there.value == value:
             return Written(there.mod_revision)
         return Moved() if leader and leader.create_revision == fence.create_revision else Deposed()
 
@@ -231,7 +235,8 @@ def next_attempt(record: Open, *, lost: int, not_before: datetime) -> Open:
 
 
 def next_retry(record: Open, r: int, *, due: datetime, own_call: bool) -> Open:
-    record = msgspec.structs.replace(record, send_error="", waiting=None)  # the message has arrived after all
+    # The message has arrived after all, so the send error is cleared.
+    record = msgspec.structs.replace(record, send_error="", waiting=None)
     return msgspec.structs.replace(
         record, r=r, retry_at=due, not_before=None, unguarded="", own_call=own_call or record.own_call
     )
@@ -257,7 +262,8 @@ def notify_callers(keys: Keys, given_up: Open, reason: str, at: datetime) -> tup
         # The scheduler that chose the id keeps its own records of the task. A beat lacks their details,
         # and would overwrite them.
         return ()
-    if given_up.waiting and not given_up.waiting.workflow:  # the task has its result
+    # A task that only waits for its subtasks has stored its result already.
+    if given_up.waiting and not given_up.waiting.workflow:
         return ()
     key = keys.unanswered(task_id(keys.namespace, given_up.occurrence, given_up.n))
     return (put_op(key, encode(Unanswered(task=given_up.task, reason=reason, at=at))),)

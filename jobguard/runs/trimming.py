@@ -33,19 +33,26 @@ from jobguard.system.struct_types import build_decoders, structs_in
 
 LONG_AGO = datetime.min.replace(tzinfo=UTC)
 SHARE = 1 / 4
-_LEAST_SHARE = 1 / 100  # if other data fills the store, deleting the rest of a small history would not help
-_FASTEST_GROWTH = 8 << 20  # bytes per second, with a wide margin
+# The history always keeps this share. If other data fills the store, deleting it would not help.
+_LEAST_SHARE = 1 / 100
+# The history grows by at most this many bytes per second, with a wide margin.
+_FASTEST_GROWTH = 8 << 20
 
 
 class HistoryUse(Record, frozen=True, kw_only=True):
-    """What the last look at the history found, stored under the key history."""
+    """What the last look at the history found, stored under the key history.
+
+    `revision` was the store's revision at that look. With `weighing`, the process that looked is measuring
+    the history, and perhaps shrinking it. At `weighed_at`, so many `jobs` had a history, and it took
+    `verdict_bytes` for each verdict.
+    """
 
     at: datetime = LONG_AGO
-    revision: int = 0  # of the store at that time
-    weighing: bool = False  # the process that looked is weighing the history, and perhaps shrinking it
+    revision: int = 0
+    weighing: bool = False
     weighed_at: datetime = LONG_AGO
-    jobs: int = 0  # that had a history then
-    verdict_bytes: int = 0  # the history's size divided by the number of its verdicts
+    jobs: int = 0
+    verdict_bytes: int = 0
     # The store's used space says little until this revision is compacted, because it includes deleted data.
     settles_at: int = 0
 
@@ -75,12 +82,16 @@ def is_routine(done: Done) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Needed:
-    """Which verdicts of one job are still needed."""
+    """Which verdicts of one job are still needed.
 
-    after: datetime | None  # a run that was due later would start again without its verdict
-    summarised: int  # the summaries count all verdicts up to this revision
+    A run that was due later than `after` would start again without its verdict. The summaries count all
+    verdicts up to the revision `summarised`. The `unsettled` runs still expect subtasks.
+    """
+
+    after: datetime | None
+    summarised: int
     by_hosts: bool = False
-    unsettled: frozenset[datetime] = frozenset()  # the runs whose subtasks are still expected
+    unsettled: frozenset[datetime] = frozenset()
 
     def is_kept(self, nominal: datetime) -> bool:
         return nominal in self.unsettled or self.prevents_duplicate(nominal)
@@ -100,9 +111,11 @@ def needed(keys: Keys, job: str) -> Transaction[Needed]:
         summarised = mark.record.until(mark.mod_revision) if mark else 0
         try:
             once, cursor = see(first(answer, 1), OnceJob), see(first(answer, 2), Cursor)
-        except msgspec.DecodeError:  # newer code wrote it
+        # Newer code has written the record, so keep all verdicts.
+        except msgspec.DecodeError:
             return Needed(LONG_AGO, summarised, by_hosts=True)
-        if once and not first(answer, 3):  # hosts refuse to start a job that a beat plans
+        # The hosts' record counts only if no beat plans the job, because hosts refuse such a job.
+        if once and not first(answer, 3):
             return Needed(once.record.refuses_until, summarised, by_hosts=True)
         # A run that was sent while the store was down may end before it is planned.
         after = cursor.record.nominal if cursor and first(answer, 3) else None

@@ -16,14 +16,14 @@ NOTIFY, WEBHOOK = "jobguard-notify", "jobguard-webhook"
 """The elections of the processes that send to `jobguard_notify` and to `jobguard_webhook`."""
 
 JOBS_KEPT = 300
-"""How many of a cause's jobs a record names. They stand for the others, and keep the record small."""
+"""How many of a cause's jobs a record names at most, to keep it small. These jobs stand for the others."""
 
 
 class Sighting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """When a job was first reported with a cause, and its run then. Its recovery is judged by these.
+    """When a job was first reported with a cause, and with which run. This decides when it has recovered.
 
-    If the job has joined an open alarm, `headline` is that of the message which said so. Before its problem
-    began, so many of its runs had been `skipped` in all.
+    If the job has joined an open alarm, `headline` is the headline of the message that announced it.
+    `skipped` is how many of the job's runs had been skipped in all before its problem began.
     """
 
     at: datetime
@@ -34,36 +34,48 @@ class Sighting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Alarm(Record, frozen=True, kw_only=True):
-    """A cause that was reported and has not recovered, stored under alarms/<cause>."""
+    """A cause that was reported and has not recovered, stored under alarms/<cause>.
+
+    It was first reported when it `began`, and last reported `at`. `runs` is a digest of the runs that it
+    concerned then. The alarm is over when its `jobs` have succeeded. Several values of `kind` share one
+    `state`, and releases up to 0.3.0 store only the state.
+
+    The alarm was sent to `receivers`, who know of the acknowledgement made at `acknowledged_at`. On-call
+    services know it by the name `incident`, which several alarms may share.
+    """
 
     cause: str
     subject: str
     state: str
-    kind: str = ""  # several kinds share a state; 0.3.0 and earlier store only that
+    kind: str = ""
     headline: str
-    began: datetime  # when it was first reported
-    at: datetime  # when it was last reported
-    runs: str = ""  # a digest of the runs that it concerned then
-    jobs: dict[str, Sighting] = {}  # these must succeed before it is over
-    receivers: list[str] = []  # those that were sent the alarm
-    incident: str = ""  # its name for on-call services; several alarms may share one
-    acknowledged_at: datetime | None = None  # of the acknowledgement that its receivers know of
-    # The entries that its messages have named, if it is about entries that no beat sends.
+    began: datetime
+    at: datetime
+    runs: str = ""
+    jobs: dict[str, Sighting] = {}
+    receivers: list[str] = []
+    incident: str = ""
+    acknowledged_at: datetime | None = None
+    # If the alarm is about schedule entries that no beat sends, these are the ones it has named so far.
     entries: list[str] = []
 
 
 class Message(Record, frozen=True, kw_only=True):
-    """A message for people, stored under outbox-<service>/<id> until that service has accepted it."""
+    """A message for people, stored under outbox-<service>/<id> until that service has accepted it.
+
+    Messages with the same `subject` are one incident, and are sent in order. The `body` has its most
+    important lines first, and `link` leads to the page with the details.
+    """
 
     id: str
     at: datetime
-    subject: str  # messages with the same subject are sent in their order, and are one incident
+    subject: str
     kind: Literal["failure", "success", "info"]
     title: str
-    body: str  # the most important lines come first
-    link: str = ""  # to the page with the details
+    body: str
+    link: str = ""
     acknowledges: bool = False
-    # In a burst, messages become one list. It has each title and `gist`, and leaves out a report.
+    # A burst of messages is sent as one list of their titles and gists. Reports are left out of it.
     gist: str = ""
     is_report: bool = False
 
@@ -93,10 +105,10 @@ class Acknowledgement(Record, frozen=True, kw_only=True):
 
 
 class LastReports(Record, frozen=True, kw_only=True):
-    """How far the reports have come, stored under the key named-setbacks.
+    """When the last reports were sent, stored under the key named-setbacks.
 
-    The last daily report ends at `reported_at`, and has read the store at `revision`. The last message about
-    an outage of the beats was sent at `outage_at`. Release 0.5.0 stores only the first of these.
+    The last daily report covers the time up to `reported_at`, and read the store at `revision`. The last
+    message about an outage of the beats was sent at `outage_at`. Release 0.5.0 stores only `reported_at`.
     """
 
     reported_at: datetime

@@ -10,23 +10,32 @@ from jobguard.system.struct_types import build_decoders, structs_in
 
 
 class Loss(msgspec.Struct, frozen=True, kw_only=True):
-    """What the database has kept of a former cluster."""
+    """What the database has kept of a former cluster.
+
+    `kept` is the cluster's last revision that was not lost. At that revision, the workers had these `leases`,
+    and had joined `joins` times. With `has_unguarded`, workers without jobguard took messages, too.
+    """
 
     cluster: str
-    kept: int  # its last revision that was not lost
-    leases: tuple[int, ...]  # of the workers at that revision
-    joins: int  # how often workers had joined by then
-    has_unguarded: bool  # workers without jobguard took messages, too
+    kept: int
+    leases: tuple[int, ...]
+    joins: int
+    has_unguarded: bool
 
 
 class Failover(Record, frozen=True, kw_only=True):
-    """How the database became the present cluster, stored under the key failover."""
+    """How the database became the present cluster, stored under the key failover.
+
+    There are several `losses` if failovers followed each other before a beat led. `is_replayed` says that the
+    workers have written the lost claims of those clusters again. `intact` names earlier clusters whose claims
+    the store has kept.
+    """
 
     cluster: str
     at: datetime
-    losses: tuple[Loss, ...]  # more than one if failovers have followed each other before a beat led
-    is_replayed: bool = False  # the store has the claims of these clusters again
-    intact: tuple[str, ...] = ()  # earlier clusters, whose claims it has kept
+    losses: tuple[Loss, ...]
+    is_replayed: bool = False
+    intact: tuple[str, ...] = ()
 
     @property
     def formers(self) -> tuple[str, ...]:
@@ -45,21 +54,21 @@ class Join(msgspec.Struct, frozen=True):
 
 
 class Coverage(Record, frozen=True, kw_only=True):
-    """Which claims a worker's journal has. Once they are replayed, it is stored under replayed/<cluster>/."""
+    """Which claims a worker's journal has. It is stored under replayed/<cluster>/ after the replay."""
 
     joins: tuple[Join, ...] = ()
-    latest_joins: dict[str, int] = {}  # by cluster: the highest number that the worker has seen
-    forgotten: int = 0  # the journal may lack writes up to this revision
+    latest_joins: dict[str, int] = {}
+    forgotten: int = 0
 
 
 class JournalEntry(Record, frozen=True, kw_only=True):
-    """A claim that the store has confirmed to a worker."""
+    """A claim that the store has confirmed to a worker. `ending` is the transaction that ends the claim."""
 
     cluster: str
     token: int
     run: Open
     attempt: Attempt
-    ending: bytes = b""  # the transaction that ends the claim
+    ending: bytes = b""
     is_given_back: bool = False
 
 

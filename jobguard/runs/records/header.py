@@ -13,28 +13,43 @@ HEADER = "jobguard"
 
 
 class Header(Record, frozen=True, kw_only=True):
-    """The message header `jobguard`, which names the run and the attempt that a message belongs to."""
+    """The message header `jobguard`, which names the run and the attempt that a message belongs to.
+
+    `overlap` says what to do if another run of the job is in progress: skip this run, let it wait, or allow
+    both. `own_call`, `published` and `deadline` are copied from `Open` before the message is sent. The
+    deadline is in seconds since 1970, and only a run's first message has it. `identity` is the id in the
+    namespace's `Identity`, and is empty from older code. `task_id` is the id of the run's message. Older code
+    does not set it, and drops it when it resends.
+
+    Workers count why they have sent the message again. `replaces` is the retry whose message a dying process
+    used up, and `deaths` is how many processes in a row died before they began that retry. `passed_on` counts
+    workers of another store or namespace. `handed_on` counts workers that could not claim the run, and holds
+    only for retry `handed_on_r`, because the next retry inherits the header. Older code drops `passed_on` and
+    `handed_on`.
+
+    A message that was sent `without_store`, while the store was unreachable, may never be resent by a beat.
+    With `asks`, the beat asks a worker whose lease has expired whether the body still runs. `result_key` is a
+    key in hexadecimal that encrypts the result in the run's verdict, so it is never stored.
+    """
 
     job: str
     nominal: str
     n: int
     ns: str = "default"
-    overlap: str = (
-        "skip"  # if another run of the job is in progress: skip this one, let it wait, or allow both
-    )
-    replaces: int = -1  # the retry whose message was used up by a process that died
-    deaths: int = 0  # of processes, one after the other, before they began that retry
-    own_call: bool = False  # as in Open: no beat can send this call again, so its worker does
-    identity: str = ""  # the id in the namespace's Identity; empty in messages of older code
-    passed_on: int = 0  # how many workers of another store or namespace have sent it on
-    handed_on: int = 0  # how often workers that could not claim it have sent it on; older code drops both
-    handed_on_r: int = 0  # the retry for which that counts, because the next retry inherits the header
-    published: int = 0  # as in Open, before this message was sent
-    without_store: bool = False  # sent while the store was unreachable, so perhaps no beat will send it again
-    task_id: str = ""  # of the run's message; older code does not set it, and drops it when it resends
-    deadline: float = 0.0  # as in Open, in seconds since 1970; only in the first message of a run
-    asks: bool = False  # the beat asks a worker whose lease has expired whether the body still runs
-    result_key: str = ""  # encrypts the result in the run's verdict, so it is never stored; in hexadecimal
+    overlap: str = "skip"
+    replaces: int = -1
+    deaths: int = 0
+    own_call: bool = False
+    identity: str = ""
+    passed_on: int = 0
+    handed_on: int = 0
+    handed_on_r: int = 0
+    published: int = 0
+    without_store: bool = False
+    task_id: str = ""
+    deadline: float = 0.0
+    asks: bool = False
+    result_key: str = ""
 
     @property
     def occurrence(self) -> Occurrence:

@@ -12,26 +12,32 @@ Role = Literal["viewer", "operator", "admin"]
 
 
 class Person(Record, frozen=True, kw_only=True):
-    """A person or a program that may use the web UI and the REST API, stored under people/<name>."""
+    """A person or a program that may use the web UI and the REST API, stored under people/<name>.
+
+    `digest` is the digest of the person's token. It is empty if they sign in through a proxy.
+    """
 
     name: str
     role: Role
-    digest: str = ""  # of the token; empty if the person signs in through a proxy
+    digest: str = ""
     since: datetime
     by: str = ""
 
 
 class Asked(Record, frozen=True, kw_only=True):
-    """A request that may be sent again, stored for a day under asked/<digest of its key>."""
+    """A request that may be sent again, stored for a day under asked/<digest of its key>.
 
-    request: str  # a digest of what was asked for
-    runs: list[str]  # the ids of the runs that it was about
+    `request` is a digest of what was asked for, and `runs` has the ids of the runs concerned.
+    """
+
+    request: str
+    runs: list[str]
 
 
 class Audit(Record, frozen=True, kw_only=True):
     """A change that an operator or a deploy made, with its reason, as the audit log keeps it."""
 
-    # Under audit/<time>-<nonce>, written in the same transaction as the change itself.
+    # It is stored under audit/<time>-<nonce>, in the same transaction as the change itself.
     at: datetime
     by: str
     action: str
@@ -45,7 +51,7 @@ class Audit(Record, frozen=True, kw_only=True):
 class RefusedConfig(Record, frozen=True, kw_only=True):
     """A process keeps the last good values below `prefix`, because the present ones do not fit its type."""
 
-    # Under refused-config/<lease>, for as long as the process refuses them.
+    # It is stored under refused-config/<lease>, for as long as the process refuses the values.
     prefix: str
     type: str
     why: str
@@ -60,7 +66,8 @@ class StackRequest(Record, frozen=True, kw_only=True):
     The request and its answer are attached to a short lease of the operator's, so neither stays in the store.
     """
 
-    nonce: str  # of the claim
+    # This nonce identifies the claim under which the body runs.
+    nonce: str
 
 
 class StackFrame(msgspec.Struct, frozen=True):
@@ -73,9 +80,12 @@ class StackFrame(msgspec.Struct, frozen=True):
 
 
 class StackAnswer(Record, frozen=True, kw_only=True):
-    """The answer, stored under stack-answers/<id>."""
+    """The answer to a `StackRequest`, stored under stack-answers/<id>.
 
-    frames: tuple[StackFrame, ...] = ()  # the most recent call last; none if the stack could not be read
+    `frames` has the most recent call last. It is empty if the stack could not be read.
+    """
+
+    frames: tuple[StackFrame, ...] = ()
 
 
 build_decoders(*structs_in(globals()))

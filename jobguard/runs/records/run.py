@@ -14,15 +14,18 @@ from jobguard.runs.records.encoding import Record
 from jobguard.runs.records.operator import Audit
 from jobguard.system.struct_types import build_decoders, structs_in
 
-RERUN_WAIT_MAX = timedelta(days=1)  # how long a rerun or retry, which blocks its job, may wait for a worker
-BY_HAND = ("manual", "backfill")  # the triggers of runs that an operator has started
-RETRY_ERROR_MAX = 300  # each retry stores its error
+# A rerun or a retry blocks its job, so it may wait only this long for a worker.
+RERUN_WAIT_MAX = timedelta(days=1)
+# Runs with these triggers were started by an operator.
+BY_HAND = ("manual", "backfill")
+# Each retry stores its error, so the text is cut to this length.
+RETRY_ERROR_MAX = 300
 
 
 class Retries(Struct, frozen=True, kw_only=True):
-    """A task has asked for `count` retries: for the first one `since`, and for the latest one `at`.
+    """The retries that a task has asked for: `count` in all, the first at `since`, and the latest at `at`.
 
-    `error` is the exception of the latest one. It is empty if the task gave none.
+    `error` is the exception of the latest retry. It is empty if the task gave none.
     """
 
     since: datetime
@@ -36,39 +39,61 @@ class Retries(Struct, frozen=True, kw_only=True):
 
 
 class Open(Record, frozen=True, kw_only=True):
-    """A run that has no verdict yet, stored under open/<job>/<nominal>."""
+    """A run that has no verdict yet, stored under open/<job>/<nominal>.
+
+    The run is at attempt `n`, counted from 1, and at Celery's retry `r` within that attempt. Its `trigger` is
+    schedule, catch-up, manual or backfill, and `overlap` is explained in `Header`. `cluster` is where the run
+    was planned, or where an operator restarted it. An operator's request came at `requested_at`, which may be
+    long after `nominal`. The job's next planned time is `period_s` later, or 0 if unknown.
+
+    Times: the first attempt must start by `deadline`. To slow down reruns, the beat does not publish attempt
+    `n` until `not_before`. The attempt that asked for retry `r` has set its `retry_at`. The message tells
+    workers to wait until `eta`. All messages of attempt `n` expire together, at `expires`.
+
+    Sending: `planner` is the nonce of the leading beat that publishes attempt `n`. That attempt was
+    `published` so many times, last at `published_at`, to `queue` if that is known. The count is also 0 if a
+    beat died while publishing. `send_error` says, with secrets masked, why the message could not be built or
+    sent. `task_id` is set if the project's own scheduler chose the id. With `own_call`, the task or arguments
+    differ from the plan and are only in the message, so only a worker can send it again.
+
+    History: `lost` attempts were lost so far, and up to `reruns` of them may be followed by a rerun. `killed`
+    says that jobguard killed an earlier attempt. `retries` are those of attempt `n`, and builds before 0.5.0
+    drop them. `unguarded` names workers without jobguard that may have run this attempt or retry. `waiting`
+    is set when the task has ended, but the work that it sent has not. `gave_way` says that a retry or rerun
+    has let other runs start (see `RunState.gave_way`).
+    """
 
     # `n` and `r` stay the first fields, because a claim compares only the bytes of `v`, `n` and `r`. So a
     # worker need not read the record first, and the leading beat may change other fields at the same time.
-    n: int  # the number of the attempt, from 1
-    r: int  # Celery's request.retries within this attempt
+    n: int
+    r: int
     job: str
     nominal: datetime
     task: str
-    trigger: str = "schedule"  # schedule, catch-up, manual, backfill
-    overlap: str = "skip"  # as in Header
-    reruns: int = 0  # how many lost attempts may be followed by a rerun
-    lost: int = 0  # lost attempts so far
-    deadline: datetime | None = None  # the latest start of the first attempt
-    not_before: datetime | None = None  # the leading beat publishes attempt n no earlier, to slow down reruns
-    retry_at: datetime | None = None  # when retry r is due; the attempt that asked for it has set this
-    retries: Retries | None = None  # of attempt n; builds before 0.5.0 drop it when they write the record
-    published: int = 0  # how often attempt n was published; 0 also if a beat was about to, and died
-    published_at: datetime | None = None  # the last time
-    planner: str = ""  # the nonce of the leading beat that is about to publish attempt n, or did
-    unguarded: str = ""  # workers without a guard that may have run this attempt or retry
-    own_call: bool = False  # it has another task or other arguments than planned, in its message alone
-    cluster: str = ""  # where the run was planned, or where an operator had it started again
-    eta: datetime | None = None  # the message tells workers to wait until then
-    expires: datetime | None = None  # when the first message of attempt n expires; later ones expire with it
-    task_id: str = ""  # of attempt n, if the project's own scheduler has chosen it
-    queue: str = ""  # to which its message went, if that is known
-    requested_at: datetime | None = None  # when an operator asked for it, which may be long after `nominal`
-    send_error: str = ""  # why the beat could not build or publish the message of attempt n, masked
-    waiting: "Waiting | None" = None  # its task has ended, and the work that it has sent has not
-    killed: bool = False  # as in Attempt, of any earlier attempt
-    gave_way: bool = False  # at some retry or rerun; see `RunState.gave_way`
-    period_s: int = 0  # from `nominal` to the job's next planned time; 0 if that is not known
+    trigger: str = "schedule"
+    overlap: str = "skip"
+    reruns: int = 0
+    lost: int = 0
+    deadline: datetime | None = None
+    not_before: datetime | None = None
+    retry_at: datetime | None = None
+    retries: Retries | None = None
+    published: int = 0
+    published_at: datetime | None = None
+    planner: str = ""
+    unguarded: str = ""
+    own_call: bool = False
+    cluster: str = ""
+    eta: datetime | None = None
+    expires: datetime | None = None
+    task_id: str = ""
+    queue: str = ""
+    requested_at: datetime | None = None
+    send_error: str = ""
+    waiting: "Waiting | None" = None
+    killed: bool = False
+    gave_way: bool = False
+    period_s: int = 0
 
     @property
     def occurrence(self) -> Occurrence:
@@ -105,22 +130,27 @@ class Active(Record, frozen=True, kw_only=True):
 
     The key under active/ is attached to the worker's lease, and its create_revision is the fencing token. The
     key under running/ has no lease, so it stays while the run waits for a retry or a rerun.
+
+    `nonce` identifies the delivery, `worker` is Celery's node name, and `child` is the pool process's name
+    under children/<lease>/. The message's `arguments` are masked and cut, and are None in a retry and from
+    older code. Workers before 0.5.0 do not report the task's `time_limit_s`.
     """
 
     n: int
     r: int
     host: str
     pid: int
-    nonce: str  # of this delivery
+    nonce: str
     since: datetime
-    worker: str = ""  # Celery's node name
-    child: str = ""  # the pool process, as its key under children/<lease>/ names it
+    worker: str = ""
+    child: str = ""
     task_id: str = ""
-    arguments: str | None = None  # of the message, masked and cut; None in a retry, and from older code
-    # The body may outlive its lease, at most until its worker has been silent for so long.
+    arguments: str | None = None
+    # The body may outlive its lease, but only until its worker has been silent for this many seconds.
     spared_s: float = 0.0
-    time_limit_s: float | None = None  # how long its task may take; workers before 0.5.0 do not say
-    # Without the app's limit, or 0. It is None for a command, and from workers before 0.6.0.
+    time_limit_s: float | None = None
+    # The task's own limit ignores the app's, and is 0 if there is none. Commands and workers before 0.6.0
+    # store None.
     own_time_limit_s: float | None = None
 
     @property
@@ -133,44 +163,61 @@ class Active(Record, frozen=True, kw_only=True):
 
 
 class Outcome(StrEnum):
-    """How an attempt ended, if its task had not finished by then."""
+    """How an attempt ended, if its task had not finished by then.
 
-    LOST = "lost"  # its process died, or its lease expired; the leading beat decides what follows
-    RETRY = "retry"  # the task asked for a retry; this is no loss, and no verdict either
-    RELEASED = "released"  # an operator took the run from its worker
-    HANDED_OVER = "handed over"  # at a checkpoint, because its worker was shutting down; this is no loss
-    RETURNED = "returned"  # and the run waits for its subtasks
-    REPLACED = "replaced"  # by a workflow, for which the run waits
+    An attempt is LOST if its process died or its lease expired, and the leading beat then decides what
+    follows. It is RELEASED if an operator took the run from its worker. It is HANDED_OVER if it stopped at a
+    checkpoint because its worker was shutting down. Neither that nor a RETRY is a loss or a verdict. After
+    RETURNED the run waits for its subtasks, and after REPLACED for the workflow that replaced its task.
+    """
+
+    LOST = "lost"
+    RETRY = "retry"
+    RELEASED = "released"
+    HANDED_OVER = "handed over"
+    RETURNED = "returned"
+    REPLACED = "replaced"
 
 
 class Attempt(Active, frozen=True, kw_only=True):
     """One attempt or retry of a run, stored under attempts/<job>/<nominal>/<n>.<r>.
 
     The key has no lease. So it proves that a worker has claimed the attempt, even if that worker is gone.
+
+    `outcome` is an `Outcome`. It is empty while the attempt runs, and if the run's verdict says how it ended.
+    `killed` says that jobguard killed the task, which so could not free its own locks. `traceback` belongs to
+    the error that failed the run. With the setting `record_output`, `returned` has the body's result, masked
+    and cut, or `log` has its last log lines if it did not succeed.
     """
 
-    outcome: str = ""  # an Outcome; empty while it runs, and if the run's verdict says how it ended
+    outcome: str = ""
     ended: datetime | None = None
     error: str = ""
-    killed: bool = False  # by jobguard, so the task could not free its own locks
-    traceback: str = ""  # of the error by which the run has failed
-    returned: str | None = None  # the body's result, masked and cut, with the setting `record_output`
-    log: str | None = None  # its last log lines instead, if it did not succeed
+    killed: bool = False
+    traceback: str = ""
+    returned: str | None = None
+    log: str | None = None
 
     def as_active(self) -> Active:
         return Active(**{name: getattr(self, name) for name in Active.__struct_fields__})
 
 
 class Checkpoint(Record, frozen=True, kw_only=True):
-    """How far a run has come, stored under checkpoints/<job>/<nominal>."""
+    """How far a run has come, stored under checkpoints/<job>/<nominal>.
 
-    value: str  # JSON
-    at: datetime  # when `value` or `done` last changed
+    `value` is JSON, and `at` is when `value` or `done` last changed. The run is `resumable` if its body has
+    read `last_checkpoint`, so that another attempt would continue here. `lost` is how many attempts had been
+    lost when `value` last changed. `opened` is the revision at which the run was opened, from which its
+    arguments can be found.
+    """
+
+    value: str
+    at: datetime
     done: int | None = None
     total: int | None = None
-    resumable: bool = False  # the body has read `last_checkpoint`, so another attempt would continue here
-    lost: int = 0  # how many attempts of the run had been lost when `value` last changed
-    opened: int = 0  # the revision at which the run was opened, which says what its arguments were
+    resumable: bool = False
+    lost: int = 0
+    opened: int = 0
 
 
 class Unanswered(Record, frozen=True, kw_only=True):
@@ -189,14 +236,22 @@ class Verdict(StrEnum):
 
     RAN = "ran"
     FAILED = "failed"
-    SKIPPED = "skipped"  # another run of the job was in progress, or the job was paused
-    MISSED = "missed"  # no beat led when it was due, and catch_up did not include it; or it is from a backup
-    LATE = "late"  # no worker started it before its latest start
-    EXPIRED = "expired"  # its message expired, or was revoked, before a worker started it
-    LOST = "lost"  # an attempt was lost, and on_lost allows no further rerun; see the head of recovery.py
-    RELEASED = "released"  # an operator took it from its worker
-    UNCLAIMED = "unclaimed"  # it was published, but a worker without a guard may have run it
-    UNRECORDED = "unrecorded"  # the body finished, but its claim was gone by then
+    # Another run of the job was in progress, or the job was paused.
+    SKIPPED = "skipped"
+    # No beat led when the run was due, and `catch_up` did not include it. Or the run is from a backup.
+    MISSED = "missed"
+    # No worker started the run before its deadline.
+    LATE = "late"
+    # The run's message expired, or was revoked, before a worker started it.
+    EXPIRED = "expired"
+    # An attempt was lost, and `on_lost` allows no further rerun. recovery.py lists how attempts get lost.
+    LOST = "lost"
+    # An operator took the run from its worker.
+    RELEASED = "released"
+    # The run was published, and a worker without jobguard may have run it.
+    UNCLAIMED = "unclaimed"
+    # The body finished, but its claim was gone by then.
+    UNRECORDED = "unrecorded"
 
 
 FINE = frozenset((Verdict.RAN, Verdict.SKIPPED, Verdict.RELEASED))
@@ -210,40 +265,65 @@ BROADCAST = "it is a broadcast"
 
 
 class Ground(StrEnum):
-    """Why a run has got its verdict, where the verdict alone does not say enough. The values are stored."""
+    """Why a run has got its verdict, where the verdict alone does not say enough. The values are stored.
 
-    OTHER = "other"  # the detail of a lost attempt is its error, without the process
-    BROADCAST = "broadcast"  # unclaimed, because it went to all workers
-    NO_WORKER = "no-worker"  # late, because no worker started it
-    NOT_PUBLISHED = "not-published"  # late, because no beat could send it; the detail is the error
-    NO_BEAT = "no-beat"  # missed, because no beat led
-    RESTORED = "restored"  # missed, because the store was restored; it may have run
-    EXIT_CODE = "exit-code"  # failed, because a command did not exit with 0
-    SUBTASKS = "subtasks"  # failed or lost by the subtasks that it waited for; the detail has their counts
-    PAUSED = "paused"  # skipped, because the job was paused
-    HELD = "held"  # skipped, because a deploy held all jobs, and the run was not caught up
-    NOT_WANTED = "not-wanted"  # skipped, because the task's option `once` was met already
-    IN_THE_WAY = "in-the-way"  # skipped for another run of its job; the detail says what that one was doing
-    LOCKED = "locked"  # skipped, because a library such as celery-singleton sent no message
-    OPERATOR = "operator"  # released; the detail says by whom, and why
+    A late run had NO_WORKER to start it, or was NOT_PUBLISHED, with the send error as its detail. A missed
+    run had NO_BEAT that led, or may have run before the store was RESTORED. An unclaimed run may be a
+    BROADCAST to all workers. A run can fail by a command's EXIT_CODE, and can fail or be lost by the SUBTASKS
+    that it waited for, whose counts are the detail. If an OPERATOR released the run, the detail says who and
+    why. With OTHER, the detail of a lost attempt is its error, without the process.
+
+    A run is skipped if its job was PAUSED, or if a deploy HELD all jobs and the run was not caught up. It is
+    NOT_WANTED if the task's option `once` was met already, and LOCKED if a library such as celery-singleton
+    sent no message. If another run was IN_THE_WAY, the detail says what that run was doing.
+    """
+
+    OTHER = "other"
+    BROADCAST = "broadcast"
+    NO_WORKER = "no-worker"
+    NOT_PUBLISHED = "not-published"
+    NO_BEAT = "no-beat"
+    RESTORED = "restored"
+    EXIT_CODE = "exit-code"
+    SUBTASKS = "subtasks"
+    PAUSED = "paused"
+    HELD = "held"
+    NOT_WANTED = "not-wanted"
+    IN_THE_WAY = "in-the-way"
+    LOCKED = "locked"
+    OPERATOR = "operator"
 
 
 _GROUNDS = {each.value: each for each in Ground}
 
 
 class Done(Record, frozen=True, kw_only=True):
-    """A run that has ended, with its verdict, stored under done/<job>/<nominal>."""
+    """A run that has ended, with its verdict, stored under done/<job>/<nominal>.
+
+    `nonce` identifies the process that wrote the record. `reason` is only for people. Code gets `ground` and
+    `detail` through `read_reason`, and they are plain text so that a later build can add a `Ground`.
+    `trigger` is copied from `Open`, or is "host" if the hosts start the job themselves. `killed` is copied
+    from there, too. `retried_s` is the time from the run's first retry to its last.
+
+    `result` is the return value as JSON, kept if another delivery may have to pass it on. If the message has
+    a `result_key`, `encrypted_result` is stored instead. A command leaves its last lines in `output`. A run
+    that failed on a host is `retryable` if a later start may use a remaining try. For `work`, see `OnceRun`.
+
+    One record may stand for `count` missed runs, up to `until`. If the run was skipped for another run of its
+    job, `blocked_by` is that run's planned time. A late run keeps its `queue` and `deadline`, and `workers`
+    tells people what the workers were doing when the beat dropped it.
+    """
 
     job: str
     nominal: datetime
     verdict: Verdict
-    nonce: str  # of the process that wrote it
+    nonce: str
     finished: datetime
-    reason: str = ""  # only for people
-    ground: str = ""  # see `read_reason`; plain text, so that a later build can add a Ground
-    detail: str | None = None  # likewise
+    reason: str = ""
+    ground: str = ""
+    detail: str | None = None
     task: str = ""
-    trigger: str = "schedule"  # as in Open; or host, if the hosts start the job themselves
+    trigger: str = "schedule"
     n: int = 0
     r: int = 0
     lost: int = 0
@@ -253,23 +333,25 @@ class Done(Record, frozen=True, kw_only=True):
     worker: str = ""
     started: datetime | None = None
     error: str = ""
-    result: str | None = None  # the return value as JSON, if another delivery may have to pass it on
-    encrypted_result: bytes | None = None  # instead, if its message has a `result_key`
-    output: str = ""  # the last lines that a command has printed
-    count: int = 1  # one record may stand for many missed runs, up to `until`
+    result: str | None = None
+    encrypted_result: bytes | None = None
+    output: str = ""
+    count: int = 1
     until: datetime | None = None
-    blocked_by: datetime | None = None  # if it was skipped for another run of its job: when that one was due
-    retryable: bool = False  # it failed on a host, and a later start may use a try that is left
-    work: str = ""  # as in OnceRun
-    queue: str = ""  # as in Open, if it was late
-    deadline: datetime | None = None  # likewise
-    workers: str = ""  # what they were doing when a beat dropped it as late; only for people
-    killed: bool = False  # as in Open
-    retried_s: float = 0.0  # from its first retry to its last one
+    blocked_by: datetime | None = None
+    retryable: bool = False
+    work: str = ""
+    queue: str = ""
+    deadline: datetime | None = None
+    workers: str = ""
+    killed: bool = False
+    retried_s: float = 0.0
 
     @classmethod
     def new(cls, *, verdict: Verdict, ground: str = "", **fields: Any) -> "Done":
-        """Return a verdict to be stored. Only a success has no ground, because most records are successes."""
+        """Return a verdict to be stored. Every verdict but a success gets a ground, so most records stay
+        small.
+        """
         return cls(verdict=verdict, ground="" if verdict is Verdict.RAN else ground or Ground.OTHER, **fields)
 
     @property
@@ -277,9 +359,9 @@ class Done(Record, frozen=True, kw_only=True):
         return Occurrence(self.job, self.nominal)
 
     def read_reason(self) -> tuple[Ground, str]:
-        """Return why the run has got its verdict, and a detail, which by default is the error or the reason.
+        """Return the ground of the verdict, and a detail, which by default is the error or the reason.
 
-        Decisions use this, and never look into `reason`. A ground that a later build has added is OTHER.
+        Decisions use this method, and never parse `reason`. A ground that this build does not know is OTHER.
         """
         if not self.ground:
             return _read_old_reason(self)
@@ -352,13 +434,18 @@ class Waiting(Record, frozen=True, kw_only=True):
     """Marks an open run whose task has ended, but whose subtasks or workflow have not.
 
     The leading beat writes the run's verdict when they have ended, too.
+
+    `done` is the verdict that the run would have got without waiting. The run waits for the `workflow` that
+    replaced its task, or for all its `subtasks`. Only in the second case does `overlap` count it as running.
+    `sent` counts the task's subtasks by sender, in case its worker dies before it reports them. The run is
+    lost if no subtask reports for `timeout_s`.
     """
 
-    done: Done  # the verdict that the run would have got without waiting
-    workflow: bool = False  # the task has replaced itself with a workflow, and the run waits for that
-    subtasks: bool = False  # the run waits for all subtasks; only then does `overlap` count it as running
-    sent: dict[str, int] = {}  # the task's subtasks by sender, in case its worker dies before it reports them
-    timeout_s: float  # the run is lost if no subtask reports for this long
+    done: Done
+    workflow: bool = False
+    subtasks: bool = False
+    sent: dict[str, int] = {}
+    timeout_s: float
 
 
 build_decoders(*structs_in(globals()))

@@ -15,9 +15,9 @@ from jobguard.runs.records.encoding import Record
 from jobguard.system.struct_types import build_decoders, structs_in
 
 CODE, RUN_TIME, HOSTS = "code", "run time", "hosts"
-"""Where a schedule comes from. No deploy changes or removes one that was made at run time.
+"""These say where a schedule comes from. No deploy changes or removes a schedule made at run time.
 
-Hosts have their own, such as lines in their crontabs, and start the job themselves. Any other source is the
+HOSTS means that the hosts start the job themselves, for example from their crontabs. Any other source is the
 name of a project's own scheduler, which `jobguard_enabled` has kept.
 """
 DJANGO_CELERY_BEAT = "django-celery-beat"
@@ -33,9 +33,10 @@ TOO_MANY_JOBS = (
 SPLIT_THE_JOBS = "split the jobs over several namespaces (docs/performance.md shows how)"
 
 NAME_BYTES_MAX = 1000
-"""A name is a part of addresses, where a byte may take three. gunicorn reads addresses of up to 4094.
+"""A job's name is part of URLs, where one byte may take three, and gunicorn reads URLs of up to 4094 bytes.
 
-A longer name is refused in a run-time schedule. Elsewhere it may work, so it is only reported."""
+A run-time schedule with a longer name is refused. Elsewhere the name may work, so it is only reported.
+"""
 
 GONE_FOR = timedelta(days=1)
 """For how long a job that has left the schedule is mentioned."""
@@ -56,7 +57,8 @@ def digest_of(args: Any, kwargs: Any) -> str:
 
     It is too short to give a secret away. An object that JSON cannot spell counts only by its class.
     """
-    for order in ("deterministic", None):  # only keys that are strings can be sorted
+    # Sorting fails unless all keys are strings, so the second try does not sort.
+    for order in ("deterministic", None):
         with suppress(TypeError, ValueError, RecursionError, msgspec.MsgspecError):
             call = [list(args or ()), dict(kwargs or {})]
             spelled = msgspec.json.encode(call, enc_hook=lambda each: type(each).__name__, order=order)
@@ -65,28 +67,44 @@ def digest_of(args: Any, kwargs: Any) -> str:
 
 
 class StoredSchedule(Record, frozen=True, kw_only=True):
-    """The active schedule of a job, stored under schedules/<job>."""
+    """The active schedule of a job, stored under schedules/<job>.
+
+    `text` describes the times for people, as in "every 5 s". Schedules with equal `fingerprint` have equal
+    planned times. No run is owed for the time before `since`. `version` is the version of the code that
+    installed the schedule. `by` is the operator, or the beat's host, that changed it last.
+
+    `policy` comes from `Policy.stored`. Two more policies have their own fields: `spread`, because released
+    builds would refuse it in `policy`, and `fail_chosen`, because an explicit `on_lost="fail"` looks like the
+    default there.
+
+    A schedule is `portable` if `args`, `kwargs` and `options` are the whole message, so that any beat can
+    send it. Otherwise `digest` is a checksum of the arguments, which is empty before 0.3.0.
+
+    `row` is the `id` of its `jobs.rows.Row`. A `finished` schedule stays for a while after its scheduler has
+    dropped it following its last run. If it is `disabled` in its scheduler, its times have an end, so that
+    older builds expect no run either.
+    """
 
     job: str
     task: str
-    text: str  # for people: "30 2 * * * Europe/Berlin", "every 5 s"
-    fingerprint: str  # equal fingerprints give equal nominal times
-    version: int = 0  # of the code that installed it
+    text: str
+    fingerprint: str
+    version: int = 0
     zone: str = "UTC"
-    since: datetime  # no run is owed for the time before
-    policy: dict[str, Any] = {}  # see Policy.stored
-    fail_chosen: bool = False  # the user has set `on_lost` to "fail"; in `policy` the default looks the same
-    spread: float = 0.0  # that policy; released builds would refuse it in `policy`
+    since: datetime
+    policy: dict[str, Any] = {}
+    fail_chosen: bool = False
+    spread: float = 0.0
     source: str = CODE
-    by: str = ""  # who made or changed it last: an operator, or the host of the beat that installed it
+    by: str = ""
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
     options: dict[str, Any] = {}
-    portable: bool = False  # whether any beat can send its message, as these three fields are all of it
-    digest: str = ""  # of its arguments, if it is not portable; empty before 0.3.0
-    row: str = ""  # as `id` in jobs.rows.Row
-    finished: bool = False  # its scheduler has dropped it after its last run, and it stays for a while
-    disabled: bool = False  # in its scheduler; its times have an end, so older builds expect no run either
+    portable: bool = False
+    digest: str = ""
+    row: str = ""
+    finished: bool = False
+    disabled: bool = False
     about: About = NOTHING
 
     @property
@@ -174,10 +192,12 @@ class Gone(Record, frozen=True, kw_only=True):
 
     It means nothing while a job of that name is planned again. If it `was_row` in a table, the
     application's own code may have removed it.
+
+    `by` is the host of the beat that removed the job.
     """
 
     at: datetime
-    by: str  # the host of the beat
+    by: str
     recurring: bool = True
     was_row: bool = False
 
@@ -199,16 +219,22 @@ class Imported(Record, frozen=True, kw_only=True):
 
 
 class Unsent(Record, frozen=True, kw_only=True):
-    """The entries that the leading beat does not send as they are written, stored under the key unsent."""
+    """The entries that the leading beat does not send as they are written, stored under the key unsent.
 
-    leader: int = 0  # the fencing token of the beat that wrote it; under another leader it means nothing
+    `leader` is the fencing token of the beat that wrote the record, which means nothing under another leader.
+    `reasons` explains the first few of the `count` entries, by name. `stale_policies` has the first few names
+    in `jobguard_jobs` that match no entry. `unreadable` says why the entries cannot be read at present, which
+    since 0.4.0 is in `Unfit` instead.
+    """
+
+    leader: int = 0
     count: int = 0
-    reasons: dict[str, str] = {}  # for the first few, by name
-    stale_policies: list[str] = []  # the first few names in jobguard_jobs that no entry has
-    unreadable: str = ""  # why the entries cannot be read at present; since 0.4.0, `Unfit` says that
-    # The scheduler's rows that have been disabled ever since a beat first read them. They get no stored
-    # definition, so every release plans such a row as a new one when it is enabled.
-    disabled: list[str] = []  # the first ones by name
+    reasons: dict[str, str] = {}
+    stale_policies: list[str] = []
+    unreadable: str = ""
+    # These are the first few of the scheduler's rows that have been disabled ever since a beat first read
+    # them. They get no stored definition, so every release plans such a row as a new one when it is enabled.
+    disabled: list[str] = []
     disabled_count: int = 0
 
     @classmethod
@@ -236,22 +262,30 @@ class Obstacle(StrEnum):
 
 
 class Unfit(Record, frozen=True, kw_only=True):
-    """Why a beat cannot do its work: under the key no-broker for the leader, else under unfit-standbys/."""
+    """Why a beat cannot do its work: under the key no-broker for the leader, else under unfit-standbys/.
 
-    leader: int  # as in `Unsent`; 0 for a standby
+    `leader` is the leading beat's fencing token, or 0 for a standby. Builds before 0.4.0 know no `obstacle`
+    but the broker. `reached_by` names a standby that offers to take over.
+    """
+
+    leader: int
     error: str
-    obstacle: Obstacle = Obstacle.BROKER  # builds before 0.4.0 know no other
-    reached_by: str = ""  # a standby that offers to take over
+    obstacle: Obstacle = Obstacle.BROKER
+    reached_by: str = ""
 
 
 class Outage(msgspec.Struct, frozen=True, kw_only=True):
-    """A time in which a beat could not use the store, and the jobs that were held up by that."""
+    """A time in which a beat could not use the store, and the jobs that were held up by that.
+
+    `delays` has the longest few delays in seconds, by job. `dropped` has the first few jobs with a run that
+    never started.
+    """
 
     since: datetime
     until: datetime
-    delays: dict[str, float]  # in seconds, by job; only the longest few
+    delays: dict[str, float]
     delayed_count: int
-    dropped: list[str]  # the first few jobs of which a run never started
+    dropped: list[str]
     dropped_count: int
 
     @classmethod
@@ -280,12 +314,16 @@ class Outages(Record, frozen=True, kw_only=True):
 
 
 class Deploy(Record, frozen=True, kw_only=True):
-    """The version of the project's code whose schedule is active, stored under the key deploy."""
+    """The version of the project's code whose schedule is active, stored under the key deploy.
+
+    `registered` is when the deploy's beat started, by the store's clock. It decides between deploys of the
+    same version. After an operator's roll-back, versions up to `over` cannot become active.
+    """
 
     version: int = 0
-    registered: datetime  # when its beat started, by the store's clock; decides if there are no versions
+    registered: datetime
     by: str = ""
-    over: int = 0  # versions up to this one stay out, because an operator rolled back from it
+    over: int = 0
 
     def is_of(self, version: int, registered: datetime) -> bool:
         """Whether a beat runs this deploy's code. Without a version, the beat's start time decides."""
@@ -299,31 +337,44 @@ class Deploy(Record, frozen=True, kw_only=True):
 
 
 class Identity(Record, frozen=True, kw_only=True):
-    """The id of a namespace, and the app whose schedule is active there, stored under the key identity."""
+    """The id of a namespace, and the app whose schedule is active there, stored under the key identity.
 
-    # Stays the first field, because a claim compares only the first bytes of this record.
-    id: str  # drawn once; it tells apart two stores that both have a namespace "default"
+    `id` is random and never changes, so it tells apart two stores that both have a namespace "default". `app`
+    is the Celery app's name, if it has one. `broker` is this app's address for its broker, which other apps
+    may reach under another address. If an operator has `handed_over` the namespace, the app's schedule
+    becomes active whatever its version.
+
+    `cluster` is where a beat led last, so in any other cluster this record comes from a backup. `former` is
+    the cluster that the store's backup came from, which was in use until `since`.
+    """
+
+    # `id` must stay the first field, because a claim compares only the first bytes of this record.
+    id: str
     since: datetime
-    app: str = ""  # the name of the Celery app, if it has one
-    broker: str = ""  # this app's address for its broker; other apps may have another for the same one
-    cluster: str = ""  # where a beat led last; in another cluster this record comes from a backup
-    handed_over: bool = False  # by an operator: the app's schedule becomes active whatever its version
-    former: str = ""  # the cluster that the store's backup came from, which was in use until `since`
+    app: str = ""
+    broker: str = ""
+    cluster: str = ""
+    handed_over: bool = False
+    former: str = ""
 
 
 class Control(Record, frozen=True, kw_only=True):
-    """An operator's pause of a job, stored under controls/<job>. No deploy changes it."""
+    """An operator's pause of a job, stored under controls/<job>. No deploy changes it.
+
+    `until` is when the pause ends, or when it ended if the job was resumed. Builds before 0.5.0 do not store
+    `since`.
+    """
 
     paused: bool = False
     by: str = ""
     why: str = ""
-    until: datetime | None = None  # when the pause ends; once the job is resumed, when it ended
-    since: datetime | None = None  # builds before 0.5.0 do not store it
+    until: datetime | None = None
+    since: datetime | None = None
 
     @property
     def skip_reason(self) -> str:
         """The reason in the verdict of a run that this pause skips."""
-        # Builds before 0.5.0 look for its first words.
+        # Builds before 0.5.0 recognise a pause by the first words of this text, so do not change them.
         return f"the job was paused by {self.by}: {self.why}"
 
     def pauses(self, now: datetime) -> bool:
@@ -338,13 +389,17 @@ class Cursor(Record, frozen=True, kw_only=True):
     """The time up to which all runs of a job are planned, stored under cursors/<job>.
 
     It is never deleted, so that no run is planned again after its own records were deleted.
+
+    By the `nonce`, a beat recognises its own write after a lost answer. `cluster` is where the cursor was
+    written, so in any other cluster it comes from a backup. For a polled schedule, `not_due_at` says that no
+    run was due between `nominal` and that time.
     """
 
     nominal: datetime
-    nonce: str  # of the transaction that wrote it, so that its sender recognises it after a lost answer
-    cluster: str = ""  # where it was written; in another cluster it comes from a backup
-    not_due_at: datetime | None = None  # a polled schedule was not due from `nominal` until then
-    # A beat without jobguard has sent the runs up to then, so they have no verdicts. Older builds drop this.
+    nonce: str
+    cluster: str = ""
+    not_due_at: datetime | None = None
+    # A beat without jobguard sent the runs up to this time, so they have no verdicts. Older builds drop it.
     sent_by_other: datetime | None = None
 
 

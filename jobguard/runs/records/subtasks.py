@@ -20,8 +20,10 @@ from jobguard.system.struct_types import build_decoders, structs_in
 SUBTASK = "jobguard_subtask"
 """The message header of a subtask: a `Subtask` as JSON text."""
 
-NUMBERS_MAX = 1_000_000  # of one series
-STEPS_MAX = 20  # each number of later steps needs a series of its own
+# One series has at most this many subtasks.
+NUMBERS_MAX = 1_000_000
+# Subtasks with different `steps_after` need different series, so that count is capped.
+STEPS_MAX = 20
 ERROR_TEXT_MAX = 300
 _Timeout = Annotated[float, msgspec.Meta(gt=0, le=1e10)]
 
@@ -34,14 +36,18 @@ class _Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Origin(Record, frozen=True, kw_only=True):
-    """The run that a subtask belongs to, and that run's policies for subtasks."""
+    """The run that a subtask belongs to, and that run's policies for subtasks.
+
+    `tolerated` is how many subtasks may fail, such as "3" or "0.5%". `timeout_s` is the policy
+    `subtasks_timeout`. If the run `waits`, it stays open until its subtasks have ended, and fails if they do.
+    """
 
     ns: str
     job: str
     nominal: str
-    tolerated: Annotated[str, msgspec.Meta(pattern=r"^\d+(\.\d+)?%?$")] = "0"  # failures: "3" or "0.5%"
-    timeout_s: _Timeout = 3600.0  # the policy `subtasks_timeout`
-    waits: bool = False  # the run stays open until its subtasks have ended, and fails if they do
+    tolerated: Annotated[str, msgspec.Meta(pattern=r"^\d+(\.\d+)?%?$")] = "0"
+    timeout_s: _Timeout = 3600.0
+    waits: bool = False
 
     @property
     def occurrence(self) -> Occurrence:
@@ -49,16 +55,22 @@ class Origin(Record, frozen=True, kw_only=True):
 
 
 class Subtask(Record, frozen=True, kw_only=True):
-    """The header of a subtask's message. `sender` and `number` identify the subtask, also in its retries."""
+    """The header of a subtask's message. `sender` and `number` identify the subtask, also in its retries.
+
+    `sender` is the name of the subtask's series, and is empty if the subtask could not be numbered. Attempt
+    `n` of the run sent it, directly at `depth` 1, or through other subtasks. A message with another id than
+    `task_id` has only copied this header, and is no subtask. `workflow` is the run's task id if its task has
+    replaced itself with a workflow. For `behind_once`, see `Series`.
+    """
 
     origin: Origin
-    n: int  # the attempt of the run that has sent it, directly or through other subtasks
-    task_id: str  # a message with another id has only copied this header, and is no subtask
-    sender: str  # the name of its series; empty if it could not be numbered
+    n: int
+    task_id: str
+    sender: str
     number: Annotated[int, msgspec.Meta(ge=0, lt=NUMBERS_MAX)]
-    depth: int = 1  # 1 if the run's body has sent it
-    workflow: str = ""  # the run's task id, if its task has replaced itself with a workflow
-    behind_once: bool = False  # as in Series
+    depth: int = 1
+    workflow: str = ""
+    behind_once: bool = False
 
 
 def read_subtask(header: object, task_id: str) -> Subtask | None:
@@ -74,57 +86,78 @@ def read_subtask(header: object, task_id: str) -> Subtask | None:
 
 
 class Cause(StrEnum):
-    """Why a subtask was not done, where decisions depend on that. Later releases may add causes."""
+    """Why a subtask was not done, where decisions depend on that. Later releases may add causes.
+
+    NO_CALLBACK means that Celery has not sent a chord's callback. With NO_WORKER, the subtask waits in a
+    queue that no worker consumes. A VANISHED subtask was lost with its worker, or in the broker.
+    """
 
     EXPIRED = "expired"
-    NO_CALLBACK = "no callback"  # Celery has not sent a chord's callback
-    NO_WORKER = "no worker"  # it waits in a queue that no worker consumes
+    NO_CALLBACK = "no callback"
+    NO_WORKER = "no worker"
     STILL_RUNNING = "still running"
-    VANISHED = "vanished"  # with its worker, or in the broker
+    VANISHED = "vanished"
 
 
 class Series(_Part, frozen=True, kw_only=True):
     """Subtasks that one worker has sent for a run, with the same task and queue, and a similar delay.
 
     The bytes are bitmaps, compressed with zlib. Subtask i has bit i % 8 of byte i // 8.
+
+    A bit in `ended` overrides the same bit in `lost` and `unreported`. `why` says why the first subtasks were
+    given up, and `cause` says it as a `Cause`. `task_ids` names the first lost subtasks that a worker was
+    running. `doubt` says why a worker that does report may have finished some subtasks unseen.
+
+    `queue` is empty if only the broker knows it. `began` is the time of the first send, and is None until the
+    sending worker reports it. `due` is the latest ETA, including retries. `expires` is the latest expiry, if
+    all the subtasks have one. Each subtask is followed by `steps_after` steps of its chain, counted up to
+    STEPS_MAX. With `behind_once`, a repeat of the run skips the task that sent them, or an earlier one.
     """
 
     sent: int = 0
     ended: bytes = b""
     failed: bytes = b""
-    lost: bytes = b""  # `ended` outranks this and the next one
+    lost: bytes = b""
     unreported: bytes = b""
-    why: str = ""  # the first of them were given up
-    cause: str = ""  # of that, as a Cause
-    task_ids: tuple[str, ...] = ()  # of the first lost ones that a worker was running
+    why: str = ""
+    cause: str = ""
+    task_ids: tuple[str, ...] = ()
     task: str = ""
-    queue: str = ""  # empty if only the broker knows
-    began: datetime | None = None  # the first send; None if the sending worker has not reported it
-    due: datetime | None = None  # the latest ETA, also of a retry
-    expires: datetime | None = None  # the latest, if all of them expire
-    steps_after: int = 0  # how many steps of its chain follow each of them, up to STEPS_MAX
-    behind_once: bool = False  # a repeat of the run skips the task that has sent them, or one before it
-    doubt: str = ""  # why a worker that reports other subtasks may have finished some of these unseen
+    queue: str = ""
+    began: datetime | None = None
+    due: datetime | None = None
+    expires: datetime | None = None
+    steps_after: int = 0
+    behind_once: bool = False
+    doubt: str = ""
 
 
 class Holding(_Part, frozen=True, kw_only=True):
-    """A worker has received subtasks of a run, and has not finished them."""
+    """A worker has received subtasks of a run, and has not finished them.
 
-    worker: str  # Celery's node name
-    running: tuple[tuple[str, int], ...] = ()  # series and number
-    task_ids: tuple[str, ...] = ()  # of the running ones
-    acks_late: tuple[str, ...] = ()  # the tasks that the broker delivers again even if they have started
-    redelivery_s: float = 0.0  # how long the broker may take for that after the worker has died
+    `worker` is Celery's node name. `running` has the series and number of each running subtask, and
+    `task_ids` has their ids. The broker delivers the tasks in `acks_late` again even if they have started, at
+    most `redelivery_s` after the worker has died.
+    """
+
+    worker: str
+    running: tuple[tuple[str, int], ...] = ()
+    task_ids: tuple[str, ...] = ()
+    acks_late: tuple[str, ...] = ()
+    redelivery_s: float = 0.0
 
 
 class SubtaskError(msgspec.Struct, frozen=True, kw_only=True):
-    """Subtasks of one task that failed or were lost for the same reason, with their first task ids."""
+    """Subtasks of one task that failed or were lost for the same reason, with their first task ids.
+
+    `cause` is a `Cause`, or is empty if the task itself raised the error.
+    """
 
     task: str
     error: str
     count: int
     task_ids: list[str]
-    cause: str = ""  # a Cause; empty for an error of the task
+    cause: str = ""
     is_lost: bool = False
 
 
@@ -146,36 +179,56 @@ class RetryingSubtask(_Part, frozen=True, kw_only=True):
 
 
 class Tally(Record, frozen=True, kw_only=True):
-    """The account of one run's subtasks, stored under subtasks/<job>/<nominal>."""
+    """The account of one run's subtasks, stored under subtasks/<job>/<nominal>.
+
+    `sent` and `lost` include the `lost_steps`, which were never sent because they follow a lost step of a
+    chain. `cancelled` counts, by task, the steps after a failed step, which count as failed. If the tally is
+    `cut`, its counts are incomplete because some subtasks have no number. `unnumbered` counts their failures
+    by task.
+
+    `tolerated` and `timeout_s` are copied from `Origin`. While the run is still `sending`, a percentage of
+    failures is not judged. `is_problem` says that the run is in the job's `Failing` record, and `failed_on`
+    is the day under which it counts in `FailedDays`.
+
+    `reported_at` is the time of the last send, start, retry or end. A dead worker's messages are back in
+    their queues at `redelivered_by`. These two times and `last_sent` are by the store's clock.
+
+    The keys of `holders` are `Worker.incarnation`. `once` lists the tasks with the option `"window": "run"`.
+    `chords` maps a digest of each callback to its task, or to "" once it was sent. `unsent` lists the tasks
+    of callbacks that can no longer be sent.
+
+    `retrying` follows only a few subtasks (see subtasks/retries.py). `retried_s` is the longest that one of
+    them retried before it succeeded, and `retried_until` is the time of the latest such success.
+    """
 
     sent: int = 0
     succeeded: int = 0
     failed: int = 0
     lost: int = 0
-    lost_steps: int = 0  # those of `sent` and `lost` that were never sent, because they follow a lost step
+    lost_steps: int = 0
     unreported: int = 0
-    tolerated: str = "0"  # as in Origin
-    timeout_s: _Timeout = 3600.0  # as in Origin
-    cut: bool = False  # the counts are incomplete, because some subtasks have no number
-    sending: bool = False  # more subtasks may be sent, so a share of failures is not judged yet
-    is_problem: bool = False  # it was entered in the job's `Failing` record
+    tolerated: str = "0"
+    timeout_s: _Timeout = 3600.0
+    cut: bool = False
+    sending: bool = False
+    is_problem: bool = False
     last_ended: datetime | None = None
-    last_sent: datetime | None = None  # this and the next times are by the store's clock
-    reported_at: datetime | None = None  # the last send, start, retry or end
-    redelivered_by: datetime | None = None  # the messages of a worker that has died are back by then
-    failed_on: date | None = None  # the day under which the run counts in `FailedDays`
+    last_sent: datetime | None = None
+    reported_at: datetime | None = None
+    redelivered_by: datetime | None = None
+    failed_on: date | None = None
     workflow: WorkflowEnd | None = None
     errors: list[SubtaskError] = []
     senders: dict[str, Series] = {}
-    holders: dict[str, Holding] = {}  # by `Worker.incarnation`
-    once: list[str] = []  # the tasks that have the option `"window": "run"`
-    cancelled: dict[str, int] = {}  # by task: the steps of chains after a failed step; they count as failed
-    unnumbered: dict[str, int] = {}  # by task: the failures of subtasks that have no number
-    chords: dict[str, str] = {}  # by a digest of each callback: its task, or "" once it was sent
-    unsent: list[str] = []  # the tasks of the callbacks that can no longer be sent
-    retrying: tuple[RetryingSubtask, ...] = ()  # only some of them; see subtasks/retries.py
-    retried_s: float = 0.0  # the longest that one of those has retried before it succeeded
-    retried_until: datetime | None = None  # the latest such success
+    holders: dict[str, Holding] = {}
+    once: list[str] = []
+    cancelled: dict[str, int] = {}
+    unnumbered: dict[str, int] = {}
+    chords: dict[str, str] = {}
+    unsent: list[str] = []
+    retrying: tuple[RetryingSubtask, ...] = ()
+    retried_s: float = 0.0
+    retried_until: datetime | None = None
 
     @property
     def waiting(self) -> int:
@@ -186,16 +239,21 @@ class OpenAccount(Record, frozen=True, kw_only=True):
     """Marks a run whose account is not settled, stored under open-accounts/<job>/<nominal>.
 
     The leading beat and the health checks read these records, and so need not read tallies.
+
+    `look_at` is when the first subtask becomes overdue, or None if only the run itself has yet to end. Since
+    `quiet_since`, a subtask has been due and none has reported. `text` has the counts as a phrase. `holders`,
+    `retrying` and `retried_until` are copied from the `Tally`. While subtasks are retrying, `usually_retried`
+    is a copy of the job's `FailedDays.retried`.
     """
 
     origin: Origin
-    look_at: datetime | None = None  # when a subtask's patience ends; None if only the run has yet to end
-    quiet_since: datetime | None = None  # a subtask has been due since then, and none has reported
-    text: str = ""  # the counts
-    holders: tuple[str, ...] = ()  # as in Tally
-    retrying: tuple[RetryingSubtask, ...] = ()  # likewise
-    retried_until: datetime | None = None  # likewise
-    usually_retried: list[float] = []  # the job's `FailedDays.retried`, while subtasks are retrying
+    look_at: datetime | None = None
+    quiet_since: datetime | None = None
+    text: str = ""
+    holders: tuple[str, ...] = ()
+    retrying: tuple[RetryingSubtask, ...] = ()
+    retried_until: datetime | None = None
+    usually_retried: list[float] = []
     # The run's task stores these with its outcome, because its worker may die before the next report.
     sent: dict[str, Series] = {}
     cut: bool = False
@@ -209,23 +267,35 @@ class Lookout(Record, frozen=True, kw_only=True):
     """Which queues had workers that cannot report subtasks, stored under the key lookout.
 
     The queue "" stands for all queues. Leading beats have kept this up to date from `since` until `at`.
+
+    The queues in `present` have such a worker now. For other queues, `until` says when their last such worker
+    was found to be gone.
     """
 
     since: datetime
     at: datetime
-    present: tuple[str, ...] = ()  # queues that have such a worker now
-    until: dict[str, datetime] = {}  # by queue: when its last such worker was found to be gone
+    present: tuple[str, ...] = ()
+    until: dict[str, datetime] = {}
 
 
 # --- what the accounts mean for a job ---
 
 
 class Undone(_Part, frozen=True, kw_only=True):
-    """The subtasks of one run that have not succeeded."""
+    """The subtasks of one run that have not succeeded.
+
+    The last of them was noticed `at`. Before `stays_until`, the success of another run does not end the
+    problem. `cause` is the `Cause` of `error`. Lost subtasks may be waiting for a worker in `dead_queue`.
+    `tasks` counts the undone subtasks by task, with "" for an unknown task.
+
+    A repeat of the run would do `done_twice` successful subtasks again, and would not send those counted in
+    `out_of_reach`. `interrupted` subtasks were running when their worker died, and may have done their work.
+    `may_still_run` counts those that are waiting, or were given up while queued or running.
+    """
 
     nominal: datetime
-    at: datetime  # when the last of them was noticed
-    stays_until: datetime  # an earlier success of another run does not end the problem
+    at: datetime
+    stays_until: datetime
     error: str
     sent: int
     failed: int = 0
@@ -233,13 +303,13 @@ class Undone(_Part, frozen=True, kw_only=True):
     unreported: int = 0
     cut: bool = False
     is_loss: bool = False
-    cause: str = ""  # of `error`, as a Cause
-    dead_queue: str = ""  # its lost subtasks wait there for a worker
-    tasks: dict[str, int]  # how many of each are undone; "" is an unknown task
-    done_twice: int | None = None  # how many successful subtasks a repeat of the run would do again
-    out_of_reach: dict[str, int] = {}  # by task: how many of the undone subtasks a repeat would not send
-    interrupted: int = 0  # how many were running when their worker died, and may have done their work
-    may_still_run: int = 0  # how many subtasks are waiting, or were lost in their queue or while running
+    cause: str = ""
+    dead_queue: str = ""
+    tasks: dict[str, int]
+    done_twice: int | None = None
+    out_of_reach: dict[str, int] = {}
+    interrupted: int = 0
+    may_still_run: int = 0
 
 
 class Failing(Record, frozen=True, kw_only=True):
@@ -256,8 +326,10 @@ class Failing(Record, frozen=True, kw_only=True):
     error: str
     since: datetime
     at: datetime
-    in_a_row: int = 1  # runs
-    succeeded_at: datetime | None = None  # the job's last success before these runs, if it was recent
+    # This counts runs, not subtasks.
+    in_a_row: int = 1
+    # This is the job's last success before these runs, if it was recent.
+    succeeded_at: datetime | None = None
     runs: list[Undone] = []
 
 
@@ -268,7 +340,8 @@ class FailedDays(Record, frozen=True, kw_only=True):
     """
 
     runs: dict[date, int] = {}
-    retried: list[float] = []  # as in JobSummary, but of the subtasks
+    # This is like `JobSummary.retried`, but for the runs' subtasks.
+    retried: list[float] = []
     recent: Recent | None = None
     totals: Totals | None = None
 

@@ -14,35 +14,52 @@ from jobguard.system.struct_types import build_decoders, structs_in
 
 
 class Deliveries(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Which messages of runs a worker holds, and how many messages of any kind it has taken."""
+    """Which messages of runs a worker holds, and how many messages of any kind it has taken.
 
-    held: bytes = b""  # their task ids, see `task_digests`
-    taken: tuple[tuple[str, int, int], ...] = ()  # routing key, priority and count
+    `held` has their task ids, packed by `task_digests`. Each item of `taken` is a routing key, a priority and
+    a count.
+    """
+
+    held: bytes = b""
+    taken: tuple[tuple[str, int, int], ...] = ()
 
 
 class Worker(Record, frozen=True, kw_only=True):
-    """A worker that guards its tasks, stored under workers/<node name> on that worker's lease."""
+    """A worker that guards its tasks, stored under workers/<node name> on that worker's lease.
 
-    worker: str  # Celery's node name, as `ping` answers it
+    `worker` is Celery's node name. `incarnation` is a random name of its process, which workers before 0.4.0
+    lack. `broker` is an address as in `Identity`, and is empty if the worker answers no questions there. It
+    consumes `queues`, which is None if its version does not report them. It knows the `tasks`, which are
+    packed by `task_digests`. The bodies of the tasks in `escaping` were seen to bypass the guard.
+
+    With `turns`, the worker heeds a task's option `jobguard`, and with `stacks` it answers a `StackRequest`.
+    `answers` lists the remote-control commands of jobguard that it knows. It stores `deliveries` only if it
+    cannot be asked for them by remote control.
+
+    It is `full` if its pool has had no room for some seconds, whether its tasks are guarded or not. If it
+    `remaps_sigterm`, it does not wait for its tasks when it is stopped.
+    """
+
+    worker: str
     host: str
     pid: int
     since: datetime
     version: str = ""
-    incarnation: str = ""  # a random name of its process; workers before 0.4.0 have none
+    incarnation: str = ""
     pool: str = ""
     concurrency: int = 0
-    turns: bool = False  # whether it heeds the option `jobguard` of a task
-    stacks: bool = False  # whether it answers a StackRequest
+    turns: bool = False
+    stacks: bool = False
     obeys_holds: bool = False
-    answers: tuple[str, ...] = ()  # the remote-control commands of jobguard that it knows
-    escaping: tuple[str, ...] = ()  # tasks whose bodies were seen to run past the guard there
-    broker: str = ""  # as in Identity; empty if it answers no questions there
-    queues: tuple[str, ...] | None = None  # which it consumes now; None if its version does not report that
-    tasks: bytes = b""  # which it knows, see `task_digests`
+    answers: tuple[str, ...] = ()
+    escaping: tuple[str, ...] = ()
+    broker: str = ""
+    queues: tuple[str, ...] | None = None
+    tasks: bytes = b""
     shutting_down: bool = False
-    full: bool = False  # its pool has had no room for some seconds, whether its tasks are guarded or not
-    remaps_sigterm: bool = False  # so that it does not wait for its tasks when it is stopped
-    deliveries: Deliveries | None = None  # only if it cannot be asked for them by remote control
+    full: bool = False
+    remaps_sigterm: bool = False
+    deliveries: Deliveries | None = None
 
     @property
     def process_name(self) -> str:
@@ -61,7 +78,8 @@ class Worker(Record, frozen=True, kw_only=True):
 def has_digest(digests: bytes, name: str) -> bool:
     digest = task_digests([name])
     position = digests.find(digest)
-    while position > 0 and position % len(digest):  # it is the end of one digest and the start of another
+    # Skip a match that begins in the middle of one digest and ends in the next.
+    while position > 0 and position % len(digest):
         position = digests.find(digest, position + 1)
     return position >= 0
 
@@ -72,10 +90,13 @@ def task_digests(tasks: Iterable[str]) -> bytes:
 
 
 class RefusedLogin(Record, frozen=True, kw_only=True):
-    """Why a worker's pool processes cannot log in, stored under refused-logins/<node name> on its lease."""
+    """Why a worker's pool processes cannot log in, stored under refused-logins/<node name> on its lease.
+
+    `error` is the database's own message.
+    """
 
     worker: str
-    error: str  # in the database's own words
+    error: str
     since: datetime
 
 
@@ -83,15 +104,20 @@ class UnguardedWorkers(Record, frozen=True, kw_only=True):
     """The workers without jobguard that the leading beat has met lately, stored under the key unguarded.
 
     They may have taken messages, and may be gone when the next beat begins to lead.
+
+    `queues` maps each such worker's node name to the queues that it consumes.
     """
 
-    queues: dict[str, tuple[str, ...]] = {}  # by node name: from which the worker takes messages
+    queues: dict[str, tuple[str, ...]] = {}
 
 
 class RejectedDelivery(Record, frozen=True, kw_only=True):
     """A delivery that a worker has dropped, stored under refusals/<node name>/<slot> on that worker's lease.
 
     Each worker has a fixed number of slots, and overwrites the oldest one.
+
+    `reason` is a `claims.RejectionReason`, and `text` explains it to people. `token` and the `holder_` fields
+    describe the process that has the run or has completed it. `token` is 0 if there is no such process.
     """
 
     job: str
@@ -99,13 +125,13 @@ class RejectedDelivery(Record, frozen=True, kw_only=True):
     n: int
     r: int = 0
     task_id: str = ""
-    reason: str  # a claims.RejectionReason
-    text: str  # the reason, for people
+    reason: str
+    text: str
     at: datetime
-    worker: str  # which dropped it
+    worker: str
     host: str
     pid: int
-    token: int = 0  # of the process that has the run or completed it; 0 if there is none
+    token: int = 0
     holder_host: str = ""
     holder_pid: int = 0
     holder_worker: str = ""
@@ -116,13 +142,18 @@ class RejectedDelivery(Record, frozen=True, kw_only=True):
 
 
 class BeatMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The latest message that a beat without jobguard has sent for one task and one set of arguments."""
+    """The latest message that a beat without jobguard has sent for one task and one set of arguments.
+
+    `call` is a digest of the arguments, and is empty if JSON cannot hold them. `origin` is Celery's name for
+    the sending process, such as gen4121@host. With `alone`, no jobguard beat was running yet, so this was the
+    only message of its run.
+    """
 
     task: str
-    call: str  # the digest of its arguments; empty if JSON cannot hold them
-    origin: str  # the process that sent it, as Celery names it: gen4121@host
+    call: str
+    origin: str
     at: datetime
-    alone: bool = False  # no jobguard beat was running yet, so this was the only message of its run
+    alone: bool = False
 
 
 class OtherBeats(Record, frozen=True, kw_only=True):

@@ -31,16 +31,21 @@ CANCELLED = "an earlier step of its chain has failed"
 
 @dataclass(frozen=True, slots=True)
 class SubtaskEnd:
-    """The final outcome of one delivery of a subtask."""
+    """The final outcome of one delivery of a subtask.
+
+    `error` is empty after a success, and `cause` is its `Cause`. A failure `cancels` the tasks of the later
+    steps of its chain. `callback` has the digest and the task of its chord's callback. `is_once` says that
+    its task has the option `"window": "run"`.
+    """
 
     subtask: Subtask
     task: str
     at: datetime
-    error: str = ""  # empty if it has succeeded
-    cause: str = ""  # of the error, as a Cause
-    cancels: tuple[str, ...] = ()  # the tasks of its chain's later steps, if it has failed
-    callback: tuple[str, str] | None = None  # of its chord: a digest, and the task
-    is_once: bool = False  # its task has the option `"window": "run"`
+    error: str = ""
+    cause: str = ""
+    cancels: tuple[str, ...] = ()
+    callback: tuple[str, str] | None = None
+    is_once: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,17 +61,23 @@ class SubtaskRetry:
 
 @dataclass(slots=True)
 class Report:
-    """What a worker knows about the subtasks of one run, and has not stored yet."""
+    """What a worker knows about the subtasks of one run, and has not stored yet.
 
-    sent: dict[str, Series] = field(default_factory=dict)  # without bitmaps
+    The series in `sent` have no bitmaps. `retries` says when the latest retry of each series is due, and
+    `doubts` has each series' `doubt`. The keys of `retrying` are a series and a number. `workflow` is the
+    subtask that ended the run's workflow, and `callbacks` has the digests of the callbacks that were sent. A
+    value in `holders` is None if that worker holds no subtask any more.
+    """
+
+    sent: dict[str, Series] = field(default_factory=dict)
     cut: bool = False
     ended: list[SubtaskEnd] = field(default_factory=list)
-    workflow: SubtaskEnd | None = None  # the subtask that has ended the run's workflow
-    retries: dict[str, datetime] = field(default_factory=dict)  # by series: when the latest is due
-    retrying: dict[tuple[str, int], SubtaskRetry] = field(default_factory=dict)  # by series and number
-    doubts: dict[str, str] = field(default_factory=dict)  # by series: as in Series
-    callbacks: set[str] = field(default_factory=set)  # the digests of those that were sent
-    holders: dict[str, Holding | None] = field(default_factory=dict)  # None if it holds nothing any more
+    workflow: SubtaskEnd | None = None
+    retries: dict[str, datetime] = field(default_factory=dict)
+    retrying: dict[tuple[str, int], SubtaskRetry] = field(default_factory=dict)
+    doubts: dict[str, str] = field(default_factory=dict)
+    callbacks: set[str] = field(default_factory=set)
+    holders: dict[str, Holding | None] = field(default_factory=dict)
 
 
 # --- bitmaps ---
@@ -151,7 +162,8 @@ def with_series(tally: Tally, senders: dict[str, Series]) -> Tally:
     unreported = sum(silent(each, each.unreported) for each in senders.values())
     steps = sum(silent(each, each.lost) * each.steps_after for each in senders.values())
     if not all(each.began for each in senders.values()):
-        steps = 0  # a worker that never reported has sent subtasks, which may be those very steps
+        # A worker that never reported has sent subtasks, which may be these very steps.
+        steps = 0
     sent = tally.sent - tally.lost_steps + steps
     return replace(
         tally, senders=senders, sent=sent, lost=lost + steps, lost_steps=steps, unreported=unreported
@@ -262,11 +274,17 @@ def _is_too_many(tally: Tally, count: int) -> bool:
 
 
 class Counts(NamedTuple):
+    """The counts of one task's subtasks.
+
+    `undone` ones failed or were lost. `out_of_reach` ones have not succeeded, and a repeat of the run would
+    not send them (see `Series.behind_once`).
+    """
+
     sent: int = 0
     succeeded: int = 0
-    undone: int = 0  # failed or lost
+    undone: int = 0
     unreported: int = 0
-    out_of_reach: int = 0  # of those that have not succeeded; see `Series.behind_once`
+    out_of_reach: int = 0
 
 
 def by_task(tally: Tally) -> dict[str, Counts]:

@@ -24,20 +24,26 @@ from jobguard.runs.subtasks.counting import (
 
 ALL_QUEUES = ""
 GIVEN_UP_WITHIN = timedelta(minutes=2)
-"""The leading beat gives up an overdue subtask within this time, unless it is older or has no broker."""
-_EXPIRY_GRACE = timedelta(seconds=10)  # for the report of a subtask that has started at the last moment
+"""The leading beat gives up an overdue subtask within this time, unless that beat is old or has no broker."""
+# A subtask that starts just before it expires gets this long to report.
+_EXPIRY_GRACE = timedelta(seconds=10)
 _QUEUES_MAX = 200
 
 
 @dataclass(frozen=True, slots=True)
 class Sight:
-    """What the leading beat knows of the workers and the queues."""
+    """What the leading beat knows of the workers and the queues.
+
+    The `served` queues have a worker that reports subtasks, and `lengths` has the lengths of the other
+    queues. `dead` and `missing` name workers by `Worker.incarnation`. A missing worker has no lease and does
+    not answer, but does not count as dead yet.
+    """
 
     lookout: Lookout
-    served: Set[str] = frozenset()  # the queues that workers consume which report subtasks
-    lengths: Mapping[str | None, int | None] = field(default_factory=dict)  # of the others
-    dead: Set[str] = frozenset()  # by `Worker.incarnation`
-    missing: Set[str] = frozenset()  # they have no lease and do not answer, but are not dead yet
+    served: Set[str] = frozenset()
+    lengths: Mapping[str | None, int | None] = field(default_factory=dict)
+    dead: Set[str] = frozenset()
+    missing: Set[str] = frozenset()
 
 
 def looked(before: Lookout, present: Collection[str], now: datetime) -> Lookout:
@@ -49,7 +55,7 @@ def looked(before: Lookout, present: Collection[str], now: datetime) -> Lookout:
 
 
 def deadlines(tally: Tally) -> Iterator[tuple[str, datetime, datetime]]:
-    """Yield each series with waiting subtasks, when its patience begins, and when it ends."""
+    """Yield each series with waiting subtasks, and when the wait for their reports begins and ends."""
     if not (tally.waiting and tally.reported_at):
         return
     running = {name for holding in tally.holders.values() for name, _ in holding.running}
@@ -64,7 +70,7 @@ def deadlines(tally: Tally) -> Iterator[tuple[str, datetime, datetime]]:
 
 
 def is_overdue(tally: Tally, now: datetime) -> bool:
-    """Whether the patience with all waiting subtasks has ended, and no beat has given them up yet."""
+    """Whether all waiting subtasks are overdue, and no beat has given them up yet."""
     return bool(tally.waiting) and all(until <= now for _, _, until in deadlines(tally))
 
 
@@ -72,7 +78,8 @@ def given_up(tally: Tally, sight: Sight, now: datetime) -> Tally:
     """Give up the subtasks that a dead worker was running, and those whose patience has ended."""
     for name in sorted(sight.dead & tally.holders.keys()):
         tally = _after_death(tally, name, now)
-    if not sight.missing.isdisjoint(tally.holders):  # if it is dead, the broker delivers its messages again
+    # Wait for a missing worker. If it turns out to be dead, the broker delivers its messages again.
+    if not sight.missing.isdisjoint(tally.holders):
         return tally
     senders = dict(tally.senders)
     for name, _, until in deadlines(tally):

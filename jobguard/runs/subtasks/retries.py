@@ -15,7 +15,8 @@ from jobguard.runs.records.subtasks import RetryingSubtask, Series, Tally
 from jobguard.runs.subtasks.counting import SubtaskRetry, unpacked
 
 FOLLOWED_MAX = 10
-_Place = tuple[str, int]  # a subtask's series and number
+# A subtask is identified by its series and its number.
+_Place = tuple[str, int]
 
 
 def followed(tally: Tally, reported: Iterable[SubtaskRetry], now: datetime) -> Tally:
@@ -30,7 +31,8 @@ def followed(tally: Tally, reported: Iterable[SubtaskRetry], now: datetime) -> T
     for retry in sorted(reported, key=lambda each: -each.count):
         sender, number = key = retry.subtask.sender, retry.subtask.number
         if known := kept.get(key):
-            if retry.count > known.retries.count:  # otherwise the report has come twice
+            # The same report may come twice, and must count only once.
+            if retry.count > known.retries.count:
                 retries = replace(known.retries, at=now, count=retry.count, error=retry.error)
                 kept[key] = replace(known, retries=retries)
         elif sender in tally.senders and (len(kept) < FOLLOWED_MAX or retry.count > 2 * _fewest(kept)[0]):

@@ -22,18 +22,23 @@ from jobguard.runs.subtasks.counting import Report, added, concluded, has_too_ma
 from jobguard.runs.subtasks.patience import Sight, deadlines, given_up
 from jobguard.runs.transaction_parts import Fence, Seen, Transaction, first, kvs, only_if, see
 
-_LATEST = 60  # how many of a job's latest runs are searched for a success
+# This many of a job's latest runs are searched for a success.
+_LATEST = 60
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """What `store` decides on."""
+    """The records of a run and its job, as `look` has read them for `store`.
+
+    `has_failed` says that the run's own verdict is failed or lost. `succeeded_at` is the last success of an
+    earlier run, and is read only with `may_fail`.
+    """
 
     is_open: bool
     has_task_ended: bool
     done_revision: int
-    has_failed: bool  # the run's own verdict is failed or lost
-    succeeded_at: datetime | None  # the last success of another run; read only with `may_fail`
+    has_failed: bool
+    succeeded_at: datetime | None
     tally: Seen[Tally] | None
     account: Seen[OpenAccount] | None
     failing: Seen[Failing] | None
@@ -132,7 +137,8 @@ def store(
     )
     for position, (key, was, record) in enumerate(changes):
         is_changed = record != (was.record if was else None)
-        if is_changed or position < 2:  # other runs of the job need not wait for this one
+        # Compare the job's records only if they change, so that its other runs do not conflict with this one.
+        if is_changed or position < 2:
             compare.append(compare_mod(key, was.mod_revision if was else 0))
         if is_changed:
             writes.append(put_op(key, encode(record)) if record else delete_op(key))
