@@ -28,7 +28,8 @@ RESTORE_FIRST = (
     "the database has none of jobguard's tables. If you are about to restore it, start nothing until that is "
     "done. Otherwise start a beat with JOBGUARD_ENABLED=1"
 )
-_ONLY_IF_NOT = "only if it did not: jobguard runs again JOB DUE"  # pasted as it is, this starts nothing
+# The placeholders stay, so that pasting this command starts nothing.
+_ONLY_IF_NOT = "only if it did not: jobguard runs again JOB DUE"
 _OR_CLOSE = (
     "A later run also ends this problem, if the same task succeeds in it. If nothing is left to do, close "
     "it now: jobguard acknowledge --close {name}"
@@ -48,20 +49,23 @@ class Part(StrEnum):
     WORKERS = "The workers"
     SCHEDULE = "The schedule"
     ALARMS = "The alarms"
-    DATABASE = "The database"  # of the application, if the store is in it
+    # This is the application's database, if the store is in it.
+    DATABASE = "The database"
 
 
 class Level(Enum):
     URGENT = auto()
-    UNDONE = auto()  # it can wait, but a job's work was not done
+    # The problem can wait, but a job's work was not done.
+    UNDONE = auto()
     ADVICE = auto()
 
 
 class Outlet(Flag):
     """How people learn of a problem without asking. With neither, only `status` and the pages show it."""
 
-    ALARM = auto()  # a person can fix it now
-    REPORT = auto()  # it can wait for the daily report
+    # An alarm is for a problem that a person can fix now. Other problems wait for the daily report.
+    ALARM = auto()
+    REPORT = auto()
 
 
 ALARM, REPORT = Outlet
@@ -71,23 +75,30 @@ URGENT, UNDONE, ADVICE = Level
 
 @dataclass(frozen=True, slots=True)
 class KindRow:
-    """All that follows from a problem's kind. The sentences are templates, which its facts fill in."""
+    """All that follows from a problem's kind. The sentences are templates, which its facts fill in.
+
+    `several` is the headline if several jobs have the problem. `event` is the webhook's name for it, and is
+    set only for a job's own problem. The doctor reports it under `check`. `state` is the word that releases
+    have used for it, if that is not its `name`. `told_by` overrides the usual `outlet`.
+    """
 
     name: str
     part: Part
     level: Level
     headline: str
-    several: str = ""  # the headline if several jobs have this problem
+    several: str = ""
     text: str = "{text}"
     fix: str = "{fix}"
-    event: str = ""  # for the webhook, and only for a job's own problem
-    check: str = "jobs"  # under which the doctor reports it
-    state: str = ""  # the released word for it, if that is not its name
-    told_by: Outlet | None = None  # if not by the usual `outlet`
+    event: str = ""
+    check: str = "jobs"
+    state: str = ""
+    told_by: Outlet | None = None
 
     @property
     def outlet(self) -> Outlet:
-        """A job's problem usually raises an alarm if it has an event, and any other unless it is advice."""
+        """By default, a job's problem raises an alarm if it has an event. So does any problem of the store,
+        and any other problem that is more than advice.
+        """
         if self.told_by:
             return self.told_by
         is_alarm = self.event if self.part is JOB else self.part is STORE or self.level is not ADVICE
@@ -456,7 +467,8 @@ class Kind(StrEnum):
         fix="choose a shorter name",
         check="size",
     )
-    UNREADABLE_RECORDS = KindRow(  # urgent, because no beat plans a job whose schedule it cannot read
+    # This is urgent, because no beat plans a job whose schedule it cannot read.
+    UNREADABLE_RECORDS = KindRow(
         "unreadable records", SCHEDULE, URGENT, "Some records cannot be read",
         text="The state of {names} is unknown: a record is damaged, or from a newer version.",
         fix="upgrade jobguard here; if that does not help, see the leading beat's log; jobguard schedules "
@@ -483,7 +495,7 @@ class Kind(StrEnum):
         check="notify",
     )
 
-    # --- the store. Its facts say if a problem is more urgent than its row
+    # --- the store. The facts of a problem can make it more urgent than its row says
     DOWN = KindRow(
         "down", STORE, URGENT, "All jobs have stopped, because the store accepts no writes", check="quorum"
     )

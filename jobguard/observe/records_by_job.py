@@ -21,7 +21,8 @@ R = TypeVar("R", bound=Record)
 
 PAGE = 1000
 """How many records one answer has at most. More of them could take longer than the client waits."""
-_PARTS_MAX = 100  # etcd allows 128 operations in a transaction
+# etcd allows 128 operations in a transaction.
+_PARTS_MAX = 100
 NEWER_MAX = 3000
 """How many later verdicts count. In a burst, the leading beat's summaries are up to eight seconds behind."""
 
@@ -35,10 +36,13 @@ class RecordsByJob(Generic[R]):
         self.forget()
 
     def forget(self) -> None:
-        self.records: dict[str, R] = {}  # without those that newer code has written
+        # `records` lacks the records that cannot be read, whereas `revisions` has them all.
+        self.records: dict[str, R] = {}
         self.revisions: dict[str, int] = {}
-        self._known = (0, 0)  # the cluster, and the revision up to which all changes are known
-        self._rest: RangeRequest | None = self._all  # what was never read
+        # All changes are known in this cluster, up to this revision.
+        self._known = (0, 0)
+        # This range has not been read yet.
+        self._rest: RangeRequest | None = self._all
         self._has_deleted = False
 
     @property
@@ -62,7 +66,8 @@ class RecordsByJob(Generic[R]):
         for kv in kvs:
             self._add(kv)
         if self._rest is not None:
-            # What changes while the rest is read is newer than the first page.
+            # Keep the first page's revision, so that the next reading finds what changed while the rest was
+            # read.
             self._known = (cluster, known_revision or revision)
             more = count > len(kvs)
             self._rest = msgspec.structs.replace(self._rest, key=kvs[-1].key + b"\0") if more else None
@@ -91,7 +96,8 @@ class RecordsByJob(Generic[R]):
         for key in gone:
             del self.revisions[jobs[key]]
             self.records.pop(jobs[key], None)
-        if not gone:  # for example, because a new record has taken the place of each deleted one
+        # Start again if no deleted key was found. A new record may have taken the place of each one.
+        if not gone:
             self.forget()
 
     def _add(self, kv: KeyValue) -> None:
@@ -142,8 +148,10 @@ class JobSummaries:
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
         self.written = RecordsByJob(keys, "summaries", JobSummary)
-        self._later: dict[bytes, KeyValue] = {}  # verdicts that the written summaries do not count yet
-        self._known: tuple[int, int] | None = None  # the cluster, and the revision of the last reading
+        # These are the verdicts that the written summaries do not count yet.
+        self._later: dict[bytes, KeyValue] = {}
+        # This is the cluster and the revision of the last reading.
+        self._known: tuple[int, int] | None = None
 
     def asked(self, reader: Reader) -> list[KeyOrRange]:
         """Return what to read in one transaction with `written`: the mark for `found`, and the verdicts."""
@@ -156,7 +164,8 @@ class JobSummaries:
     def learn(self, ended: Iterable[KeyValue], cluster: int, revision: int) -> bool:
         """Keep the verdicts of an answer. Return False to ask again, after a restore or a node that lags."""
         follows = self._known is not None and self._known[0] == cluster and self._known[1] <= revision
-        if follows:  # together with the revision, because no later reading brings these verdicts again
+        # Keep the verdicts whenever the revision advances, because no later reading brings them again.
+        if follows:
             self._later.update((kv.key, kv) for kv in ended)
         self._known = (cluster, revision) if follows else None
         return follows

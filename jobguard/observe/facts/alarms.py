@@ -31,7 +31,8 @@ class Alarms(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     receivers: list[AlarmReceiver] = []
-    delivered_at: datetime | None = None  # when any receiver last accepted a message
+    # This is the last time that any receiver accepted a message.
+    delivered_at: datetime | None = None
     older_beat: bool = False
     stale: bool = False
 

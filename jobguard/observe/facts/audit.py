@@ -17,10 +17,12 @@ from jobguard.runs.records.encoding import decode_if_readable, first_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Control, StoredSchedule
 
-_DEFINING = frozenset(("install", "withdraw", "add", "change", "remove"))  # actions that have a schedule
+# The audit entries of these actions contain a schedule.
+_DEFINING = frozenset(("install", "withdraw", "add", "change", "remove"))
 _OPERATING = frozenset(("roll back", "pause", "resume", "trigger", "run again", "backfill", "forget"))
-_STEP = 200  # entries in one read
-_STEPS_MAX = 10  # reads of the audit log for one page
+# One page reads the audit log at most `_STEPS_MAX` times, and `_STEP` entries each time.
+_STEP = 200
+_STEPS_MAX = 10
 
 T = TypeVar("T")
 
@@ -39,7 +41,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     what: str
     reason: str
     revision: int
-    until: datetime | None = None  # of a pause
+    # If the change is a pause, this is when the pause ends.
+    until: datetime | None = None
 
 
 def audit(

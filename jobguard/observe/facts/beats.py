@@ -22,14 +22,20 @@ _MARGIN = timedelta(minutes=1)
 
 @dataclass(frozen=True, slots=True)
 class Schedulers:
-    """The source of the leading beat's jobs, which is empty if no beat leads, and those of the standbys."""
+    """The source of the leading beat's jobs, which is empty if no beat leads, and those of the standbys.
+
+    `others` has only the standbys' sources that differ from the leader's. `unfit` says why the leading beat
+    cannot do its work, and `unfit_standbys` says so for each standby, by name. `clashes` are the beats of
+    another project or environment in this namespace.
+    """
 
     leading: str = ""
-    others: tuple[str, ...] = ()  # only those that differ
-    unsent: Unsent = Unsent()  # noqa: RUF009 - it is frozen
-    unfit: Unfit | None = None  # why the leading beat cannot do its work
-    unfit_standbys: tuple[tuple[str, Unfit], ...] = ()  # each with its name
-    clashes: tuple[Clash, ...] = ()  # the beats of another project or environment in this namespace
+    others: tuple[str, ...] = ()
+    # `Unsent` is frozen, so all instances can share this default.
+    unsent: Unsent = Unsent()  # noqa: RUF009
+    unfit: Unfit | None = None
+    unfit_standbys: tuple[tuple[str, Unfit], ...] = ()
+    clashes: tuple[Clash, ...] = ()
 
     @property
     def is_kept(self) -> bool:
@@ -58,10 +64,12 @@ def schedulers(client: Client, *, stale: bool = False) -> Schedulers:
     if not queue:
         return Schedulers(clashes=clashes)
     leading, *others = (contender(kv).value or CODE for kv in queue)
-    term = queue[0].create_revision  # what an earlier leader has reported does not count
+    # Reports of an earlier leader do not count.
+    term = queue[0].create_revision
     report = next((each for each in readable(unsent, Unsent) if each.leader == term), Unsent())
     fault = next((each for each in readable(unfit, Unfit) if each.leader == term), None)
-    if report.unreadable:  # as a leader before 0.4.0 says it
+    # A leader before 0.4.0 reports an unreadable scheduler in this field.
+    if report.unreadable:
         fault = fault or Unfit(leader=term, obstacle=Obstacle.SCHEDULER, error=report.unreadable)
     named = tuple((reader.keys.parts(kv.key)[1], each) for kv in standbys for each in readable([kv], Unfit))
     return Schedulers(leading, tuple(sorted(set(others) - {leading})), report, fault, named, clashes)
@@ -127,14 +135,15 @@ def still_sending(
 def _same_call(message: BeatMessage, schedule: StoredSchedule) -> bool:
     if message.task != schedule.task:
         return False
-    known = message.call and schedule.portable  # whether the arguments can be compared
+    known = message.call and schedule.portable
     return not known or message.call == call_digest(schedule.args, schedule.kwargs)
 
 
 def _next_message(schedule: StoredSchedule, last: datetime) -> datetime:
     """Return when Celery's own beat sends a job again, after a message at `last`."""
     if (times := schedule.times) is None:
-        return last + DAY  # only the job's code can tell
+        # Only the job's code knows its times, so assume that it runs at least daily.
+        return last + DAY
     return last + times.period if isinstance(times, Every) else next(times.after(last), last)
 
 

@@ -23,10 +23,11 @@ from jobguard.etcd.wire import BackupStatus, MemberListResponse, NodeReport, Sta
 from jobguard.etcd.wire import Member as WireMember
 
 MEMBER_ANSWER_S = 1.0
-_CLOCK_ERROR_S = 4.0  # two offsets may differ by less because answers have whole seconds, and take time
+# Smaller differences between clocks do not count, because answers have whole seconds and take time.
+_CLOCK_ERROR_S = 4.0
 
 _OURS = "3.5.1"
-"""The release that our own store claims to be. Only our store has /livez there; the real 3.5.1 has not."""
+"""Our own store claims to be this release of etcd. The real 3.5.1 has no /livez, which tells them apart."""
 
 State = Literal["leader", "follower", "learner", "no leader", "unreachable", "unknown"]
 """Unknown means that the member answers, but shows its status only to root."""
@@ -80,23 +81,31 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """What the members say. `strays` names the nodes that answer for another cluster."""
+    """What the members say. `strays` names the nodes that answer for another cluster.
+
+    The store `serves` if a quorum has answered a read, although too few members name a leader. `etcd` is the
+    release, if the store is a real etcd. `certificates` says when each certificate expires, by file and host.
+    """
 
     members: list[Member]
     strays: list[str]
-    serves: bool  # a quorum has answered a read, although too few members name a leader
-    etcd: str  # its release, if the store is a real etcd
+    serves: bool
+    etcd: str
     revision: int
-    certificates: dict[str, datetime]  # when each expires, by its file and host
+    certificates: dict[str, datetime]
 
 
 @dataclass(frozen=True, slots=True)
 class NoStatus:
-    """Why a member's status is not known."""
+    """Why a member's status is not known.
+
+    If it `is_denied`, the member answers, but shows its status only to root. If it `is_misaddressed`, another
+    member answers at its address.
+    """
 
     why: str
-    is_denied: bool = False  # it answers, but shows its status only to root
-    is_misaddressed: bool = False  # another member answers at its address
+    is_denied: bool = False
+    is_misaddressed: bool = False
 
 
 Answer = StatusResponse | NoStatus
@@ -112,7 +121,8 @@ def survey(client: Client) -> Survey:
     leader_id, serves = _agreed_leader([answer for each, answer in answered if not each.isLearner]), False
     led = [answer for answer in heard if answer.leader]
     # Too few members may name a leader only because they are slow, or because of the user's rights or their
-    # addresses. So try a read, unless all that answer have no leader: then it would only wait for one.
+    # addresses. So try a read. Skip it if every member that answered has no leader, because it would only
+    # wait.
     if not leader_id and (led or not heard):
         serves = _quorum_answers(client)
         leader_id = int(led[0].leader) if led and serves else 0
@@ -139,7 +149,8 @@ def survey(client: Client) -> Survey:
 def _members(client: Client) -> Sequence[WireMember]:
     try:
         return client.members(linearizable=False)
-    except WrongCluster:  # ask all the same, because the survey explains that
+    # Ask without the check of the cluster's id, because the survey explains the mismatch.
+    except WrongCluster:
         deadline = time.monotonic() + MEMBER_ANSWER_S
         answer = client.endpoints.ask(
             MEMBERS, b"{}", repeatable=True, deadline=deadline, node_timeout=MEMBER_ANSWER_S
@@ -149,7 +160,8 @@ def _members(client: Client) -> Sequence[WireMember]:
 
 def ask_all(client: Client, members: Sequence[WireMember]) -> tuple[list[Answer], dict[str, StatusResponse]]:
     """Return the status of each member, or why there is none; and by URL the status of other endpoints."""
-    client = client.at(client.urls, timeout=MEMBER_ANSWER_S)  # a process that ends waits for these threads
+    # Keep the timeout short, because a process cannot exit before these threads have ended.
+    client = client.at(client.urls, timeout=MEMBER_ANSWER_S)
     announced = [each.clientURLs[0] if each.clientURLs else "" for each in members]
     # A real etcd may announce an address that speaks only gRPC, which this client does not use. So ask the
     # client's own endpoints, too. Each answer names the member that it comes from.
@@ -183,7 +195,8 @@ def answer_of(future: "Future[StatusResponse] | None", member: WireMember) -> An
         answer = future.result()
     except NotPermitted as error:
         return NoStatus(str(error), is_denied=True)
-    except JobguardError as error:  # "Connection refused" says enough, without the address and the errno
+    # "Connection refused" says enough, so drop the address and the errno.
+    except JobguardError as error:
         return NoStatus(str(error).rpartition("[Errno ")[2].partition("] ")[2] or str(error))
     if answer.member_id != member.ID:
         why = f"another member answers at {member.clientURLs[0]}: --advertise-client-urls is wrong there"
@@ -294,7 +307,8 @@ def _member(listed: WireMember, answer: Answer, majority: _Majority, release: st
         clock_error_s=clock_error_s,
         open_urls=None if answer.jobguard_node is None else list(report.open_urls),
         open_peer_urls=None if answer.jobguard_node is None else list(report.open_peer_urls),
-        alarms=sorted({*re.findall(r"alarm:(\w+)", " ".join(errors))}),  # etcd has them only in its errors
+        # etcd reports its alarms only in the text of its errors.
+        alarms=sorted({*re.findall(r"alarm:(\w+)", " ".join(errors))}),
         empty=not answer.cluster_id,
         backups=answer.backups,
         certificate_expires=min(ends, default=None),

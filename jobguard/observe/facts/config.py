@@ -146,13 +146,14 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
     key: str
     then: str
     now: str
-    revision: int  # of the value now; 0 if there is none
+    # This is the revision of the present value, or 0 if there is none.
+    revision: int
 
 
 def config_since(client: Client, key: str, revision: int | None) -> list[Difference]:
-    """Return how `key` and the values below it have changed after `revision`. None: by the latest change.
+    """Return how `key` and the values below it have changed after `revision`.
 
-    Raises NotFound if no change is recorded.
+    Without a revision, return what the latest change did. Raises NotFound if no change is recorded.
     """
     reader = Reader(client)
     if revision is None:
@@ -166,7 +167,8 @@ def config_since(client: Client, key: str, revision: int | None) -> list[Differe
     in_order = sorted(changed, key=lambda kv: kv.mod_revision)
     for record in readable(in_order, Audit):
         if _is_change_of(key, record):
-            then.setdefault(record.target, record.before)  # the oldest change says what was there before
+            # The oldest change says what the value was before.
+            then.setdefault(record.target, record.before)
     now = {_name(reader.keys, kv): kv for kv in values}
     found = [
         Difference(

@@ -60,7 +60,8 @@ class LeaseHolder(Holder, frozen=True, kw_only=True):
     @property
     def liveness(self) -> Liveness:
         if not self.lease_id:
-            return "waiting"  # a run between two attempts: no process has it
+            # Only a run between two attempts has no lease, because no process has it.
+            return "waiting"
         if self.seconds_left is None or self.ttl_seconds is None:
             return "unknown"
         if self.seconds_left < 0:
@@ -116,7 +117,7 @@ def locks(
 ) -> Page[Lock]:
     """Return a page of the locks and runs that are held now, sorted by name.
 
-    `arguments` says whether the caller may see, and search for, those in the keys of tasks.
+    `arguments` says whether the caller may see, and search for, the task arguments in the names of locks.
     """
     reader = Reader(client, stale)
     snapshot = reader.read_parts("workers", "locks", "active", "running", "once-hosts")
@@ -293,7 +294,8 @@ def _lock_of_run(keys: Keys, kv: KeyValue, record: Active, pools: Mapping[str, s
         since=record.since,
         worker=record.worker,
         lease_id=f"{kv.lease:x}" if kv.lease else "",
-        fencing_token=int(kv.mod_revision),  # the same in both keys, because a claim writes them at once
+        # Both keys have the same revision, because a claim writes them in one transaction.
+        fencing_token=int(kv.mod_revision),
         revision=int(kv.mod_revision),
         nominal_time=occurrence.nominal,
         attempt=record.n,
@@ -303,7 +305,7 @@ def _lock_of_run(keys: Keys, kv: KeyValue, record: Active, pools: Mapping[str, s
 
 
 def _lock_of_host(keys: Keys, kv: KeyValue, record: OnceHolder) -> Lock:
-    """Return a run as a lock that a host has started itself."""
+    """Return a run that a host has started itself as a lock."""
     job = keys.parts(kv.key)[1]
     return Lock(
         id=lock_id(keys, kv.key),

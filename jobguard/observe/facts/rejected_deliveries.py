@@ -19,7 +19,8 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.worker import RejectedDelivery
 
-LATEST_MAX = 2000  # records read for one answer: the last ones of at least 125 workers
+# One answer reads at most this many records, which covers at least 125 workers.
+LATEST_MAX = 2000
 
 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,7 +71,8 @@ def read_refusals(kvs: Iterable[KeyValue]) -> list[Refusal]:
 
 
 def _order(refusal: Refusal) -> str:
-    younger = 10**16 - int(refusal.refused_at.timestamp() * 10**6)  # sorts the latest first
+    # Count backwards, so that the latest rejection sorts first.
+    younger = 10**16 - int(refusal.refused_at.timestamp() * 10**6)
     return f"{younger:016d} {refusal.worker} {refusal.pid} {refusal.task_id}"
 
 

@@ -46,10 +46,12 @@ UNENDED = tuple(str(phase) for phase in Phase)
 VERDICTS = (*UNENDED, *(str(verdict) for verdict in Verdict))
 WENT_WRONG = tuple(str(verdict) for verdict in Verdict if verdict not in FINE)
 SUBTASKS_FAILED = "subtasks failed"
-FILTERS = (*VERDICTS, SUBTASKS_FAILED)  # of lists; the last one finds runs whose verdict is "ran"
+# Lists can be filtered by these. SUBTASKS_FAILED finds runs whose own verdict is "ran".
+FILTERS = (*VERDICTS, SUBTASKS_FAILED)
 REJECTED = NOT_STARTED - {Verdict.UNCLAIMED}
 _DAY = timedelta(days=1)
-_NEAR = 10  # verdicts read on each side of a run, to find its neighbours
+# To find a run's neighbours, this many verdicts are read on each side of it.
+_NEAR = 10
 
 
 class RunAttempt(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,7 +152,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     started_at: datetime | None = None
     finished_at: datetime | None = None
     duration_seconds: float | None = None
-    time_limit_seconds: float | None = None  # while it is running, if its task or command has one
+    # The time limit is set only while the run is running, and if its task or command has one.
+    time_limit_seconds: float | None = None
     own_time_limit_seconds: float | None = None
     error: str = ""
     output: str = ""
@@ -159,8 +162,10 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     blocked_by: str | None = None
     queue: str = ""
     retry_at: datetime | None = None
-    retrying: Retries | None = None  # from its first retry until it ends, also while a retry is running
-    abandoned: bool = False  # its host is gone, and only the job's next start will end it
+    # This is set from the run's first retry until the run ends, also while a retry is running.
+    retrying: Retries | None = None
+    # A run is abandoned if its host is gone, so that only the job's next start will end it.
+    abandoned: bool = False
     progress: RunProgress | None = None
     subtasks: RunSubtasks | None = None
     subtasks_at_end: str = ""
@@ -426,7 +431,8 @@ def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValu
     places = {kv.key: kv for kv in hosts}
     with_hosts = {keys.parts(key)[1] for key in places}
     for job in readable(once, OnceJob):
-        held = places.get(holder_key(keys, job.job))  # only the first of its runs can be held
+        # Only the first of a job's runs can be held.
+        held = places.get(holder_key(keys, job.job))
         for run in job.runs:
             yield _run_of_host(keys, job, run, held if run is job.runs[0] else None, job.job in with_hosts)
 
@@ -533,7 +539,8 @@ def _with_progress(reader: Reader, runs: Sequence[Run]) -> list[Run]:
 
 def _progress(run: Run, kvs: Iterable[KeyValue]) -> RunProgress | None:
     last = first_readable(kvs, Checkpoint)
-    if last is None or run.verdict == Verdict.RAN:  # an older worker leaves the checkpoint of a run that ran
+    # An older worker leaves the checkpoint of a successful run behind, so ignore it.
+    if last is None or run.verdict == Verdict.RAN:
         return None
     return RunProgress.of(last)
 
@@ -546,7 +553,8 @@ def _attempt(kv: KeyValue, record: Attempt) -> RunAttempt:
         pid=record.pid,
         worker=record.worker,
         task_id=record.task_id,
-        fencing_token=int(kv.create_revision),  # the claim wrote this key and active/… in one step
+        # The claim wrote this key and the one under active/ in one transaction.
+        fencing_token=int(kv.create_revision),
         started_at=record.since,
         ended_at=record.ended,
         outcome=record.outcome,

@@ -31,8 +31,10 @@ from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.records.schedule import Deploy as StoredDeploy
 from jobguard.runs.transaction_parts import Seen
 
-_JUST_BEFORE = timedelta(microseconds=1)  # a run that is due at the very end of a pause is planned
-_AUDIT_ENTRIES = 2000  # of the audit log, where each changed job has one
+# A run that is due at the very end of a pause is planned, so the search starts just before.
+_JUST_BEFORE = timedelta(microseconds=1)
+# This many audit entries are searched for versions. A deploy writes one for each job that it changes.
+_AUDIT_ENTRIES = 2000
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,14 +61,17 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     version: int
     since: datetime
     policy: dict[str, Any]
-    fail_chosen: bool = False  # `on_lost` was set to "fail", so a resumable run is not started again either
-    spread: float = 0.0  # that policy, in seconds
-    delay_seconds: float = 0.0  # by which it holds back each run of this job
+    # The user has set `on_lost` to "fail", so not even a resumable run is started again.
+    fail_chosen: bool = False
+    # The policy `spread` is in seconds. It holds back each run of this job by `delay_seconds`.
+    spread: float = 0.0
+    delay_seconds: float = 0.0
     due_next: datetime | None
     until: datetime | None = None
     ended: bool = False
     disabled: bool = False
-    by_clock: bool = False  # its times depend on its zone: at 02:30, unlike every five minutes
+    # A job runs by the clock if its times depend on its zone, as "at 02:30" does.
+    by_clock: bool = False
     paused: bool
     paused_by: str = ""
     paused_why: str = ""
@@ -179,7 +184,8 @@ def _stored(reader: Reader, job: str) -> tuple[KeyValue, KeyValue | None]:
     if not planned and not of_hosts:
         raise no_such_job(reader, job)
     (found,) = planned or of_hosts
-    _definition(job, found)  # raises NotFound if it cannot be read
+    # This raises NotFound if the schedule cannot be read.
+    _definition(job, found)
     return found, pause[0] if pause else None
 
 
@@ -250,7 +256,8 @@ def _control(pause: KeyValue | None) -> Control:
 def _words(definition: StoredSchedule) -> str:
     times = definition.times
     if definition.is_from_scheduler and isinstance(times, Every):
-        times = Every(times.period)  # no user has chosen its offset, which follows from the row's last run
+        # Hide the offset. No user has chosen it, because it follows from the row's last run.
+        times = Every(times.period)
     if times and definition.disabled:
         times = replace(times, window=ALWAYS)
     return in_words(times, definition.text) if times else ""
@@ -263,7 +270,8 @@ def _due_next(definition: StoredSchedule, planned_until: datetime, since: dateti
     try:
         held_from = max(since - definition.delay, min(planned_until, since))
         fires = preview(definition.times, held_from, 1)
-    except (ValueError, OverflowError):  # paused until the year 9999, for example
+    # The job may be paused until the year 9999, for example.
+    except (ValueError, OverflowError):
         return None
     return fires[0].nominal if fires else None
 

@@ -22,7 +22,8 @@ from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 
 JOBS_READ, RUNS_READ = 200, 200
 LATELY = timedelta(days=1)
-_CLOCKS = timedelta(seconds=1)  # the stored end of a pause may be so far ahead, because of rounding
+# Because of rounding, the stored end of a pause may be this far ahead of the store's clock.
+_CLOCKS = timedelta(seconds=1)
 
 
 class SkippedRuns(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,7 +48,8 @@ class SkippedRuns(msgspec.Struct, frozen=True, kw_only=True):
 class _Span(NamedTuple):
     first: datetime
     last: datetime
-    runs: int  # 0 if the beat has not counted them
+    # This is 0 if the beat has not counted the runs.
+    runs: int
 
 
 def skipped_by_pause(client: Client, job: str) -> SkippedRuns | None:
@@ -76,7 +78,7 @@ def _skipped(reader: Reader, job: str, control: Control) -> SkippedRuns | None:
     keys, now = reader.keys, reader.client.store_time()
     until, done = (now if control.pauses(now) else control.until or now), keys.prefix("done", job)
     during = last_keys(done, RUNS_READ, end=keys.done(Occurrence(job, until + timedelta(seconds=1))))
-    # Two of each, because the key of a whole second sorts after those of its repeats.
+    # Read two keys of each part, because a run's key sorts after the keys of its repeats.
     latest = (last_keys(keys.prefix(part, job), 2) for part in ("done", "open"))
     planned, cursors, verdicts, *newest = reader.read(
         keys.schedule(job), keys.cursor(job), during, *latest

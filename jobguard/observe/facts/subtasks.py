@@ -38,7 +38,8 @@ class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
     last_ended_at: datetime | None = None
     errors: list[SubtaskError] = []
     lost: int = 0
-    is_loss: bool = False  # the lost subtasks are the problem, and not the failed ones
+    # This is true if the lost subtasks are the problem, and not the failed ones.
+    is_loss: bool = False
     why_not_reported: str = ""
     repeat_warning: str = ""
     retrying: Retries | None = None
@@ -76,7 +77,8 @@ def with_failed_subtasks(reader: Reader, job: str | None, since: datetime) -> se
     days = readable_by_name(reader.keys, reader.read_one(reader.part("subtask-days")), FailedDays)
     day = since.astimezone(UTC).date()
     jobs = [name for name, its in days.items() if job in (None, name) and its.runs and max(its.runs) >= day]
-    first = since.replace(microsecond=0) - timedelta(seconds=1)  # "00Z" follows "00.000001Z"
+    # Start a second early, because keys are not in time order within a second: "00Z" follows "00.000001Z".
+    first = since.replace(microsecond=0) - timedelta(seconds=1)
     asked = [
         replace(reader.part("subtasks", name), key=reader.keys.subtasks(Occurrence(name, first)))
         for name in jobs

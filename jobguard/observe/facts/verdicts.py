@@ -26,15 +26,19 @@ from jobguard.runs.records.run import Done
 
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 LATEST = datetime(9999, 12, 31, tzinfo=UTC)
-_SCANNED_MAX = 500  # verdicts in one reading, with a filter
-_PARTS = 4  # such readings for one page
-READ_MAX = 20_000  # verdicts for one page of a window, with a filter
-_TOGETHER = 128  # ranges in one transaction, as many as etcd allows
+# With a filter, one page takes up to `_PARTS` readings of `_SCANNED_MAX` verdicts each.
+_SCANNED_MAX = 500
+_PARTS = 4
+# With a filter, one page of a time window reads at most this many verdicts.
+READ_MAX = 20_000
+# etcd allows this many ranges in one transaction.
+_TOGETHER = 128
 _SECOND = timedelta(seconds=1)
 _INSTANT = timedelta(microseconds=1)
 
 IsWanted = Callable[[Done], bool]
-Position = tuple[int, bytes]  # where a page by end has ended: the revision and the key of its last verdict
+# A page of `ByEnd` ends at the revision and the key of its last verdict.
+Position = tuple[int, bytes]
 
 
 def job_names(client: Client, *, limit: int = 0, stale: bool = False) -> list[str]:
@@ -47,7 +51,8 @@ def names_in_history(reader: Reader) -> list[str]:
     """Return the names of all jobs that may have ended runs."""
     # Where no beat runs, hosts write summaries only now and then, so a new job of theirs may have none.
     schedules, by_hosts, summaries = _names_under(reader, "schedules", "once", "summaries")
-    if not summaries:  # no beat that keeps them has led yet, so look at each verdict
+    # No beat that writes summaries has led yet, so take the names from the verdicts.
+    if not summaries:
         (summaries,) = _names_under(reader, "done")
     return sorted(schedules | by_hosts | summaries)
 
@@ -171,7 +176,8 @@ class ByPlannedTime:
 
         `unread` has the end of the last key that was read of each job, as long as it may have more.
         """
-        # With two, a run that was due at the same time as all others is known to be its job's only one.
+        # Read at least two verdicts of each job. If all jobs were due at the same time, the second one shows
+        # that the job has no further run at that time.
         limit, first = 2 + size // len(jobs), _key_end(self.since)
         for at in range(0, len(jobs), _TOGETHER):
             prefixes = {job: self.reader.keys.prefix("done", job) for job in jobs[at : at + _TOGETHER]}

@@ -47,7 +47,7 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
 def workers(client: Client, *, arguments: bool = True, stale: bool = False) -> Page[WorkerAtWork]:
     """Return all workers that guard their tasks, sorted by name. A dead one stays until its lease ends.
 
-    `arguments` says whether the caller may see those in the keys of tasks.
+    `arguments` says whether the caller may see the task arguments in the names of locks.
     """
     reader = Reader(client, stale)
     snapshot = reader.read_parts("workers", "locks", "active")

@@ -83,7 +83,8 @@ def _paused(jobs: Sequence[JobHealth], of: int, now: datetime) -> Concern:
     )
     concern = system_concern(
         Kind.PAUSED,
-        is_forgotten,  # so an acknowledgement of the advice does not mute the alarm
+        # This is part of the cause, so acknowledging the earlier advice does not mute the alarm.
+        is_forgotten,
         urgent=is_forgotten,
         since=min((each.paused_since for each in jobs if each.paused_since), default=None),
         jobs=sorted(each.job for each in jobs),

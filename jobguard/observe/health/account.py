@@ -34,7 +34,7 @@ _NEVER = datetime.max.replace(tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """A job's runs that ended within a day. There is one of `setbacks` for each kind."""
+    """A job's runs that ended within a day. `setbacks` has one item for each kind of setback."""
 
     job: str
     worked: int
@@ -56,7 +56,7 @@ class Account:
         return -faults / max(self.due, 1), -self.undone, self.job
 
     def is_harmless(self, *, has_problem: bool, recurs: bool) -> bool:
-        """Whether it is no reason for a report. Overlaps are one only if the job `has_problem`."""
+        """Whether these runs need no daily report. Overlaps need one only if the job `has_problem`."""
         harmless = [What.HELD] * (self.due >= FREQUENT) + [What.STOPPED] * (not recurs)
         return all(each.what in harmless for each in self.setbacks) and not (self.overlapped and has_problem)
 

@@ -46,7 +46,7 @@ _AGAIN_ON_A_HOST = {
     "apscheduler": "start one more run with job.modify(next_run_time=now), or add a one-off job again",
 }
 
-# The text of these has figures that differ from job to job.
+# The texts of these problems have figures that differ from job to job.
 _OWN_FIGURES = (
     *(Kind.SLOWER, Kind.FAILS_OFTEN, Kind.REPLACED, Kind.STOPPED, Kind.OVERLAPPING),
     *(Kind.RETRYING, Kind.KEEPS_RETRYING, Kind.SUBTASKS_KEEP_RETRYING),
@@ -152,7 +152,8 @@ def _beats(beat: Leader | None, unplanned: Sequence[JobHealth], cluster: Cluster
         yield replace(
             found, fix=STORE_FIRST if store_is_down else found.fix if cluster.has_tables else RESTORE_FIRST
         )
-    elif not beat.standing_by and not store_is_down:  # without the store, a standby cannot stand for election
+    # While the store is down, a standby cannot stand for election, so none would be listed.
+    elif not beat.standing_by and not store_is_down:
         yield system_concern(Kind.ALONE, beat=beat.where)
 
 
@@ -164,7 +165,8 @@ def _no_workers(jobs: Sequence[JobHealth]) -> Iterator[Concern]:
 
 
 def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
-    # Do not wait for their verdicts. These come with the jobs' next runs, whose success would hide them.
+    # Report unguarded runs before they have verdicts. A verdict comes only with the job's next run, whose
+    # success would hide it.
     if found.unguarded:
         first = min(found.unguarded, key=lambda each: each.nominal)
         jobs = sorted({each.job for each in found.unguarded})
@@ -226,7 +228,8 @@ def _schedule(
     found: Schedulers, jobs: Sequence[JobHealth], held_up: Sequence[JobHealth]
 ) -> Iterator[Concern]:
     unsent = found.unsent
-    for clash in found.clashes[:1]:  # its standbys say the same
+    # One clash is enough, because the other project's standbys report the same one.
+    for clash in found.clashes[:1]:
         yield system_concern(Kind.SHARED_NAMESPACE, beat=clash.beat, objection=clash.objection)
     if found.others:
         yield system_concern(Kind.DIFFERENT_SCHEDULERS, text=sentence(found.difference))
@@ -279,8 +282,9 @@ def cause_of(job: JobHealth) -> str:
 
 
 def _cause(job: JobHealth) -> tuple[str, ...]:
-    """Return what other jobs with the same cause have, too. It stays the same if a waiting run is dropped."""
-    if job.kind is Kind.FAILS_OFTEN and job.episode:  # unrelated commands fail with the same exit code
+    """Return the facts that jobs with one cause share. They do not change if a waiting run is dropped."""
+    # Commands never share this cause, because unrelated ones fail with the same exit code.
+    if job.kind is Kind.FAILS_OFTEN and job.episode:
         return job.kind.value, job.job if job.started_by == "command" else job.episode.cause
     if job.kind is Kind.REPLACED:
         return (job.kind.value,)
@@ -288,7 +292,8 @@ def _cause(job: JobHealth) -> tuple[str, ...]:
         return (Kind.WAITING if job.kind is Kind.WAITING else Kind.NOT_STARTED).value, *_in_the_way(job.route)
     if job.kind in (Kind.NOT_PUBLISHED, Kind.UNCONFIRMED, Kind.NEVER_SENT):
         return Kind.NOT_PUBLISHED.value, error_pattern(job.detail)
-    if job.kind is Kind.SUBTASKS_KEEP_RETRYING:  # its state is also that of a run's own retries
+    # Use the kind, because this problem shares its state with a run's own retries.
+    if job.kind is Kind.SUBTASKS_KEEP_RETRYING:
         return job.kind.value, error_pattern(job.detail, job.job)
     never_shared = Kind.HANGING.state, Kind.CRASHING.state, Kind.BLOCKED.state
     if job.state in never_shared or (job.error and not job.detail):
@@ -307,7 +312,8 @@ def _in_the_way(route: Route) -> tuple[str, ...]:
 
 def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     """Return the concern of jobs with one cause. The first of them stands for all."""
-    first = min(jobs, key=lambda each: bool(each.kind and each.kind.is_verdict))  # one that waits, if any
+    # Prefer a job whose run is still open.
+    first = min(jobs, key=lambda each: bool(each.kind and each.kind.is_verdict))
     assert first.kind
     alone, paused = len(jobs) == 1, all(each.paused for each in jobs)
     text = first.why

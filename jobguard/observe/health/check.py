@@ -41,7 +41,8 @@ from jobguard.runs.records.subtasks import FailedDays, Failing, OpenAccount
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.subtasks.problems import RETIRED_FOR
 
-_CHANGES_READ = 2000  # of the audit log
+# This many changes are read from the audit log.
+_CHANGES_READ = 2000
 _NO_SUMMARY = JobSummary()
 _NO_CONTROL = Control()
 _OfJob = TypeVar("_OfJob", Run, Late, OpenAccount)
@@ -49,23 +50,32 @@ _OfJob = TypeVar("_OfJob", Run, Late, OpenAccount)
 
 @dataclass(frozen=True, slots=True)
 class LooseEnds:
-    """What a check has found that is no planned job's own problem."""
+    """What a check has found that is no planned job's own problem.
 
-    unguarded: Sequence[Open] = ()  # overdue runs that a worker without jobguard may have taken
-    without_job: Sequence[Late] = ()  # overdue runs whose job is gone
-    retired: Sequence[BadEnd] = ()  # the recent bad runs of jobs that are gone or disabled
-    unreadable: Sequence[str] = ()  # the jobs whose schedule, pause or open run cannot be read
-    unknown_times: Sequence[str] = ()  # the jobs of hosts whose times cannot be read here
-    shared_names: Sequence[str] = ()  # the jobs of hosts whose name is also in a beat's code or table
+    `unguarded` are overdue runs that a worker without jobguard may have taken, and `without_job` are overdue
+    runs whose job is gone. `retired` are the recent bad runs of jobs that are gone or disabled.
+
+    The jobs in `unreadable` have a schedule, pause or open run that cannot be read. `unknown_times` and
+    `shared_names` name jobs that hosts start: the first have times that cannot be read here, and the second
+    have a name that a beat also uses. `gone` has the withdrawn jobs that have not come back. With
+    `is_emptied`, jobs are gone and the beats' own schedule has none left.
+    """
+
+    unguarded: Sequence[Open] = ()
+    without_job: Sequence[Late] = ()
+    retired: Sequence[BadEnd] = ()
+    unreadable: Sequence[str] = ()
+    unknown_times: Sequence[str] = ()
+    shared_names: Sequence[str] = ()
     long_names: Sequence[str] = ()
-    gone: Mapping[str, Gone] = field(default_factory=dict)  # the withdrawn jobs that have not come back
-    is_emptied: bool = False  # jobs are gone, and the beats' own schedule has none left
+    gone: Mapping[str, Gone] = field(default_factory=dict)
+    is_emptied: bool = False
 
 
 class HealthReport(Page[JobHealth], frozen=True, kw_only=True):
-    """All planned jobs: the urgent ones first, then other unhealthy ones, each by name."""
+    """All planned jobs and their open `runs`. Urgent jobs come first, then other unhealthy ones, by name."""
 
-    runs: list[Run]  # that have not ended
+    runs: list[Run]
     loose_ends: LooseEnds
     hold: HoldState = NO_HOLD
 
@@ -86,7 +96,8 @@ class HealthCheck:
         self._gone = RecordsByJob(keys, "gone", Gone)
         self._workers = RecordsByJob(keys, "workers", Worker)
         self._at_rest: dict[str, tuple[tuple[object, ...], JobHealth]] = {}
-        self._period = (0.0, 0)  # the minute, and the number of jobs
+        # Jobs with setbacks are judged again when the minute or the number of jobs changes.
+        self._period = (0.0, 0)
         self._zone = "UTC"
 
     def look(self, *, stale: bool = False) -> HealthReport:
@@ -205,7 +216,8 @@ class HealthCheck:
                     totals=days.totals if days else None,
                 )
                 health = judge(facts, find, now)
-            if job not in busy and not health.route:  # a route changes with the workers
+            # A health with a route is not kept, because routes change with the workers.
+            if job not in busy and not health.route:
                 self._at_rest[job] = basis, health
             yield with_silence(health, self._silences.records.get(job), now)
 
@@ -238,7 +250,9 @@ class HealthCheck:
         return [job for job in self.jobs.by_hosts() if job in records and records[job].times is None]
 
     def _shared_names(self) -> list[str]:
-        """A deploy may take a name by accident. An operator who adds a schedule has chosen that name."""
+        """Return the jobs of hosts whose name a deploy has taken. A name that an operator took is no
+        accident.
+        """
         planned = self.jobs.schedules.records
         return sorted(
             job

@@ -30,17 +30,18 @@ def problem_of_ended_runs(
         found = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
         if _is_replaced(found, facts, now):
             found = replace(found.having(Kind.REPLACED, found.why), state=found.state)
-        # What raises no alarm must not hide the subtasks, which may.
+        # A problem that raises no alarm must not hide failed subtasks, which may raise one.
         is_quiet = found.kind is Kind.REPLACED or (found.has_routine_failure and not found.subtasks)
         return _subtasks_undone(job, facts.failing) if is_quiet and facts.failing else found
-    # That run has no verdict. Like a missed run, it is a problem until the job runs again.
+    # A run that the hosts left out has no verdict. Like a missed run, it is a problem until the next run.
     if (due := facts.left_by_hosts) and not facts.runs and (last is None or last.trigger == "host"):
         why = (
             f"No host started the run due at {clock(due, job.zone)}, and a beat took the job over only later."
         )
         return job.having(Kind.NO_HOST, why, since=due, nominal_time=due)
     is_busy = job.running or any(run.retrying for run in facts.runs)
-    if skips and skips.last.read_reason()[0] is Ground.LOCKED:  # a message has the lock while it is queued
+    # The library's lock is also held by an earlier run whose message is still queued.
+    if skips and skips.last.read_reason()[0] is Ground.LOCKED:
         is_busy = is_busy or any(run.nominal_time < skips.last.nominal for run in facts.runs)
     if skips and _is_blocked(skips) and not job.paused and not is_busy:
         why = f"The last {skips.count} runs were skipped. {why_ended(skips.last, job.zone)}"
@@ -55,7 +56,8 @@ def problem_of_ended_runs(
 
 def _is_replaced(job: JobHealth, facts: JobFacts, now: datetime) -> bool:
     """Whether the job's last runs were only dropped, and a newer one can start before the job is overdue."""
-    if job.kind is Kind.MISSED:  # the beat that is back catches up, and reports the outage as a whole
+    # The beat that is back catches up, and reports the outage as a whole.
+    if job.kind is Kind.MISSED:
         return bool(facts.runs) and not job.by_hosts
     if job.kind not in (Kind.LATE, Kind.EXPIRED) or job.since is None:
         return False
@@ -105,7 +107,8 @@ def _with_subtasks(job: JobHealth, failing: Failing | None) -> JobHealth:
     )
     if not (failing and own and job.subtasks):
         return replace(job, repeat_warning=repeat_warning(own)) if own or job.subtasks else job
-    if own.is_loss and job.kind is Kind.FAILED:  # its expired subtasks continue a loss
+    # Subtasks that expired continue an earlier loss, so show the problem as a loss.
+    if own.is_loss and job.kind is Kind.FAILED:
         return _subtasks_undone(job, failing)
     return replace(job, repeat_warning=repeat_warning(own), dead_queue=own.dead_queue)
 

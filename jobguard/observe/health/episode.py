@@ -15,7 +15,7 @@ from jobguard.runs.setbacks import TOO_LONG, Failures, Recent
 OFTEN = 2
 """A job fails often once it has recovered and failed again so many times."""
 _BY_CHANCE = 1e-5
-"""A streak that is less likely is no bad luck. A minutely job has one such streak in ten weeks."""
+"""A streak that is less likely than this is not bad luck. A minutely job has one by chance in ten weeks."""
 
 
 class Episode(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,17 +8,18 @@ from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.records.schedule import StoredSchedule
 
 KNOWN_MIN = 3
-"""From so many durations on, they say what is usual. With fewer, a run hangs once the next one is due."""
+"""This many durations show what is usual. With fewer, a run hangs once the job's next run is due."""
 FAR_LONGER, SHORTEST_HANG = 3, timedelta(minutes=1)
-"""A run hangs after so many times the longest recent duration, but not sooner than this."""
+"""A run hangs after FAR_LONGER times the longest recent duration, but no sooner than SHORTEST_HANG."""
 
 _SHORTEST_ALLOWED = timedelta(seconds=WAIT_MIN_S)
-_STOPPING = timedelta(seconds=10)  # from a time limit until the run has its verdict
+# After its time limit, a run gets this long to receive its verdict.
+_STOPPING = timedelta(seconds=10)
 _NEVER = datetime.max.replace(tzinfo=UTC)
 
 
 def may_hang(run: Run, now: datetime) -> bool:
-    """Whether a run has been at work for so long that it hangs in some job."""
+    """Whether a run has worked long enough that the strictest job would call it hanging."""
     return run.is_at_work and now - (run.started_at or now) >= _SHORTEST_ALLOWED
 
 

@@ -23,7 +23,8 @@ from jobguard.runs.records.schedule import Control, StoredSchedule
 from jobguard.runs.records.subtasks import Failing, OpenAccount
 from jobguard.runs.setbacks import Recent, Setback
 
-FindRoute = Callable[[str, str], Route]  # by task and queue
+# This function takes a task and a queue.
+FindRoute = Callable[[str, str], Route]
 
 
 class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,39 +62,53 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     detail: str = ""
     by_hosts: bool = False
     started_by: str = ""
-    printed: str = (
-        ""  # the last line of a command that has failed; not for viewers or alarms, nor is `detail`
-    )
-    subtasks: str = ""  # how many are failed, lost or not reported, in a few words, if that is the problem
-    repeat_warning: str = ""  # what would go wrong with those subtasks in a repeat of the run
-    dead_queue: str = ""  # its lost subtasks wait there, and no worker consumes it
-    closed_at: datetime | None = None  # when an operator last closed a problem of its subtasks
+    # This is the last line that a failed command printed. Viewers and alarms get neither it nor `detail`.
+    printed: str = ""
+    # If subtasks are the problem, `subtasks` counts them in a few words, and `repeat_warning` says what would
+    # go wrong with them in a repeat of the run. Lost subtasks may wait in a `dead_queue` that no worker
+    # consumes.
+    subtasks: str = ""
+    repeat_warning: str = ""
+    dead_queue: str = ""
+    # This is when an operator last closed a problem of the job's subtasks.
+    closed_at: datetime | None = None
     route: Route | None = None
-    disabled: bool = False  # in the project's own scheduler
+    # The job is disabled in the project's own scheduler.
+    disabled: bool = False
     paused: bool = False
     paused_by: str = ""
     paused_why: str = ""
     paused_until: datetime | None = None
-    paused_since: datetime | None = None  # null if a release before 0.5.0 has paused it
-    silenced_until: datetime | None = None  # it raises no alarm before then; null if it is not silenced now
+    # This is null if a release before 0.5.0 paused the job.
+    paused_since: datetime | None = None
+    # The job raises no alarm before this time, which is null if it is not silenced now.
+    silenced_until: datetime | None = None
     silenced_by: str = ""
     silenced_why: str = ""
-    last_run: datetime | None = None  # the planned time of the latest run that has ended and was not skipped
+    # This is the planned time of the latest run that has ended and was not skipped.
+    last_run: datetime | None = None
     last_verdict: str = ""
     last_succeeded: bool = False
     running: int = 0
-    running_since: datetime | None = None  # of the run that has been running longest
-    behind: int = 0  # late runs
-    late_seconds: int = 0  # of the latest one
-    skipped: int = 0  # how many runs were skipped since the last one that was not
+    # This is the start of the run that has been running longest.
+    running_since: datetime | None = None
+    # `behind` counts the late runs, and `late_seconds` is the delay of the one that is furthest behind.
+    behind: int = 0
+    late_seconds: int = 0
+    # This counts the runs that were skipped since the last run that was not.
+    skipped: int = 0
     failed_in_a_row: int = 0
-    ended: dict[str, int] = {}  # how many runs have ended with each verdict
+    # This counts the job's runs by their verdict.
+    ended: dict[str, int] = {}
     succeeded_at: datetime | None = None
     usual_seconds: float | None = None
     usual_total_seconds: float | None = None
-    due_next: datetime | None = None  # the first run that is not planned yet; null if paused or not known
-    delay_seconds: float = 0.0  # by which `spread` holds back each run
-    zone: str = "UTC"  # of the times in `why`: its crontab's, or else the zone of most crontabs
+    # The first run that is not planned yet is due then, and `spread` holds it back by `delay_seconds`. The
+    # time is null if the job is paused, or if it is not known.
+    due_next: datetime | None = None
+    delay_seconds: float = 0.0
+    # The times in `why` are in this zone, which is the job's own, or else the zone of most crontabs.
+    zone: str = "UTC"
     about: About = NOTHING
     episode: Episode | None = None
     setbacks: list[Setback] = []
@@ -136,7 +151,12 @@ class BadEnd(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class JobFacts:
-    """What the store says about one job. Its `definition` is None if that cannot be read."""
+    """What the store says about one job. Its `definition` is None if that cannot be read.
+
+    `runs` are its open runs, and `late` has those furthest behind first. `left_by_hosts` is the planned time
+    of a run that no host had started when a beat took the job over. `usual_zone` is the zone that most jobs
+    have.
+    """
 
     job: str
     summary: JobSummary
@@ -144,16 +164,16 @@ class JobFacts:
     definition: StoredSchedule | None
     by_hosts: bool
     started_by: str
-    left_by_hosts: datetime | None  # a run that no host had started when a beat took the job over
+    left_by_hosts: datetime | None
     control: Control
-    runs: Sequence[Run]  # that have not ended
-    late: Sequence[Late]  # those that are furthest behind first
+    runs: Sequence[Run]
+    late: Sequence[Late]
     failing: Failing | None
     unreported: Failing | None
     accounts: Sequence[OpenAccount]
     closed: Acknowledgement | None
     of_subtasks: Recent | None = None
-    usual_zone: str = "UTC"  # of the other jobs
+    usual_zone: str = "UTC"
     hold: HoldState = NO_HOLD
     totals: Totals | None = None
     sent_by_other: datetime | None = None

@@ -32,7 +32,8 @@ def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
     overdue = [each for each in facts.late if is_overdue(each, about, find, facts.due_next)]
     job = _without_problem(facts, about, overdue, now)
     found = problem_of_open_runs(job, facts, overdue, find, now)
-    if not job.disabled:  # otherwise no run will come that could end the problem
+    # A disabled job gets no further run that could end these problems, so they are not reported.
+    if not job.disabled:
         found = found or problem_of_ended_runs(job, facts, find, now) or lesser_problem(job, facts, find, now)
     found = _with_retries(job, facts, found) or job
     if found.kind in CLOSABLE:
@@ -89,7 +90,8 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         delay_seconds=definition.delay.total_seconds() if definition else 0.0,
         zone=definition.zone if definition and definition.has_zone else facts.usual_zone,
         episode=_episode(facts, now),
-        setbacks=[] if facts.job == CLEAN_UP else _setbacks(facts),  # see `_idle_clean_up`
+        # Celery's clean-up job shows no setbacks, for the reason that `_idle_clean_up` gives.
+        setbacks=[] if facts.job == CLEAN_UP else _setbacks(facts),
     )
 
 

@@ -112,7 +112,8 @@ class PlannedJobs:
         """Yield the runs that the beat at `leader` should have planned, or a host should have started."""
         why = f"the beat on {leader} leads, and has not planned it yet" if leader else "no beat leads"
         for job, (_, planned) in self._at_beats.items():
-            if planned and now - planned > GRACE:  # saves computing the delay of each punctual job
+            # Check this first, to avoid computing the delay of every punctual job.
+            if planned and now - planned > GRACE:
                 schedule = self.schedules.records[job]
                 if (due := self._unpaused(schedule, planned)) and now - due > GRACE + schedule.delay:
                     yield _late(Occurrence(job, due), Kind.NOT_PLANNED, why, now - due)
@@ -126,7 +127,8 @@ class PlannedJobs:
         definition, cursor = self.schedules.records.get(job), self.cursors.records.get(job)
         times = definition and definition.times
         if not definition or not times or (cursor is None and job in self.cursors.revisions):
-            return None  # only the beat knows its times, or a record cannot be read
+            # Only the beat knows the job's times, or one of its records cannot be read.
+            return None
         return next_look(times, max(cursor.nominal, definition.since) if cursor else definition.since)
 
     def _due_at_hosts(self, job: str) -> datetime | None:
@@ -158,7 +160,8 @@ class Lateness:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._jobs = PlannedJobs(Keys(client.namespace))
-        self.leader = ""  # where the leading beat was at the last look
+        # This says where the leading beat was at the last look.
+        self.leader = ""
 
     def look(self, *, stale: bool = False) -> Page[Late]:
         reader = Reader(self._client, stale)
@@ -181,9 +184,15 @@ def late(client: Client, *, stale: bool = False) -> Page[Late]:
 
 @dataclass(frozen=True, slots=True)
 class LateRuns:
-    late: list[Late]  # those that are furthest behind first
-    unguarded: list[Open]  # not late only because a worker without jobguard may have run them
-    leader: str  # where the leading beat is; empty if none leads
+    """The `late` runs, those furthest behind first.
+
+    The `unguarded` runs would be late, but a worker without jobguard may have run them. `leader` says where
+    the leading beat is, and is empty if none leads.
+    """
+
+    late: list[Late]
+    unguarded: list[Open]
+    leader: str
 
 
 def late_runs(
@@ -201,7 +210,8 @@ def late_runs(
     leader = beat.where if beat else ""
     # After a hold, the beat needs a moment to plan the runs that were due in it.
     found, unguarded = [] if hold.excuses(now) else list(jobs.unplanned(leader, now)), []
-    states = states_of(keys, opened, running, unreadable=lambda *_: None)  # newer code wrote it
+    # Skip the records that newer code has written.
+    states = states_of(keys, opened, running, unreadable=lambda *_: None)
     for state, record in _ready_to_start(states, jobs.schedules.revisions):
         due = max(filter(None, (record.due, record.eta, record.requested_at)))
         could_start = max(due, _could_start(record))
@@ -256,7 +266,8 @@ def _why_unstarted(record: Open, schedule: StoredSchedule | None, gave_way: bool
         queue = f" to queue {record.queue!r}" if record.queue else ""
         return Kind.NOT_STARTED, f"published {times + queue}, and no worker has started it"
     through = f" through {schedule.source}" if schedule and schedule.is_from_scheduler else ""
-    if record.planner and not record.send_error:  # that beat may have died just after sending it
+    # The beat that planned the run may have died just after it sent the message.
+    if record.planner and not record.send_error:
         return Kind.UNCONFIRMED, f"no beat has confirmed that it was sent{through}"
     return Kind.NOT_PUBLISHED, with_send_error(f"the leading beat has not sent it{through}", record)
 

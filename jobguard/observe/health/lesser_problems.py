@@ -16,11 +16,12 @@ from jobguard.runs.subtasks.patience import GIVEN_UP_WITHIN
 from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
 
 FAR_SLOWER, SLOWER_BY_S = 2, 10.0
-"""A job is slower by this factor and these seconds. Short jobs vary by a factor, which does not matter."""
+"""A job is slower if its runs grew by both this factor and these seconds. Short jobs vary by large factors.
+"""
 OVERLAPS, OVERLAPS_SHARE, OVERLAPS_HOURS = 6, 0.25, 3
-"""A job loses many runs to overlaps if these are so many in a day, such a share, and in so many hours."""
+"""Overlaps are a problem if a day has this many, as this share of its runs, spread over this many hours."""
 QUIET = timedelta(minutes=1)
-"""Subtasks that are due are mentioned if none of their run has reported for so long."""
+"""Subtasks that are due are mentioned if no subtask of their run has reported for this long."""
 
 _NEVER = datetime.max.replace(tzinfo=UTC)
 

@@ -96,7 +96,8 @@ def patience_s(route: Route | None) -> float:
 
 def with_late_run(job: JobHealth, late: Late, kind: Kind, find: FindRoute) -> JobHealth:
     why = sentence(late.why)
-    if kind in (Kind.NOT_PLANNED, Kind.NO_HOST):  # there is no run yet
+    # These problems have no run to link to yet.
+    if kind in (Kind.NOT_PLANNED, Kind.NO_HOST):
         return job.having(kind, why, since=late.nominal_time, nominal_time=late.nominal_time)
     found = find(late.task, late.queue) if late.kind is Kind.NOT_STARTED else None
     cause = Occurrence(late.job, late.nominal_time)

@@ -67,7 +67,7 @@ def _subtasks(accounts: Sequence[OpenAccount]) -> Iterator[Retrying]:
 
 
 def _allowed_s(retries: Retries, usual: Sequence[float]) -> float:
-    """Return how long retries may last. What happened only once in the latest runs was an outage."""
+    """Return how long retries may last. The longest recent case is ignored, because it was an outage."""
     second_longest = sorted([0.0, 0.0, *usual])[-2]
     return max(FAR_LONGER * second_longest, SHORTEST_S if retries.count > FEW else SHORTEST_OF_FEW_S)
 

@@ -21,7 +21,7 @@ from jobguard.runs.setbacks import TOO_LONG
 
 DUE_TIMES = 3
 ALARM_AFTER = TOO_LONG - timedelta(minutes=5)
-"""So long after the last success, a stopped job raises an alarm. That leaves time to send it."""
+"""A stopped job raises an alarm this long after its last success. That leaves five minutes to send it."""
 
 _TIMES_MAX = 10_000
 

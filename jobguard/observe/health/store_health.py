@@ -53,7 +53,8 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True):
     headline: str
     text: str
     fix: str
-    since: datetime | None = None  # of an event that may happen again
+    # This is the time of the event, if the notice is about one that may happen again.
+    since: datetime | None = None
 
     @classmethod
     def of(
@@ -79,7 +80,8 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     members: list[Member]
     revision: int
     advice: list[str] = []
-    etcd: str = ""  # its release, if the store is a real etcd
+    # If the store is a real etcd, this is its release.
+    etcd: str = ""
     strays: list[str] = []
     notices: list[Notice] = []
     postgresql: str = ""
@@ -226,7 +228,8 @@ def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: boo
         yield "check the CPU and the disks of the nodes, and the network from this host"
         return
     is_full, has_leader = _has_alarm(members, "NOSPACE"), any(each.state == "leader" for each in members)
-    if is_full and has_leader:  # then only this stops the jobs
+    # With a leader, only the lack of space stops the jobs, so this step comes first.
+    if is_full and has_leader:
         yield _MAKE_ROOM
     if silent := [each.name for each in members if each.state == "unreachable" and each.name]:
         yield f"start {', '.join(silent)} again, or fix the network"
@@ -353,7 +356,7 @@ def _expiring(certificates: Mapping[str, datetime], now: datetime) -> Iterator[N
     yield Notice.of(Kind.CERTIFICATES, urgent=left <= URGENT_BEFORE, expires=expires, files=files)
 
 
-# --- the same as concerns, for the first page and the alarms --------------------------------------
+# --- the store's problems as concerns, for the first page and the alarms ---------------------------
 
 
 def store_concerns(store: Cluster) -> Iterator[Concern]:
@@ -368,7 +371,7 @@ def store_concerns(store: Cluster) -> Iterator[Concern]:
         )
     for each in store.notices:
         yield Concern(
-            # So it raises a new alarm when it becomes urgent, or happens again.
+            # With this cause, a notice raises a new alarm when it becomes urgent, or happens again.
             cause=digest(each.check, each.since or each.urgent),
             since=each.since,
             kind=KINDS[each.check],
@@ -388,7 +391,8 @@ def _diagnosis(store: Cluster) -> tuple[Kind | None, list[Member]]:
         return Kind.DOWN, []
     if store.strays:
         return Kind.SPLIT, []
-    if store.health == "degraded" and _spare_voters(members) < 0:  # too few answer, and yet it serves
+    # Too few members answer, and yet the store serves requests.
+    if store.health == "degraded" and _spare_voters(members) < 0:
         return Kind.SLOW_STORE, []
     if gone := [each for each in members if each.state == "unreachable" and each.name]:
         return Kind.NODE_LOST, gone
@@ -396,6 +400,7 @@ def _diagnosis(store: Cluster) -> tuple[Kind | None, list[Member]]:
         return Kind.DISK_FULL, full
     if odd := [each for each in members if each.clock_error_s]:
         return Kind.WRONG_CLOCK, odd
-    if sum(not each.learner for each in members) == 2:  # one node is a choice, but two are no safer
+    # One node is a deliberate choice, but two are no safer than one.
+    if sum(not each.learner for each in members) == 2:
         return Kind.TWO_VOTERS, []
     return None if store.health == "well" else Kind.DEGRADED, []

@@ -27,7 +27,8 @@ from jobguard.runs.records.subtasks import FailedDays
 
 LAST_RUNS = 30
 NEXT_TIMES = 5
-JOBS_MAX = 50  # each is a range in one transaction, which may have 128 operations
+# Each job is one range in a transaction, which may have 128 operations.
+JOBS_MAX = 50
 _ATTEMPTS_SEARCHED = 5000
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
@@ -49,7 +50,8 @@ class LastDays(msgspec.Struct, frozen=True, kw_only=True):
     today: date
     days: list[Day] = []
     pace: Pace | None = None
-    failed_subtasks: dict[date, int] = {}  # runs with too many of them, which `days` count by their verdict
+    # This counts the runs with too many failed subtasks. `days` counts them by their own verdict.
+    failed_subtasks: dict[date, int] = {}
     total_days: list[Day] = []
     total_pace: Pace | None = None
 
@@ -71,8 +73,9 @@ class LastDays(msgspec.Struct, frozen=True, kw_only=True):
 
 class JobOverview(msgspec.Struct, frozen=True, kw_only=True):
     schedule: Schedule
-    in_progress: list[Run]  # those that have started and not ended, the first one first
-    runs: list[Run]  # the last ones, in the order in which they were due
+    # Runs in progress have started and not ended. Both lists have the run that was due first at the front.
+    in_progress: list[Run]
+    runs: list[Run]
     fires: list[Fire] = []
     history: LastDays | None = None
 

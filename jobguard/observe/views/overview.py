@@ -41,16 +41,20 @@ from jobguard.runs.records.worker import RefusedLogin
 T = TypeVar("T")
 
 REFUSALS_READ = 100
-SHOWN = 6  # runs, locks and rejected deliveries
-NEXT = 8  # jobs that are due next
-_FREQUENT_MAX = 500  # how many frequent jobs are passed over in search of others
+# The page lists this many runs, locks and rejected deliveries, and `NEXT` jobs that are due next.
+SHOWN = 6
+NEXT = 8
+# The search for rarer jobs passes over at most this many frequent ones.
+_FREQUENT_MAX = 500
 _KEPT_S_MAX = 5.0
 
-BEFORE, AFTER = timedelta(hours=12), timedelta(hours=3)  # what the lanes show around now
+# The lanes show this much time before and after now.
+BEFORE, AFTER = timedelta(hours=12), timedelta(hours=3)
+# A lane shows up to `_JOBS` jobs, each with up to `_RUNS` runs. `_ENTRIES` audit entries are read.
 _LANES = 6
-_JOBS = 6  # of one lane
-_RUNS = 60  # of one job
-_ENTRIES = 200  # of the audit log
+_JOBS = 6
+_RUNS = 60
+_ENTRIES = 200
 _CHANGES = 5
 _DAY = timedelta(days=1)
 
@@ -64,12 +68,15 @@ class Lane(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LastHours(msgspec.Struct, frozen=True, kw_only=True):
-    """How the last hours went for the unhealthy jobs, and what people and deploys changed meanwhile."""
+    """How the last hours went for the unhealthy jobs, and what people and deploys changed meanwhile.
 
-    start: datetime  # a full hour
+    `start` is a full hour. `changes` has entries of the audit log, grouped by actor, action and reason.
+    """
+
+    start: datetime
     now: datetime
     lanes: list[Lane]
-    changes: list[list[Audit]]  # entries of the audit log, grouped by actor, action and reason
+    changes: list[list[Audit]]
 
     @property
     def hours(self) -> list[datetime]:
@@ -83,30 +90,36 @@ class LastHours(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
-    """The first page. The counts are of jobs, except for `running_now` and `workers`."""
+    """The first page. The counts are of jobs, except for `running_now` and `workers`.
+
+    `health` has all jobs, and `troubled` those that the concerns name. `new` jobs have no problem and no
+    success yet. `next` has the jobs that are due first, and `frequent_left_out` says that it skips frequent
+    ones. `held` has all locks and held runs, without their leases. With `may_restart`, a hold excuses beats
+    and workers that are stopped.
+    """
 
     headline: str
     attention: list[Concern]
-    troubled: dict[str, JobHealth]  # the jobs that the concerns name
-    health: list[JobHealth]  # all jobs
-    open_runs: list[Run]  # all runs that have not ended
-    held: list[Lock]  # all locks, without their leases; a run has one, too
+    troubled: dict[str, JobHealth]
+    health: list[JobHealth]
+    open_runs: list[Run]
+    held: list[Lock]
     jobs: int
     well: int
-    new: int  # have no problem, and no successful run yet
+    new: int
     paused: int
     running_now: int
     workers: int
     leaders: list[Leader]
     running: list[Run]
-    next: list[JobHealth]  # whose next runs are due first
-    frequent_left_out: bool = False  # of `next`
+    next: list[JobHealth]
+    frequent_left_out: bool = False
     rejected: list[Refusal]
     locks: list[Lock]
     cluster: Cluster
     past: LastHours
     alarms: Alarms
-    may_restart: bool = False  # a hold excuses beats and workers that are stopped
+    may_restart: bool = False
     at: datetime
     revision: int
     stale: bool = False
@@ -146,7 +159,7 @@ class CachedReading(Generic[T]):
         self._last: tuple[object, T] | None = None
 
     def get(self, reading: Callable[[], T], about: object = None) -> T:
-        """Return what `reading` returns, or did when it was asked `about` the same before."""
+        """Return the result of `reading`, or a recent result if that was `about` the same thing."""
         began = time.monotonic()
         if self._last and self._last[0] == about and began < self._until:
             return self._last[1]
@@ -357,7 +370,7 @@ def _changes(entries: Sequence[KeyValue]) -> list[list[Audit]]:
     return [list(together) for _, together in groupby(readable(entries, Audit), occasion)]
 
 
-# --- the same verdict for terminals and scripts ---------------------------------------------------
+# --- the overall health, for terminals and scripts -------------------------------------------------
 
 
 class Trouble(Concern, frozen=True, kw_only=True):

@@ -24,7 +24,8 @@ from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import BY_HAND, Attempt, Verdict
 from jobguard.runs.records.schedule import StoredSchedule
 
-_AUDITS_PAGE, _PAGES_MAX = 500, 20  # a program may have changed thousands of schedules at that time
+# The search reads many pages, because a program may have changed thousands of schedules at that time.
+_AUDITS_PAGE, _PAGES_MAX = 500, 20
 _CLOCKS_OFF = timedelta(minutes=5)
 _MICROSECOND = timedelta(microseconds=1)
 

@@ -24,8 +24,8 @@ class Header(Record, frozen=True, kw_only=True):
     Workers count why they have sent the message again. `replaces` is the retry whose message a dying process
     used up, and `deaths` is how many processes in a row died before they began that retry. `passed_on` counts
     workers of another store or namespace. `handed_on` counts workers that could not claim the run, and holds
-    only for retry `handed_on_r`, because the next retry inherits the header. Older code drops `passed_on` and
-    `handed_on`.
+    only for retry `handed_on_r`, because the next retry inherits the header. Older code drops these two
+    fields.
 
     A message that was sent `without_store`, while the store was unreachable, may never be resent by a beat.
     With `asks`, the beat asks a worker whose lease has expired whether the body still runs. `result_key` is a
