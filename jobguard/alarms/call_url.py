@@ -42,7 +42,8 @@ def call(url: str, method: str = "GET", body: bytes | None = None, headers: Mapp
             answer = pool.request(
                 method, url, body=body, headers=named, redirect=False, preload_content=False
             )
-            answer.close()  # only the status counts, and the body may have any length
+            # Do not read the body. Only the status counts, and the body may have any length.
+            answer.close()
     except (HTTPError, OSError) as error:
         raise NotTaken(_reason(error)) from None
     if not 200 <= answer.status < 300:
@@ -61,7 +62,8 @@ def _login(url: str) -> dict[str, str]:
 def _retry_after(answer: "urllib3.BaseHTTPResponse") -> float:
     try:
         return urllib3.Retry().get_retry_after(answer) or 0.0
-    except (HTTPError, ValueError, OverflowError):  # neither a number of seconds nor a date
+    # The header has neither a number of seconds nor a date.
+    except (HTTPError, ValueError, OverflowError):
         return 0.0
 
 
@@ -79,7 +81,8 @@ _dropped: ContextVar[list[logging.LogRecord] | None] = ContextVar("dropped log r
 @contextmanager
 def libraries_silenced() -> Iterator[list[logging.LogRecord]]:
     """Drop what libraries log in this thread, and yield the list that collects those records."""
-    # A filter does not apply to a logger's children. And Apprise's plugins use many other libraries.
+    # Filter each logger, because a filter does not apply to a logger's children, and because Apprise's
+    # plugins use many other libraries.
     for name, logger in list(logging.root.manager.loggerDict.items()):
         if isinstance(logger, logging.Logger) and name.partition(".")[0] != _OURS:
             logger.addFilter(_unless_silenced)

@@ -36,21 +36,23 @@ from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Sighting
 from jobguard.runs.records.run import Verdict
 
 QUIET = timedelta(seconds=5)
-"""A new cause is reported when no job has joined it for so long, or else after `GATHER_MAX`."""
+"""A new cause is reported when no job has joined it for this long, or at the latest after `GATHER_MAX`."""
 GATHER_MAX = timedelta(minutes=1)
 JOINED = timedelta(minutes=2)
 """Jobs that join a reported cause get a message of their own, but not sooner than this after the last one."""
 RESTART = timedelta(seconds=30)
-"""A problem of the beats or the store must last so long, because a deploy restarts them."""
+"""A problem of the beats or the store must last this long to be reported, because deploys restart them."""
 REMIND = timedelta(days=1)
 """People are reminded of a cause after this time, however many runs have gone wrong meanwhile."""
 AGAIN = timedelta(hours=1)
 """If later runs have the same problem, the webhook gets it again, but not sooner than this."""
 
 
-_CLOCKS = timedelta(seconds=2)  # how exactly two processes know the store's time
+# Two processes agree on the store's time to within this margin.
+_CLOCKS = timedelta(seconds=2)
 _NOT_YET = (*LATE, Kind.STOPPED.state)
-_CLOSED_AT_ONCE = 20  # so that a step fits into a transaction
+# Closing more alarms than this would not fit into one transaction.
+_CLOSED_AT_ONCE = 20
 
 
 # --- the state machine, for both channels ---------------------------------------------------------
@@ -58,26 +60,32 @@ _CLOSED_AT_ONCE = 20  # so that a step fits into a transaction
 
 class Transition(Enum):
     NEW = auto()
-    CONTINUED = auto()  # there is nothing to report
+    # The problem continues, and there is nothing to report.
+    CONTINUED = auto()
     REPEATED = auto()
     RECOVERED = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class Reported:
-    """The last report of an incident. It is over when its `jobs` have recovered, or else when it is gone."""
+    """The last report of an incident. It ends when its `jobs` have recovered or, without jobs, when it is
+    gone.
+
+    If it `is_hidden` by a worse problem, it may still exist although it is not listed. If its jobs fail
+    often, a single success does not end it.
+    """
 
     at: datetime
     event: str
     runs: str
     jobs: Mapping[str, Sighting]
-    is_hidden: bool = False  # by a worse problem, so it may not be gone
-    fails_often: bool = False  # so a success does not end it
+    is_hidden: bool = False
+    fails_often: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Present:
-    """A problem that is worth an alarm now. `runs` differs as soon as other runs have it."""
+    """A problem that is worth an alarm now. `runs` changes as soon as other runs have the problem."""
 
     event: str
     runs: str
@@ -121,7 +129,8 @@ def _pause(last: Reported, present: Present, remind: timedelta | None) -> timede
 
 def event_of(job: JobHealth) -> str:
     """Return the event of a job's problem; empty if it has none that ever raises an alarm."""
-    if job.kind is Kind.REPLACED:  # the webhook has no report, so it gets the event of the run's verdict
+    # The webhook gets no daily report, so it gets the event of the run's verdict.
+    if job.kind is Kind.REPLACED:
         return KINDS[job.state].row.event
     return job.kind.row.event if job.kind else ""
 
@@ -142,8 +151,9 @@ def has_recovered(job: JobHealth, seen: Sighting, unended: Container[str]) -> bo
     if seen.run_id in unended:
         return False
     assert job.last_run
-    # Planned times need no clocks that agree. But a run that was due between the alarm's run and the alarm
-    # may have succeeded long before, if the alarm is about a backfill.
+    # Compare planned times, because that needs no clocks that agree. But if the alarm is about a backfill, a
+    # run that was due between the alarm's run and the alarm may have succeeded long before, and does not
+    # count.
     planned = planned_time(seen.run_id, seen.since) or seen.at
     if planned <= job.last_run < planned + REPEATS or job.last_run >= max(planned, seen.at):
         return True
@@ -295,7 +305,8 @@ def _alarming(
             if names := [name for name in concern.jobs if _raises(concern.kind, jobs[name])]:
                 yield concern, names
         elif concern.urgent and row.part is not STORE and not (jobs or concern.jobs):
-            continue  # a new installation has no beat yet, and no job that would need one
+            # A new installation has no beat yet, and no job that would need one.
+            continue
         elif concern.urgent or ALARM in row.outlet:
             yield concern, []
 
@@ -316,7 +327,7 @@ def _first_report(
 ) -> Iterator[AlarmChange]:
     event = concern.kind.row.event
     alike = [each for each in lingering if event and _event(each) == event]
-    # Any alarm about a job says more than that the job has stopped.
+    # Any open alarm about a job says more than "it has stopped", so that needs no further alarm.
     others = [each for each in lingering if _event(each)] if concern.kind is Kind.STOPPED else alike
     if names and all(any(_stands_for(each, jobs[name], now) for each in others) for name in names):
         return
@@ -431,27 +442,31 @@ def _only_named(alarm: Alarm) -> Alarm:
 
 
 def _is_muted(concern: Concern, names: Sequence[str], jobs: Mapping[str, JobHealth]) -> bool:
-    if concern.kind is Kind.FAILS_OFTEN:  # the daily report is its reminder
+    # The daily report already reminds people of a job that fails often.
+    if concern.kind is Kind.FAILS_OFTEN:
         return True
     return bool(concern.acknowledged or (names and all(jobs[name].paused for name in names)))
 
 
 def _is_hidden(alarm: Alarm, system: Sequence[Concern], settled: bool) -> bool:
     """Whether a problem may last although it is not listed any more."""
-    if alarm.jobs:  # a deploy that has lost them is likely to be rolled back
+    # If a deploy has removed all jobs, it is likely to be rolled back, so their alarms stay open.
+    if alarm.jobs:
         return any(each.kind is Kind.ALL_GONE for each in system)
     if any(each.subject == alarm.subject and (each.urgent or each.state == alarm.state) for each in system):
-        return True  # it has only changed, perhaps for the worse
+        # The problem has only changed, perhaps for the worse.
+        return True
     # Only a beat that has led for a moment knows what is wrong with the schedule.
     return alarm.subject != STORE and (not settled or any(each.kind is Kind.NO_LEADER for each in system))
 
 
 def _event(alarm: Alarm) -> str:
-    return KINDS[alarm.state].row.event if alarm.state in KINDS else ""  # a newer build may have stored it
+    # A newer build may have stored a state that this one does not know.
+    return KINDS[alarm.state].row.event if alarm.state in KINDS else ""
 
 
 def _recoveries(over: Sequence[Alarm]) -> Iterator[AlarmChange]:
-    """A job that hung and then failed has two alarms. One success ends both, with one message."""
+    """Close the alarms that are over. If a job has two, as after a hang and a failure, send one message."""
     covered: set[str] = set()
     for alarm in sorted(over, key=lambda each: (len(each.jobs), each.at), reverse=True):
         # A dismissed warning ends although nothing may have been fixed.

@@ -127,7 +127,8 @@ class Writer:
             return self._message(subject, "success", f"Recovered: {host} can use the store", lines, now)
         lines = [
             "Unless only this host is cut off, no job starts, and no other alarm is sent.",
-            # Not `cluster status`, which passes without a login, or without the rights that jobs need.
+            # Do not advise `cluster status`, which passes without a login, or without the rights that jobs
+            # need.
             f"What to do: on {plain(host)}, run: jobguard status",
             f"Error: {plain(error)}",
             *self._help(NO_STORE),
@@ -169,7 +170,8 @@ class Writer:
         if concern.fix:
             app = f"celery -A {shlex.quote(self.shell.app)} " if self.shell and self.shell.app else ANY_APP
             yield f"What to do: {pasteable(concern.fix.replace(ANY_APP, app))}"
-        if concern.kind is Kind.FAILS_OFTEN and concern.job:  # its latest run may be any
+        # Link to the job, because its latest run need not be one that failed.
+        if concern.kind is Kind.FAILS_OFTEN and concern.job:
             yield from self._link("Job", concern.job)
         elif named and (named[0].run_id or len(named) == 1):
             label = "One of the runs" if len(named) > 1 else "Run" if named[0].run_id else "Job"
@@ -222,7 +224,8 @@ class Writer:
         if disabled := [name for name in alarm.jobs if name in jobs and jobs[name].disabled]:
             yield f"Disabled: {_some(disabled, _JOBS_NAMED)}"
         succeeded = [name for name in alarm.jobs if name in jobs and not jobs[name].disabled]
-        if succeeded and not (undone and len(alarm.jobs) == 1):  # that would read as if its work was done
+        # Do not name a single job with undone work, because that would read as if the work was done.
+        if succeeded and not (undone and len(alarm.jobs) == 1):
             label = "Later runs have succeeded" if undone else "Succeeded"
             label += ", among others" * (len(alarm.jobs) >= JOBS_KEPT)
             yield f"{label}: {_some(succeeded, _JOBS_NAMED)}"

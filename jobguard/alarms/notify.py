@@ -51,7 +51,8 @@ class Notify:
     def __init__(self, settings: Settings, client: Client) -> None:
         self._client, self._keys = client, Keys(client.namespace)
         self._stored = RecordsByJob(self._keys, "alarms", Alarm)
-        self._open: dict[str, Alarm] = {}  # the same, with the changes of the current round
+        # These are the stored alarms, with the changes of the current round.
+        self._open: dict[str, Alarm] = {}
         self._reports_key = self._keys.key("named-setbacks")
         self._report_at = settings.daily_report
         self._writer = Writer(client.namespace, settings.ui_url, own_shell(settings, client))
@@ -67,10 +68,12 @@ class Notify:
         self.outboxes: Sequence[Outbox[Any]] = [*self._outboxes.values()]
 
     def write_news(self, view: Overview, fence: Fence, *, settled: bool) -> None:
-        if fence != self._fence:  # what this process saw in an earlier term may have ended since
+        # Start afresh in a new term, because the problems that this process saw earlier may have ended.
+        if fence != self._fence:
             self._causes, self._fence = Causes(), fence
         (reported,) = read_again(Reader(self._client), [self._stored], self._reports_key).ranges
-        self._open = {  # 0.2.0 sent each alarm to all receivers, and named no incident
+        # Release 0.2.0 sent each alarm to all receivers, and named no incident.
+        self._open = {
             cause: each if each.incident else replace(each, incident=cause, receivers=[*self._tags])
             for cause, each in self._stored.records.items()
         }
@@ -84,7 +87,7 @@ class Notify:
         for concern in concerns:
             if concern.cause in self._open:
                 self._write(self._announce_acknowledgement(concern, view.at))
-        # Otherwise a report would take the jobs for removed, although they may come back.
+        # Send no report while all jobs are gone. It would take them for removed, although they may come back.
         if settled and not any(each.kind is Kind.ALL_GONE for each in concerns):
             self._write(self._reports(first_readable(reported, LastReports), view, jobs))
 
@@ -132,7 +135,8 @@ class Notify:
             notified = self._notified(each)
             if isinstance(step.report, Recovery):
                 yield from self._put(self._writer.message(step.report, jobs, now), each, notified)
-            else:  # that is no news for people, but its incidents must be resolved
+            # A replaced alarm is no news for people, but on-call services must resolve its incident.
+            else:
                 on_call = [name for name in notified if name in self._on_call]
                 yield from self._put(self._writer.closed(each, now), each, on_call)
         for each in closed:
@@ -212,9 +216,10 @@ def _tag(owner: str) -> str:
 
 
 def _incident_of(new: Alarm, replaced: Sequence[Alarm], others: Iterable[Alarm]) -> str:
-    """Name the incident of a new alarm. It is a new one, unless only its jobs' error has changed.
+    """Name the incident of a new alarm. It is a new incident, unless only its jobs' error has changed.
 
-    The rest of a burst shares one, too. But a problem of the store or the beats always gets its own.
+    In a burst, further alarms about jobs share the latest incident. A problem of the store or the beats
+    always gets its own.
     """
     if same_jobs := [each for each in replaced if each.jobs.keys() == new.jobs.keys()]:
         return same_jobs[0].incident

@@ -35,7 +35,7 @@ _PAUSE_S = (5.0, 300.0)
 """The shortest and the longest pause between two tries. In between, it is a fifth of the message's age."""
 
 _RETRY_AFTER_MAX_S = 3600.0
-"""A faulty proxy must not silence all alarms for a day."""
+"""Retry-After is capped, because a faulty proxy must not silence all alarms for a day."""
 
 _COMBINED_EVERY_S = 120.0
 
@@ -50,19 +50,23 @@ class JobEvent(Record, frozen=True, kw_only=True):
 
     It is stored under events/<id> until the receiver has taken it. While the job is unhealthy, its last
     event is also stored under told/<job>.
+
+    `event` is failed, lost, missed, late, hanging or recovered. `state` is the job's state, as the first page
+    shows it. `hidden_run` is a run that was reported, and that a late or hanging run hides now. With
+    `fails_often`, the event is one of the routine failures of a job that fails often.
     """
 
     id: str
     at: datetime
-    event: str  # failed, lost, missed, late, hanging or recovered
+    event: str
     job: str
-    state: str = ""  # of the job, as the first page has it
+    state: str = ""
     why: str = ""
     since: datetime | None = None
     run_id: str = ""
     about: About = NOTHING
-    hidden_run: datetime | None = None  # a run that was reported, while a late or hanging one is shown
-    fails_often: bool = False  # and this is one of its routine failures
+    hidden_run: datetime | None = None
+    fails_often: bool = False
 
     @property
     def subject(self) -> str:
@@ -101,14 +105,15 @@ class Outbox(Generic[Item]):
         combine: Callable[[Sequence[Item]], Item] | None = None,
     ) -> None:
         self.name = name
-        self.unstored: deque[Item] = deque()  # about the store itself, so only this process has them
+        # Messages about the store itself cannot be stored, so only this process has them.
+        self.unstored: deque[Item] = deque()
         self._client, self._keys, self._prefix = client, Keys(client.namespace), prefix
         self._stored: RecordsByJob[Item] = RecordsByJob(self._keys, prefix, kind)
         self._deliver: Callable[[Item], None] = deliver
         self._combine: Callable[[Sequence[Item]], Item] | None = combine
         self._accepted_at: deque[float] = deque(maxlen=BURST)
         self._combined_at = -math.inf
-        self._next_try: dict[str, float] = {}  # by id
+        self._next_try: dict[str, float] = {}
         self._quiet_until = 0.0
         self._failure: Receipt | None = None
 

@@ -21,9 +21,12 @@ _LOOK_ALIKES = str.maketrans(
         "`": "'",
     }
 )
-_EMPHASIS = re.compile(r"(?<![^\W_])_|_(?![^\W_])")  # an underscore within a word is no markup
-_BREAK_AFTER = re.compile(r"@|&(?=#?\w+;)|\](?=[(\[:])")  # mentions, entities, links
-_SHELL_WORD = re.compile(r"""(?<![^\s=])'[^']*'(?:"'"'[^']*')*|[\w@%+:,./-]*[\w@]""")  # as by shlex.quote
+# An underscore within a word is not markup.
+_EMPHASIS = re.compile(r"(?<![^\W_])_|_(?![^\W_])")
+# This matches the characters that begin mentions, entities and links.
+_BREAK_AFTER = re.compile(r"@|&(?=#?\w+;)|\](?=[(\[:])")
+# This matches one word of a command, as `shlex.quote` writes it.
+_SHELL_WORD = re.compile(r"""(?<![^\s=])'[^']*'(?:"'"'[^']*')*|[\w@%+:,./-]*[\w@]""")
 _NOT_LITERAL = re.compile(rf"""{_EMPHASIS.pattern}|(?<= ) |[^\w !"#%()+,./:;=?^{{}}-]""")
 
 
@@ -31,7 +34,8 @@ def plain(text: str, most: int = _LINE_MAX) -> str:
     """Return one line that looks like `text`, and that no service reads as markup or as a mention."""
     line = " ".join("".join(each if each.isprintable() else " " for each in text).split())
     line = _EMPHASIS.sub("\N{MODIFIER LETTER LOW MACRON}", _cut(line, most).translate(_LOOK_ALIKES))
-    line = line.replace(" \N{BROKEN BAR} psql ", " | psql ")  # our own command, in an error or a fix
+    # Keep the pipe in our own psql command, which an error or a fix may contain.
+    line = line.replace(" \N{BROKEN BAR} psql ", " | psql ")
     return _BREAK_AFTER.sub(rf"\g<0>{_INVISIBLE}", line)
 
 

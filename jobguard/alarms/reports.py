@@ -21,7 +21,8 @@ from jobguard.runs.setbacks import What, by_kind
 
 OUTAGE = timedelta(seconds=90)
 """Runs that were missed for so long are reported at once. A restart of the beat misses fewer."""
-_SETTLED = timedelta(seconds=10)  # by then, a beat that is back has judged all its jobs
+# A beat that is back has judged all its jobs within this time.
+_SETTLED = timedelta(seconds=10)
 
 Jobs = Mapping[str, JobHealth]
 

@@ -78,8 +78,10 @@ class Sender:
         self._election = client.election(channel.election, ttl)
         self._page = ProblemsOnly(client)
         self._fence: Fence | None = None
-        self._term: tuple[object, float] = (None, 0.0)  # of this sender and the leading beat, and its start
-        self._is_standby = False  # its last campaign has found another process in the election
+        # A term belongs to one sender and one leading beat. The number is when it began.
+        self._term: tuple[object, float] = (None, 0.0)
+        # This process is a standby if its last campaign found another process in the election.
+        self._is_standby = False
         self._emptied = EmptiedWatch(client)
         self._failing_since: float | None = None
         self._has_reported_outage = False
@@ -103,7 +105,8 @@ class Sender:
         for thread in (self._thread, *self._outboxes):
             thread.close()
         self._resign(timeout_s)
-        self._thread.stop(timeout_s)  # if it waits in the election's queue, it must leave that itself
+        # If the thread is waiting in the election's queue, it must leave the queue itself.
+        self._thread.stop(timeout_s)
 
     def fence(self) -> Fence | None:
         """Return the proof that this process is the one to send, or None if it is not."""
@@ -112,7 +115,8 @@ class Sender:
     def round(self, timeout: float | None = None) -> None:
         """Campaign, and if elected write the news to the outboxes. A standby waits for `timeout` seconds."""
         try:
-            self._emptied.check()  # there may be no beat to notice it
+            # Check for an emptied store here, because there may be no beat to notice it.
+            self._emptied.check()
             if self._is_elected(timeout):
                 with one_look():
                     self._write_news()
@@ -128,7 +132,8 @@ class Sender:
     def _is_elected(self, timeout: float | None) -> bool:
         if not self._election.is_leader():
             self._fence = None
-            # The wait may never end. So first find out whether another one is elected, or an outage is over.
+            # A standby's wait may never end. So first campaign without waiting, to find out whether another
+            # process is elected, or whether an outage is over.
             wait = timeout if self._is_standby and self._failing_since is None else 0.0
             names = " ".join(each.name for each in self.channel.outboxes)
             self._is_standby = not self._election.campaign(f"{self._role} {names}", wait)
@@ -151,9 +156,10 @@ class Sender:
         term = (fence, beat and beat.nonce)
         if term != self._term[0]:
             self._term = (term, time.monotonic())
-        # That is a whole number of rounds, so without the margin a millisecond would decide about one more.
+        # SETTLED_S is a whole number of rounds. Without the margin, a millisecond could cost one more round.
         settled = time.monotonic() - self._term[1] >= SETTLED_S - ALARM_ROUND_S / 10
-        view = self._page.look()  # a hold hides problems of the beats, and they must not seem to be over
+        view = self._page.look()
+        # A hold hides the problems of the beats, which must not seem to be over.
         self.channel.write_news(view, fence, settled=settled and not view.may_restart)
 
     def _candidates(self, election: str) -> list[Contender]:
@@ -172,7 +178,8 @@ class Sender:
 
     def _resign(self, timeout_s: float = _RESIGN_S) -> None:
         self._fence = None
-        with suppress(JobguardError):  # then the lease expires
+        # If resigning fails, the lease expires by itself.
+        with suppress(JobguardError):
             self._election.resign(timeout_s)
 
 
@@ -216,7 +223,8 @@ class EmptiedWatch:
         for identity in readable(self._client.range(self._keys.identity()).kvs, Identity):
             if identity.former or is_from_backup(identity, cluster) or identity.since < moment:
                 return False
-        try:  # without beats there is no identity, but a restore also compacts all earlier revisions
+        # Without beats there is no identity. But a restore also compacts all earlier revisions.
+        try:
             self._client.range(self._keys.identity(), revision=1, count_only=True)
         except Compacted:
             return False

@@ -19,9 +19,12 @@ from jobguard.runs.records.alarm import Message
 from jobguard.system.extras import install_command
 
 _STATUS = re.compile(r"\berror=([1-5]\d\d)\b")
-_RECIPIENTS = ("targets", "channels", "topics")  # what Apprise's plugins call their list of recipients
-_TITLE_MARKUP = 16  # what Apprise may add to a title that shares the room of the body
-_SUMMARY_MAX = 1024  # PagerDuty answers 400 to a longer one
+# Apprise's plugins keep their list of recipients under one of these names.
+_RECIPIENTS = ("targets", "channels", "topics")
+# Apprise may add this many characters to a title that shares its room with the body.
+_TITLE_MARKUP = 16
+# PagerDuty answers 400 to a longer summary.
+_SUMMARY_MAX = 1024
 
 ThroughApprise = Callable[[str], None]
 """Sends the message through the plugin, as one of Apprise's kinds: failure, success or info."""
@@ -53,7 +56,8 @@ class Service:
         # Apprise 2 would put backslashes into commands and links. Our text has no Markdown left to escape.
         self._format = None if type(self._plugin).notify_format == "markdown" else "text"
         self._is_fitted = not re.search("[?&]overflow=", url)
-        if self._is_fitted:  # in case Apprise's own markup makes a fitted message too long again
+        # Apprise's own markup may make a fitted message too long again.
+        if self._is_fitted:
             self._plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
         if plugin_name == "NotifyEmail" and not re.search("[?&]format=", url):
             # In HTML, Apprise makes each space a no-break space, so a command could not be pasted.
@@ -212,7 +216,8 @@ def _address(plugin: Any, *tables: str) -> str:
 
 
 def _post(plugin: Any, url: str, body: Mapping[str, Any], authorization: str) -> None:
-    import requests  # as Apprise does, so the same proxy and the same certificate authorities apply
+    # Use the same library as Apprise, so that the same proxy and certificate authorities apply.
+    import requests
 
     try:
         with libraries_silenced():
@@ -224,7 +229,8 @@ def _post(plugin: Any, url: str, body: Mapping[str, Any], authorization: str) ->
                 verify=plugin.verify_certificate,
                 allow_redirects=False,
             )
-    except (OSError, ValueError) as error:  # the text may quote the key
+    # Pass on only the error's class, because its text may quote the key.
+    except (OSError, ValueError) as error:
         raise NotTaken(f"the request failed with {type(error).__name__}") from None
     if not 200 <= answer.status_code < 300:
         raise NotTaken(f"it answered {answer.status_code}")

@@ -49,7 +49,8 @@ def own_shell(settings: Settings, client: Client) -> Shell:
         variables["JOBGUARD_ENDPOINTS"] = ",".join(urls)
     words = [
         f"sudo -u {quote(_user())} env",
-        *(_same_folder() if app else ()),  # Celery imports the app from there
+        # Celery imports the app from the current folder.
+        *(_same_folder() if app else ()),
         f'PATH={quote(sysconfig.get_path("scripts"))}:"$PATH"',
         *(f"{name}={quote(value)}" for name, value in variables.items()),
         "bash",
@@ -69,7 +70,8 @@ def celery_app(arguments: Sequence[str]) -> str:
 def _preset(folder: str | None) -> Settings:
     """Return the settings that a command has if it is given only the config folder."""
     if folder:
-        with suppress(ConfigurationError):  # the folder may lack a setting that another one needs
+        # The folder alone may lack a setting that another of its settings needs.
+        with suppress(ConfigurationError):
             return Settings.from_folder(folder)
     return Settings()
 
@@ -87,12 +89,14 @@ def _variables(settings: Settings, preset: Settings, namespace: str) -> Iterator
 def _same_folder() -> list[str]:
     try:
         return ["-C", quote(os.getcwd())]
-    except FileNotFoundError:  # a deploy has deleted the old release
+    # A deploy has deleted the folder of the old release.
+    except FileNotFoundError:
         return []
 
 
 def _user() -> str:
     try:
         return pwd.getpwuid(os.geteuid()).pw_name
-    except KeyError:  # a container's uid need not be in its passwd
+    # A container's uid need not be in its passwd file.
+    except KeyError:
         return f"#{os.geteuid()}"

@@ -126,14 +126,14 @@ def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:
         return
     (job, first), *others = left
     name, due = as_argument(job), stamp(first.due)
-    # No beat can repeat the runs of hosts.
+    # No beat can repeat a run that hosts start.
     if all(jobs[each].by_hosts for each, _ in left):
         steps = "start the work again on a host, a command with --again"
     elif others or not first.is_one:
         name = name if len(undone) == 1 else "JOB"
         steps = f"jobguard runs list --job {name.removeprefix('-- ')} has the runs, and "
         steps += f"jobguard runs again {name} DUE repeats one"
-    # A repeat of these could do some work twice.
+    # Do not advise a repeat of these runs, because it could do some work twice.
     elif first.what in (What.SUBTASKS, What.UNKNOWN):
         steps = f"jobguard runs show {name} {due} has the details"
     else:

@@ -186,7 +186,8 @@ def _is_old(job: JobHealth, last: JobEvent) -> bool:
     That run is newer than the verdict's. Or it is older, as when it is caught up, and has hidden the verdict.
     """
     planned = planned_time(last.run_id, last.since)
-    if job.kind in CLOSABLE and job.nominal_time and job.since:  # this outlasts later verdicts
+    # A problem of subtasks outlasts later verdicts, so the job's last run says nothing about it.
+    if job.kind in CLOSABLE and job.nominal_time and job.since:
         return bool(planned and job.nominal_time < planned and job.since <= last.at)
     is_earlier = bool(planned and job.last_run and job.last_run < planned)
     return job.state == job.last_verdict and (is_earlier or job.last_run == last.hidden_run)
