@@ -33,16 +33,20 @@ from jobguard.runs.trimming import SHARE, HistoryUse, budget, is_routine, look_e
 
 log = logging.getLogger("jobguard.history")
 
-_SAMPLE = 20  # keys from each end of a job's history
+# A sample has this many keys from each end of a job's history.
+_SAMPLE = 20
 _PAGE_MAX = 1000
 
-_LOWERED = 0.8  # each round cuts the largest histories at least to this part of their size
+# Each round cuts the largest histories to at most this share of their size.
+_LOWERED = 0.8
 _AUDIT_SHARE = 1 / 4
 _SOON, _NEVER = timedelta(minutes=1), timedelta.max
 
-SHRUNK_TO = 0.8  # of the budget, so that the next looks have nothing to do
+# The history is cut to this share of its budget, so that the next looks have nothing to do.
+SHRUNK_TO = 0.8
 _WEIGH_EVERY = timedelta(minutes=10)
-_WEIGH_EVERY_FOR_JOB = timedelta(milliseconds=50)  # each job costs requests, or is read whole
+# Weighing is rarer with many jobs, because each job costs requests or is read whole.
+_WEIGH_EVERY_FOR_JOB = timedelta(milliseconds=50)
 _HEAVY_RUN = 16 << 10
 
 
@@ -51,12 +55,15 @@ _HEAVY_RUN = 16 << 10
 
 @dataclass(slots=True)
 class JobHistory:
-    """The verdicts of one job. `bytes` includes the other records of their runs."""
+    """The verdicts of one job. `bytes` includes the other records of their runs.
+
+    `revision` is the revision of the newest record that was seen.
+    """
 
     job: str = ""
     verdicts: int = 0
     bytes: float = 0.0
-    revision: int = 0  # of the newest record that was seen
+    revision: int = 0
 
 
 def _weigh_jobs(client: EtcdClient) -> list[JobHistory]:
@@ -118,13 +125,19 @@ def _name(segment: bytes) -> str:
 
 
 class _Stage(NamedTuple):
+    """What one stage may delete. It spares the `spared` newest verdicts of each job that still exists.
+
+    `one_offs` says how long one-off jobs stay after a success, and after any other verdict.
+    """
+
     routine_only: bool
-    spared: int  # the newest verdicts of each job that still exists
-    one_offs: tuple[timedelta, timedelta] | None = None  # how long they stay after a success, and otherwise
+    spared: int
+    one_offs: tuple[timedelta, timedelta] | None = None
 
 
 _STAGES = (
-    _Stage(routine_only=True, spared=sys.maxsize),  # a removed one-off is never among the largest
+    # Removed jobs go first, because a removed one-off is never among the largest histories.
+    _Stage(routine_only=True, spared=sys.maxsize),
     _Stage(routine_only=True, spared=10),
     _Stage(routine_only=True, spared=10, one_offs=(_SOON, _NEVER)),
     _Stage(routine_only=False, spared=10),
@@ -135,14 +148,18 @@ _STAGES = (
 
 @dataclass
 class Shrink:
-    """One attempt to shrink the history. `size` is what is left of it, in bytes."""
+    """One attempt to shrink the history. `size` is what is left of it, in bytes.
+
+    With `unsummarised_too`, routine verdicts may be deleted although no summary counts them yet.
+    `unsummarised` is how many of the `deleted` verdicts were of that kind.
+    """
 
     client: EtcdClient
     jobs: Sequence[JobHistory]
     size: float
-    unsummarised_too: bool = False  # routine verdicts may go although no summary counts them
+    unsummarised_too: bool = False
     deleted: int = 0
-    unsummarised: int = 0  # of the deleted verdicts
+    unsummarised: int = 0
     _keys: Keys = field(init=False)
 
     def __post_init__(self) -> None:
@@ -231,7 +248,8 @@ class Shrink:
                 if may_go(kv, done, not page.more and kv is page.kvs[-1])
             ]
             if part:
-                yield sorted(part)  # by key, a repeat would come before the run that it repeats
+                # Sort by time, because in key order a repeat comes before the run that it repeats.
+                yield sorted(part)
             if not page.more:
                 return
             start, unread = page.kvs[-1].key + b"\0", unread - len(page.kvs)
@@ -250,9 +268,11 @@ def weighed(client: EtcdClient) -> Shrink:
 class Budget:
     """One process's share in keeping the budget. Call `keep` every `pause_s` seconds."""
 
-    on_host: bool = False  # a caller waits for `keep`, so it leaves the work to the beats if it can
+    # On a host, a caller waits for `keep`, so the work is left to the beats if possible.
+    on_host: bool = False
     pause_s: float = 1.0
-    _unwritten: HistoryUse | None = None  # the last look, if the store was too full to take it
+    # This is the last look, if the store was too full to record it.
+    _unwritten: HistoryUse | None = None
     _warned: frozenset[str] = frozenset()
 
     def keep(self, client: EtcdClient) -> float:
@@ -276,7 +296,8 @@ class Budget:
         use = replace(use, weighing=_needs_weighing(client, space, use))
         written = self._write(client, use, stored.kvs[0].mod_revision if stored.kvs else 0)
         if written is None:
-            return  # another process was faster
+            # Another process has taken this turn first.
+            return
         if crowded and space.is_etcd and space.compacted < last.revision:
             self._compact(client, last.revision)
         if use.weighing:
@@ -285,8 +306,10 @@ class Budget:
     def _pauses_after(self, last: HistoryUse, client: EtcdClient) -> float:
         """Return how many pauses must pass after the `last` look before this process takes the next."""
         if last.weighing:
-            return 10  # then that process has probably died
-        return 3 if self.on_host and has_beat(client) else 0.5  # beats of older releases never look
+            # If the weighing has not ended after ten pauses, its process has probably died.
+            return 10
+        # A host waits longer if there is a beat. It still looks, because beats of older releases never do.
+        return 3 if self.on_host and has_beat(client) else 0.5
 
     def _weigh_and_shrink(self, client: EtcdClient, space: Space, use: HistoryUse) -> HistoryUse:
         shrink = weighed(client)
@@ -350,7 +373,8 @@ class Budget:
 def _needs_weighing(client: EtcdClient, space: Space, use: HistoryUse) -> bool:
     if abs(use.at - use.weighed_at) >= max(_WEIGH_EVERY, use.jobs * _WEIGH_EVERY_FOR_JOB):
         return True
-    if not client.endpoints.kind.has_quota:  # so nothing can fill up meanwhile; and a database counts slowly
+    # A store without a quota cannot fill up meanwhile, and a database counts slowly.
+    if not client.endpoints.kind.has_quota:
         return False
     expected = _verdicts(client).count * use.verdict_bytes
     return expected > _allowed(space, use, expected)
@@ -370,14 +394,16 @@ def _assumed_space(client: EtcdClient) -> Space:
     """Stand in for missing metrics: assume the default quota, and that only this history takes space."""
     if client.endpoints.kind.has_quota:
         used = _verdicts(client).count * _HEAVY_RUN
-    else:  # a database knows the size of all keys without reading any
+    # A database knows the size of all keys without reading any.
+    else:
         used = client.status().dbSizeInUse
     return Space(min(used, DEFAULT_QUOTA // 2), DEFAULT_QUOTA)
 
 
 # --- after a run that a host has started, since perhaps no beat trims ---------------------------------------
 
-_budgets: dict[tuple[str, ...], tuple[Budget, float]] = {}  # by namespace and URLs, with the next look
+# Each namespace and set of URLs has its budget, and the time of its next look.
+_budgets: dict[tuple[str, ...], tuple[Budget, float]] = {}
 
 
 def trim_after_run(client: EtcdClient, job: str) -> None:
@@ -391,5 +417,6 @@ def trim_after_run(client: EtcdClient, job: str) -> None:
             budget.keep(client)
     except JobguardError as error:
         log.info("%s: the history is trimmed after a later run: %s", job, error)
-    except Exception:  # the caller must not take a finished run for a failed one
+    # No error may escape, or the caller would take a finished run for a failed one.
+    except Exception:
         log.exception("%s: the history could not be trimmed", job)

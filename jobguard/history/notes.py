@@ -15,7 +15,7 @@ from jobguard.runs.transaction_parts import TOGETHER, nested
 
 
 def forget_old_notes(client: EtcdClient, now: datetime) -> None:
-    """While the beats' schedule is empty, its last jobs are kept, because they make that a problem."""
+    """Delete old notes. Those of gone jobs stay while the schedule is empty, because they raise its alarm."""
     keys = Keys(client.namespace)
     silences, gone = (client.prefix(keys.prefix(part)).kvs for part in ("silenced", "gone"))
     _delete(client, (kv for kv in silences for each in readable([kv], Silence) if each.until <= now))

@@ -30,7 +30,8 @@ REMEMBERED = timedelta(days=7)
 """How long the store keeps a job that has no further run."""
 
 _PAGE = 500
-_LATEST = 10  # verdicts of a one-off that are read: its run, and the times that it was started by hand
+# This many verdicts of a one-off are read, because it may also have been started by hand.
+_LATEST = 10
 
 
 def remove_finished(client: EtcdClient, now: datetime, fine: timedelta, other: timedelta) -> None:
@@ -63,7 +64,8 @@ def remove_finished(client: EtcdClient, now: datetime, fine: timedelta, other: t
 def _only_time(record: StoredSchedule) -> datetime | None:
     try:
         times = times_of(record.fingerprint) if record.made_at_run_time else None
-    except ValueError:  # newer code wrote it
+    # Newer code has written times that this build cannot read.
+    except ValueError:
         return None
     return times.moment if isinstance(times, At) else None
 
@@ -87,7 +89,8 @@ def forget_ended_jobs(client: EtcdClient, now: datetime) -> None:
         if has_ended(job) and not job.runs and now - job.latest > REMEMBERED:
             deletes = [delete_op(key(job.job)) for key in (keys.once, keys.summary, keys.days, keys.control)]
             deletes += [delete_prefix_op(keys.prefix(part, job.job)) for part in RUN_RECORDS]
-            unplanned = compare_absent(keys.schedule(job.job))  # or the history and the pause are a beat's
+            # If a beat plans a job of this name, the history and the pause are that job's, and must stay.
+            unplanned = compare_absent(keys.schedule(job.job))
             client.txn([compare_mod(keys.once(job.job), seen.mod_revision), unplanned], deletes)
 
 

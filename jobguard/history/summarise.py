@@ -35,10 +35,14 @@ _Mark = Seen[Summarised]
 
 _PAGE = 5000
 _ROUND_S = 3.0
-_BURST = 300  # verdicts in one round. Fewer come after a mere stall, and a small store must soon delete them
+# This many verdicts in one round are a burst. A mere stall brings fewer, and a small store must soon delete
+# those.
+_BURST = 300
 _BURST_PAUSE_S = 5.0
 _LULL_S = 0.5
-_LONGEST_S = 10.0  # a host's command waits for this; the next call continues
+# A host's command waits while verdicts are counted, so counting stops after this time. The next call
+# continues.
+_LONGEST_S = 10.0
 
 
 class _PausingWatch(Watch):
@@ -146,7 +150,8 @@ def _summed(
             if ended_days:
                 days[job] = _known(first(answer, 2 * position + 1), JobDays()).followed_by(ended_days)
                 summary = with_pace(summary, days[job])
-        except Exception:  # a fault in one job must affect no other
+        # A fault in one job must not affect the others.
+        except Exception:
             log.exception("jobguard: the summary of %s is not updated", job)
         else:
             summaries[job] = summary

@@ -24,8 +24,10 @@ from jobguard.runs.records.run import Done
 from jobguard.runs.transaction_parts import Fence, see
 from jobguard.settings import Settings
 
-_STEP = 50  # records that are read or deleted at a time
-_CALLS_AT_ONCE = 500  # a run may have 100,000, and the store serves no other write while it deletes
+# This many records are read or deleted at a time.
+_STEP = 50
+# A run may have 100,000 completed calls, and the store serves no other write while it deletes.
+_CALLS_AT_ONCE = 500
 _ONE_OFFS_EVERY_S = 3600.0
 _ROUND_S = 10.0
 _ALL_S = 600.0
@@ -96,8 +98,10 @@ class Trimmer:
 
     client: EtcdClient
     limits: HistoryLimits = HistoryLimits()
-    _resume_at: dict[str, bytes] = field(default_factory=dict)  # by part of the namespace, the next key
-    _audit_at: float = 0.0  # seldom, because each look counts all entries
+    # This has the next key to look at in each part of the namespace.
+    _resume_at: dict[str, bytes] = field(default_factory=dict)
+    # The audit log is checked seldom, because each look counts all its entries.
+    _audit_at: float = 0.0
     _others_at: float = 0.0
     _one_offs_at: float = 0.0
 
@@ -141,7 +145,8 @@ class Trimmer:
         job = self._keys.parts(page[0].key)[1]
         prefix = self._keys.prefix("done", job)
         self._resume_at["done"] = prefix_end(prefix)
-        oldest = self.client.range(prefix, prefix_end(prefix), limit=1)  # mostly there is nothing to delete
+        # Read only one verdict first, because there is usually nothing to delete.
+        oldest = self.client.range(prefix, prefix_end(prefix), limit=1)
         surplus, can_be_read = oldest.count - self.limits.count, first_readable(oldest.kvs, Done) is not None
         if surplus < _STEP and can_be_read and not self._is_past(oldest.kvs[0]):
             return False
