@@ -17,7 +17,7 @@ class JobguardConfig(AppConfig):  # type: ignore[misc]
 
 
 def _extend_the_admin(**_: object) -> None:
-    """Not sooner, because a project may register its admin class in a later app, or beside its URLs."""
+    """Extend the admin at the first request. A later app, or the URLs, may register admin classes."""
     from jobguard.django import periodic_tasks
 
     get_resolver().url_patterns  # noqa: B018 - it imports the project's URLs

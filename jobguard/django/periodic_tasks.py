@@ -27,7 +27,8 @@ _extended: list[Any] = []
 def extend_admins() -> None:
     from django.contrib.admin.sites import all_sites
 
-    with _once:  # several threads may each get a first request
+    # Several threads may each get a first request.
+    with _once:
         if _extended:
             return
         _extended.extend(all_sites)
@@ -35,7 +36,7 @@ def extend_admins() -> None:
             site.get_app_list = _with_our_pages(site.get_app_list)
         admins = [each for site in _extended for each in admins_of_rows(site)]
         for each in admins:
-            # As a method, because Django's checks expect one.
+            # Bind the function as a method, because Django's checks expect one.
             each.get_list_display = MethodType(_with_columns(each.get_list_display), each)
         if admins and (library := sys.modules.get("django_celery_beat.admin")):
             library.PeriodicTaskAdmin.run_tasks = _guarded(library.PeriodicTaskAdmin.run_tasks)
@@ -44,7 +45,7 @@ def extend_admins() -> None:
 def _with_our_pages(original: Callable[..., Any]) -> Callable[..., Any]:
     def get_app_list(request: HttpRequest, *args: Any, **how: Any) -> Any:
         listed = original(request, *args, **how)
-        # The page of one app gives its label.
+        # The admin's page for a single app passes that app's label, and gets no entry of ours.
         if any(args) or how.get("app_label") or not _is_on() or not (url := url_of("jobguard:page", "")):
             return listed
         try:
@@ -66,7 +67,8 @@ def _with_columns(original: Callable[[HttpRequest], Any]) -> Callable[..., Any]:
         from jobguard.django.columns import columns
 
         own = list(original(request))
-        at = own.index("enabled") + 1 if "enabled" in own else len(own)  # its green tick says nothing of runs
+        # Put our columns next to "enabled", whose green tick says nothing about the job's runs.
+        at = own.index("enabled") + 1 if "enabled" in own else len(own)
         return [*own[:at], *columns(), *own[at:]]
 
     return get_list_display
@@ -88,5 +90,6 @@ def _guarded(original: Callable[..., Any]) -> Callable[..., Any]:
 def _is_on() -> bool:
     try:
         return project.is_on()
-    except ConfigurationError:  # the columns and the action report it
+    # Count a wrong setting as "on", so that the columns and the action report it.
+    except ConfigurationError:
         return True

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 def own_celery_app() -> Celery | None:
     """Return the project's app, if this process has imported it."""
     app = current_app()
-    return app if app is not None and app.fixups else None  # Celery's stand-in for a missing app has none
+    # Celery's stand-in for a missing app has no fixups.
+    return app if app is not None and app.fixups else None
 
 
 def celery_app() -> Celery:
@@ -40,7 +41,7 @@ def is_on() -> bool:
 
 @cache
 def web_ui() -> "WebUI":
-    """Raises ConfigurationError."""
+    """Return this process's web UI. Raises ConfigurationError."""
     try:
         from jobguard.django.web_ui import WebUI
     except ModuleNotFoundError as missing:

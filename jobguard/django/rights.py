@@ -31,11 +31,11 @@ class Refused(Exception):
 
 
 def role_of(request: HttpRequest) -> Role:
-    """Raises Refused."""
+    """Return the role of the request's user. Raises Refused if they have none."""
     user, site = request.user, admin_site()
     if not (user.is_active and getattr(user, "is_staff", False)):
         raise Refused("These pages are for signed-in users who have is_staff.")
-    # A project may demand more there, such as a second factor.
+    # A project's admin site may demand more, such as a second factor.
     if site is not None and not site.has_permission(request):
         raise Refused("These pages are for users whom the admin lets in, so sign in there first.")
     for permission, role in _ROLES.items():
@@ -47,7 +47,7 @@ def role_of(request: HttpRequest) -> Role:
 
 
 def may_with_all_rows(request: HttpRequest, action: Literal["view", "add", "change"]) -> bool:
-    """Ask the admin, which may allow less than the permission does, or only some rows, as a tenant's."""
+    """Whether the admin allows `action` on every periodic task. It may allow less than the permission."""
     if not (admins := admins_of_rows(admin_site())):
         return bool(request.user.has_perm(_OF_ROWS.format(action)))
     return any(
@@ -72,7 +72,7 @@ def admins_of_rows(site: Any) -> list[Any]:
 
 
 def url_of(name: str, *args: object) -> str:
-    """Return an empty text if the project has no such URL."""
+    """Return the URL with this name, or an empty text if the project has none."""
     try:
         return str(reverse(name, args=args))
     except NoReverseMatch:

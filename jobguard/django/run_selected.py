@@ -21,19 +21,25 @@ from jobguard.runs.records.schedule import StoredSchedule
 
 class Start(Enum):
     GUARDED = auto()
-    ORDINARY = auto()  # as without jobguard; no beat plans this row, so no scheduled run is due beside it
+    # The task is sent as without jobguard. No beat plans this row, so no scheduled run can overlap it.
+    ORDINARY = auto()
     NOT_YET = auto()
 
 
 def how_to_start(row: Any, stored: StoredSchedule | None) -> Start:
-    """Beats read only enabled rows, and take a few seconds. A run must not get a row's former arguments."""
+    """Decide how to start a row's task, which must never get the row's former arguments.
+
+    The `stored` schedule may be out of date, because beats read only enabled rows, and take a few seconds.
+    """
     if stored is None:
         return Start.ORDINARY
     if _call_of(row) == (stored.task, stored.args, stored.kwargs):
         return Start.GUARDED
-    if not stored.is_from_scheduler:  # another job has this name, and no beat will read the row
+    # Another job has this name, so no beat will read the row.
+    if not stored.is_from_scheduler:
         return Start.ORDINARY
-    if not stored.portable:  # the store does not have its arguments
+    # The store does not have the job's arguments, so they cannot be compared.
+    if not stored.portable:
         return Start.GUARDED
     return Start.NOT_YET if row.enabled else Start.ORDINARY
 
@@ -46,7 +52,7 @@ def _call_of(row: Any) -> tuple[str, Any, Any] | None:
 
 
 def run_selected(model_admin: Any, request: HttpRequest, queryset: Any) -> Any:
-    """Return the rows that django-celery-beat has to send itself."""
+    """Start a guarded run for each row. Return the rows that django-celery-beat has to send itself."""
     actor = schedules.Actor(by=request.user.get_username(), via="web", reason="Run selected tasks")
     rows, ordinary = list(queryset), []
     for number, row in enumerate(rows):
@@ -58,7 +64,8 @@ def run_selected(model_admin: Any, request: HttpRequest, queryset: Any) -> Any:
             with project.web_ui().store.with_leader() as client:
                 start = how_to_start(row, _stored(client, row.name))
                 level, text = _carry_out(start, client, row.name, actor)
-        except JobguardError as error:  # the next rows would each wait for the same error
+        # Stop here, because each further row would wait for the same error.
+        except JobguardError as error:
             model_admin.message_user(
                 request, _failure(error, [each.name for each in rows[number:]]), messages.ERROR
             )

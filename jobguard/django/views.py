@@ -53,7 +53,8 @@ def for_programs(request: HttpRequest, path: str) -> HttpResponse:
         if not project.is_on():
             return _text("Not found.", 404)
         web_ui = project.web_ui()
-    except ConfigurationError as error:  # the caller has shown no token yet, so it gets no details
+    # The caller has shown no token yet, so it gets no details.
+    except ConfigurationError as error:
         log.error("jobguard: %s", error)
         return _text("The site's log says what is wrong.", 500)
     return web_ui.answer(request, path)

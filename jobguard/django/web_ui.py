@@ -31,9 +31,10 @@ from jobguard_webui.formats import state_name
 from jobguard_webui.outages import Store
 from jobguard_webui.shared_token import configured_token
 
-# Django has read the body, and knows the host behind its proxies. Its middleware may need to read a page.
+# These headers are not passed on to Flask. Django has read the body, and knows the host behind its proxies.
+# Its middleware may need to read a page, so the page must not be compressed.
 _NOT_PASSED_ON = ("Content-Length", "Transfer-Encoding", "Host", "Accept-Encoding")
-# The key of the SiteUser in the WSGI environment. No header can set that.
+# The SiteUser has this key in the WSGI environment, which no header can set.
 _USER = "jobguard.site_user"
 _CHOICES: tuple[Choice, ...] = ("add", "change")
 
@@ -44,7 +45,8 @@ class WebUI:
         client = client_for(settings)
         create_only_for_writes(client.urls[0])
         shared = configured_token(settings.config_dir)
-        token = shared.value if shared else secrets.token_urlsafe()  # then only personal tokens open the API
+        # Without a shared token, a random one takes its place, so only personal tokens open the API.
+        token = shared.value if shared else secrets.token_urlsafe()
         secret = salted_hmac("jobguard", "web UI", algorithm="sha256").hexdigest()
         self._app = build(client, token, site=lambda request: request.environ[_USER], secret=secret)
         self._app.before_request(self._refuse_forms_of_another_environment)
@@ -84,9 +86,11 @@ class WebUI:
         for name, value in answer.headers:
             if name == "Set-Cookie":
                 response.cookies.load(value)
-            elif name not in ("Content-Length", "Date"):  # the site's middleware and server add these
+            # The site's middleware and server add these two headers themselves.
+            elif name not in ("Content-Length", "Date"):
                 response[name] = value
-        patch_cache_control(response, private=True)  # Django's site-wide cache may ignore no-store
+        # Django's site-wide cache may ignore no-store, so mark the page as private, too.
+        patch_cache_control(response, private=True)
         # While the store is down, each open page gets a 503 every few seconds. Django would mail each one.
         response._has_been_logged = response.status_code in (503, 504)
         return response

@@ -13,7 +13,8 @@ from jobguard.django import project
 
 class Command(BaseCommand):  # type: ignore[misc]
     help = "Inspect and manage the scheduled jobs."
-    requires_system_checks = ()  # an operator needs these commands most when something is broken
+    # Skip Django's checks, because an operator needs these commands most when something is broken.
+    requires_system_checks = ()
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Leave all options to our commands, also --help. Django has already applied --settings."""
@@ -35,12 +36,14 @@ def _without_djangos_options(words: list[str]) -> list[str]:
     parser = ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--settings")
     parser.add_argument("--pythonpath")
-    end = words.index("--") if "--" in words else len(words)  # what follows is another program's
+    # The words after "--" belong to another program.
+    end = words.index("--") if "--" in words else len(words)
     return [*parser.parse_known_args(words[:end])[1], *words[end:]]
 
 
 def _run(words: list[str]) -> None:
-    group = jobguard if project.own_celery_app() else main  # only the real app is worth a doctor's look
+    # The commands that examine a Celery app need the project's real one.
+    group = jobguard if project.own_celery_app() else main
     app = project.celery_app()
     app.set_current()
     group.main(words, prog_name="manage.py jobguard", obj=SimpleNamespace(app=app))
