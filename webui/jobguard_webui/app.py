@@ -47,12 +47,14 @@ from jobguard_webui.pages import (
 from jobguard_webui.reading import expire_after_change, stale_because, store
 from jobguard_webui.shared_token import configured_token, generate_token, print_once
 
-VERSION = version("jobguard")  # which is slow to find
+# The version is slow to look up, so that is done once.
+VERSION = version("jobguard")
 
 VARIABLES = ("bind", "token", "proxies", "sign_on_header", "sign_on_from", "log_url")
 """What may follow JOBGUARD_WEB_ in the environment."""
 
-_EXIT_S = 5.0  # for a sender of alarms to resign
+# At exit, a sender of alarms gets this long to resign.
+_EXIT_S = 5.0
 _GZIP_LEVEL = 5
 _GZIP_BYTES_MIN = 1024
 STORE_TIMEOUT_S = 1.5
@@ -76,7 +78,7 @@ HEADERS = {
 def build(
     client: Client | None, token: str | None, *, site: SiteLogin | None = None, secret: str = ""
 ) -> Flask:
-    """With `site`, a site serves this application, signs people in, and deals with its own proxies.
+    """Build the application. With `site`, a site serves it, signs people in, and deals with its own proxies.
 
     `secret` signs the cookies in place of the token.
     """
@@ -85,7 +87,7 @@ def build(
     app = Flask("jobguard_webui")
     app.config.update(MAX_CONTENT_LENGTH=64 * 1024, TRAP_BAD_REQUEST_ERRORS=False)
     known = app.extensions["jobguard_store"] = Store(client or client_for(Settings.from_environment()))
-    # Not sooner, because a beat or a worker may import the site, too.
+    # Wait for the first request, because a beat or a worker may import the site, too.
     app.before_request(partial(create_only_for_writes, known.client.urls[0]))
     # Each trusted proxy adds an entry to the X-Forwarded headers. Only that many entries are believed.
     if not site and (proxies := _trusted_proxies()):
@@ -128,7 +130,7 @@ def build(
 
 
 def client_for(settings: Settings) -> Client:
-    """Pages give up early, unless a timeout was chosen. A login costs a node far more time than a read."""
+    """Return a client that gives up early, unless a timeout was chosen. A slow login gets more time."""
     is_chosen = settings.timeout != Settings().timeout
     client = Client.from_settings(settings, timeout=settings.timeout if is_chosen else STORE_TIMEOUT_S)
     if client.endpoints.login:
@@ -219,7 +221,7 @@ def send_alarms_once_asked(app: Flask, waiting: Iterable[Sender]) -> None:
         if first.acquire(blocking=False) and not is_switched_off():
             send_alarms(waiting)
 
-    # Before the login, which ends most first requests.
+    # Run this before the login check, which ends most first requests.
     app.before_request_funcs[None].insert(0, start)
 
 

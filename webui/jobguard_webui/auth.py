@@ -42,7 +42,7 @@ FOR_VIEWERS = frozenset({"session.close", "time_zone.choose"})
 """Forms that change nothing but the viewer's own browser."""
 
 NOT_FOR_VIEWERS = frozenset({"runs.stack", "api.runs.stack"})
-"""What changes nothing, and yet only operators and admins may see."""
+"""These endpoints change nothing, and yet only operators and admins may see them."""
 
 ADMINS_ONLY = frozenset({"api.deploy.install", "deploy.roll_back"})
 """What an operator may not do, but an admin may."""
@@ -51,7 +51,8 @@ _RANKS: tuple[Role, ...] = ("viewer", "operator", "admin")
 
 SESSION_SECONDS = 12 * 3600
 WRONG_TOKENS_PER_MINUTE = 20
-LONG_TOKEN = 20  # characters; such a token cannot be guessed, however often a caller tries
+# A token of this many characters cannot be guessed, however often a caller tries.
+LONG_TOKEN = 20
 KEPT_S = 30.0
 NEW_S = 0.2
 """An unknown name or token may have been added just now. So the store is asked again after this time."""
@@ -222,7 +223,8 @@ class ProxySignOn:
         if not peer:
             return self.by_socket
         address = ip_address(peer)
-        if isinstance(address, IPv6Address):  # a server that listens on [::] sees 10.0.0.5 as ::ffff:10.0.0.5
+        # A server that listens on [::] sees 10.0.0.5 as ::ffff:10.0.0.5.
+        if isinstance(address, IPv6Address):
             address = address.ipv4_mapped or address
         return any(address in network for network in self.networks)
 
@@ -365,7 +367,8 @@ def _by_session() -> Visitor | None:
         if person is None:
             _people().check_known()
         if person is None or _mark(person) != mark:
-            session.clear()  # the person was removed, or has another token now
+            # The person was removed, or has another token now.
+            session.clear()
             return None
         return Visitor(name, person.role)
     return Visitor(f"{name} (shared token)" if name else f"web at {_caller()}", "admin")
@@ -411,7 +414,8 @@ def _reject_forged(asked: Request) -> None:
     site, origin = asked.headers.get("Sec-Fetch-Site"), asked.headers.get("Origin")
     if site is not None:
         ours = site in ("same-origin", "none")
-    else:  # browsers send Sec-Fetch-Site only over TLS and to localhost
+    # Browsers send Sec-Fetch-Site only over TLS and to localhost.
+    else:
         ours = origin is not None and urlsplit(origin).netloc == asked.host
     if not ours:
         fix = "set JOBGUARD_WEB_PROXIES, and let the proxy send X-Forwarded-Host"

@@ -74,7 +74,8 @@ def _unsent_form(kind: ErrorKind, detail: str = "", *, unknown: bool = False) ->
     """Say whether anything was done, and offer to send the same form again."""
     form = MultiDict(request.form)
     if "form" in form and not unknown:
-        form["form"] = form_key()  # the old key may be used up, although nothing was started
+        # Give the form a new key, because the old one may be used up although nothing was started.
+        form["form"] = form_key()
     page = render_template(
         "unsent_form.html",
         kind=kind,

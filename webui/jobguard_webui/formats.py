@@ -68,7 +68,8 @@ def viewer_zone() -> tzinfo:
 
     The viewer chooses it on the page Time zone. Until then, `static/live.js` reports the browser's.
     """
-    if "viewer_zone" not in g:  # a page shows hundreds of times
+    # Look the zone up once for each request, because a page shows hundreds of times.
+    if "viewer_zone" not in g:
         try:
             g.viewer_zone = zone_called(request.cookies.get(COOKIE, "UTC"))
         except ValueError:
@@ -101,7 +102,8 @@ def here(moment: datetime) -> datetime:
 def in_zone(moment: datetime, zone: tzinfo) -> datetime:
     try:
         return moment.astimezone(zone)
-    except OverflowError:  # for "never", people choose the last day of the year 9999
+    # To say "never", people choose the last day of the year 9999.
+    except OverflowError:
         return moment
 
 
@@ -130,7 +132,7 @@ def in_viewer_zone(view: Overview) -> Overview:
     zones = {each.zone for each in view.health} if view.attention else set()
 
     def moved(concern: Concern) -> Concern:
-        # Two zones may have one abbreviation, so those of its own jobs come first.
+        # Two zones may share an abbreviation, so the zones of the concern's own jobs come first.
         written_in = [*{each.zone for each in view.jobs_of(concern)}, *zones]
         return replace(concern, text=local(concern.text, concern.error, written_in))
 
@@ -166,7 +168,7 @@ def soon(moment: datetime) -> str:
 
 def since(moment: datetime) -> str:
     seconds = (now() - moment).total_seconds()
-    # Below zero if the clocks of two hosts differ.
+    # The seconds are negative if the clocks of two hosts differ.
     return "just now" if seconds < 1 else f"{countdown(seconds)} ago"
 
 

@@ -14,7 +14,8 @@ from jobguard.operate.audited import IdempotentRequest
 from jobguard_webui.auth import own_key
 from jobguard_webui.reading import store
 
-DIGITS_MAX = 18  # so a number fits into 64 bits
+# A number with this many digits fits into 64 bits.
+DIGITS_MAX = 18
 SENT_BEFORE = (
     "Nothing was started this time, because this form has been sent before. See which runs it has started."
 )

@@ -73,7 +73,8 @@ def _lines(view: observe.Overview) -> Iterator[str]:
         "How many jobs are in each state. A job is new, and not well, until a run has succeeded.",
         [({"state": state}, count) for state, count in Counter(each.state for each in jobs).items()],
     )
-    troubled = [each for each in jobs if each.troubled and each.kind is not Kind.RETRYING]  # that is routine
+    # Retrying is routine, so it does not count as trouble.
+    troubled = [each for each in jobs if each.troubled and each.kind is not Kind.RETRYING]
     yield from _family(
         "jobguard_schedule_trouble",
         "gauge",

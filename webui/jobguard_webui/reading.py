@@ -63,7 +63,8 @@ class SharedReading(Generic[T]):
     def __init__(self, look: Callable[..., T]) -> None:
         self._look = look
         self._reading = Lock()
-        self._last: dict[bool, tuple[float, float, T]] = {}  # by whether it was stale
+        # The key says whether the reading was stale. The value has its start, its end and its result.
+        self._last: dict[bool, tuple[float, float, T]] = {}
         self._expired_at = float("-inf")
 
     def __call__(self, *, stale: bool = False) -> T:
@@ -92,7 +93,8 @@ class SharedReading(Generic[T]):
 
     def _read_ahead(self, stale: bool) -> None:
         try:
-            with suppress(JobguardError):  # the next request that waits for a reading answers with the error
+            # An error can be dropped here, because the next request that waits for a reading gets it again.
+            with suppress(JobguardError):
                 self._read(stale)
         finally:
             self._reading.release()
@@ -100,7 +102,7 @@ class SharedReading(Generic[T]):
 
 def _shared(name: str, make: Callable[[], Callable[..., T]]) -> SharedReading[T]:
     """Return the reading of this name that all requests share. `make` returns its `look` at first."""
-    # Two first requests may each make one. Then the later one stays.
+    # Two first requests may each make a reading. Then the later one stays.
     known = current_app.extensions.setdefault("jobguard_readings", {})
     if name not in known:
         known[name] = SharedReading(make())

@@ -71,7 +71,8 @@ def print_once(token: str) -> None:
     except FileExistsError:
         return
     except OSError:
-        pass  # without a marker, every worker prints the token, which is better than none
+        # Without a marker, every worker prints the token, which is better than no worker printing it.
+        pass
     print(
         f"jobguard web: JOBGUARD_WEB_TOKEN is not set. The token until the next start is\n\n    {token}\n",
         file=sys.stderr,

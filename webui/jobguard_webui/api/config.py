@@ -19,7 +19,8 @@ class KeyConverter(PathConverter):
     """Accept any text as a key. Werkzeug's own converter redirects `/a` to `a`, and finds no newline."""
 
     regex = r"[\s\S]+"
-    part_isolating = False  # it may have slashes
+    # A key may contain slashes.
+    part_isolating = False
 
 
 bp.record(lambda state: state.app.url_map.converters.update(key=KeyConverter))

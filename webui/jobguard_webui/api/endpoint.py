@@ -31,7 +31,8 @@ from jobguard_webui.reading import stale_because
 OPERATION = "jobguard_operation"
 """The attribute of a view that has its Operation."""
 
-REVISION_DIGITS = 19  # of 2^63
+# A revision is below 2^63, which has this many digits.
+REVISION_DIGITS = 19
 
 _KINDS = {
     "int": "a whole number",
@@ -92,10 +93,13 @@ Why = Annotated[str, msgspec.Meta(min_length=1, description="The reason, for the
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """An API endpoint. A call checks the request, passes its values to `view`, and returns the response."""
+    """An API endpoint. A call checks the request, passes its values to `view`, and returns the response.
+
+    `types` has the type of each of the view's parameters, and its result's type under "return".
+    """
 
     view: Callable[..., Any]
-    types: Mapping[str, Any]  # of the parameters, and of "return"
+    types: Mapping[str, Any]
     status: int = 200
     etag: bool = False
     location: Callable[[Any], str] | None = None
@@ -144,7 +148,8 @@ class Operation:
             known = f"known are {', '.join(query)}" if query else "there is none here"
             raise BadRequest(f"{', '.join(unknown)}: no such parameter; {known}")
         texts = {name: [text for text in request.args.getlist(name) if text] for name in request.args}
-        given = {name: each for name, each in texts.items() if each}  # an empty one counts as missing
+        # An empty parameter counts as missing.
+        given = {name: each for name, each in texts.items() if each}
         for name, parameter in query.items():
             if name not in given and parameter.default is parameter.empty:
                 raise BadRequest(f"the parameter {name} is missing")
@@ -152,7 +157,8 @@ class Operation:
 
     def _convert(self, name: str, texts: list[str]) -> Any:
         kind = unless_none(self.types[name])
-        plain = getattr(kind, "__origin__", kind)  # without its Annotated
+        # Take the type out of its `Annotated`.
+        plain = getattr(kind, "__origin__", kind)
         given = texts if get_origin(plain) is list else texts[0]
         try:
             # Times are strict. Otherwise `2026` would mean 2026 seconds after 1970 began.
@@ -229,7 +235,8 @@ def _read_if_match(mark: IfMatch) -> int | None:
             f'send If-Match: "<revision>" with the revision of the {mark.noun} you saw{new}'
         )
     revisions = [int(each) for each in offered.as_set() if each.isdecimal() and len(each) <= REVISION_DIGITS]
-    return revisions[0] if len(revisions) == 1 else -1  # which matches nothing
+    # The revision -1 matches nothing, so a malformed header fails the comparison.
+    return revisions[0] if len(revisions) == 1 else -1
 
 
 def _read_body(kind: Any) -> Any:

@@ -18,16 +18,19 @@ from jobguard_webui.monitoring import livez, readyz
 bp = Blueprint("document", __name__)
 
 PREFIX = "/api/v1"
-PROBES = {livez: (200,), readyz: (200, 503)}  # and the statuses that they answer with
+# Each probe is listed with the statuses that it answers with.
+PROBES = {livez: (200,), readyz: (200, 503)}
 Schema = dict[str, Any]
 
 _REF = "#/components/schemas/{name}"
 _ALWAYS = (400, 401, 403, 429, 500, 502, 503, 504)
 _SHARED = (*_ALWAYS, 404, 413, 428)
 PLACE = re.compile(r"<(?:\w+:)?(\w+)>")
-_PAGE = re.compile(r"Page_(\w+?)_")  # how msgspec calls a Page[Run]
+# msgspec names a Page[Run] "Page_Run_".
+_PAGE = re.compile(r"Page_(\w+?)_")
 _REVISION = {"type": "string", "pattern": '^"[0-9]+"$', "examples": ['"4711"']}
-_SEEN = {"type": "string", "examples": ['"4711"']}  # any other text matches nothing
+# If-Match has no pattern, because any other text is accepted and simply matches nothing.
+_SEEN = {"type": "string", "examples": ['"4711"']}
 _STAR = {"type": "string", "examples": ["*"]}
 _HEADERS = {
     401: {"WWW-Authenticate": {"schema": {"type": "string"}}},
@@ -159,7 +162,8 @@ def _with_items(schema: Any) -> Any:
 
 
 def _called(name: str) -> str:
-    return _PAGE.sub(r"\1Page", name).replace("RunAttempt", "Try")  # its name in the released document
+    # The released document calls a RunAttempt "Try".
+    return _PAGE.sub(r"\1Page", name).replace("RunAttempt", "Try")
 
 
 def _renamed(schema: Schema) -> Schema:

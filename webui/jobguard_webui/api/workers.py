@@ -10,7 +10,8 @@ from jobguard_webui.api.endpoint import Cursor, JobName, Limit, operation
 from jobguard_webui.reading import read
 
 bp = Blueprint("workers", __name__)
-refusals = Blueprint("refusals", __name__)  # its name is part of the released operationId
+# This needs its own blueprint, because the name is part of the released operationId.
+refusals = Blueprint("refusals", __name__)
 
 
 @bp.get("/workers")

@@ -20,7 +20,8 @@ def preview() -> ResponseReturnValue:
     job, view = observe.job_of(request.args.get("job", "")), read(first_page)
     concern = view.problem_of(job)
     jobs = view.jobs_of(concern) if concern else []
-    ended = [each for each in jobs if each.error]  # other runs have not ended yet
+    # A job without an error has a run that has not ended yet.
+    ended = [each for each in jobs if each.error]
     return _page(job, concern, ended[:AT_ONCE], left=len(ended[AT_ONCE:]))
 
 
@@ -49,7 +50,8 @@ def start() -> ResponseReturnValue:
         try:
             started += run_again(store().client, run, actor=by_form(), start_over=start_over) is not None
         except observe.NotFound:
-            pass  # the job was removed meanwhile
+            # The job was removed meanwhile.
+            pass
         except CannotResume as error:
             changed.append(error)
     if changed:

@@ -85,7 +85,8 @@ def _each(act: Callable[[str], object]) -> int:
             gone += 1
         except schedules.PauseChanged:
             newer += 1
-        except KeyReused:  # the form was sent before with another reason, and then this job was started
+        # The form was sent before with another reason, and this job was started then.
+        except KeyReused:
             done += 1
     if gone:
         flash(f"{_jobs(gone)} no longer there.", "warn")

@@ -25,7 +25,8 @@ def index() -> ResponseReturnValue:
     return render_template("config/index.html", page=page, name=name, cursor=cursor)
 
 
-@bp.get("/value")  # the key is in the query, because it may have any character
+# The key is in the query, because it may have any character.
+@bp.get("/value")
 def show() -> ResponseReturnValue:
     """Show the value of `key`, or of the `new` key that the operator has typed."""
     asked = request.args
@@ -35,7 +36,8 @@ def show() -> ResponseReturnValue:
 @bp.post("/value")
 def put() -> ResponseReturnValue:
     form = request.form
-    # Not in the form, where browsers write each line end of a key as two characters. Programs may do that.
+    # Pages put the key in the query, because browsers change the line ends in a form's fields. Programs may
+    # still send it in the form.
     key = request.args.get("key", form.get("key", ""))
     text, revision = form.get("value", "").strip(), hidden_number(form, "revision")
     try:

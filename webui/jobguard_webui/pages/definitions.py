@@ -26,7 +26,8 @@ from jobguard_webui.schedule_form import WEEKDAYS, WrongField, empty_fields, fie
 bp = Blueprint("definitions", __name__, url_prefix="/schedules")
 
 NEXT_TIMES = 5
-JOBS_MAX = 1000  # whose tasks are compared with a new one
+# A new job's task is compared with the tasks of at most this many jobs.
+JOBS_MAX = 1000
 REJECTED = (ConfigurationError, schedules.ScheduleChanged, schedules.ScheduleExists)
 
 Form = MultiDict[str, str]
@@ -162,7 +163,7 @@ def _save(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
 
 
 def _require_rights_for(draft: Draft) -> None:
-    """Let each operator change a job's times and policy. Options count as its call, because of `link`."""
+    """Require the right to choose a task if the call changes. Options count, as `link` names a task."""
     before, after = draft.before, draft.after
     if before and not (after.calls_the_same(before) and after.options == before.options):
         require_choice("change")
@@ -225,7 +226,7 @@ def _outlook(schedule: StoredSchedule) -> Outlook:
 
 
 def _kept(times: Times) -> list[str]:
-    """Say whose clocks a job follows that is due outside the hours which they skip or repeat."""
+    """Say which zone's clock a job follows, if no change of the clocks skips or repeats its times."""
     if not isinstance(times, Cron) or times.wildcard:
         return []
     now, zone = datetime.now(UTC), zone_name(times.zone)

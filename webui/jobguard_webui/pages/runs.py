@@ -25,20 +25,24 @@ from jobguard_webui.reading import first_page, jobs_health, read, store
 
 bp = Blueprint("runs", __name__, url_prefix="/runs")
 
-SUGGESTED_MAX = 1000  # names of jobs, which are a part of the page
-SUMMED_PAGES = 10  # of 500 runs each
+# The page suggests at most this many names of jobs, because they are all part of its HTML.
+SUGGESTED_MAX = 1000
+# The summary by cause reads at most this many pages of 500 runs.
+SUMMED_PAGES = 10
 DAY = timedelta(days=1)
 WRONG = (*observe.WENT_WRONG, observe.SUBTASKS_FAILED)
 
 LOG_URL = "JOBGUARD_WEB_LOG_URL"
 _LOG_FIELDS = ("job", "task_id", "worker", "host", "started", "ended")
-_ROUND_UP = timedelta(seconds=1)  # so that the link includes the lines of the last second
+# The end is rounded up, so that the link includes the log lines of the last second.
+_ROUND_UP = timedelta(seconds=1)
 
 
 @bp.get("/")
 def index() -> ResponseReturnValue:
     asked = {name: request.args.get(name, "").strip() for name in ("name", "since", "until", "zone")}
-    asked["job"] = request.args.get("job", "")  # exactly, because a name may begin with a blank
+    # Do not strip the job's name, because it may begin with a blank.
+    asked["job"] = request.args.get("job", "")
     verdicts, cursor = [each for each in request.args.getlist("verdict") if each], request.args.get("cursor")
     since, until = (_moment(asked[name], asked["zone"]) for name in ("since", "until"))
     if not (since or until):
@@ -141,11 +145,12 @@ def _schedule(job: str) -> observe.Schedule | None:
     try:
         return read(observe.schedule, job)
     except observe.NotFound:
-        return None  # it was removed, or its run was started under another name
+        # The job was removed, or its run was started under another name.
+        return None
 
 
 def _moment(text: str, zone: str) -> datetime | None:
-    """Parse a time of the address, which means the same for everybody. Without a `zone` it is in UTC."""
+    """Parse a time from the URL. It does not depend on the viewer's zone: without a `zone`, it is in UTC."""
     if not text:
         return None
     try:
@@ -163,7 +168,7 @@ def _moment(text: str, zone: str) -> datetime | None:
 
 
 def log_url_from_environment() -> str:
-    """Raises ConfigurationError if the address cannot be filled in."""
+    """Return the template for links to logs. Raises ConfigurationError if it cannot be filled in."""
     url = variable(LOG_URL) or ""
     try:
         names = {name for _, name, _, _ in Formatter().parse(url) if name is not None}

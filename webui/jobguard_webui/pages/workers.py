@@ -12,7 +12,8 @@ bp = Blueprint("workers", __name__, url_prefix="/workers")
 
 @bp.get("/")
 def index() -> ResponseReturnValue:
-    # Other runs wait for their turn, or until the time that their job names.
+    # List only the runs that wait for a worker. Others wait for their turn, or for a time that their job
+    # sets.
     waiting = [each for each in read(late_runs).items if each.state == "not started"]
     beat = leading_beat(read(observe.leaders).items)
     stuck = [
