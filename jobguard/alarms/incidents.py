@@ -35,7 +35,7 @@ from jobguard.runs.keys import REPEATS
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Sighting
 from jobguard.runs.records.run import Verdict
 
-QUIET = timedelta(seconds=5)
+GATHER_LULL = timedelta(seconds=5)
 """A new cause is reported when no job has joined it for this long, or at the latest after `GATHER_MAX`."""
 GATHER_MAX = timedelta(minutes=1)
 JOINED = timedelta(minutes=2)
@@ -289,7 +289,7 @@ class Causes:
         self._gathering[concern.cause] = seen
         if not names:
             return now - seen.began >= RESTART
-        return now - seen.grew >= QUIET or now - seen.began >= GATHER_MAX
+        return now - seen.grew >= GATHER_LULL or now - seen.began >= GATHER_MAX
 
 
 def _alarming(

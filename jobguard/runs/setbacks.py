@@ -22,7 +22,7 @@ from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.same_error import error_pattern
 from jobguard.system.struct_types import build_decoders, structs_in
 
-QUIET = timedelta(days=1)
+EPISODE_GAP = timedelta(days=1)
 """An episode of failures ends when the job has succeeded, and has had no failure for this long."""
 TOO_LONG = timedelta(hours=3)
 """A job that goes without a success for so long cannot count on its next run."""
@@ -156,7 +156,7 @@ class Failures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     classes: dict[str, tuple[datetime, datetime]] = {}
 
     def is_over(self, now: datetime) -> bool:
-        return self.succeeded_after > 0 and now - self.at >= QUIET
+        return self.succeeded_after > 0 and now - self.at >= EPISODE_GAP
 
     @property
     def new_since(self) -> datetime | None:
@@ -251,7 +251,7 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
         was = Failures(since=at, at=at, streak_since=at)
     cause = sha256(error_pattern(cause, job).encode(errors="replace")).hexdigest()[:12]
     causes, classes = (
-        {name: seen for name, seen in each.items() if at - seen[1] < QUIET or not was.succeeded_after}
+        {name: seen for name, seen in each.items() if at - seen[1] < EPISODE_GAP or not was.succeeded_after}
         for each in (was.causes, was.classes)
     )
     if was.succeeded_after or not was.streaks:
@@ -259,7 +259,9 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
         if is_frequent and (cause in causes or len(causes) >= CAUSES_MAX):
             was = replace(was, relapses=was.relapses + 1, usual_cause=was.usual_cause or cause)
             was = replace(was, usual_error=error[:_ERROR_MAX])
-        earlier = (each for each in (*was.longest, (was.streak, was.at)) if each[0] and at - each[1] < QUIET)
+        earlier = (
+            each for each in (*was.longest, (was.streak, was.at)) if each[0] and at - each[1] < EPISODE_GAP
+        )
         was = replace(was, longest=sorted(earlier)[-2:])
         was = replace(was, streaks=was.streaks + 1, streak=0, streak_since=at, is_frequent=is_frequent)
     causes[cause] = causes.pop(cause, (at, at))[0], at

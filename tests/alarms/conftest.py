@@ -40,7 +40,7 @@ def mail() -> Iterator[Mailbox]:
 def desk(client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Desk]:
     """A namespace with a leading beat, in which a problem is reported by the first round that sees it."""
     monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 30.0)
-    monkeypatch.setattr(incidents, "QUIET", timedelta())
+    monkeypatch.setattr(incidents, "GATHER_LULL", timedelta())
     monkeypatch.setattr(incidents, "RESTART", timedelta())
     monkeypatch.setattr(sender, "SETTLED_S", 0.0)
     found = Desk(client)

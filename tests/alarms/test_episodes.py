@@ -143,7 +143,7 @@ def test_such_a_job_hides_no_new_error_no_outage_and_no_other_job(team: Team) ->
 
 def test_its_incident_ends_after_a_quiet_day(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
     team.play("poll", "x.x.x.")
-    monkeypatch.setattr("jobguard.runs.setbacks.QUIET", timedelta())
+    monkeypatch.setattr("jobguard.runs.setbacks.EPISODE_GAP", timedelta())
     assert team.play("poll", ".") == ["Recovered: poll failed often"]
     assert team.status() == ("well", ["undone runs"])
 

@@ -52,7 +52,7 @@ for namespace in namespaces:
 def test_this_build_continues_the_incidents_of_a_released_one(
     release: str, stores: Callable[[stores.Kind], stores.Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(incidents, "QUIET", timedelta())
+    monkeypatch.setattr(incidents, "GATHER_LULL", timedelta())
     monkeypatch.setattr(incidents, "RESTART", timedelta())
     monkeypatch.setattr(sender, "SETTLED_S", 0.0)
     (url,) = stores("jobguard").endpoints

@@ -20,7 +20,7 @@ FAR_SLOWER, SLOWER_BY_S = 2, 10.0
 """
 OVERLAPS, OVERLAPS_SHARE, OVERLAPS_HOURS = 6, 0.25, 3
 """Overlaps are a problem if a day has this many, as this share of its runs, spread over this many hours."""
-QUIET = timedelta(minutes=1)
+SUBTASKS_SILENT_FOR = timedelta(minutes=1)
 """Subtasks that are due are mentioned if no subtask of their run has reported for this long."""
 
 _NEVER = datetime.max.replace(tzinfo=UTC)
@@ -82,7 +82,9 @@ def _quiet_subtasks(job: JobHealth, facts: JobFacts, now: datetime) -> JobHealth
     if now >= first.look_at + GIVEN_UP_WITHIN:
         why = "they are overdue, and no beat has been able to find out whether they are lost"
         return having(Kind.SUBTASKS_NOT_REPORTED, *known, why)
-    return having(Kind.SUBTASKS_OUTSTANDING, *known) if now >= first.quiet_since + QUIET else None
+    return (
+        having(Kind.SUBTASKS_OUTSTANDING, *known) if now >= first.quiet_since + SUBTASKS_SILENT_FOR else None
+    )
 
 
 def is_slower(pace: Pace) -> bool:
