@@ -15,7 +15,7 @@ _REGRESSIONS = [
             "jobguard.runs.subtasks.patience",
             "given_up",
             r"""
--    if not sight.missing.isdisjoint(tally.holders):  # if it is dead, the broker delivers its messages again
+-    if not sight.missing.isdisjoint(tally.holders):
 +    if False:
 """,
         ),
