@@ -469,7 +469,7 @@ def _recoveries(over: Sequence[Alarm]) -> Iterator[AlarmChange]:
     """Close the alarms that are over. If a job has two, as after a hang and a failure, send one message."""
     covered: set[str] = set()
     for alarm in sorted(over, key=lambda each: (len(each.jobs), each.at), reverse=True):
-        # A dismissed warning ends although nothing may have been fixed.
+        # A dismissed warning gets no all-clear, because it ends whether or not anything was fixed.
         is_news = alarm.state not in DISMISSIBLE and not (len(alarm.jobs) == 1 and covered >= {*alarm.jobs})
         covered |= {*alarm.jobs}
         yield AlarmChange(

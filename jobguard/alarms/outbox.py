@@ -40,7 +40,7 @@ _RETRY_AFTER_MAX_S = 3600.0
 _COMBINED_EVERY_S = 120.0
 
 BURST, BURST_WINDOW = 10, timedelta(minutes=10)
-"""So many messages, or new incidents, may come within this time. Further ones are combined."""
+"""BURST messages, or new incidents, may come within BURST_WINDOW. Further ones are combined."""
 
 RECOVERED = "recovered"
 

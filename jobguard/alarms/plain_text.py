@@ -51,7 +51,7 @@ def pasteable(fix: str) -> str:
         return f"$'{_NOT_LITERAL.sub(escaped, shlex.split(found[0])[0])}'"
 
     line = _SHELL_WORD.sub(word, fix)
-    # A command that was cut short could select other runs.
+    # Never cut a long command, because it could then select other runs.
     return plain(line, LONG_LINE_MAX) if len(line) <= LONG_LINE_MAX else "see jobguard status"
 
 

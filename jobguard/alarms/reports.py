@@ -20,7 +20,7 @@ from jobguard.observe.views.accounts import Period
 from jobguard.runs.setbacks import What, by_kind
 
 OUTAGE = timedelta(seconds=90)
-"""Runs that were missed for so long are reported at once. A restart of the beat misses fewer."""
+"""Runs that were missed for this long are reported at once. A restart of the beat takes less time."""
 # A beat that is back has judged all its jobs within this time.
 _SETTLED = timedelta(seconds=10)
 

@@ -42,9 +42,9 @@ BEAT, WEB = "beat", "web"
 
 ALARM_ROUND_S = 5.0
 SETTLED_S = 15.0
-"""After an outage, all jobs are late until the new leading beat has planned them. So first wait for that."""
+"""After an outage, all jobs are late until the new leader has planned them. Alarms wait this long."""
 OUTAGE_S = 30.0
-"""The store may be unreachable for so long without an alarm, as when its nodes are restarted."""
+"""The store may be unreachable for this long without an alarm, as when its nodes are restarted."""
 STANDBY_OUTAGE_S = 300.0
 """After this time a standby reports an outage too, because the sender may have died with the store."""
 _RESIGN_S = 0.5

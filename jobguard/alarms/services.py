@@ -84,7 +84,7 @@ class Service:
         return [self]
 
     def deliver(self, message: Message) -> None:
-        """Raises NotTaken unless the service has accepted the message."""
+        """Send a message. Raises NotTaken unless the service has accepted it."""
         if self._on_call:
             self._on_call(self._plugin, message, lambda kind: self._notify(message, kind))
         else:

@@ -78,7 +78,7 @@ class Webhook:
         """Do nothing, because each event is about a job."""
 
     def post(self, event: JobEvent) -> None:
-        """Raises NotTaken unless the receiver has accepted the event."""
+        """Post an event. Raises NotTaken unless the receiver has accepted it."""
         optional = {
             **event.about.for_webhook(),
             "url": link(self._ui_url, event.job, event.run_id),
@@ -183,7 +183,8 @@ def _fails_often(job: JobHealth) -> bool:
 def _is_old(job: JobHealth, last: JobEvent) -> bool:
     """Whether a verdict shows again only because the run of the `last` event is no longer late or hanging.
 
-    That run is newer than the verdict's. Or it is older, as when it is caught up, and has hidden the verdict.
+    That run may be newer than the verdict's run. Or it is older, as when it was caught up, and has hidden the
+    verdict until now.
     """
     planned = planned_time(last.run_id, last.since)
     # A problem of subtasks outlasts later verdicts, so the job's last run says nothing about it.

@@ -54,7 +54,7 @@ def remove_finished(client: EtcdClient, now: datetime, fine: timedelta, other: t
             compare_mod(keys.schedule(job), seen.mod_revision),
             compare_none(opened, prefix_end(opened)),
         ]
-        # The cursor may go, because a new schedule of this name owes no run for the past.
+        # The cursor can be deleted, because a new schedule of this name owes no run for the past.
         deletes = [delete_op(key(job)) for key in (keys.schedule, keys.cursor, keys.control)]
         removed += client.txn(unchanged, deletes).succeeded
     if removed:

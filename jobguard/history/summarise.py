@@ -78,7 +78,8 @@ class Summariser:
         with _PausingWatch(self._client, done, start_revision=revision + 1) as self._watch:
             while counted and not self._closed.is_set():
                 verdicts = _round(self._watch, enough=_BURST)
-                # Runs that wait to start need the store more. Readers add the uncounted verdicts themselves.
+                # Pause in a burst, because runs that wait to start need the store more. Meanwhile, readers
+                # add the uncounted verdicts themselves.
                 if len(verdicts) >= _BURST:
                     self._watch.pause()
                     self._closed.wait(_BURST_PAUSE_S)

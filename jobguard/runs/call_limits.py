@@ -34,7 +34,7 @@ from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, neste
 from jobguard.system.struct_types import build_decoders
 
 KEY_OF_RUN = "-key"
-"""Ends the nonce of a scheduled run's entry. The rest of it is the nonce of the run's claim."""
+"""In a lock's queue, a scheduled run's nonce is the nonce of its claim with this suffix."""
 
 
 class Turn(Record, frozen=True, kw_only=True):

@@ -36,7 +36,7 @@ class Position:
 
     @classmethod
     def of(cls, value: object, done: int | None, total: int | None) -> "Position":
-        """Raises ConfigurationError if the next attempt would not get the same value back."""
+        """Encode a checkpoint. Raises ConfigurationError if the value would not survive JSON unchanged."""
         if is_too_deep(value):
             raise ConfigurationError(f"the checkpoint is {TOO_DEEP}")
         try:
@@ -65,9 +65,10 @@ class Position:
 def following(
     before: Checkpoint | None, position: Position, *, resumable: bool, lost: int, now: datetime
 ) -> Checkpoint:
-    """Return the checkpoint after `before`. `lost` is how many attempts of the run were lost so far."""
+    """Return the checkpoint that replaces `before`. `lost` counts the run's lost attempts."""
     if before and before.value == position.value:
-        # Otherwise a body that dies at the same step each time would seem to make progress.
+        # The same value is no progress. Otherwise a body that dies at the same step each time would be rerun
+        # as if it advanced.
         lost, now = before.lost, before.at if before.done == position.done else now
     return Checkpoint(
         value=position.value, at=now, done=position.done, total=position.total, resumable=resumable, lost=lost
@@ -94,7 +95,7 @@ def store(
 ) -> Transaction[Seen[Checkpoint] | Refused]:
     """Replace the checkpoint that was written at `revision`, if the key `claim` still has this `token`.
 
-    The revision keeps a sending that was delayed from moving the checkpoint back.
+    Comparing the revision keeps a delayed request from moving the checkpoint back.
     """
     key = keys.checkpoint(run)
 

@@ -170,7 +170,8 @@ def _compare_open(
     # A worker without jobguard has run the earlier retry, and has not updated the record. So this claim does.
     # A worker with jobguard would update the record itself, so the earlier retry must be unclaimed.
     before, key = earlier_retry.record, keys.open(occurrence)
-    # Perhaps the task asked for another call than was planned, which only this message has. Assume it did.
+    # The retry may have another task or other arguments than planned, which only this message has. Assume
+    # that it does.
     ours = next_retry(before, attempt.r, due=attempt.since, own_call=True)
     unclaimed = compare_absent(keys.attempt(occurrence, before.n, before.r))
     return (unclaimed, compare_mod(key, earlier_retry.mod_revision)), (put_op(key, encode(ours)),)

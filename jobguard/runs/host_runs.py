@@ -6,8 +6,8 @@ Such a job has keys of its own, since a beat would publish or delete what stands
     once-hosts/<job>/holder                     the process that has the first of these runs, on its lease
     once-hosts/<job>/waiting/<nominal>/<nonce>  a process that would take that run over, on its lease
 
-A verdict is stored under done/, as for every run. There is no other clerk: whoever comes next ends what a
-dead host has left. A process reads these keys, and `next_step` says what it does. Each write compares what
+A verdict is stored under done/, as for every run. No beat recovers these runs, so the next host ends a
+dead host's run. A process reads these keys, and `next_step` says what it does. Each write compares what
 was read. So after a lost answer the process reads again, and finds its own nonce if the write had succeeded.
 """
 
@@ -47,7 +47,7 @@ LOST_MAX = 3
 """How many hosts in a row may die while they have a run. There is a limit because the run may kill them."""
 
 STOPPED_MAX = 10
-"""How often a run may be lost by hosts that survive. The run itself may keep them from renewing leases."""
+"""A run may be lost this often by hosts that survive. It may be what stops their lease renewals."""
 
 _CLOCKS_APART = timedelta(minutes=2)
 """How far two hosts' clocks may be apart: each may be a minute off the store's."""
@@ -231,12 +231,12 @@ class Situation:
         rounded = _lead(me.job.fingerprint) and not _lead(known.fingerprint)
         if not (same_fields or rounded) or me.again or self.done or self.has_open(me.nominal):
             return []
-        # An old host keeps a `latest` that is a little ahead of its own run.
+        # A host of release 0.1.0 stores a `latest` that is a little ahead of its own run.
         near = upcoming(times_of(known.fingerprint), known.latest_run - _CLOCKS_APART, 2)
         return sorted({known.latest_run, *near} - {me.nominal}, reverse=True)
 
     def other_work(self, me: Candidate) -> str:
-        """Describe what another start has run as this process's run, if this process would run other work."""
+        """If another process has used this run for a different command or call, describe that work."""
         if self.job and self.job.record.latest_run == me.nominal and self.has_open(me.nominal):
             task, host = self.job.record.task, self.job.record.by
             work = next(run.work for run in self.job.record.runs if run.nominal == me.nominal)
@@ -333,7 +333,7 @@ def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
 
 
 def next_step(keys: Keys, now: Situation, me: Candidate) -> HostStep:
-    """Say what this process does. A `Write` may fail, because others write at the same time."""
+    """Decide this process's next step. A `Write` may fail, because other hosts write at the same time."""
     step = _unheld_step(keys, now, me)
     if not isinstance(step, Write):
         return step
@@ -405,7 +405,7 @@ def _retry(keys: Keys, now: Situation, done: Done, me: Candidate) -> Write | Non
 
 
 def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) -> HostStep:
-    """Decide about a run that nobody has begun, or that has ended so long ago that its verdict is gone."""
+    """Decide about a run that no host has begun, or that has ended so long ago that its verdict is gone."""
     if now.is_planned:
         return _name_is_taken(me)
     if me.seen:
@@ -478,7 +478,7 @@ def _with_my_times(known: OnceJob | None, me: Candidate) -> OnceJob:
 
 
 def _with_survivor(now: Situation, job: OnceJob, me: Candidate) -> OnceJob:
-    """Count this process as a survivor of the first run, unless that was done when it began to wait."""
+    """Count this process as a survivor of the job's first open run, unless it was counted on waiting."""
     if not me.survived or _waits(now, me):
         return job
     run = msgspec.structs.replace(job.runs[0], survived=job.runs[0].survived + 1)
@@ -521,7 +521,7 @@ def _passed_over(keys: Keys, now: Situation, job: OnceJob) -> Iterator[RequestOp
 
 
 def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate, *more: RequestOp) -> Transaction[bool]:
-    """Take the first run, or end it as lost if it has cost too many hosts."""
+    """Take the job's first open run, or end it as lost if too many hosts have died with it."""
     job = _with_survivor(now, job, me)
     run = job.runs[0]
     if _is_given_up(now, run, me):
@@ -553,7 +553,10 @@ def _is_given_up(now: Situation, run: OnceRun, me: Candidate) -> bool:
 
 
 def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> Transaction[bool]:
-    """End the first run, which no process has. No process may wait for it, unless it has cost many hosts."""
+    """End the job's first open run, which no process has.
+
+    The transaction fails if a process waits for the run, unless too many hosts have lost it already.
+    """
     run = known.runs[0]
     lost, verdict = run.lost_by_now, Verdict.LOST
     if is_given_up := _is_given_up(now, run, me):

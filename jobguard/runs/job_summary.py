@@ -149,7 +149,7 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Return the total durations of a job's latest runs. Empty unless most of them have subtasks."""
         waiting, found = list(self.took), list[float]()
         for own_s in reversed(summary.took):
-            # A run is known by its own duration. Runs from before this record are left out.
+            # Match each run to its total by its own duration. Runs from before this record are left out.
             if pair := next((each for each in reversed(waiting) if each[0] == own_s), None):
                 waiting.remove(pair)
             if pair or waiting:
@@ -163,7 +163,10 @@ class Summarised(Record, frozen=True, kw_only=True):
     revision: int
 
     def until(self, written_at: int) -> int:
-        """Return that revision. An import by 0.3.0 has kept the former store's, which may lie far ahead."""
+        """Return `revision`, but at most `written_at`, the revision at which this record was written.
+
+        An import by release 0.3.0 keeps the former store's revision, which may lie far ahead.
+        """
         return min(self.revision, written_at)
 
 
@@ -280,7 +283,8 @@ def ended_after(keys: Keys, revision: int, *, limit: int, newest: bool = False) 
 
 
 def _add_to_day(today: Today | None, done: Done) -> Today:
-    # Clocks of two hosts may differ. So a day that has begun takes up what ended just before it.
+    # The clocks of two hosts may differ. So once a day has begun, a run that ended just before it counts for
+    # the new day.
     day = done.finished.date()
     if today is None or day > today.date:
         today = Today(date=day)

@@ -20,7 +20,7 @@ from jobguard.runs.transaction_parts import Fence, Transaction, only_if
 from jobguard.system.struct_types import build_decoders
 
 TTLS = 5
-"""A lock lease lasts so many times as long as its worker's. At least two thirds of that are always left."""
+"""A lock lease lasts this many times as long as its worker's lease. Two thirds of it are always left."""
 
 _ALIVE = b"/alive"
 

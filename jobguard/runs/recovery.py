@@ -46,7 +46,7 @@ NOT_PUBLISHED = "it could not be published"
 SEND_FAILED = "; sending failed with "
 _REPLACED = "it was replaced by a workflow"
 _ALL_REPORTED = timedelta(seconds=2)
-"""By then, workers have also reported a run's links, and what a task had sent before its retry."""
+"""Within this time, workers also report a run's links, and what a task sent before its retry."""
 _LOOK_AGAIN = timedelta(seconds=5)
 # These are the pauses before the first rerun, the second, and so on.
 _RERUN_S = (0, 10, 60, 300, 600)
@@ -215,7 +215,8 @@ def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
         return _past_deadline(record, record.deadline, facts)
     if now < start:
         return DoNothing(start)
-    # A worker may have a backlog of days. It may also restart, or fail to answer once.
+    # Count the wait from when a worker last had the message. A worker may have a backlog of days, and may
+    # also restart or fail to answer once.
     if record.claimed and now > max(start, facts.received_at or start) + _longest_wait(record):
         return _unstarted_for_long(record, workers)
     if is_parked(record) and facts.hold.active(now):
@@ -269,8 +270,8 @@ def _by_subtasks(tally: Tally, last: datetime, *, is_cut_short: bool) -> End:
 
 
 def _while_job_is_busy(record: Open, workers: Workers) -> RecoveryStep:
-    # Its message is out, because it was sent without the store, or because another run has come first since.
-    # A worker without jobguard may run it now, and be gone by its turn.
+    # The run waits for its turn, but its message is already out. It was sent without the store, or another
+    # run has overtaken it since. A worker without jobguard may run it now, and be gone when its turn comes.
     if record.unguarded or workers not in (Workers.UNKNOWN, Workers.MIXED):
         return DoNothing()
     return NoteUnguarded() if workers is Workers.MIXED else AskWorkers()
@@ -311,8 +312,8 @@ def _late(record: Open, workers: Workers) -> RecoveryStep:
 
 
 def _longest_wait(record: Open) -> timedelta:
-    # A worker without jobguard may have run it, so no verdict will ever come. Until the run ends, it can keep
-    # other runs of its job from starting. So it waits only as long as a first attempt would.
+    # If a worker without jobguard has taken the run, no verdict will ever come. Until the run ends, it can
+    # keep other runs of its job from starting. So it waits only as long as a first attempt would.
     if record.unguarded and record.deadline:
         return min(record.deadline - record.nominal + RETRY_GRACE, RERUN_WAIT_MAX)
     return RERUN_WAIT_MAX

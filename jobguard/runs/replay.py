@@ -24,7 +24,7 @@ _INTACT_MAX = 10
 
 
 def following(before: Failover | None, new: Failover, *, has_led: bool) -> Failover:
-    """Add to a `new` failover what is left of the one `before`. `has_led` says that a beat led in between."""
+    """Merge the failover `before` into the `new` one. `has_led` says that a beat led in between."""
     if before is None or before.cluster != new.losses[0].cluster:
         return new
     # Some records may still name the earlier clusters, so remember that their claims are intact.

@@ -25,7 +25,7 @@ from jobguard.system.struct_types import build_decoders, structs_in
 EPISODE_GAP = timedelta(days=1)
 """An episode of failures ends when the job has succeeded, and has had no failure for this long."""
 TOO_LONG = timedelta(hours=3)
-"""A job that goes without a success for so long cannot count on its next run."""
+"""After this long without a success, a job's failures no longer count as routine."""
 CAUSES_MAX = 3
 """With more causes than these in a day, a job's errors vary, and only a new class of exception is news."""
 KEPT = timedelta(days=2)
@@ -224,7 +224,7 @@ def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
         # The detail of a run that has waited for its subtasks has only their counts.
         cause = done.error or detail if ground is Ground.SUBTASKS else detail
         recent = after_failure(recent, done.job, f"{new.what} {cause}", new.error, done.finished)
-    # A repeat that goes wrong, too, leaves no more work undone.
+    # A failed repeat adds no setback, because the run that it repeats is counted already.
     if is_repeat(done) and any(each.has(done.occurrence) for each in recent.setbacks):
         return recent
     return with_setback(recent, new)

@@ -53,7 +53,7 @@ def nested(compare: tuple[Compare, ...], success: Ops, failure: Ops = ()) -> Req
 
 
 TOGETHER = 60
-"""How many steps fit into one transaction, and how many operations into each of them.
+"""This many steps fit into one transaction, and each step may have this many operations.
 
 etcd counts both together, and allows 128.
 """

@@ -97,7 +97,7 @@ class Needed:
         return nominal in self.unsettled or self.prevents_duplicate(nominal)
 
     def prevents_duplicate(self, nominal: datetime) -> bool:
-        # A time with microseconds is an operator's, which no beat plans again.
+        # A run whose time has microseconds was started by an operator, and no beat plans it again.
         return self.after is not None and nominal > self.after and (self.by_hosts or not nominal.microsecond)
 
     def unneeded(self, keys: Keys, verdicts: Iterable[KeyValue]) -> list[KeyValue]:

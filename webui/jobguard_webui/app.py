@@ -67,7 +67,7 @@ HEADERS = {
     ),
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
-    # Not no-referrer: browsers would then send `Origin: null` with our own forms.
+    # With no-referrer, browsers would send `Origin: null` with our own forms.
     "Referrer-Policy": "same-origin",
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
@@ -165,7 +165,8 @@ def _add_headers(response: Response) -> Response:
 
 def _compress(response: Response) -> Response:
     """Compress a page, because each open one is fetched again every two seconds."""
-    # If a link could add text to the answer, its length would help to guess secrets in it.
+    # Do not compress an answer to a query. If a link could add text to the answer, its compressed length
+    # would help to guess secrets in it.
     if request.query_string or response.mimetype != "text/html" or response.is_streamed:
         return response
     response.vary.add("Accept-Encoding")

@@ -55,7 +55,7 @@ WRONG_TOKENS_PER_MINUTE = 20
 LONG_TOKEN = 20
 KEPT_S = 30.0
 NEW_S = 0.2
-"""An unknown name or token may have been added just now. So the store is asked again after this time."""
+"""For an unknown name or token, the store is asked again after this time. It may just have been added."""
 
 HEADER, FROM = "JOBGUARD_WEB_SIGN_ON_HEADER", "JOBGUARD_WEB_SIGN_ON_FROM"
 SOCKET = "unix"
@@ -194,7 +194,7 @@ class ProxySignOn:
 
     @classmethod
     def from_environment(cls) -> "ProxySignOn | None":
-        """Raises ConfigurationError if one variable lacks the other, or has no addresses."""
+        """Read the two variables. Raises ConfigurationError if only one is set, or an address is invalid."""
         header, addresses = (variable(name) or "" for name in (HEADER, FROM))
         if not header and not addresses:
             return None
@@ -453,5 +453,5 @@ def by_api(reason: str) -> Actor:
 
 
 def own_key(key: str | None) -> str:
-    """Return the key of a request so that no other caller has the same one."""
+    """Prefix a request's idempotency key with the caller's name, so that callers cannot collide."""
     return f"{g.visitor.name} {key}" if key else ""

@@ -23,7 +23,7 @@ from jobguard_webui.reading import sentence, store
 STORE_IS_DOWN = "The store does not answer in time. If it is down, no job can start."
 TOO_LARGE = "nothing was changed, because a request may have 64 KiB at most"
 LONG_TEXTS = ("value", "args", "kwargs", "options", "reason")
-"""Fields that take long to type. The page shows them, so people can copy them."""
+"""These fields take long to type. The page of an unsent form shows them, so people can copy them."""
 
 _WITHOUT_STORE = frozenset({None, *OPEN, *FOR_VIEWERS, "time_zone.show", "api.document.show"})
 

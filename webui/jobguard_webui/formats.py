@@ -79,7 +79,7 @@ def viewer_zone() -> tzinfo:
 
 
 def remember_zone(response: Response, zone: tzinfo | None) -> None:
-    """Keep the viewer's choice. With None, the browser's zone counts again."""
+    """Keep the viewer's time zone in a cookie. With None, the browser's zone counts again."""
     if zone:
         response.set_cookie(COOKIE, zone_name(zone), max_age=YEAR_S, samesite="Lax")
     else:

@@ -101,7 +101,7 @@ class SharedReading(Generic[T]):
 
 
 def _shared(name: str, make: Callable[[], Callable[..., T]]) -> SharedReading[T]:
-    """Return the reading of this name that all requests share. `make` returns its `look` at first."""
+    """Return the shared reading of this name. On first use, `make` builds its `look` function."""
     # Two first requests may each make a reading. Then the later one stays.
     known = current_app.extensions.setdefault("jobguard_readings", {})
     if name not in known:

@@ -17,7 +17,7 @@ from jobguard.runs.records.schedule import CODE, Obstacle, StoredSchedule, Unfit
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 
 _MARGIN = timedelta(minutes=1)
-"""A message may wait that long for a worker, and the worker reports to the store some seconds later."""
+"""Another beat's message may take this long to reach a worker, and to be reported to the store."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -367,5 +367,5 @@ def holder(kv: KeyValue) -> Holder:
 
 
 def contender(kv: KeyValue) -> Contender:
-    """Read a place in a queue. An unknown process holds or waits like the others."""
+    """Decode an entry of a lock's queue. An unreadable entry counts as an unknown process."""
     return first_readable([kv], Contender) or Contender()

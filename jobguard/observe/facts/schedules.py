@@ -198,7 +198,8 @@ def _definition(job: str, kv: KeyValue) -> StoredSchedule:
 def _schedules(reader: Reader, stored: list[tuple[KeyValue, KeyValue | None]]) -> list[Schedule]:
     """Return the schedules that can be read, from their records and pauses."""
     found = [(its, kv, pause) for kv, pause in stored if (its := first_readable([kv], StoredSchedule))]
-    # Only its cursor tells whether a job's last run is still held back, because its delay may have changed.
+    # Only a job's cursor tells whether `spread` still holds its last run back, because the delay may have
+    # changed.
     delayed = [its.job for its, *_ in found if its.spread]
     cursors = reader.read_each(map(reader.keys.cursor, delayed))
     planned = {

@@ -61,7 +61,7 @@ class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def subtasks_of(reader: Reader, runs: Iterable[Occurrence]) -> dict[Occurrence, RunSubtasks]:
-    """Return the subtasks of those runs that have any. It reads one range for each job."""
+    """Return the subtasks of those runs that have any. This reads one range for each job."""
     by_job: dict[str, list[bytes]] = {}
     for run in runs:
         by_job.setdefault(run.job, []).append(reader.keys.subtasks(run))

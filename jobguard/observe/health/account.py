@@ -26,7 +26,7 @@ from jobguard.runs.setbacks import (
 )
 
 FREQUENT = 8
-"""A job with so many runs in a day can spare one, because the next comes within three hours."""
+"""A job with this many runs in a day can spare one, because the next comes within three hours."""
 
 _BY_ORDER = (What.PAUSED, What.HELD, What.STOPPED, What.RERUN)
 _NEVER = datetime.max.replace(tzinfo=UTC)

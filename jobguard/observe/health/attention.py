@@ -355,7 +355,7 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
 
 
 def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str, str]:
-    """Return the steps from which the table of problems makes the fix for a job, or for several like it.
+    """Return the phrases that fill in a problem's `fix` template, for one job or for several like it.
 
     `warning` says what would go wrong in a repeat.
 

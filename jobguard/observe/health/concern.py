@@ -137,7 +137,7 @@ def applies(record: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHea
     """Whether the problem that was acknowledged has lasted until now."""
     if not record.jobs:
         return now - record.at < LASTS
-    # Other jobs may join the same outage. But if one of them has succeeded meanwhile, this is a new one.
+    # Other jobs may join the same outage. But if one of them has succeeded meanwhile, this is a new outage.
     is_the_same = not {*record.jobs}.isdisjoint(concern.jobs)
     if concern.kind is Kind.FAILS_OFTEN:
         return is_the_same and concern.since is not None and concern.since <= record.at

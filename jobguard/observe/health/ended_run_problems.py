@@ -16,7 +16,7 @@ from jobguard.runs.records.subtasks import Failing
 from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
 
 SKIPS, SKIPS_FOR = 3, timedelta(minutes=1)
-"""A job is blocked if so many runs in a row were skipped, over at least so long a time."""
+"""A job is blocked if SKIPS runs in a row were skipped, over a time of at least SKIPS_FOR."""
 
 _PRINTED_MAX = 300
 _BY_GROUND = {Ground.NOT_PUBLISHED: Kind.NEVER_SENT, Ground.RESTORED: Kind.RESTORED}

@@ -13,7 +13,7 @@ import msgspec
 from jobguard.runs.setbacks import TOO_LONG, Failures, Recent
 
 OFTEN = 2
-"""A job fails often once it has recovered and failed again so many times."""
+"""A job fails often once it has recovered and failed again this many times."""
 _BY_CHANCE = 1e-5
 """A streak that is less likely than this is not bad luck. A minutely job has one by chance in ten weeks."""
 

@@ -26,7 +26,7 @@ def may_hang(run: Run, now: datetime) -> bool:
 def hangs_from(
     schedule: StoredSchedule | None, summary: JobSummary, run: Run, held_up_until: datetime | None
 ) -> datetime:
-    """Return when a run that is at work counts as hanging. Its subtasks may have been held up."""
+    """Return when a working run counts as hanging. Time before `held_up_until` is not unusual."""
     if run.started_at is None:
         return _NEVER
     if schedule and (allowed := schedule.about.alert_if_running):

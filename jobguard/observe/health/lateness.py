@@ -34,7 +34,7 @@ HOSTS_GRACE = timedelta(minutes=2)
 """How late hosts may start a job themselves: their clocks may be a minute off, and cron takes its time."""
 
 LATE = ("not planned", "not published", "not started")
-"""How a late run can stand."""
+"""A late run is in one of these states."""
 
 _NextTimes = dict[str, tuple[object, datetime | None]]
 """When each job is due next, and the revisions of the records from which that follows."""

@@ -19,7 +19,7 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
 
 CRASHES = 3
-"""A run with so many lost attempts is reported, even if each of them makes progress."""
+"""A run with this many lost attempts is reported, even if each of them makes progress."""
 NO_WORKER_S, BUSY_WORKERS_S = 90.0, 3600.0
 """How long a run may wait if its job does not say: with no worker for its queue, and with busy ones."""
 
@@ -37,7 +37,7 @@ def problem_of_open_runs(
             return _hanging(job, summary, run, now)
     if overdue:
         found = with_late_run(job, overdue[0], overdue[0].kind, find)
-        # If the run before was late, too, the problem has begun with that one.
+        # If the previous run was late, too, the problem began with that run.
         continues = found.run_id and summary.last and summary.last.verdict is Verdict.LATE
         return replace(found, since=summary.bad_since) if continues else found
     if run := next((each for each in facts.runs if each.lost >= CRASHES), None):

@@ -17,7 +17,7 @@ from jobguard.runs.records.subtasks import OpenAccount
 
 FAR_LONGER = 3
 FEW = 3
-"""So many retries are Celery's default limit. Most tasks then fail, which raises its own alarm."""
+"""This is Celery's default limit of retries. Most tasks then fail, which raises its own alarm."""
 SHORTEST_S, SHORTEST_OF_FEW_S = 600.0, 3600.0
 _WORST_FIRST = Kind.KEEPS_RETRYING, Kind.SUBTASKS_KEEP_RETRYING, Kind.RETRYING
 
@@ -73,7 +73,7 @@ def _allowed_s(retries: Retries, usual: Sequence[float]) -> float:
 
 
 def held_up_until(run: Run, accounts: Sequence[OpenAccount], now: datetime) -> datetime | None:
-    """Return until when a run has waited for the retries of its subtasks. That time is no hanging."""
+    """Return until when a run has waited for the retries of its subtasks. That is not hanging."""
     account = next((each for each in accounts if each.origin.occurrence == run.occurrence), None)
     if account is None or not run.waits_for:
         return None

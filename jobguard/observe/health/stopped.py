@@ -59,7 +59,7 @@ def stopped(facts: JobFacts, now: datetime) -> Stopped | None:
 
 @lru_cache(maxsize=4096)
 def _not_before(fingerprint: str, minute: datetime) -> datetime:
-    """Return a time until which a job cannot have stopped. Among 100,000 jobs, many share the answer."""
+    """Return a time until which a job cannot have stopped. It is cached, because many jobs share it."""
     try:
         return max(islice(times_of(fingerprint).after(minute), DUE_TIMES), default=minute)
     except ValueError:

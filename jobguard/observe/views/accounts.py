@@ -16,9 +16,11 @@ from jobguard.runs.records.schedule import CLEAN_UP
 from jobguard.runs.records.subtasks import FailedDays
 
 _JOBS_READ, _VERDICTS_READ = 50, 1500
-"""For other jobs and older runs, the summaries have the counts. An outage may concern 100,000 jobs."""
+"""Only this many jobs and verdicts are read, because an outage may concern 100,000 jobs. The summaries have
+the counts for the rest.
+"""
 _STRAGGLERS = timedelta(minutes=5)
-"""A verdict may reach the store so long after its time."""
+"""A verdict may reach the store this long after its run has ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +60,7 @@ def accounts(
 
 
 def _verdicts(newest_first: KeyValues, period: Period) -> list[Done]:
-    """Return the verdicts, the oldest first. Those that came too late for the period before count in this."""
+    """Return the verdicts, the oldest first. Those that missed the previous period count in this one."""
     found = []
     for kv in reversed(newest_first):
         for done in readable([kv], Done):

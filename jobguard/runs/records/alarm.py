@@ -87,8 +87,8 @@ class Message(Record, frozen=True, kw_only=True):
 class Receipt(Record, frozen=True, kw_only=True):
     """The last message that a service accepted, under delivered/<service>.
 
-    While the service accepts none, undelivered/<service> says since when, and why. The key heartbeat has
-    the last call of `jobguard_heartbeat`.
+    While the service fails, a record under undelivered/<service> says since when, and why. The same record
+    under the key heartbeat says when `jobguard_heartbeat` was last called.
     """
 
     at: datetime
@@ -125,7 +125,7 @@ class Silence(Record, frozen=True, kw_only=True):
 
 
 class Emptied(Record, frozen=True, kw_only=True):
-    """This `cluster` has started empty in place of the `former` one, stored under the key emptied."""
+    """Records that `cluster` started empty in place of the `former` one. Its key is emptied."""
 
     at: datetime
     cluster: str

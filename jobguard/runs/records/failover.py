@@ -46,7 +46,7 @@ class Failover(Record, frozen=True, kw_only=True):
 
 
 class Join(msgspec.Struct, frozen=True):
-    """A lease that a worker has got. Joins are numbered, so a gap shows that a worker is missing."""
+    """A worker got a `lease` in a `cluster`. Joins are numbered, so a gap shows that a worker is missing."""
 
     cluster: str
     lease: int

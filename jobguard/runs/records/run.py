@@ -23,9 +23,9 @@ RETRY_ERROR_MAX = 300
 
 
 class Retries(Struct, frozen=True, kw_only=True):
-    """The retries that a task has asked for: `count` in all, the first at `since`, and the latest at `at`.
+    """A task has asked for `count` retries: for the first one `since`, and for the latest one `at`.
 
-    `error` is the exception of the latest retry. It is empty if the task gave none.
+    `error` is the exception of the latest one. It is empty if the task gave none.
     """
 
     since: datetime
@@ -255,13 +255,13 @@ class Verdict(StrEnum):
 
 
 FINE = frozenset((Verdict.RAN, Verdict.SKIPPED, Verdict.RELEASED))
-"""Verdicts that nobody needs to look into."""
+"""Runs with these verdicts need no attention."""
 
 NOT_STARTED = frozenset((Verdict.SKIPPED, Verdict.MISSED, Verdict.LATE, Verdict.EXPIRED, Verdict.UNCLAIMED))
 """Verdicts of runs that no guarded worker has started."""
 
 BROADCAST = "it is a broadcast"
-"""How the reason begins if a run is unclaimed only because its message went to all workers."""
+"""A verdict's reason begins like this if the run is unclaimed only because it went to all workers."""
 
 
 class Ground(StrEnum):
@@ -391,7 +391,8 @@ class Done(Record, frozen=True, kw_only=True):
 def _read_old_reason(done: Done) -> tuple[Ground, str]:
     """Find the ground of a verdict that a build before 0.5.0 has written, or has copied into a summary.
 
-    Those builds look for these very phrases in our verdicts, too. Only the rest of a reason can be reworded.
+    Those builds also search this build's verdicts for the phrases below. So a reason must keep its phrase,
+    and only the rest of it can be reworded.
     """
     reason, text = done.reason, done.error or done.reason
     match done.verdict:

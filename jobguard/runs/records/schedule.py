@@ -45,17 +45,19 @@ _UNSENT_NAMED_MAX, _DISABLED_NAMED_MAX, _REASON_MAX = 20, 100, 500
 _HELD_UP_NAMED_MAX, _OUTAGES_MAX = 10, 3
 
 MESSAGE_FIELDS = ("args", "kwargs", "options")
-"""What a schedule hands to Celery. There may be secrets in it."""
+"""A schedule passes these fields to Celery. They may contain secrets."""
 
 MESSAGE_BYTES_MAX = 250_000
-"""How large these fields may be as JSON. A change writes them four times, with its audit entry, in which each
-quote is escaped. The store accepts 1.5 MiB in one request."""
+"""The limit for a schedule's `MESSAGE_FIELDS` as JSON. A change writes them four times, with its audit entry,
+in which each quote is escaped. The store accepts 1.5 MiB in one request.
+"""
 
 
 def digest_of(args: Any, kwargs: Any) -> str:
     """Return a checksum of a call's arguments; empty if there can be none.
 
-    It is too short to give a secret away. An object that JSON cannot spell counts only by its class.
+    The checksum is too short to give a secret away. An object that JSON cannot encode counts only by its
+    class.
     """
     # Sorting fails unless all keys are strings, so the second try does not sort.
     for order in ("deterministic", None):
@@ -122,7 +124,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
 
     @property
     def has_zone(self) -> bool:
-        """Whether `zone` means anything. An interval's is always UTC."""
+        """Whether `zone` affects the job's times. An interval is always stored with the zone UTC."""
         return self.zone != "UTC" or self.fingerprint.startswith("cron ")
 
     @property
@@ -190,7 +192,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
 class Gone(Record, frozen=True, kw_only=True):
     """A deploy or an edit has taken a job out of the beats' schedule, stored under gone/<job>.
 
-    It means nothing while a job of that name is planned again. If it `was_row` in a table, the
+    The record is ignored while a job of that name is planned again. If the job `was_row` in a table, the
     application's own code may have removed it.
 
     `by` is the host of the beat that removed the job.
@@ -210,9 +212,9 @@ class Gone(Record, frozen=True, kw_only=True):
 
 
 class Imported(Record, frozen=True, kw_only=True):
-    """How another scheduler had a job when it was imported, stored under imported/<scheduler>/<job>.
+    """A digest of a job as it was imported from another scheduler, under imported/<scheduler>/<job>.
 
-    If the job's schedule has the same revision, nobody has changed it here since.
+    If the job's schedule has the same revision as this record, it is unchanged since the import.
     """
 
     digest: str
@@ -262,7 +264,7 @@ class Obstacle(StrEnum):
 
 
 class Unfit(Record, frozen=True, kw_only=True):
-    """Why a beat cannot do its work: under the key no-broker for the leader, else under unfit-standbys/.
+    """Why a beat cannot do its work. The leader stores it under no-broker, a standby under unfit-standbys/.
 
     `leader` is the leading beat's fencing token, or 0 for a standby. Builds before 0.4.0 know no `obstacle`
     but the broker. `reached_by` names a standby that offers to take over.

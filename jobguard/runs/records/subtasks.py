@@ -29,7 +29,7 @@ _Timeout = Annotated[float, msgspec.Meta(gt=0, le=1e10)]
 
 
 class _Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A part of a record."""
+    """The base class of structs that are stored inside a record."""
 
 
 # --- the header ---
@@ -148,15 +148,13 @@ class Holding(_Part, frozen=True, kw_only=True):
 
 
 class SubtaskError(msgspec.Struct, frozen=True, kw_only=True):
-    """Subtasks of one task that failed or were lost for the same reason, with their first task ids.
-
-    `cause` is a `Cause`, or is empty if the task itself raised the error.
-    """
+    """Subtasks of one task that failed or were lost for the same reason, with their first task ids."""
 
     task: str
     error: str
     count: int
     task_ids: list[str]
+    # This is a `Cause`, or is empty if the task itself raised the error.
     cause: str = ""
     is_lost: bool = False
 

@@ -68,7 +68,7 @@ class Worker(Record, frozen=True, kw_only=True):
 
     @property
     def is_unaskable(self) -> bool:
-        """Whether it has no remote control. Workers before 0.3.0 do not say so."""
+        """Whether the worker has no remote control. Workers before 0.3.0 do not report that."""
         return self.deliveries is not None and not self.answers
 
     def knows(self, task: str) -> bool:
@@ -103,7 +103,7 @@ class RefusedLogin(Record, frozen=True, kw_only=True):
 class UnguardedWorkers(Record, frozen=True, kw_only=True):
     """The workers without jobguard that the leading beat has met lately, stored under the key unguarded.
 
-    They may have taken messages, and may be gone when the next beat begins to lead.
+    The next leading beat needs this record, because such workers may have taken messages and then stopped.
 
     `queues` maps each such worker's node name to the queues that it consumes.
     """

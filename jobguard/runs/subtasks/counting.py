@@ -209,7 +209,8 @@ def _with_chords(known: Mapping[str, str], report: Report) -> dict[str, str]:
         if digest in chords or len(chords) < CHORDS_MAX:
             chords[digest] = ""
     for each in report.ended:
-        # A callback that follows a failure is never sent, so the limit cannot have dropped that news.
+        # Failed parts get more room. Their callback is never sent, so the limit cannot have dropped a report
+        # that it was.
         if each.callback and len(chords) < (2 * CHORDS_MAX if each.error else CHORDS_MAX):
             chords.setdefault(*each.callback)
     return chords
@@ -236,7 +237,7 @@ def _grouped(known: Sequence[SubtaskError], failures: Iterable[SubtaskEnd]) -> l
 
 
 def concluded(tally: Tally, *, has_task_ended: bool, now: datetime) -> Tally:
-    """Draw the conclusions that are safe only when nothing can send further subtasks.
+    """Set `sending` and `unsent`, which can be decided only when no task can send further subtasks.
 
     A chord's last part sends the callback before it reports. So a callback that is still owed then is never
     sent, unless a worker that does not report all this has sent it.

@@ -37,7 +37,7 @@ from jobguard.runs.subtasks.counting import (
 RETIRED_FOR = timedelta(days=1)
 """How long a bad run stays a problem if it ended after its job was removed or disabled."""
 STAYS = timedelta(seconds=20)
-"""A failure stays a problem for so long, so that its alarm is sent even if the next run succeeds."""
+"""A failure stays a problem for this long, so that its alarm is sent even if the next run succeeds."""
 _RUNS_MAX = 20
 _NEVER = datetime.max.replace(tzinfo=UTC)
 
@@ -46,7 +46,8 @@ def undone(nominal: datetime, tally: Tally, now: datetime) -> Undone:
     """Describe the failed and lost subtasks of a run, as noticed `now`."""
     stays_until, timeout = now + STAYS, timedelta(seconds=tally.timeout_s)
     if has_lost := is_loss(tally):
-        # A dead worker's other subtasks may turn out to be lost, too. That must not be a second incident.
+        # Keep the problem open for longer, because a dead worker's other subtasks may turn out to be lost,
+        # too. That must not be a second incident.
         stays_until = max(stays_until, max(now, tally.redelivered_by or now) + timeout)
         stays_until += 3 * STAYS * bool(tally.waiting and tally.redelivered_by)
     error, cause = next(((each.error, each.cause) for each in reasons(tally)), ("", ""))
@@ -58,7 +59,7 @@ def undone(nominal: datetime, tally: Tally, now: datetime) -> Undone:
 def continued(was: Failing | None, run: Undone) -> Undone:
     """Let expired subtasks continue the kind of problem that their job has, so that no second alarm comes.
 
-    They count as lost or as failed only by whether a worker has seen their messages.
+    Otherwise they would count as lost or as failed merely by whether a worker saw their messages.
     """
     if was is None or run.cause != Cause.EXPIRED:
         return run
@@ -132,7 +133,7 @@ def foremost(runs: Sequence[Undone]) -> Undone:
 
 
 def entered(was: Failing | None, run: Undone, *, is_first: bool, succeeded_at: datetime | None) -> Failing:
-    """Return the record after more of a run's subtasks have gone wrong. `is_first` for its first time."""
+    """Return the record after more of a run's subtasks have gone wrong. `is_first` if the run was fine."""
     if was is None:
         new = Failing(nominal=run.nominal, sent=0, failed=0, error="", since=run.at, at=run.at)
         return _with_runs(replace(new, succeeded_at=succeeded_at), [run])
@@ -228,7 +229,7 @@ def recorded_success(
 
 
 def _fewer(runs: list[Undone]) -> list[Undone]:
-    """Leave out the oldest run whose tasks other runs have, too, if there are too many runs."""
+    """If there are too many runs, drop the oldest one whose tasks another run also has."""
     if len(runs) <= _RUNS_MAX:
         return runs
     covered = (run for run in runs if any(run.tasks.keys() <= e.tasks.keys() for e in runs if e is not run))

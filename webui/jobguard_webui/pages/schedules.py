@@ -157,7 +157,7 @@ _RELEASED_STATES: dict[str, Callable[[JobHealth], bool]] = {
     "in trouble": STATES["unhealthy"],
     "planned": lambda job: not job.paused,
 }
-"""Bookmarks may still have these names."""
+"""Earlier releases had these filters, and bookmarks may still use them."""
 
 ORDERS: dict[str, Callable[[JobHealth], float]] = {
     "state": lambda job: 0 if job.urgent else 1 if job.troubled else 2 if job.paused or job.disabled else 3,

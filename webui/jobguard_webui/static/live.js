@@ -16,7 +16,8 @@ const STORED = "jobguard.paused";
 const address = document.querySelector("link[rel=canonical]")?.href ?? location.href;
 const control = document.querySelector("[data-live-control]");
 const notice = document.querySelector("[data-live-notice]");
-const outage = document.querySelector("[data-outage]");   // the server could show nothing else
+// The page has this element if the server could show nothing but the outage.
+const outage = document.querySelector("[data-outage]");
 
 let paused = !outage && read(STORED) === "yes";
 let activeAt = Date.now();
@@ -44,7 +45,8 @@ function interval() {
 async function refresh() {
   try {
     const answer = await fetch(address, { cache: "no-store", redirect: "manual" });
-    if (answer.type === "opaqueredirect") {   // signed out meanwhile
+    // A redirect means that the viewer was signed out meanwhile.
+    if (answer.type === "opaqueredirect") {
       return typed() ? fail("You are signed out") : location.reload();
     }
     const fresh = new DOMParser().parseFromString(await answer.text(), "text/html");
@@ -78,7 +80,8 @@ function swap(fresh) {
   document.title = fresh.title;
   const parts = [...document.querySelectorAll("[data-live]")];
   const left = new Set(parts.filter(inUse));
-  if (left.size) left.add(document.getElementById("asof"));   // because it is the time of the whole page
+  // "As of" is the time of the whole page, so it stays if any part does.
+  if (left.size) left.add(document.getElementById("asof"));
   for (const part of parts) {
     const next = fresh.getElementById(part.id);
     if (next && next.outerHTML !== part.outerHTML && !left.has(part)) part.replaceWith(document.adoptNode(next));
