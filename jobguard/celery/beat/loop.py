@@ -76,7 +76,7 @@ class Loop:
         lost_messages = LostMessages(app, client, self._keys, all_guarded=settings.all_workers_guarded)
         publish = partial(publisher.publish, source.send)
         self._lasting = Lasting(source, publish, lost_messages, settings.allowed_tasks, self.pace)
-        # The key is the source's `loaded_at`.
+        # This maps the source's `loaded_at`, by this host's clock, to that moment by the store's clock.
         self._registered: dict[float, datetime] = {}
         # These say how the last ticks went.
         self._contact = StoreContact(self._lasting.outage)

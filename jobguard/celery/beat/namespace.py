@@ -315,8 +315,8 @@ class NamespaceOwner:
         there, here = self._workers_elsewhere(client, owner)
         if not there:
             return ""
-        # Staging and production on one host may give their workers the same name. Then ours is the one that
-        # answers here, and proves nothing about theirs.
+        # If a worker of the owner's broker answers on this beat's broker, both addresses lead to one broker.
+        # Ignore the names that are listed for both, because two deployments may use the same worker name.
         if there & (answering - here):
             # Remember that this address is ours, because a busy worker may not answer the next time.
             self._broker_names.add(owner.broker)

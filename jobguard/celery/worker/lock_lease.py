@@ -2,7 +2,8 @@
 
 All of this runs in the background thread.
 
-Invariant: the worker asks for the promise of every beat that the stored record names.
+Invariant: the stored `LockLease` names the beats that may revoke this lease. The worker asks each of them to
+promise that, for a while, it will not do so.
 """
 
 from celery.utils.log import get_logger

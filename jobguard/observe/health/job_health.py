@@ -128,7 +128,10 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_routine_failure(self) -> bool:
-        """Whether its problem is a failure like earlier ones. If it has `alert_after`, only that decides."""
+        """Whether the job's problem is a failure like earlier ones, from which it recovered by itself.
+
+        This is false if `alert_after` is above 1, because that count then decides about the alarm.
+        """
         is_routine = self.episode is not None and self.episode.is_routine
         return is_routine and self.kind in FAILURES and self.about.alert_after == 1 and not self.must_alarm
 

@@ -39,7 +39,8 @@ class Origin(Record, frozen=True, kw_only=True):
     """The run that a subtask belongs to, and that run's policies for subtasks.
 
     `tolerated` is how many subtasks may fail, such as "3" or "0.5%". `timeout_s` is the policy
-    `subtasks_timeout`. If the run `waits`, it stays open until its subtasks have ended, and fails if they do.
+    `subtasks_timeout`: how long due subtasks may be silent before they are given up. If the run `waits`, it
+    stays open until its subtasks have ended, and fails if they do.
     """
 
     ns: str

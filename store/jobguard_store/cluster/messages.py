@@ -122,6 +122,8 @@ class RosterRequest:
 class Roster:
     """The member list that the sender has applied, as the answer to a RosterRequest.
 
+    An empty founder is an initial member that has no data, and has not yet agreed on a cluster's id.
+
     If the sender is an empty founder, `cluster_id` is 0 and the list is empty. It `has_seen_a_cluster` if a
     cluster has refused it. `configuration` is the list as `raft.configuration` encodes it. `index` is the
     sender's last applied entry. If two lists differ, the one with the higher index is right. `founders` is a

@@ -65,9 +65,10 @@ _FORGET = f"DELETE {_SLICE}"
 class IndexProgress:
     """How far `versions` and `live`, the tables sorted by key, have caught up with the history.
 
-    The tables hold everything up to `revision`. `waiting` counts the bytes that are in no round yet, and
-    `arrived` the rows that are not sorted yet. The current round will reach the revision `goal`, and `after`
-    is the last row that it has indexed.
+    The tables hold everything up to `revision`. Newer rows are added in rounds, each of which may take
+    several commits. `waiting` counts the bytes that are left for the next round, and `arrived` the new rows
+    that are not sorted yet. The current round will reach the revision `goal`, and `after` is the last row
+    that it has indexed.
     """
 
     revision: int

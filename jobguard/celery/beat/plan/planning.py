@@ -21,7 +21,10 @@ from jobguard.runs.state import RunState
 from jobguard.runs.transaction_parts import TOGETHER
 
 _PERIOD_MIN = timedelta(seconds=2)
-"""The leader publishes at most two waiting runs of a job per second, so a faster job would never catch up."""
+"""A job keeps a backlog of waiting runs only if its period is at least this long.
+
+The leader publishes at most two waiting runs of a job per second, so a faster job would never catch up.
+"""
 _QUEUED = "another run of the job is waiting already; overlap is queue-one"
 _FAULTY = "planning the job failed when it was due, and the leading beat's log has the error"
 

@@ -123,9 +123,10 @@ class _Accounts:
         return Origin(ns=self.store.keys.namespace, job=run.job, nominal=run.stamp, **policies)
 
     def _follow_problems(self, now: datetime) -> None:
-        """Forget the problems of removed jobs, and take up what workers of 0.3.0 have reported.
+        """Delete the subtask problems of removed jobs, and update the runs on which 0.3.0 has reported.
 
-        Those workers open no accounts, and end no problems.
+        Workers of that release write an `Outstanding` record instead of an open account. They also never
+        clear a problem that is over, so the beat does both for them.
         """
         store, keys, reader = self.store, self.store.keys, self._reader
         found = reader.read_parts("failed-subtasks", "unreported-subtasks", "outstanding-subtasks")
