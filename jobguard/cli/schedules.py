@@ -36,7 +36,7 @@ from jobguard.observe.facts.runs import UNENDED
 from jobguard.observe.facts.schedules import resumed_schedule
 from jobguard.observe.facts.workers import is_unknown
 from jobguard.operate.definition import Definition, likely_slips
-from jobguard.operate.holds import hold_state, is_around_us
+from jobguard.operate.holds import hold_state, waits_for_caller
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import sent_back, with_masks
 from jobguard.runs.keys import Keys, stamp
@@ -308,10 +308,10 @@ def trigger(call: Invocation, job: str, wait: bool, timeout: timedelta | None, r
     warning = observe.overlap(call.client, job)
     hold = hold_state(call.client).active(call.client.store_time())
     actor = by_cli(reason)
-    if wait and hold and (is_around_us(hold) or (hold.is_between_steps and hold.by == actor.by)):
+    if wait and hold and waits_for_caller(call.client, hold, actor):
         raise ConfigurationError(
             f"no run was started, because --wait would wait for your own hold, by {hold.who}: start the job "
-            "after the hold has ended, or leave out --wait"
+            "after the deploy, or leave out --wait"
         )
     occurrence = operations.trigger(call.client, job, actor=actor)
     call.answer(

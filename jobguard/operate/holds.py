@@ -91,6 +91,7 @@ class KeptHold:
             covers_from=state.latest.covers_from if state.latest and state.excuses(now) else now - MARGIN,
             until=now + lasts,
             renewed_until=now + self.ttl,
+            stops_begun_runs=True,
         )
         writes = (
             put_op(keys.key(HOLD, "record"), encode(self.hold)),
@@ -171,6 +172,14 @@ class KeptHold:
 def is_around_us(hold: Hold) -> bool:
     """Whether this process belongs to the command of that hold, which therefore waits for this process."""
     return os.environ.get(HOLD_VARIABLE) == hold.id
+
+
+def waits_for_caller(client: Client, hold: Hold, actor: Actor) -> bool:
+    """Whether the hold will end only by a later step of the script that has called this process."""
+    if hold.renewed_until or hold.by != actor.by:
+        return is_around_us(hold)
+    connected = {each.process_name for each in Reader(client).records("workers", Worker)}
+    return hold.is_between_steps or connected == {*hold.old_workers}
 
 
 def hold_state(client: Client) -> HoldState:

@@ -44,6 +44,9 @@ class Hold(Record, frozen=True, kw_only=True):
 
     Once its command has succeeded, a hold may stay until the `old_workers` have gone. The leading beat then
     ends it. A beat of 0.5.0 ignores that field, keeps the hold for its full time, and calls it expired.
+
+    The command of 0.5.0 waits for retries and reruns, so they must start during its hold. Only a hold that
+    `stops_begun_runs` keeps them back.
     """
 
     id: str
@@ -55,6 +58,7 @@ class Hold(Record, frozen=True, kw_only=True):
     renewed_until: datetime | None = None
     ended: bool = False
     old_workers: tuple[str, ...] = ()
+    stops_begun_runs: bool = False
 
     @property
     def who(self) -> str:
@@ -103,6 +107,10 @@ class HoldState:
     def active(self, now: datetime) -> Hold | None:
         """Return the hold, unless it is over. A hold that was ended is over by every clock."""
         return self.latest if self.latest and not self.latest.ended and now < self.end else None
+
+    def keeps_back(self, now: datetime, *, has_begun: bool) -> bool:
+        """Whether a run must wait. It `has_begun` if it is at a rerun or a retry."""
+        return (hold := self.active(now)) is not None and (hold.stops_begun_runs or not has_begun)
 
     def expired(self, now: datetime) -> Hold | None:
         """Return the hold if its time ran out or its process died, before the deploy had ended it."""

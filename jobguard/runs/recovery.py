@@ -219,12 +219,15 @@ def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
     # also restart or fail to answer once.
     if record.claimed and now > max(start, facts.received_at or start) + _longest_wait(record):
         return _unstarted_for_long(record, workers)
-    if is_parked(record) and facts.hold.active(now):
+    if is_parked(record) and facts.hold.keeps_back(now, has_begun=record.claimed):
         return DoNothing()
     if facts.busy and record.overlap == "wait":
         return _while_job_is_busy(record, workers) if facts.maybe_sent else DoNothing()
     if record.r == 0 and not facts.maybe_sent and not record.unguarded:
         return DoNothing() if facts.behind_lapsed else Publish(first=True)
+    if record.r and record.expires:
+        # Workers have postponed the expiry of a retry for as long as a hold kept it back.
+        record = replace(record, expires=record.expires + facts.hold.time_held(record.nominal, now))
     return _resend(state, record, workers, now, facts.pace, hurry=facts.a_worker_stops)
 
 

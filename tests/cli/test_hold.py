@@ -219,6 +219,16 @@ def test_the_hold_ends_at_once_after_a_failure_or_without_old_workers(
     assert not is_held(client)
 
 
+def test_trigger_waits_for_its_callers_hold_only_once_the_restart_has_begun(run: Run, client: Client) -> None:
+    schedules.add(client, "digest", schedules.Definition(task="t", cron=NOT_SOON), actor=ANN)
+    worker(client)
+    run("hold", "--until-restart", "--", "true")
+    trigger = "trigger", "digest", "--wait", "--timeout", "0.01s"
+    assert "your own hold" in run(*trigger).stderr
+    worker(client, "new")
+    assert run(*trigger).exit_code == 8
+
+
 def test_a_further_deploy_takes_over_a_hold_that_waits_for_a_restart(run: Run, client: Client) -> None:
     worker(client)
     run("hold", "--until-restart", "--", "true")

@@ -12,7 +12,9 @@ from msgspec.structs import replace
 from jobguard import observe
 from jobguard.alarms.webhook import news
 from jobguard.runs import claim_endings, claims
-from jobguard.runs.keys import Occurrence
+from jobguard.runs.holds import Hold
+from jobguard.runs.keys import HOLD, Occurrence
+from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Attempt, Outcome, Verdict
 from jobguard.runs.records.subtasks import Series
 from jobguard.runs.subtasks.counting import Report, SubtaskRetry
@@ -42,6 +44,17 @@ def standing(scene: Scene) -> tuple[str, list[str], list[str]]:
     status, view = observe.status(scene.client), observe.overview(scene.client)
     events = [each.event for each in news(view.health, {}, view.at)]
     return status.state, [each.kind for each in status.attention], events
+
+
+def test_the_time_in_a_hold_does_not_count_as_retrying(scene: Scene) -> None:
+    retries(scene, 8, 120)
+    assert standing(scene) == TOO_LONG
+    since = NOW - timedelta(minutes=10)
+    hold = Hold(
+        id="1", by="ann", since=since, covers_from=since, until=NOW - timedelta(minutes=1), ended=True
+    )
+    scene.client.put(scene.keys.key(HOLD, "record"), encode(hold))
+    assert "keeps retrying" not in standing(scene)[1]
 
 
 # --- the scheduled task ---------------------------------------------------------------------------

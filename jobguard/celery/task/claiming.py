@@ -86,9 +86,11 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | RunWithout
             answer = _send_claim(process, claiming, give_up_at, earlier_retry, past_hold)
             if isinstance(answer, Claim | RunWithoutStore):
                 return answer
-            is_hold_over = answer.hold is not None and not answer.hold.active(process.client.store_time())
+            may_pass_hold = answer.hold is not None and not answer.hold.keeps_back(
+                process.client.store_time(), has_begun=delivery.header.n > 1 or delivery.r > 0
+            )
             past_hold = answer.hold or past_hold
-            if not (answer.reason in _PASSING or is_hold_over) or time.monotonic() >= give_up_at:
+            if not (answer.reason in _PASSING or may_pass_hold) or time.monotonic() >= give_up_at:
                 return reject(process, delivery, answer)
             if answer.reason is RejectionReason.CHILD:
                 process.take_new_incarnation()

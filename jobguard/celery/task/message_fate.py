@@ -171,7 +171,8 @@ class Fate:
     To resend the message, a copy with `header` is published, which is due in `after_s` seconds. If the broker
     does not take the copy, `if_unsent` applies, or else the message is dropped. With `waits_for_broker`, the
     process waits for an unreachable broker, and so do the tasks behind the message. `why` is a template for
-    the log and the callers, into which the description of the event is put.
+    the log and the callers, into which the description of the event is put. With `postpones_expiry`, the
+    copy also expires `after_s` seconds later.
     """
 
     action: Action
@@ -181,6 +182,7 @@ class Fate:
     if_unsent: "Fate | None" = None
     waits_for_broker: bool = True
     why: str = "{}"
+    postpones_expiry: bool = False
 
 
 _FAIL = Fate(Action.DROP, Callers.ERROR)
@@ -228,11 +230,11 @@ def decide(event: NotRun | Death, message: MessageFacts) -> Fate:
         case NotRun.HANDED_BACK if message.unacknowledged:
             return Fate(Action.REQUEUE)
         # This includes IN_USE, because the claim of the other copy may be about to be taken back.
-        case NotRun.IN_USE | NotRun.MUST_WAIT | NotRun.HELD | NotRun.HANDED_BACK if own_call:
+        case NotRun.IN_USE | NotRun.MUST_WAIT | NotRun.HANDED_BACK if own_call:
             return Fate(Action.RESEND, Callers.WAIT, header, LATER_S)
         # A beat sends a retry again only if it can prove that the message is lost, which may take long.
-        case NotRun.HELD if message.r and message.spread is Spread.ONE:
-            return Fate(Action.RESEND, Callers.WAIT, header, LATER_S)
+        case NotRun.HELD if own_call or (message.r and message.spread is Spread.ONE):
+            return Fate(Action.RESEND, Callers.WAIT, header, LATER_S, postpones_expiry=True)
         case NotRun.MUST_WAIT | NotRun.HELD:
             return Fate(Action.RETURN_TO_BEAT)
         case NotRun.RESULT_MISSING:

@@ -5,12 +5,14 @@ import secrets
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext
+from datetime import timedelta
 from typing import Any, NoReturn
 
 import msgspec
 from celery.canvas import Signature
 from celery.exceptions import Reject
 from celery.utils.log import get_logger
+from celery.utils.time import maybe_iso8601
 
 from jobguard.celery import send_locks
 from jobguard.celery.compat import confirm_option
@@ -46,6 +48,8 @@ def carry_out(
     """
     if not fate.waits_for_broker:
         wait_s = min(wait_s, _CONNECT_S)
+    if fate.postpones_expiry and (expires := getattr(delivery.request, "expires", None)):
+        delivery.request.expires = maybe_iso8601(expires) + timedelta(seconds=fate.after_s)
     if fate.action in (Action.RETURN_TO_BEAT, Action.GIVE_UP):
         assert notify_beat is not None, "its event can lead to this"
         notify_beat()

@@ -117,7 +117,7 @@ def _setbacks(facts: JobFacts) -> list[Setback]:
 
 def _with_retries(job: JobHealth, facts: JobFacts, found: JobHealth | None) -> JobHealth | None:
     """Return the job with its retries as its problem, unless the problem that was `found` matters more."""
-    case = retrying(facts.runs, facts.summary.retried, facts.accounts)
+    case = retrying(facts.runs, facts.summary.retried, facts.accounts, facts.hold)
     if case is None or (found and not case.comes_before(found.kind, is_quiet=found.has_routine_failure)):
         return found
     error = case.retries.error

@@ -11,6 +11,7 @@ from datetime import datetime
 from jobguard.observe.facts.runs import Run
 from jobguard.observe.problems import ADVICE, Kind
 from jobguard.observe.wording import retries_text
+from jobguard.runs.holds import HoldState
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Retries
 from jobguard.runs.records.subtasks import OpenAccount
@@ -41,19 +42,22 @@ class Retrying:
         return is_quiet or not other.row.event or (self.kind is Kind.KEEPS_RETRYING and other.is_verdict)
 
 
-def retrying(runs: Sequence[Run], usual: Sequence[float], accounts: Sequence[OpenAccount]) -> Retrying | None:
+def retrying(
+    runs: Sequence[Run], usual: Sequence[float], accounts: Sequence[OpenAccount], hold: HoldState
+) -> Retrying | None:
     """Return the worst case among a job's open runs and subtasks. `usual` is as in `JobSummary.retried`."""
     return min(
-        (*_runs(runs, usual), *_subtasks(accounts)),
+        (*_runs(runs, usual, hold), *_subtasks(accounts)),
         key=lambda each: (_WORST_FIRST.index(each.kind), each.retries.since),
         default=None,
     )
 
 
-def _runs(runs: Sequence[Run], usual: Sequence[float]) -> Iterator[Retrying]:
+def _runs(runs: Sequence[Run], usual: Sequence[float], hold: HoldState) -> Iterator[Retrying]:
     for run in runs:
         if retries := run.retrying:
-            kind = Kind.KEEPS_RETRYING if retries.seconds > _allowed_s(retries, usual) else Kind.RETRYING
+            seconds = retries.seconds - hold.time_held(retries.since, retries.at).total_seconds()
+            kind = Kind.KEEPS_RETRYING if seconds > _allowed_s(retries, usual) else Kind.RETRYING
             yield Retrying(kind, run.occurrence, retries, f"The run {retries_text(retries)}")
 
 

@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
 from jobguard.celery.beat.leader_store import Stale
@@ -24,7 +25,8 @@ from tests.harness.workers import Bench, until
 
 def hold(stage: Stage, until_s: float, **how: Any) -> None:
     end = START + timedelta(seconds=until_s)
-    record = Hold(id="1", by="ann", since=stage.now, covers_from=stage.now - MARGIN, until=end, **how)
+    record = Hold(id="1", by="ann", since=stage.now, covers_from=stage.now - MARGIN, until=end)
+    record = replace(record, **{"stops_begun_runs": True} | how)
     stage.client.put(stage.keys.key(HOLD, "record"), encode(record))
 
 
@@ -86,16 +88,17 @@ def test_a_run_started_by_hand_waits_for_the_end(
     assert (stage.tried, [each.ground for each in stage.done()]) == (tried, verdicts)
 
 
-def test_the_rerun_of_a_killed_run_waits_for_the_end(stage: Stage) -> None:
+@pytest.mark.parametrize("is_of_0_5", [False, True])
+def test_the_rerun_of_a_killed_run_waits_unless_the_hold_waits_for_it(stage: Stage, is_of_0_5: bool) -> None:
     leader = stage.term(job(reruns=1))
     stage.at(60)
     leader.plan_due()
     stage.claim(1)
-    hold(stage, 200)
+    hold(stage, 200, stops_begun_runs=not is_of_0_5)
     leader.read_hold()
     stage.lapse(1)
     stage.recover(leader)
-    assert stage.sent == [("02:01:00", 1, 0)]
+    assert len(stage.sent) == 1 + is_of_0_5
     stage.at(200)
     stage.recover(leader)
     assert stage.sent == [("02:01:00", 1, 0), ("02:01:00", 2, 0)]
@@ -111,6 +114,24 @@ def test_a_queued_run_whose_deadline_passes_in_a_hold_is_skipped_and_not_late(st
     stage.fleet.state = Workers.QUEUED
     stage.recover(leader)
     assert [(each.verdict, each.ground) for each in stage.done()] == [("skipped", "held")]
+
+
+def test_the_time_in_a_hold_does_not_expire_a_queued_retry(stage: Stage) -> None:
+    leader = stage.term()
+    stage.at(60)
+    leader.plan_due()
+    stage.retry(stage.claim(1), 70)
+    (run,) = stage.open()
+    stage.client.put(
+        stage.keys.open(run.occurrence), encode(replace(run, expires=START + timedelta(seconds=120)))
+    )
+    hold(stage, 200)
+    leader.read_hold()
+    stage.fleet.state = Workers.QUEUED
+    for seconds, verdicts in (230, []), (261, ["expired"]):
+        stage.at(seconds)
+        stage.recover(leader)
+        assert [each.verdict for each in stage.done()] == verdicts
 
 
 def test_the_leader_ends_a_hold_when_the_last_old_worker_has_gone(stage: Stage) -> None:

@@ -31,7 +31,8 @@ from jobguard.operate.holds import KeptHold
 from jobguard.runs import claims
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed
 from jobguard.runs.claims import Claimed, Rejected, RejectionReason, overlap_text
-from jobguard.runs.keys import Occurrence
+from jobguard.runs.holds import Hold
+from jobguard.runs.keys import HOLD, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Active, Attempt, Open, Verdict
@@ -397,6 +398,27 @@ def test_a_run_behind_one_that_may_be_dead_goes_back_to_the_beat(
     opened = bench.open(catch_up)
     assert opened is not None
     assert opened.published == 0
+
+
+@pytest.mark.parametrize("is_of_0_5", [False, True])
+def test_a_rerun_is_held_unless_the_hold_waits_for_it(
+    bench: Bench, app: Celery, task: Any, is_of_0_5: bool
+) -> None:
+    run, bodies, now = bench.plan("work", "t"), [], datetime.now(UTC)
+    bench.client.put(bench.keys.open(run), encode(Open(n=2, r=0, job="work", nominal=run.nominal, task="t")))
+    hold = Hold(
+        id="1",
+        by="ann",
+        since=now,
+        covers_from=now,
+        until=now + timedelta(hours=1),
+        stops_begun_runs=not is_of_0_5,
+    )
+    bench.client.put(bench.keys.key(HOLD, "record"), encode(hold))
+    bench.client.put(bench.keys.key(HOLD, "process"), b"1")
+    with nullcontext() if is_of_0_5 else pytest.raises(Ignore):
+        TaskGuard(app).run(task, task.request, header(bench.namespace, run, 2), lambda: bodies.append(run))
+    assert len(bodies) == is_of_0_5
 
 
 @pytest.mark.parametrize("is_time_up", [False, True])

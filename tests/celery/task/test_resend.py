@@ -65,6 +65,20 @@ def task() -> Iterator[Any]:
         yield task
 
 
+def test_a_held_retry_does_not_expire_because_it_waits(task: Any) -> None:
+    delivery, expiries = Delivery.read(task, delivered(PLANNED, expires=START.isoformat()), PLANNED), []
+
+    def note(headers: dict[str, Any], **_: object) -> None:
+        expiries.append(datetime.fromisoformat(headers["expires"]))
+
+    before_task_publish.connect(note)
+    try:
+        fate = resend.carry_out(delivery, delivery.fate(NotRun.HELD))
+    finally:
+        before_task_publish.disconnect(note)
+    assert [(each - START).total_seconds() for each in expiries] == [fate.after_s] == [30]
+
+
 def delivered(ours: dict[str, Any], **more: Any) -> Context:
     """The request of the second try of page 7."""
     request = {"id": "1", "retries": 1, "args": (7,), "kwargs": {}, "delivery_info": {}, HEADER: ours}
