@@ -81,6 +81,8 @@ def after_outage(jobs: Jobs, since: datetime, now: datetime) -> Report | None:
         for job in jobs.values()
         if job.setbacks and not (job.silenced_until or job.by_hosts)
         if (missed := [each for each in job.setbacks if each.what == What.MISSED and each.at > since])
+        # If a beat led, but could not plan the job, that has had its own alarm.
+        if not missed[-1].error
     ]
     every = [each for account in accounts for each in account.setbacks]
     if any(each.at - each.due >= OUTAGE for each in every) and all(now - e.at >= _SETTLED for e in every):

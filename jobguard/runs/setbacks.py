@@ -179,6 +179,9 @@ def setback_of(done: Done) -> Setback | None:
     what = None if is_overlapped(done) else _BY_GROUND.get(ground, _BY_VERDICT.get(done.verdict))
     if (what := What.RERUN if done.verdict is Verdict.RAN and done.lost else what) is None:
         return None
+    error = done.error or detail if what in (What.FAILED, What.LOST) else ""
+    if ground is Ground.NOT_PLANNED:
+        error = "an error in the job's planning"
     return Setback(
         what=what,
         due=done.nominal,
@@ -186,7 +189,7 @@ def setback_of(done: Done) -> Setback | None:
         until=done.until,
         runs=max(done.count, 1),
         is_more=not done.count,
-        error=(done.error or detail)[:_ERROR_MAX] if what in (What.FAILED, What.LOST) else "",
+        error=error[:_ERROR_MAX],
     )
 
 

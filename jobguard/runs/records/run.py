@@ -283,6 +283,8 @@ class Ground(StrEnum):
     NO_WORKER = "no-worker"
     NOT_PUBLISHED = "not-published"
     NO_BEAT = "no-beat"
+    # The run was missed, because the leading beat failed to plan its job.
+    NOT_PLANNED = "not-planned"
     RESTORED = "restored"
     EXIT_CODE = "exit-code"
     SUBTASKS = "subtasks"

@@ -124,7 +124,7 @@ def _missed(facts: JobFacts, missed: Missed) -> Open | Done:
     if facts.hold.covers(missed.nominal + job.delay, missed.until + job.delay):
         reason = f"{facts.hold.skip_reason}, and its catch_up policy does not include this run"
         return replace(done, verdict=Verdict.SKIPPED, reason=reason, ground=Ground.HELD, detail=None)
-    return replace(done, reason=_FAULTY, ground=Ground.OTHER, detail=None) if facts.was_faulty else done
+    return replace(done, reason=_FAULTY, ground=Ground.NOT_PLANNED, detail=None) if facts.was_faulty else done
 
 
 def _started(facts: JobFacts, nominal: datetime, found: Due, others: Collection[RunState]) -> Open | Done:
