@@ -156,7 +156,11 @@ def play(seed: int) -> int:
     return len(stops)
 
 
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 40), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize(
+    "seeds",
+    [range(4), *(pytest.param(range(n, n + 6), marks=pytest.mark.long) for n in range(4, 40, 6))],
+    ids=str,
+)
 def test_nothing_mutes_a_job_that_has_stopped(seeds: range) -> None:
     assert sum(map(play, seeds)) >= 2 * len(seeds)
 

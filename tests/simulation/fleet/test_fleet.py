@@ -53,10 +53,12 @@ def test_each_defect_that_a_seed_has_found_names_its_test() -> None:
 
 
 @pytest.mark.long
-def test_planted_bugs_are_found() -> None:
+@pytest.mark.parametrize("name", FOUND_EARLY)
+def test_planted_bugs_are_found(name: str) -> None:
     """`make sim ARGS="--fleet --bug all"` looks for all of them."""
-    bugs = [f"--bug={name}" for name in FOUND_EARLY]
-    subprocess.run([sys.executable, "-m", "tests.simulation.fleet", *bugs, "--within=40"], check=True)
+    subprocess.run(
+        [sys.executable, "-m", "tests.simulation.fleet", f"--bug={name}", "--within=40"], check=True
+    )
 
 
 @pytest.mark.parametrize("bug", BUGS.values(), ids=BUGS)
