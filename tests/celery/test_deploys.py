@@ -202,6 +202,7 @@ def test_no_job_meets_the_migration_and_each_run_is_done_once(
         way(site, old)
         until(lambda: {*owed} <= {*site.events("done")}, f"the work of {owed}")
         until(lambda: not client.prefix(bench.keys.prefix("active")).kvs, "the verdicts")
+        until(lambda: stage.beats[1].leads, "the new beat leads")
 
         journal = [each for each in bench.journal() if each["name"] != "upload"]
         events = [each["event"] for each in journal]

@@ -238,7 +238,7 @@ def test_the_watchdog_asks_and_then_kills_before_the_lease_ends(
     stop_and_kill_at = partial(LeasedCommand._stop_and_kill_at, SimpleNamespace(_ttl=ttl))
     group = command_watchdog.Group(0, 0, *stop_and_kill_at(ttl))
     monkeypatch.setattr(group, "now", lambda: now)
-    monkeypatch.setattr(group, "_signal_all", lambda number: sent.setdefault(number, now))
+    monkeypatch.setattr(group, "signal_all", lambda number: sent.setdefault(number, now))
     command_watchdog._obey(group, "lease", *map(str, stop_and_kill_at(until)))
     while now < until:
         now += max(group.stop_if_due(), 0.001)
