@@ -1,5 +1,6 @@
 """A team that reads its chat, while the test lets runs end."""
 
+import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -19,16 +20,23 @@ class Team:
 
     def __init__(self, desk: Desk, service: Receiver, **settings: Any) -> None:
         self.desk, self.service, self._read = desk, service, 0
+        self._ended = datetime.now(UTC)
         self.sender: Sender = desk.sender(**{"notify": (chat_url(service),)} | settings)
         work(self.sender)
 
     def end(self, job: str, verdict: Verdict = RAN, due_s_ago: float = 0, **fields: Any) -> Done:
-        now = datetime.now(UTC)
+        now = self._next_millisecond()
         due = (now - timedelta(seconds=due_s_ago)).replace(microsecond=now.microsecond // 1000 * 1000)
         fields = {"nominal": due, "finished": now, "error": "timed out" * (verdict is FAILED)} | fields
         done = Done.new(job=job, verdict=verdict, nonce="n", task="t", n=1, **fields)
         ended(self.desk.client, done)
         return done
+
+    def _next_millisecond(self) -> datetime:
+        """A run is named by the millisecond at which it was due, so two runs must not share one."""
+        time.sleep(max((self._ended - datetime.now(UTC)).total_seconds() + 0.001, 0))
+        self._ended = datetime.now(UTC)
+        return self._ended
 
     def play(self, job: str, runs: str) -> list[str]:
         for each in runs:
