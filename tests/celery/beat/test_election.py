@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from threading import Event
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from jobguard.alarms.sender import EmptiedWatch
 from jobguard.celery.beat.leader_store import LeadershipEnded
 from jobguard.celery.beat.role import Seat
 from jobguard.client import Client
+from jobguard.errors import Unavailable
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 from tests.harness.beats import Campaign, Owner, campaigning
@@ -123,11 +125,13 @@ def test_a_beat_leads_on_after_a_long_election_of_the_store(
     passed_s = {time.CLOCK_BOOTTIME: TTL_S + 1.0}
     with candidate(bench) as campaign, monkeypatch.context() as patch:
         fence = wait_for_lead(campaign)
-        until(lambda: campaign._election.session._recovery_s or None, "its thread looks after the lease")
-        patch.setattr(time, "clock_gettime", lambda clock: read(clock) + passed_s.get(clock, 0.0))
-        assert campaign.fence() is None
-        assert campaign._leading_seat() is Seat.UNCERTAIN
-        campaign._election.session._renew()
+        session = campaign._election.session
+        until(lambda: session._recovery_s or None, "its thread looks after the lease")
+        with mock.patch.object(Client, "keepalive", side_effect=Unavailable("the store has no leader")):
+            patch.setattr(time, "clock_gettime", lambda clock: read(clock) + passed_s.get(clock, 0.0))
+            assert campaign.fence() is None
+            assert campaign._leading_seat() is Seat.UNCERTAIN
+        session._renew()
         assert campaign.fence() == fence
 
 
