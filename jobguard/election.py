@@ -43,8 +43,8 @@ class Election(Block):
         # The candidate's place in the queue is `_waiting` during a campaign, and `_elected` once it leads.
         self._waiting: Place | None = None
         self._elected: Place | None = None
-        # These earlier keys of the candidate may still be in the queue.
-        self._former: list[str] = []
+        # The candidate's earlier keys may still be in the queue.
+        self._earlier_keys: list[str] = []
 
     def _enter(self, wait: Wait) -> None:
         if not self._campaign("", None, wait) or (place := self._elected) is None:
@@ -87,7 +87,7 @@ class Election(Block):
         leave_block(self._elected)
         self._elected = None
         contender = Contender.ours("election", self.name, value)
-        place = Place.enter(self._client, self._root, contender, self.ttl, former=self._former)
+        place = Place.enter(self._client, self._root, contender, self.ttl, former=self._earlier_keys)
         assert place is not None
         self._waiting = place
         try:
@@ -211,7 +211,7 @@ class Election(Block):
             self._pid = os.getpid()
             self._campaigning = Mutex()
             self._waiting = self._elected = None
-            self._former = []
+            self._earlier_keys = []
 
 
 def _token_and_value(leader: Seat | None) -> tuple[int, str] | None:

@@ -41,7 +41,7 @@ class ConfigurationError(JobguardError, ValueError):
 
 
 class Unavailable(JobguardError):
-    """No endpoint answered in time. A write was definitely not applied."""
+    """The store was unreachable, too slow or not ready. A write was definitely not applied."""
 
 
 class OutcomeUnknown(JobguardError):

@@ -113,7 +113,7 @@ def what_stays_undone(alarm: Alarm, jobs: Jobs) -> str:
 
 
 def _overlapped(job: JobHealth, seen: Sighting, setbacks: Sequence[Setback]) -> int:
-    """Count the runs that were skipped during a problem, and are no setbacks."""
+    """Count the runs that were skipped during a problem, and not yet counted as paused, held or refused."""
     if seen.skipped is None:
         return 0
     counted = sum(each.runs for each in setbacks if each.what in (What.PAUSED, What.HELD, What.REFUSED))

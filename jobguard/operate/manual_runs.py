@@ -303,7 +303,7 @@ def run_all_again(
     )
     started = []
     for run_id in request.same_runs(find):
-        # The job may have been removed or changed meanwhile.
+        # Meanwhile, the job may have been removed, or changed so that its checkpoint no longer fits.
         with suppress(NotFound, CannotResume):
             started.append(repeat_of(client, run_id, actor=actor, start_over=start_over))
     return started

@@ -158,7 +158,8 @@ class Candidate:
     `job` and `holder` are the records that this process would write. If it `queues`, it waits for the
     previous run instead of skipping its own. If it `stands_by`, it waits while another process has its run,
     and takes over if needed. With `again`, it starts the run despite a verdict, and with `start_over` it also
-    ignores the checkpoint. For `work`, see `OnceRun`.
+    ignores the checkpoint. `work` is a digest of a Python call's script and arguments, and is empty
+    for a command.
 
     The process has `seen` its run if it has found it without a verdict before. `former` is the nonce of its
     previous, failed try. It has `survived` if it had the run, stopped because it lost its lease, and came
