@@ -193,7 +193,11 @@ def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **argumen
         timeout=WORKER_ANSWER_S,
         limit=len(nodes) if nodes else None,
     )
-    by_node = {node: answer for each in answers or () for node, answer in each.items()}
+    by_node: dict[str, Any] = {}
+    # Workers that share a node name count as one, with the queues and the tasks of all.
+    for node, answer in (item for each in answers or () for item in each.items()):
+        before = by_node.get(node)
+        by_node[node] = before + answer if isinstance(before, list) and isinstance(answer, list) else answer
     return {node: answer for node, answer in by_node.items() if not _is_error(answer)}
 
 

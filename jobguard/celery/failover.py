@@ -49,7 +49,7 @@ def read_failover(client: Client) -> Failover | None:
 
 def _as_it_began(client: Client, status: DatabaseStatus, before: Failover | None) -> Failover:
     keys, read = Keys(client.namespace), partial(client.range, revision=status.first_revision)
-    # Two workers with one name have only one key under workers/.
+    # Before 0.6.0, two workers with one name have only one key under workers/.
     prefixes = map(keys.prefix, ("workers", "consumers", "children"))
     leases = {kv.lease for each in prefixes for kv in read(each, prefix_end(each), keys_only=True).kvs}
     unguarded = first_readable(read(keys.unguarded()).kvs, UnguardedWorkers)

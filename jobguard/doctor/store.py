@@ -421,4 +421,5 @@ def latest_verdicts(client: Client) -> Iterator[Done]:
 
 def guarding_workers(client: Client) -> dict[str, Worker]:
     """Return the records of the workers that run jobguard, by Celery's node name."""
-    return {worker.worker: worker for worker in Reader(client).records("workers", Worker)}
+    listed = sorted(Reader(client).records("workers", Worker), key=lambda each: each.since)
+    return {worker.worker: worker for worker in listed}

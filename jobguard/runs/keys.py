@@ -229,6 +229,10 @@ class Keys:
     def worker(self, nodename: str) -> bytes:
         return self.key("workers", nodename)
 
+    def namesake(self, nodename: str, process: str) -> bytes:
+        """Return the key of a worker's entry, once another worker has written under the same node name."""
+        return self.worker(f"{nodename} {process}")
+
     def refused_login(self, nodename: str) -> bytes:
         return self.key("refused-logins", nodename)
 

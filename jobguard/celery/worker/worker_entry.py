@@ -3,8 +3,10 @@
 import os
 import secrets
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from importlib.metadata import version
 from typing import Any
 
@@ -18,12 +20,13 @@ from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.unclaimed_runs import UnclaimedRuns
 from jobguard.errors import JobguardError
-from jobguard.etcd.txn import delete_op, put_op
+from jobguard.etcd.txn import compare_mod, delete_op, get_op, put_op
+from jobguard.etcd.wire import RequestOp, TxnResponse
 from jobguard.runs.keys import cluster_name
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.schedule import Identity
 from jobguard.runs.records.worker import Deliveries, Worker, task_digests
-from jobguard.runs.transaction_parts import see
+from jobguard.runs.transaction_parts import first, see
 from jobguard.system.threads import AGAIN_S, LOOK_S
 
 _LEAVE_S = 0.2
@@ -43,6 +46,7 @@ class WorkerEntry:
         self._consumer = b""
         # This is the entry as it was last written, with its lease.
         self._written = 0, worker
+        self._revision = 0
         self._celery: Any = None
         self._identity: Identity | None = None
         self._deliveries = worker.deliveries
@@ -76,8 +80,7 @@ class WorkerEntry:
         if entry.broker and not self._stops:
             self._consumer = keys.consumer(entry.broker, entry.worker, lease)
             writes.append(put_op(self._consumer, b'{"v":1}', lease))
-        writes.append(put_op(keys.worker(entry.worker), encode(entry), lease))
-        self._shared.client.txn_until_known(success=writes)
+        self._put(self._shared.client.txn_until_known, lease, entry, *writes)
         self._read_identity()
         self._written = lease, entry
 
@@ -86,10 +89,24 @@ class WorkerEntry:
 
         If that fails, the next call of `write` tries again.
         """
-        put = put_op(self._shared.keys.worker(entry.worker), encode(entry), lease)
         with suppress(JobguardError):
-            self._shared.client.txn(success=(put,), timeout=_LEAVE_S)
+            self._put(partial(self._shared.client.txn, timeout=_LEAVE_S), lease, entry)
             self._written = lease, entry
+
+    def _put(self, send: Callable[..., TxnResponse], lease: int, entry: Worker, *also: RequestOp) -> None:
+        """Store the entry under its node name. If another worker has that name, move its entry aside."""
+        keys, aside = self._shared.keys, list[RequestOp]()
+        key = keys.worker(entry.worker)
+        ours = delete_op(keys.namesake(entry.worker, entry.process_name)), put_op(key, encode(entry), lease)
+        while True:
+            answer = send([compare_mod(key, self._revision)], [*aside, *ours, *also], [get_op(key)])
+            if answer.succeeded:
+                self._revision = answer.header.revision
+                return
+            kv, aside = first(answer, 0), []
+            self._revision = kv.mod_revision if kv else 0
+            if kv and (other := first_readable([kv], Worker)) and other.process_name != entry.process_name:
+                aside = [put_op(keys.namesake(other.worker, other.process_name), kv.value, kv.lease)]
 
     def _is_full(self) -> bool:
         now, size = time.monotonic(), self._written[1].concurrency

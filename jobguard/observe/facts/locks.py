@@ -19,7 +19,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.locking.lock_queue import Contender
 from jobguard.observe.ids import NotFound, opaque, run_id, transparent
 from jobguard.observe.paging import Page, cut
-from jobguard.observe.reader import KeyOrRange, Reader, readable_by_name, under
+from jobguard.observe.reader import KeyOrRange, Reader, under
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.host_runs import OnceHolder
 from jobguard.runs.keys import Keys, Occurrence
@@ -206,8 +206,9 @@ def queue_key(keys: Keys, id: str) -> bytes:
 
 
 class _Worker(msgspec.Struct, frozen=True):
-    """The one field of a worker's entry that matters here."""
+    """The fields of a worker's entry that matter here."""
 
+    worker: str = ""
     pool: str = ""
 
 
@@ -226,7 +227,7 @@ def held_locks(
     start until it ends, and one in `active` while a worker has it. `hosts` has the keys of hosts that have
     or want a run that they start themselves. The entries in `workers` say which pool each worker has.
     """
-    pools = {name: each.pool for name, each in readable_by_name(keys, workers, _Worker).items()}
+    pools = {each.worker: each.pool for each in readable(workers, _Worker)}
     queues = _contenders_by_key(contended).items()
     named = [lock for key, queue in queues for lock in _named_locks(keys, key, queue, pools)]
     held = {keys.occurrence(kv.key): kv for kv in active}

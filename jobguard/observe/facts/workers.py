@@ -94,10 +94,10 @@ def route(task: str, queue: str, workers: Collection[Worker]) -> Route:
     found = Route(
         task=task,
         queue=queue,
-        consumers=sorted(each.worker for each in workers if queue in (each.queues or ())),
-        knowing=sorted(each.worker for each in workers if each.knows(task)),
-        busy=sorted(each.worker for each in workers if each.full and each.knows(task)),
-        silent=sorted(each.worker for each in workers if each.queues is None),
+        consumers=sorted({each.worker for each in workers if queue in (each.queues or ())}),
+        knowing=sorted({each.worker for each in workers if each.knows(task)}),
+        busy=sorted({each.worker for each in workers if each.full and each.knows(task)}),
+        silent=sorted({each.worker for each in workers if each.queues is None}),
     )
     problem, text = _explained(found, len(workers))
     return msgspec.structs.replace(found, problem=problem, text=text)

@@ -27,6 +27,8 @@ class Deliveries(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Worker(Record, frozen=True, kw_only=True):
     """A worker that guards its tasks, stored under workers/<node name> on that worker's lease.
 
+    Several workers may share a node name. Then all but the last to write are under `Keys.namesake`.
+
     `worker` is Celery's node name. `incarnation` is a random name of its process, which workers before 0.4.0
     lack. `broker` is an address as in `Identity`, and is empty if the worker answers no questions there. It
     consumes `queues`, which is None if its version does not report them. It knows the `tasks`, which are

@@ -224,7 +224,13 @@ class MessageSearch:
     def _list_guarded_workers(self) -> dict[str, Worker | None]:
         """Map each worker's name to its record. If that is unreadable it is None, but the worker guards."""
         kvs = self._client.prefix(self._keys.prefix("workers")).kvs
-        listed = {self._keys.parts(kv.key)[1]: first_readable([kv], Worker) for kv in kvs}
+        listed: dict[str, Worker | None] = {}
+        # Of the workers that share a name, the last one to connect stands for all. The others may be dead.
+        for kv in kvs:
+            each = first_readable([kv], Worker)
+            name = each.worker if each else self._keys.parts(kv.key)[1]
+            other = listed.get(name)
+            listed[name] = other if each and other and other.since > each.since else each
         # Keep the earlier workers, because their entries expire while the store is unreachable.
         self._listed |= listed
         return listed
