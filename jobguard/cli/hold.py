@@ -5,7 +5,6 @@
 Invariant: the command is never stopped because the hold has ended. Half a migration would be worse.
 """
 
-import shlex
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -19,7 +18,8 @@ import click
 from jobguard.cli.command import REASON, Invocation, by_cli, command, current_project, one_line, utc
 from jobguard.cli.foreground_command import OUR_FAILURE, EndedBySignal, end_by, why
 from jobguard.cli.held_command import HeldCommand
-from jobguard.cli.options import SETTING, connect, no_store_is_set
+from jobguard.cli.hold_advice import GaveUp, as_pasted, store_options
+from jobguard.cli.options import connect, no_store_is_set
 from jobguard.cli.schedule_options import read_duration
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
 from jobguard.etcd.txn import prefix_end
@@ -84,7 +84,7 @@ class _CheckedFirst(click.Command):
 @click.option(
     "--until-restart",
     is_flag=True,
-    help="If the command succeeds, keep the hold until today's workers have stopped, for 5 min at most.",
+    help="If the command succeeds, keep the hold until the workers have restarted, for 5 min at most.",
 )
 @click.option(
     "--for",
@@ -144,11 +144,6 @@ def _check_options(
         raise click.UsageError("--for and --timeout may be 12h at most: for a longer time, pause the jobs")
 
 
-def _store_options() -> dict[str, str | None]:
-    given = click.get_current_context().params
-    return {name: value for name, value in given.items() if name.startswith(SETTING)}
-
-
 def _off_without_store() -> str:
     """Say why no store can be used, if jobguard is switched off. Otherwise the result is empty.
 
@@ -159,7 +154,7 @@ def _off_without_store() -> str:
     try:
         if not (is_off := is_switched_off()):
             return ""
-        with only_reading(), connect(_store_options()) as client:
+        with only_reading(), connect(store_options()) as client:
             prefix = Keys(client.namespace).prefix()
             has_data = client.range(prefix, prefix_end(prefix), limit=1, uncounted=True).kvs
     except Unavailable:
@@ -179,16 +174,6 @@ def _exit_like(action: Callable[[HeldCommand], int]) -> NoReturn:
     if code < 0:
         end_by(-code)
     sys.exit(code)
-
-
-class _GaveUp(NotHeld):
-    """The timeout has passed. `commands` would clear the way, and are introduced by `advice`."""
-
-    def __init__(self, timeout: timedelta, advice: str = "", commands: Sequence[str] = ()) -> None:
-        super().__init__(
-            f"gave up after {duration(timeout.total_seconds())}. Try again with a longer --timeout"
-        )
-        self.advice, self.commands = advice, commands
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,7 +204,7 @@ class _Deploy:
             return OUR_FAILURE
 
     def _begin(self, child: HeldCommand, deadline: float) -> KeptHold:
-        ttl_s, named = 2 * self.call.settings.session_ttl, ""
+        ttl_s, announced = 2 * self.call.settings.session_ttl, ""
         while True:
             try:
                 return KeptHold(
@@ -230,12 +215,11 @@ class _Deploy:
                     raise NotHeld(
                         "this is the command of a hold already, so leave out the inner one"
                     ) from None
-                if other.hold.id != named:
+                if other.hold.id != announced:
                     _say(f"{other}. Waiting for the end of that hold.")
-                    named = other.hold.id
+                    announced = other.hold.id
                 if time.monotonic() >= deadline:
-                    ending = [_as_pasted("hold", "--end")] if other.hold.is_between_steps else []
-                    raise _GaveUp(self.timeout, "If that deploy is over, end its hold:", ending) from None
+                    raise GaveUp.behind(self.timeout, other.hold) from None
             child.check_signals()
             time.sleep(_LOOK_S)
 
@@ -257,10 +241,7 @@ class _Deploy:
                 return found
             if time.monotonic() >= deadline:
                 _list("still waiting for:", lines or ["the leading beat, to confirm the hold"])
-                stopping = _stopping(found.awaited) if found else []
-                raise _GaveUp(
-                    self.timeout, "Or first stop these runs, which leaves their work undone:", stopping
-                )
+                raise GaveUp.waiting_for(self.timeout, found.awaited if found else [])
             if lines and lines != said and time.monotonic() >= say_at:
                 _list("no new run starts. Waiting for:", lines)
                 said, say_at = lines, time.monotonic() + _LIST_AGAIN_S
@@ -272,7 +253,7 @@ class _Deploy:
         _list("not waiting for:", _by_job(found.work))
         if not self.argv:
             kept.detach(self.lasts)
-            ending = _as_pasted("hold", "--end")
+            ending = as_pasted("hold", "--end")
             text = f"Jobs are held until {utc(kept.hold.until)}. To end that sooner: {ending}"
             self.call.answer({"until": kept.hold.until}, text)
             return 0
@@ -285,7 +266,8 @@ class _Deploy:
 
     def _leave_to_restart(self, kept: KeptHold, old_workers: tuple[str, ...]) -> None:
         if not self.until_restart:
-            _say("waiting runs may now start on the old code. If a restart follows, use --until-restart.")
+            if not kept.taken_over:
+                _say("waiting runs may now start on the old code. If a restart follows, use --until-restart.")
             return
         try:
             kept.detach(RESTART_MAX, old_workers=old_workers)
@@ -300,11 +282,11 @@ class _Deploy:
     def _refuse(self, error: JobguardError) -> None:
         text = why(error).rstrip(".")
         if type(error) is Unavailable:
-            if not_set := no_store_is_set(_store_options(), self.call.settings):
+            if not_set := no_store_is_set(store_options(), self.call.settings):
                 text = f"{not_set}. Set JOBGUARD_ENDPOINTS or JOBGUARD_CONFIG_DIR as for your beats"
-            text += ". If this site runs without jobguard, set JOBGUARD_ENABLED=0"
+            text += ". To go on without a hold, set JOBGUARD_ENABLED=0 for this command"
         _say(f"{text}. {'The command was not run' if self.argv else 'This hold is not in place'}.")
-        if isinstance(error, _GaveUp):
+        if isinstance(error, GaveUp):
             _list(error.advice, error.commands)
 
 
@@ -314,25 +296,6 @@ def _by_job(work: Sequence[Work]) -> list[str]:
     for each in work:
         jobs.setdefault(each.run.job, []).append(each)
     return [f"{first} ({len(others):,} more)" if others else str(first) for first, *others in jobs.values()]
-
-
-def _stopping(awaited: Sequence[Work]) -> list[str]:
-    words = "--yes", "--reason", "a deploy must go out", "--"
-    runs = (each.run for each in awaited if not each.is_of_subtasks)
-    return [_as_pasted("runs", "stop", *words, run.job, run.stamp) for run in runs]
-
-
-def _as_pasted(*words: str) -> str:
-    """Return a command of jobguard that reaches the same store as this one. It names no password."""
-    program, given = ["jobguard"], sys.orig_argv
-    # `celery -A proj jobguard` and `manage.py jobguard` have their project's settings.
-    if "hold" in given[2:] and given[(position := given.index("hold", 2)) - 1] == "jobguard":
-        program = given[:position]
-    chosen = {name.removeprefix(SETTING): value for name, value in _store_options().items() if value}
-    if {"@", "?"} & {*chosen.get("endpoints", "")}:
-        chosen["endpoints"] = "URL"
-    options = [f"--{name.replace('_', '-')}={value}" for name, value in chosen.items()]
-    return shlex.join([*program, *words[:2], *options, *words[2:]])
 
 
 def _run(child: HeldCommand, argv: Sequence[str], kept: KeptHold | None) -> int:
@@ -376,7 +339,8 @@ def _release(kept: KeptHold) -> None:
             f"the hold could not be ended, and expires {kept.ttl.seconds} s after the store is back: {error}"
         )
     else:
-        _say("the hold is over.")
+        is_back = bool(kept.hold.old_workers)
+        _say("the hold of an earlier deploy still waits for a restart." if is_back else "the hold is over.")
 
 
 def _end(call: Invocation, reason: str) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import secrets
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -69,7 +70,7 @@ class KeptHold:
     def __init__(self, client: Client, actor: Actor, *, lasts: timedelta, ttl_s: float) -> None:
         """Begin the hold. Raises AlreadyHeld if there is another one, and NotHeld if a beat would not obey.
 
-        A hold that only waits for its old workers is taken over.
+        A hold that only waits for its old workers is `taken_over`, and comes back when this one ends.
         """
         self._client, self._keys, self._actor = client, Keys(client.namespace), actor
         _check_beats(Reader(client).read_one(Reader(client).part("elections", "beat")))
@@ -81,7 +82,7 @@ class KeptHold:
         keys, state, now = self._keys, hold_state(self._client), store_time(self._client)
         if (other := state.active(now)) and not other.old_workers:
             raise AlreadyHeld(other, state.end)
-        lease = self._client.grant(ttl_s)
+        self.taken_over, lease = other, self._client.grant(ttl_s)
         self._lease, self.ttl = lease.id, timedelta(seconds=lease.ttl)
         self.hold = Hold(
             id=secrets.token_hex(8),
@@ -132,16 +133,19 @@ class KeptHold:
                 return
 
     def detach(self, lasts: timedelta, *, old_workers: tuple[str, ...] = ()) -> None:
-        """Let the hold last without this process, or only until the `old_workers` have gone.
+        """Let the hold last without this process, or only until the `old_workers` are replaced.
 
         Raises NotHeld if it is over.
         """
-        lease = self._client.grant(lasts.total_seconds())
+        self._detach(self._client.store_time() + lasts, old_workers)
+
+    def _detach(self, until: datetime, old_workers: tuple[str, ...]) -> None:
+        lease = self._client.grant(max((until - self._client.store_time()).total_seconds(), 1))
         process = put_op(self._keys.key(HOLD, "process"), self.hold.id.encode(), lease.id)
         while True:
             state, now = hold_state(self._client), self._client.store_time()
             self._check_ours(state, now)
-            hold = replace(self.hold, until=now + lasts, renewed_until=None, old_workers=old_workers)
+            hold = replace(self.hold, until=until, renewed_until=None, old_workers=old_workers)
             if self._write(state, hold, process):
                 return
 
@@ -157,6 +161,10 @@ class KeptHold:
 
     def end(self) -> None:
         """End this hold, but not a later one. If it has expired, that stays on record."""
+        if (earlier := self.taken_over) and self._client.store_time() < earlier.until:
+            with suppress(NotHeld):
+                self._detach(earlier.until, earlier.old_workers)
+                return
         end_hold(self._client, actor=self._actor, only=self.hold.id)
 
     def _check_ours(self, state: HoldState, now: datetime) -> None:

@@ -42,8 +42,8 @@ class Hold(Record, frozen=True, kw_only=True):
     It explains the runs that were due from `covers_from` on. It ends at `until`, or at `renewed_until` if it
     needs a process and that has died. It has `ended` if its deploy or an operator said so, and else expires.
 
-    Once its command has succeeded, a hold may stay until the `old_workers` have gone. The leading beat then
-    ends it. A beat of 0.5.0 ignores that field, keeps the hold for its full time, and calls it expired.
+    Once its command has succeeded, a hold may stay until the `old_workers` are replaced. The leading beat
+    then ends it. A beat of 0.5.0 ignores that field, keeps the hold for its full time, and calls it expired.
 
     The command of 0.5.0 waits for retries and reruns, so they must start during its hold. Only a hold that
     `stops_begun_runs` keeps them back.
@@ -70,9 +70,10 @@ class Hold(Record, frozen=True, kw_only=True):
         """Whether a pipeline has begun the hold with `--for`, and has yet to end it."""
         return self.renewed_until is None and not self.old_workers
 
-    def still_there(self, connected: Iterable[Worker]) -> bool:
-        """Whether one of the old workers is among the `connected` ones."""
-        return not {each.process_name for each in connected}.isdisjoint(self.old_workers)
+    def are_replaced(self, connected: Iterable[Worker]) -> bool:
+        """Whether a worker is `connected`, and none of the old ones."""
+        names = {each.process_name for each in connected}
+        return bool(names) and names.isdisjoint(self.old_workers)
 
 
 @dataclass(frozen=True, slots=True)

@@ -150,6 +150,14 @@ def test_the_command_is_not_run_while_work_is_running_or_about_to(
     assert "The command was not run." in result.stderr
 
 
+def test_the_advice_gets_a_deploy_past_subtasks_that_never_end(run: Run, client: Client) -> None:
+    worker(client)
+    account(client)
+    assert "first stop their workers" in run("hold", "--timeout", "0.01s", "--", "true").stderr
+    client.delete(Keys(client.namespace).worker("w1"))
+    assert run("hold", "--timeout", "0.01s", "--", "true").exit_code == 0
+
+
 def test_the_backlog_of_one_job_takes_one_line(run: Run, client: Client) -> None:
     for minutes in range(12):
         opened(client, "often", nominal=NOW - timedelta(minutes=minutes))
@@ -206,7 +214,7 @@ def test_the_hold_stays_for_the_old_workers_and_its_end_is_no_problem(run: Run, 
         None,
         None,
     )
-    assert "until the old workers have stopped" in run("status").stdout
+    assert "until the workers have restarted" in run("status").stdout
 
 
 @pytest.mark.parametrize(("command", "has_worker"), [("false", True), ("true", False)])
@@ -229,12 +237,23 @@ def test_trigger_waits_for_its_callers_hold_only_once_the_restart_has_begun(run:
     assert run(*trigger).exit_code == 8
 
 
-def test_a_further_deploy_takes_over_a_hold_that_waits_for_a_restart(run: Run, client: Client) -> None:
+@pytest.mark.parametrize(("command", "code"), [("true", 0), ("false", 1)])
+def test_a_further_deploy_takes_over_a_hold_that_waits_for_a_restart_and_gives_it_back(
+    run: Run, client: Client, command: str, code: int
+) -> None:
     worker(client)
     run("hold", "--until-restart", "--", "true")
-    result = run("hold", "--timeout", "0.01s", "--", "true")
-    assert (result.exit_code, is_held(client)) == (0, False)
-    assert "may now start on the old code" in result.stderr
+    end = hold_state(client).end
+    result = run("hold", "--timeout", "0.01s", "--", command)
+    state = hold_state(client)
+    assert (result.exit_code, is_held(client), state.latest and state.latest.old_workers) == (
+        code,
+        True,
+        ("one",),
+    )
+    assert (state.end, state.expired(end + HOUR)) == (end, None)
+    assert "an earlier deploy" in result.stderr
+    assert "old code" not in result.stderr
 
 
 # --- jobguard is off ---

@@ -13,7 +13,7 @@ _MENTIONED_FOR = timedelta(days=1)
 def held_jobs(state: HoldState, now: datetime) -> Iterator[Concern]:
     end = f"{state.end.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
     if hold := state.active(now):
-        end = f"the old workers have stopped, or {end}" if hold.old_workers else end
+        end = f"the workers have restarted, or {end}" if hold.old_workers else end
         yield system_concern(Kind.HELD, since=hold.since, by=hold.by, who=hold.who, end=end)
     elif (hold := state.expired(now)) and now - state.end < _MENTIONED_FOR:
         why = "its time was up" if state.end == hold.until else "its process had died or lost the store"

@@ -151,6 +151,16 @@ def test_the_leader_ends_a_hold_when_the_last_old_worker_has_gone(stage: Stage) 
         assert len(stage.open()) == planned
 
 
+def test_the_hold_stays_until_a_new_worker_is_there(stage: Stage) -> None:
+    """Otherwise a run's `expires` and its deadline would pass in the gap."""
+    hold(stage, 300, old_workers=("old",))
+    leader = stage.term()
+    stage.at(60)
+    stage.recover(leader)
+    leader.plan_due()
+    assert stage.open() == []
+
+
 def test_without_the_store_a_beat_still_obeys_the_hold_that_it_has_confirmed(stage: Stage) -> None:
     leader = stage.term(job(no_quorum="run-unguarded"))
     hold(stage, 200, renewed_until=START + timedelta(seconds=30))

@@ -130,17 +130,17 @@ class Planner:
             logger.info("jobguard: %s holds all jobs, so no new run starts", hold.who)
 
     def end_hold_after_restart(self) -> None:
-        """End a hold that only waits for its old workers, once they have all gone."""
+        """End a hold that only waits for its old workers, once new ones have replaced them."""
         store, keys, state = self.store, self.store.keys, self.definitions.hold
         hold = state.active(store.clock())
         if hold is None or not hold.old_workers:
             return
-        if hold.still_there(readable(store.client.prefix(keys.prefix("workers")).kvs, Worker)):
+        if not hold.are_replaced(readable(store.client.prefix(keys.prefix("workers")).kvs, Worker)):
             return
         if store.send(
             only_if([store.fence.holds(), state.unchanged(keys)], *state.ending(keys, store.clock()))
         ):
-            logger.info("jobguard: the old workers have gone, so the hold by %s is over", hold.who)
+            logger.info("jobguard: the workers have restarted, so the hold by %s is over", hold.who)
         self.read_hold()
 
     def reload_jobs(self, *names: str) -> None:
