@@ -17,7 +17,7 @@ from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import REPORT, Kind
 from jobguard.observe.views.accounts import Period
-from jobguard.runs.setbacks import What, by_kind
+from jobguard.runs.setbacks import What
 
 OUTAGE = timedelta(seconds=90)
 """Runs that were missed for this long are reported at once. A restart of the beat takes less time."""
@@ -62,7 +62,8 @@ def last_due(at: time, jobs: Jobs, now: datetime) -> datetime:
 
 def is_reported(jobs: Jobs, account: Account) -> bool:
     job = jobs.get(account.job)
-    return not account.is_harmless(has_problem=bool(job and job.urgent), recurs=bool(job and job.due_next))
+    recurs = bool(job and (job.due_next or job.paused))
+    return not account.is_harmless(has_problem=bool(job and job.urgent), recurs=recurs)
 
 
 def daily(period: Period, accounts: Sequence[Account], concerns: Sequence[Concern]) -> Report:
@@ -75,9 +76,9 @@ def _is_listed(concern: Concern) -> bool:
 
 
 def after_outage(jobs: Jobs, since: datetime, now: datetime) -> Report | None:
-    """Return the report of the runs that were found to be missed after `since`, if no beat led for long."""
+    """Return the report of the latest outage, if it has ended after `since`, and no beat led for long."""
     accounts = [
-        Account(job.job, 0, 0, missed)
+        Account(job.job, 0, 0, missed[-1:])
         for job in jobs.values()
         if job.setbacks and not (job.silenced_until or job.by_hosts)
         if (missed := [each for each in job.setbacks if each.what == What.MISSED and each.at > since])
@@ -86,6 +87,5 @@ def after_outage(jobs: Jobs, since: datetime, now: datetime) -> Report | None:
     ]
     every = [each for account in accounts for each in account.setbacks]
     if any(each.at - each.due >= OUTAGE for each in every) and all(now - e.at >= _SETTLED for e in every):
-        accounts.sort(key=lambda each: (each.undone, each.job))
-        return Report([replace(each, setbacks=by_kind(each.setbacks)) for each in accounts])
+        return Report(sorted(accounts, key=lambda each: (each.undone, each.job)))
     return None

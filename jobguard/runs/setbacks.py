@@ -86,7 +86,7 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     `repeated` has the planned times in between that a repeat has made up for, which `runs` does not count.
 
     With `is_more`, a beat has missed too many runs to count, so there are more than `runs`. Only a job's
-    latest setback of each kind keeps its `error`.
+    latest setback of each kind keeps its `error`. Stopped runs are `interrupted` if one of them had started.
     """
 
     what: str
@@ -98,6 +98,7 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     subtasks: int = 0
     error: str = ""
     repeated: tuple[datetime, ...] = ()
+    interrupted: bool = False
 
     @property
     def last_due(self) -> datetime:
@@ -124,6 +125,7 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             subtasks=self.subtasks + later.subtasks,
             error=later.error or self.error,
             repeated=self.repeated + later.repeated,
+            interrupted=self.interrupted or later.interrupted,
         )
 
 
@@ -190,6 +192,7 @@ def setback_of(done: Done) -> Setback | None:
         runs=max(done.count, 1),
         is_more=not done.count,
         error=error[:_ERROR_MAX],
+        interrupted=what is What.STOPPED and done.started is not None,
     )
 
 
@@ -284,11 +287,15 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
 
 
 def with_setback(recent: Recent, new: Setback) -> Recent:
-    """Add a setback. The earlier ones are added up by their kind and hour."""
+    """Add a setback. The earlier ones are added up by their kind and hour.
+
+    The latest missed runs stay apart, because they show how long the latest outage has lasted.
+    """
     setbacks = [replace(each, error="") if each.what == new.what else each for each in recent.setbacks]
-    sums: dict[tuple[str, int], Setback] = {}
+    outage = next((each for each in (new, *reversed(setbacks)) if each.what == What.MISSED), None)
+    sums: dict[tuple[str, int, bool], Setback] = {}
     for each in setbacks:
-        key = each.what, hour_of(max(each.at, new.at - _BY_THE_HOUR))
+        key = each.what, hour_of(max(each.at, new.at - _BY_THE_HOUR)), each is outage
         sums[key] = sums[key].and_then(each) if key in sums else each
     error = new.error if len(new.error) <= _SHORT_ERROR_MAX else f"{new.error[:_SHORT_ERROR_MAX]}…"
     return replace(recent, setbacks=[*sums.values(), replace(new, error=error)])

@@ -16,6 +16,7 @@ from jobguard.alarms.plain_text import plain
 from jobguard.alarms.services import Service
 from jobguard.observe.health.absent_jobs import absent_jobs
 from jobguard.observe.health.account import Account
+from jobguard.observe.health.check import job_health
 from jobguard.observe.views.accounts import Period
 from jobguard.operate.acknowledge import acknowledge
 from jobguard.runs import recovery
@@ -105,6 +106,18 @@ def test_a_run_that_was_skipped_for_a_lock_is_no_harmless_overlap(team: Team) ->
     team.end("digest")
     assert team.next_morning() == ["Daily report: 1 run of digest is undone"]
     assert lines(team) == ["digest: 1 of 2 runs succeeded; 1 skipped for a lock or by a hook."]
+
+
+def test_a_skipped_run_is_reported_if_no_other_has_done_the_work(team: Team) -> None:
+    team.end("digest", Verdict.SKIPPED, 5, ground=Ground.LOCKED)
+    assert team.next_morning() == ["Daily report: 1 run of digest is undone"]
+
+
+def test_a_stopped_run_is_reported_although_its_job_is_not_due_again(team: Team) -> None:
+    team.end("reminder", Verdict.RELEASED, ground=Ground.OPERATOR, started=datetime.now(UTC))
+    team.end("digest", Verdict.RELEASED, ground=Ground.OPERATOR)
+    schedules.pause(team.desk.client, "digest", actor=ANN)
+    assert team.next_morning() == ["Daily report: 2 runs of 2 jobs are undone"]
 
 
 def test_the_report_has_a_job_that_was_removed_since(team: Team) -> None:
@@ -286,6 +299,18 @@ def test_each_outage_gets_one_message(team: Team, monkeypatch: pytest.MonkeyPatc
         assert team.news() + team.news() == ["The beat plans jobs again, but has missed 2 runs of 2 jobs"], (
             outage
         )
+
+
+def test_the_message_has_only_the_latest_outage(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reports, "_SETTLED", timedelta())
+    now = datetime.now(UTC)
+    for ago in (400, 300, 200):
+        team.end(
+            "poll", Verdict.MISSED, ago, ground=Ground.NO_BEAT, finished=now - timedelta(seconds=ago - 30)
+        )
+    team.end("poll", Verdict.SKIPPED, 100, ground=Ground.HELD)
+    jobs = {each.job: each for each in job_health(team.desk.client).items}
+    assert reports.after_outage(jobs, now - timedelta(hours=1), now) is None, "none has lasted for 90 s"
 
 
 def test_an_outage_that_has_delayed_the_daily_report_has_its_own_message(

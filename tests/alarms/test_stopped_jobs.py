@@ -190,6 +190,18 @@ def test_a_job_has_stopped_when_its_third_run_has_had_its_time() -> None:
     assert [standing(minute, slow)[0] for minute in (55, 65)] == ["well", "stopped"]
 
 
+def test_one_slow_day_delays_the_alarm_for_three_hours_at_most() -> None:
+    def after_slow_runs(*days_ago: int) -> JobSummary:
+        slow = [run(-ago * DAY, started=at(-ago * DAY - 4 * HOUR)) for ago in days_ago]
+        return reduce(
+            add, [*slow, *(run(each, started=at(each - 0.1)) for each in (5, 10, 15))], JobSummary()
+        )
+
+    once, usual = after_slow_runs(2), after_slow_runs(4, 2)
+    assert [standing(minute, once) for minute in (180, 195)] == [("well", False), ("stopped", True)]
+    assert standing(195, usual) == ("well", False)
+
+
 def test_the_apps_time_limit_excuses_no_run_but_the_tasks_own_does() -> None:
     of_app = open_run("poll", 20, time_limit_seconds=1800)
     own = replace(of_app, own_time_limit_seconds=1800)

@@ -56,9 +56,11 @@ class Account:
         return -faults / max(self.due, 1), -self.undone, self.job
 
     def is_harmless(self, *, has_problem: bool, recurs: bool) -> bool:
-        """Whether these runs need no daily report. Overlaps need one only if the job `has_problem`."""
+        """Whether these runs need no daily report. Overlaps need none if other runs do the work."""
         harmless = [What.HELD] * (self.due >= FREQUENT) + [What.STOPPED] * (not recurs)
-        return all(each.what in harmless for each in self.setbacks) and not (self.overlapped and has_problem)
+        if self.overlapped and (has_problem or not self.worked):
+            return False
+        return all(each.what in harmless and not each.interrupted for each in self.setbacks)
 
 
 def account_of(

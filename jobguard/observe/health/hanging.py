@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 from jobguard.jobs.policy import WAIT_MIN_S
 from jobguard.observe.facts.runs import Run
-from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.job_summary import JobSummary, usual
 from jobguard.runs.records.schedule import StoredSchedule
 
 KNOWN_MIN = 3
@@ -42,6 +42,12 @@ def far_longer(summary: JobSummary) -> timedelta:
     """Return a time that is far longer than a job's runs take."""
     longest_s = max((*summary.took, *summary.longest.values()), default=0.0)
     return max(timedelta(seconds=FAR_LONGER * longest_s), SHORTEST_HANG)
+
+
+def far_longer_than_most_days(summary: JobSummary) -> timedelta:
+    """The same without the job's slowest day, on which a run may have hung and then succeeded."""
+    *other_days, _ = sorted((0.0, *summary.longest.values()))
+    return max(timedelta(seconds=FAR_LONGER * max((usual(summary.took) or 0.0, *other_days))), SHORTEST_HANG)
 
 
 def _unusual_from(

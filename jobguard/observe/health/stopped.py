@@ -13,7 +13,7 @@ from functools import lru_cache
 from itertools import islice, takewhile
 
 from jobguard.jobs.times import times_of
-from jobguard.observe.health.hanging import far_longer
+from jobguard.observe.health.hanging import far_longer, far_longer_than_most_days
 from jobguard.observe.health.job_health import JobFacts
 from jobguard.runs.records.run import NOT_STARTED, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, StoredSchedule
@@ -46,7 +46,9 @@ def stopped(facts: JobFacts, now: datetime) -> Stopped | None:
     worked_at = _worked_at(facts, definition)
     if _not_before(definition.fingerprint, worked_at.replace(second=0, microsecond=0)) > now:
         return None
-    if now - worked_at <= (allowed := far_longer(summary)):
+    is_overdue = now - worked_at >= ALARM_AFTER
+    allowed = far_longer_than_most_days(summary) if is_overdue else far_longer(summary)
+    if now - worked_at <= allowed:
         return None
     due = _due(facts, definition, worked_at, now)
     if len(due) < max(DUE_TIMES, definition.about.alert_after):
@@ -54,7 +56,7 @@ def stopped(facts: JobFacts, now: datetime) -> Stopped | None:
     retried = timedelta(seconds=max(summary.retried, default=0.0))
     if now <= max(due[-1] + allowed + retried, due[0] + _chosen(facts, definition)) + definition.delay:
         return None
-    return Stopped(due[0], now - worked_at >= ALARM_AFTER and not _is_catching_up(facts, allowed, now))
+    return Stopped(due[0], is_overdue and not _is_catching_up(facts, allowed, now))
 
 
 @lru_cache(maxsize=4096)
