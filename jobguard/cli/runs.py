@@ -378,7 +378,8 @@ def _print_block(title: str, text: str) -> None:
 
 def _print_bad_runs(found: BadRuns) -> None:
     rows = [(each.job, stamp(each.nominal_time), each.verdict, each.why) for each in found.runs]
-    print_table(("JOB", "DUE", "VERDICT", "WHY"), rows, "No runs to start again.")
+    nothing = "No runs to start again. Only a job's latest run counts: jobguard runs list shows earlier ones."
+    print_table(("JOB", "DUE", "VERDICT", "WHY"), rows, nothing)
     if found.busy:
         click.echo(
             f"Left out, because another run is active or about to start: {one_line(', '.join(found.busy))}",

@@ -2,6 +2,7 @@
 
 import shlex
 import sys
+from importlib.util import find_spec
 
 
 def install_command(extra: str) -> str:
@@ -9,4 +10,7 @@ def install_command(extra: str) -> str:
 
     It names this interpreter, because another one may lack jobguard, and would look for it in a registry.
     """
-    return f'{shlex.quote(sys.executable)} -m pip install "jobguard[{extra}]"'
+    python = shlex.quote(sys.executable)
+    # An environment that uv has made has no pip.
+    program = f"{python} -m pip install" if find_spec("pip") else f"uv pip install --python {python}"
+    return f'{program} "jobguard[{extra}]"'
