@@ -87,7 +87,8 @@ def test_a_host_that_loses_its_lease_and_lives_on_is_not_taken_for_dead(
     told = host.communicate(timeout=60)[1]
     assert told.count("jobguard run: the command was stopped: its lease is lost") == losses
     (shown,) = runs(client).items
-    assert (host.returncode, shown.verdict, shown.lost) == (0, "ran", losses)
+    assert (host.returncode, shown.verdict) == (0, "ran")
+    assert shown.lost >= losses, "on a busy machine, it may also lose a lease before its command starts"
 
 
 def test_a_run_that_fails_is_tried_again(client: Client, jobguard_run: Start, tmp_path: Path) -> None:
