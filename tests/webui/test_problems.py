@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cache, partial
 from html import unescape
 from itertools import count
 from types import CodeType, FunctionType
@@ -801,6 +801,11 @@ def reworded(code: CodeType) -> CodeType:
 def garbled(text: Any, seed: str) -> Any:
     if not isinstance(text, str) or " " not in text or text in NAMES:
         return text
+    return enciphered(text, seed)
+
+
+@cache
+def enciphered(text: str, seed: str) -> str:
     letters = string.ascii_lowercase
     cipher = dict(zip(letters, random.Random(seed).sample(letters, 26), strict=True))
     return re.sub(r"\{.*?\}|%\w|[a-z]", lambda found: cipher.get(found[0], found[0]), text)

@@ -35,6 +35,7 @@ from tests.celery.stage import START
 RUN = Occurrence("work", START)
 BOTH = (False, True)
 EVENTS = {*NotRun, *Death}
+APP = Celery(set_as_current=False)
 
 
 def messages() -> Iterator[MessageFacts]:
@@ -182,7 +183,7 @@ class Worker:
         task = SimpleNamespace(
             name="t", backend=backend, ignore_result=False, acks_late=message.unacknowledged
         )
-        task.app, task.time_limit, task.soft_time_limit = Celery(set_as_current=False), 60, 50
+        task.app, task.time_limit, task.soft_time_limit = APP, 60, 50
         task.reject_on_worker_lost, task.acks_on_timeout = (
             message.celery_requeues,
             not message.celery_requeues,
