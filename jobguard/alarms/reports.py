@@ -17,12 +17,10 @@ from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import REPORT, Kind
 from jobguard.observe.views.accounts import Period
-from jobguard.runs.setbacks import What
+from jobguard.runs.setbacks import SETTLED, by_kind, of_latest_outage
 
 OUTAGE = timedelta(seconds=90)
 """Runs that were missed for this long are reported at once. A restart of the beat takes less time."""
-# A beat that is back has judged all its jobs within this time.
-_SETTLED = timedelta(seconds=10)
 
 Jobs = Mapping[str, JobHealth]
 
@@ -78,14 +76,15 @@ def _is_listed(concern: Concern) -> bool:
 def after_outage(jobs: Jobs, since: datetime, now: datetime) -> Report | None:
     """Return the report of the latest outage, if it has ended after `since`, and no beat led for long."""
     accounts = [
-        Account(job.job, 0, 0, missed[-1:])
+        Account(job.job, 0, 0, missed)
         for job in jobs.values()
         if job.setbacks and not (job.silenced_until or job.by_hosts)
-        if (missed := [each for each in job.setbacks if each.what == What.MISSED and each.at > since])
+        if (missed := [each for each in of_latest_outage(job.setbacks) if each.at > since])
         # If a beat led, but could not plan the job, that has had its own alarm.
         if not missed[-1].error
     ]
     every = [each for account in accounts for each in account.setbacks]
-    if any(each.at - each.due >= OUTAGE for each in every) and all(now - e.at >= _SETTLED for e in every):
-        return Report(sorted(accounts, key=lambda each: (each.undone, each.job)))
+    if any(each.at - each.due >= OUTAGE for each in every) and all(now - e.at >= SETTLED for e in every):
+        accounts.sort(key=lambda each: (each.undone, each.job))
+        return Report([replace(each, setbacks=by_kind(each.setbacks)) for each in accounts])
     return None

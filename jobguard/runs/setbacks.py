@@ -30,6 +30,8 @@ CAUSES_MAX = 3
 """With more causes than these in a day, a job's errors vary, and only a new class of exception is news."""
 KEPT = timedelta(days=2)
 """For how long setbacks are kept. That is longer than from one report to the next, which may be delayed."""
+SETTLED = timedelta(seconds=10)
+"""A beat that is back has judged all its jobs within this time."""
 
 _CLASSES_MAX, _REPEATED_MAX, _ERROR_MAX, _SHORT_ERROR_MAX = 20, 100, 200, 100
 _BY_THE_HOUR = timedelta(hours=36)
@@ -289,16 +291,23 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
 def with_setback(recent: Recent, new: Setback) -> Recent:
     """Add a setback. The earlier ones are added up by their kind and hour.
 
-    The latest missed runs stay apart, because they show how long the latest outage has lasted.
+    Those of the latest outage stay apart, because they show how long it has lasted.
     """
     setbacks = [replace(each, error="") if each.what == new.what else each for each in recent.setbacks]
-    outage = next((each for each in (new, *reversed(setbacks)) if each.what == What.MISSED), None)
+    outage = of_latest_outage([*setbacks, new])
     sums: dict[tuple[str, int, bool], Setback] = {}
     for each in setbacks:
-        key = each.what, hour_of(max(each.at, new.at - _BY_THE_HOUR)), each is outage
+        key = each.what, hour_of(max(each.at, new.at - _BY_THE_HOUR)), each in outage
         sums[key] = sums[key].and_then(each) if key in sums else each
     error = new.error if len(new.error) <= _SHORT_ERROR_MAX else f"{new.error[:_SHORT_ERROR_MAX]}…"
     return replace(recent, setbacks=[*sums.values(), replace(new, error=error)])
+
+
+def of_latest_outage(setbacks: Sequence[Setback]) -> list[Setback]:
+    """Return the missed runs that a beat found when it last came back."""
+    missed = [each for each in setbacks if each.what == What.MISSED]
+    latest = max((each.at for each in missed), default=None)
+    return [each for each in missed if latest and latest - each.at < SETTLED]
 
 
 def hour_of(moment: datetime) -> int:

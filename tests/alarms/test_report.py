@@ -275,7 +275,7 @@ def test_a_run_that_a_newer_one_replaces_raises_an_alarm_only_when_the_job_is_ov
 
 
 def test_a_beat_that_is_back_says_what_was_missed(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reports, "_SETTLED", timedelta())
+    monkeypatch.setattr(reports, "SETTLED", timedelta())
     team.end("digest", Verdict.MISSED, 20, ground=Ground.NO_BEAT)
     assert team.play("digest", ".") == [], "a short restart can wait for the daily report"
     team.end("digest", Verdict.EXPIRED, 200)
@@ -291,7 +291,7 @@ def test_a_beat_that_is_back_says_what_was_missed(team: Team, monkeypatch: pytes
 
 
 def test_each_outage_gets_one_message(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reports, "_SETTLED", timedelta())
+    monkeypatch.setattr(reports, "SETTLED", timedelta())
     for outage in range(2):
         for job in ("poll", "digest"):
             team.end(job, Verdict.MISSED, 140, ground=Ground.NO_BEAT)
@@ -302,7 +302,7 @@ def test_each_outage_gets_one_message(team: Team, monkeypatch: pytest.MonkeyPatc
 
 
 def test_the_message_has_only_the_latest_outage(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reports, "_SETTLED", timedelta())
+    monkeypatch.setattr(reports, "SETTLED", timedelta())
     now = datetime.now(UTC)
     for ago in (400, 300, 200):
         team.end(
@@ -311,12 +311,15 @@ def test_the_message_has_only_the_latest_outage(team: Team, monkeypatch: pytest.
     team.end("poll", Verdict.SKIPPED, 100, ground=Ground.HELD)
     jobs = {each.job: each for each in job_health(team.desk.client).items}
     assert reports.after_outage(jobs, now - timedelta(hours=1), now) is None, "none has lasted for 90 s"
+    team.end("poll", Verdict.MISSED, 140, ground=Ground.NO_BEAT, count=6, until=now - timedelta(seconds=40))
+    team.end("poll", Verdict.MISSED, 20, ground=Ground.NO_BEAT)
+    assert team.news()[-1] == "The beat plans jobs again, but has missed 7 runs of poll"
 
 
 def test_an_outage_that_has_delayed_the_daily_report_has_its_own_message(
     team: Team, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reports, "_SETTLED", timedelta())
+    monkeypatch.setattr(reports, "SETTLED", timedelta())
     team.end("poll", Verdict.MISSED, 3000, ground=Ground.NO_BEAT)
     team.end("poll")
     assert team.next_morning() + team.news() == [
