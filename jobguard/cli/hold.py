@@ -260,8 +260,9 @@ class _Deploy:
         kept.renew(lasts=self.lasts)
         _say("no job is running. Starting the command.")
         code = _run(child, self.argv, kept)
-        if code == 0 and found.workers:
-            self._leave_to_restart(kept, tuple(each.process_name for each in found.workers))
+        old_workers = tuple(each.process_name for each in found.workers if not each.shutting_down)
+        if code == 0 and old_workers:
+            self._leave_to_restart(kept, old_workers)
         return code
 
     def _leave_to_restart(self, kept: KeptHold, old_workers: tuple[str, ...]) -> None:

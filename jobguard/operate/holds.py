@@ -186,7 +186,8 @@ def waits_for_caller(client: Client, hold: Hold, actor: Actor) -> bool:
     """Whether the hold will end only by a later step of the script that has called this process."""
     if hold.renewed_until or hold.by != actor.by:
         return is_around_us(hold)
-    connected = {each.process_name for each in Reader(client).records("workers", Worker)}
+    workers = Reader(client).records("workers", Worker)
+    connected = {each.process_name for each in workers if not each.shutting_down}
     return hold.is_between_steps or connected == {*hold.old_workers}
 
 

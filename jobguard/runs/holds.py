@@ -71,8 +71,8 @@ class Hold(Record, frozen=True, kw_only=True):
         return self.renewed_until is None and not self.old_workers
 
     def are_replaced(self, connected: Iterable[Worker]) -> bool:
-        """Whether a worker is `connected`, and none of the old ones."""
-        names = {each.process_name for each in connected}
+        """Whether a worker is `connected`, and none of the old ones, apart from those that are stopping."""
+        names = {each.process_name for each in connected if not each.shutting_down}
         return bool(names) and names.isdisjoint(self.old_workers)
 
 

@@ -161,6 +161,20 @@ def test_the_hold_stays_until_a_new_worker_is_there(stage: Stage) -> None:
     assert stage.open() == []
 
 
+def test_the_hold_does_not_stay_for_an_old_worker_that_only_finishes_its_tasks(stage: Stage) -> None:
+    for name in ("old", "new"):
+        entry = Worker(
+            worker=name, host="h", pid=1, since=START, incarnation=name, shutting_down=name == "old"
+        )
+        stage.client.put(stage.keys.worker(name), encode(entry))
+    hold(stage, 300, old_workers=("old",))
+    leader = stage.term()
+    stage.at(60)
+    stage.recover(leader)
+    leader.plan_due()
+    assert len(stage.open()) == 1
+
+
 def test_without_the_store_a_beat_still_obeys_the_hold_that_it_has_confirmed(stage: Stage) -> None:
     leader = stage.term(job(no_quorum="run-unguarded"))
     hold(stage, 200, renewed_until=START + timedelta(seconds=30))
