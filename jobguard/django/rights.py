@@ -9,7 +9,7 @@ from urllib.parse import unquote
 
 from django.apps import apps
 from django.http import HttpRequest
-from django.urls import NoReverseMatch, get_script_prefix, resolve, reverse
+from django.urls import NoReverseMatch, get_resolver, get_script_prefix, get_urlconf, resolve, reverse
 
 from jobguard.runs.records.operator import Role
 
@@ -57,10 +57,20 @@ def may_with_all_rows(request: HttpRequest, action: Literal["view", "add", "chan
 
 
 def admin_site() -> Any:
-    """Return the admin site in the project's URLs, or None."""
-    if not (index := url_of("admin:index")):
-        return None
-    return getattr(resolve("/" + unquote(index).removeprefix(get_script_prefix())).func, "admin_site", None)
+    """Return the admin site below whose path our pages are, or else the project's usual one, or None."""
+    # A project may have put a view of its own over the site's first page.
+    for url in filter(None, map(admin_url, ("index", "jsi18n"))):
+        view = resolve("/" + unquote(url).removeprefix(get_script_prefix())).func
+        if site := getattr(view, "admin_site", None):
+            return site
+    return None
+
+
+def admin_url(view: str, *args: object) -> str:
+    """Return the URL of a view of that admin site, or an empty text if it has none."""
+    ours, sites = url_of("jobguard:page", ""), get_resolver(get_urlconf()).app_dict.get("admin", ())
+    around = {index: name for name in sites if (index := url_of(f"{name}:index")) and ours.startswith(index)}
+    return url_of(f"{around[max(around)] if around else 'admin'}:{view}", *args)
 
 
 def admins_of_rows(site: Any) -> list[Any]:

@@ -15,7 +15,7 @@ from django.http import HttpRequest, HttpResponse
 from django.views.decorators.csrf import csrf_exempt
 
 from jobguard.django import project
-from jobguard.django.rights import Refused, admin_site, admins_of_rows, role_of, url_of
+from jobguard.django.rights import Refused, admin_site, admin_url, admins_of_rows, role_of
 from jobguard.errors import ConfigurationError
 
 log = logging.getLogger(__name__)
@@ -63,7 +63,7 @@ def for_programs(request: HttpRequest, path: str) -> HttpResponse:
 def _login_url() -> str:
     """Prefer the project's own login, because the admin's address may be a secret."""
     is_chosen = settings.LOGIN_URL != global_settings.LOGIN_URL
-    return str(settings.LOGIN_URL if is_chosen else url_of("admin:login") or settings.LOGIN_URL)
+    return str(settings.LOGIN_URL if is_chosen else admin_url("login") or settings.LOGIN_URL)
 
 
 def _row_url(request: HttpRequest, job: str) -> str:
@@ -71,7 +71,7 @@ def _row_url(request: HttpRequest, job: str) -> str:
     for model_admin in admins_of_rows(admin_site()):
         row = model_admin.get_queryset(request).filter(name=job).first()
         if row and model_admin.has_view_or_change_permission(request, row):
-            return url_of(f"admin:{row._meta.app_label}_{row._meta.model_name}_change", row.pk)
+            return admin_url(f"{row._meta.app_label}_{row._meta.model_name}_change", row.pk)
     return ""
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from django.http import HttpRequest, HttpResponse
+from django.urls import get_script_prefix
 from django.utils.cache import patch_cache_control
 from django.utils.crypto import salted_hmac
 from flask import Response
@@ -61,7 +62,7 @@ class WebUI:
             each for each in _CHOICES if role == "operator" and rights.may_with_all_rows(request, each)
         ]
         visitor = Visitor(str(request.user.get_username()), role)
-        user = SiteUser(visitor, frozenset(choices), rights.NEEDS, rights.url_of("admin:index"), edit_url)
+        user = SiteUser(visitor, frozenset(choices), rights.NEEDS, rights.admin_url("index"), edit_url)
         return self.answer(request, path, user)
 
     def answer(self, request: HttpRequest, path: str, user: SiteUser | None = None) -> HttpResponse:
@@ -73,9 +74,11 @@ class WebUI:
             data=request.body,
             errors_stream=sys.stderr,
         ).get_environ()
+        # Under ASGI, `request.path` lacks the project's FORCE_SCRIPT_NAME.
+        whole_path = get_script_prefix() + request.path_info.removeprefix("/")
         environ |= {
             "HTTP_HOST": request.get_host(),
-            "SCRIPT_NAME": _for_wsgi(request.path.removesuffix(path).rstrip("/")),
+            "SCRIPT_NAME": _for_wsgi(whole_path.removesuffix(path).rstrip("/")),
             "PATH_INFO": _for_wsgi(f"/{path}"),
             "QUERY_STRING": request.META.get("QUERY_STRING", ""),
             "REMOTE_ADDR": request.META.get("REMOTE_ADDR", ""),

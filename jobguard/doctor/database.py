@@ -104,9 +104,11 @@ def _check_durability(server: Server) -> Iterator[Finding]:
 def _check_alembic(server: Server) -> Iterator[Finding]:
     """Warn if Alembic would drop our tables. Go by the project's env.py, or else by the database."""
     scripts = list(_alembic_scripts())
-    unfiltered = [each for each in scripts if not re.search("include_name|jobguard", each)]
+    unfiltered = [each for each in scripts if not re.search("jobguard|['\"]schema['\"]", each)]
+    # Flask-Migrate's env.py passes on options that are set elsewhere.
+    is_unknown = not scripts or any("**" in each for each in unfiltered)
     if any(re.search(r"include_schemas\W+True", each) for each in unfiltered) or (
-        server.has_alembic_and_schemas and not scripts
+        server.has_alembic_and_schemas and is_unknown
     ):
         text = (
             "with include_schemas=True and no filter, Alembic writes migrations that drop jobguard's tables"

@@ -199,6 +199,12 @@ def test_an_impossible_port_is_no_error_of_the_site(servers: dict[str, Server]) 
     assert servers["wsgi"].browser().get(f"{JOBS}/metrics", Host="127.0.0.1:99999").status_code == 401
 
 
+def test_the_pages_obey_the_admin_below_whose_path_they_are(site: Site) -> None:
+    done = site.python("-m", "tests.django.project.two_admins")
+    answers = ["a lax second site: 403", "an own first page: 403", "a strict second site: 200"]
+    assert done.stdout.splitlines() == answers, done.stderr
+
+
 def test_pages_link_below_the_prefix(server: Server) -> None:
     browser = server.browser("viewer")
     page = browser.get(f"{JOBS}/schedules/?name=dig%C3%A9")

@@ -120,10 +120,13 @@ def test_it_warns_until_alembic_has_the_filter_that_spares_our_tables(
         ("", False),
         ("include_schemas=True", True),
         (f"include_schemas=True, {fix}", False),
+        ("include_schemas=True, include_name=lambda name, *_: name != 'spatial_ref_sys'", True),
+        ("**as_flask_migrate_passes_them", True),
     ):
         script.write_text(f"context.configure({options})")
         assert bool(findings(url, "alembic")) == drops
         with engine.connect() as connection:
-            context = MigrationContext.configure(connection, opts=eval(f"dict({options})"))
+            opts = eval(f"dict({options})", {"as_flask_migrate_passes_them": {"include_schemas": True}})
+            context = MigrationContext.configure(connection, opts=opts)
             changes = compare_metadata(context, sqlalchemy.MetaData())
         assert any(each[1].schema == "jobguard" for each in changes if each[0] == "remove_table") == drops

@@ -10,6 +10,8 @@ const FAST_MS = 2000;
 const SLOW_MS = 15000;
 const RETRY_MS = 5000;
 const IDLE_AFTER_MS = 120000;
+// Each request may renew the session of a site that signs idle users out.
+const AWAY_AFTER_MS = "inSite" in document.body.dataset ? 600000 : Infinity;
 const STORED = "jobguard.paused";
 
 // After a rejected form, the address accepts only forms. The page then names the address that shows it.
@@ -42,7 +44,12 @@ function interval() {
   return Date.now() - activeAt > IDLE_AFTER_MS ? SLOW_MS : FAST_MS;
 }
 
+function isAway() {
+  return Date.now() - activeAt > AWAY_AFTER_MS;
+}
+
 async function refresh() {
+  if (isAway()) return notify("This page is not updated while you are away. What you see below is out of date.");
   try {
     const answer = await fetch(address, { cache: "no-store", redirect: "manual" });
     // A redirect means that the viewer was signed out meanwhile.
@@ -166,6 +173,12 @@ addEventListener("change", ({ target }) => {
   all.indeterminate = !all.checked && boxes.some((box) => box.checked);
 });
 
+for (const event of ["pointerdown", "keydown", "focus"]) {
+  addEventListener(event, () => {
+    if (isAway() && timer) schedule(0);
+    activeAt = Date.now();
+  }, { passive: true });
+}
 document.addEventListener("visibilitychange", () => (outage || control) && schedule(0));
 if (outage) {
   document.querySelector("[data-live-promise]").hidden = false;
@@ -178,9 +191,6 @@ if (outage) {
     show();
     schedule(0);
   });
-  for (const event of ["pointerdown", "keydown", "focus"]) {
-    addEventListener(event, () => { activeAt = Date.now(); }, { passive: true });
-  }
   show();
   schedule(FAST_MS);
 }
