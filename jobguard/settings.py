@@ -490,14 +490,16 @@ def _checked(source: str, value: Any, read: Callable[[Any], Any], *, secret: boo
 
 
 def _from_conf(conf: Any, name: str) -> Any:
-    value = conf.get(f"{_PREFIX}{name}")
-    return conf.get(f"{_PREFIX}{name}".upper()) if value is None else value
+    """Many Django projects give their app no namespace, and still begin their settings with CELERY_."""
+    key = f"{_PREFIX}{name}"
+    values = (conf.get(each) for each in (key, key.upper(), f"CELERY_{key.upper()}"))
+    return next((each for each in values if each is not None), None)
 
 
 def _refuse_unknown(conf: Any) -> None:
     # This makes Celery load the configuration, which has no keys until then.
     conf.get(_PREFIX)
-    namespace = (getattr(conf, "prefix", None) or "").lower()
+    namespace = (getattr(conf, "prefix", None) or "celery_").lower()
     for key in conf.keys():  # noqa: SIM118 - iterating a configuration that is not loaded yet fails
         name = str(key).lower().removeprefix(namespace)
         short = name.removeprefix(_PREFIX)

@@ -153,6 +153,15 @@ def test_settings_may_be_in_upper_case_without_a_namespace() -> None:
     assert Settings.from_app(made).namespace == "shop"
 
 
+def test_djangos_spelling_works_although_the_app_has_no_namespace() -> None:
+    made = Celery("app", set_as_current=False)
+    made.config_from_object(SimpleNamespace(CELERY_JOBGUARD_NAMESPACE="shop"))
+    assert Settings.from_app(made).namespace == "shop"
+    made.conf.update(CELERY_JOBGUARD_JOBZ={})
+    with pytest.raises(ConfigurationError, match="CELERY_JOBGUARD_JOBZ"):
+        Settings.from_app(made)
+
+
 def test_the_configuration_goes_before_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("JOBGUARD_NAMESPACE", "from-env")
     monkeypatch.setenv("JOBGUARD_SESSION_TTL", "9")
