@@ -224,8 +224,8 @@ class Writer:
         if disabled := [name for name in alarm.jobs if name in jobs and jobs[name].disabled]:
             yield f"Disabled: {_some(disabled, _JOBS_NAMED)}"
         succeeded = [name for name in alarm.jobs if name in jobs and not jobs[name].disabled]
-        # Do not name a single job with undone work, because that would read as if the work was done.
-        if succeeded and not (undone and len(alarm.jobs) == 1):
+        # Do not name the subject again if work is undone, because that would read as if it was done.
+        if succeeded and not (undone and succeeded == [alarm.subject]):
             label = "Later runs have succeeded" if undone else "Succeeded"
             label += ", among others" * (len(alarm.jobs) >= JOBS_KEPT)
             yield f"{label}: {_some(succeeded, _JOBS_NAMED)}"

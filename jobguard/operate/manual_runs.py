@@ -28,7 +28,7 @@ from jobguard.jobs.times import DAY, known_period_s, times_of
 from jobguard.observe.facts.runs import WENT_WRONG, RunProgress
 from jobguard.observe.facts.schedules import defined
 from jobguard.observe.facts.subtasks import is_redone
-from jobguard.observe.health.attention import cause_of
+from jobguard.observe.health.attention import causes_of
 from jobguard.observe.health.check import job_health
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.ids import NotFound, occurrence_of
@@ -222,7 +222,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
             and self.containing.casefold() in job.job.casefold()
             and job.state in (self.verdict or (*WENT_WRONG, *(CLOSABLE if self.job else _UNDONE_SUBTASKS)))
             and self.error.casefold() in job.error.casefold()
-            and (not self.problem or self.problem == cause_of(job))
+            and (not self.problem or self.problem in causes_of(job))
             and (not self.since or (due is not None and due >= self.since))
             and (not self.until or (due is not None and due < self.until))
         )

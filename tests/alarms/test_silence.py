@@ -9,8 +9,10 @@ from jobguard.errors import ConfigurationError
 from jobguard.history.notes import forget_old_notes
 from jobguard.operate.acknowledge import acknowledge, unacknowledge
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Verdict
 from tests.alarms.desk import ANN, Desk, chat_texts, chat_url, titles, work
 from tests.alarms.stand_ins import PAGERDUTY, stand_ins
+from tests.alarms.team import Team
 from tests.harness.receiver import Receiver
 
 DAY = timedelta(days=1)
@@ -118,3 +120,15 @@ def test_the_record_of_a_silence_is_deleted_when_it_has_ended(desk: Desk) -> Non
     for days, is_kept in ((2, True), (4, False)):
         forget_old_notes(desk.client, desk.client.store_time() + days * DAY)
         assert bool(desk.client.get(Keys(desk.client.namespace).key("silenced", "poll"))) == is_kept
+
+
+def test_the_recovery_of_the_other_job_names_that_job(desk: Desk, service: Receiver) -> None:
+    desk.add("poll")
+    desk.add("digest")
+    team = Team(desk, service)
+    for job in ("poll", "digest"):
+        team.end(job, Verdict.FAILED)
+    assert team.news() == ["2 jobs failed for one reason"]
+    silence(desk, "poll")
+    assert team.play("digest", ".") == ["Recovered: 2 jobs failed for one reason"]
+    assert "Later runs have succeeded: digest\n" in f"{team.last}\n"

@@ -1,5 +1,6 @@
 """Jobs share a concern only if their problem has one cause, and the concern says what that cause is."""
 
+import re
 from datetime import timedelta
 from typing import Any
 
@@ -13,6 +14,7 @@ from jobguard.observe.facts.workers import route
 from jobguard.observe.health.attention import attention
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate.audited import Actor
+from jobguard.operate.manual_runs import Wanted, bad_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import BROADCAST, Active, Ground, Open, Verdict
 from jobguard.runs.records.schedule import Unsent
@@ -20,6 +22,7 @@ from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.recovery import NO_WORKER, NOT_PUBLISHED, with_send_error
 from jobguard.runs.same_error import error_pattern
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, health, occurrence, put
+from tests.webui.test_run_page import add_job
 
 ANN = Actor(by="ann", via="test", reason="asked for")
 STORE = Cluster(health="well", summary="", leader="s1", term=1, members=[], revision=9)
@@ -185,6 +188,22 @@ def test_a_run_that_a_worker_without_jobguard_may_have_taken_is_reported_while_i
     waits(client, unguarded="old@h", job="removed")
     waits(client, unguarded="old@h", eta=client.store_time() + timedelta(hours=1))
     assert observe.status(client).state == "well"
+
+
+@pytest.mark.parametrize("before", [None, (("other",), "t"), (("reports",), "other")])
+def test_the_advice_finds_the_dropped_runs_after_the_worker_was_started(client: Client, before: Any) -> None:
+    for job in ("digest", "invoices"):
+        add_job(client, job)
+        ended(
+            client, replace(done(job, 60, Verdict.LATE), ground=Ground.NO_WORKER, task="t", queue="reports")
+        )
+    if before:
+        worker(client, "w1", *before)
+    (problem,) = re.findall(
+        r"runs again --problem (\w+)", " ".join(each.fix for each in observe.status(client).attention)
+    )
+    worker(client, "w1", ("reports",), "t")
+    assert [each.job for each in bad_runs(client, Wanted(problem=problem)).runs] == ["digest", "invoices"]
 
 
 def trouble(client: Client) -> observe.Trouble:

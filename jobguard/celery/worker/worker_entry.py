@@ -101,7 +101,7 @@ class WorkerEntry:
         while True:
             answer = send([compare_mod(key, self._revision)], [*aside, *ours, *also], [get_op(key)])
             if answer.succeeded:
-                self._revision = answer.header.revision
+                self._revision = answer.revision
                 return
             kv, aside = first(answer, 0), []
             self._revision = kv.mod_revision if kv else 0

@@ -281,6 +281,13 @@ def cause_of(job: JobHealth) -> str:
     return digest(job.by_hosts, job.started_by, *_cause(job))
 
 
+def causes_of(job: JobHealth) -> set[str]:
+    """Return the job's cause, and those that it may have had before someone started a missing worker."""
+    obstacles = ("no worker", "no consumer", "unknown task")
+    earlier = [replace(job.route, problem=each, consumers=[]) for each in obstacles] if job.route else []
+    return {cause_of(job), *(cause_of(replace(job, route=each)) for each in earlier)}
+
+
 def _cause(job: JobHealth) -> tuple[str, ...]:
     """Return the facts that jobs with one cause share. They do not change if a waiting run is dropped."""
     # Commands never share this cause, because unrelated ones fail with the same exit code.
