@@ -22,7 +22,6 @@ from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.recovery import NO_WORKER, NOT_PUBLISHED, with_send_error
 from jobguard.runs.same_error import error_pattern
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, health, occurrence, put
-from tests.webui.test_run_page import add_job
 
 ANN = Actor(by="ann", via="test", reason="asked for")
 STORE = Cluster(health="well", summary="", leader="s1", term=1, members=[], revision=9)
@@ -193,7 +192,9 @@ def test_a_run_that_a_worker_without_jobguard_may_have_taken_is_reported_while_i
 @pytest.mark.parametrize("before", [None, (("other",), "t"), (("reports",), "other")])
 def test_the_advice_finds_the_dropped_runs_after_the_worker_was_started(client: Client, before: Any) -> None:
     for job in ("digest", "invoices"):
-        add_job(client, job)
+        schedules.add(
+            client, job, schedules.Definition(task="t", cron=NOT_SOON), actor=Actor("ann", "cli", "a test")
+        )
         ended(
             client, replace(done(job, 60, Verdict.LATE), ground=Ground.NO_WORKER, task="t", queue="reports")
         )
