@@ -17,7 +17,8 @@ from jobguard.alarms.services import Service
 from jobguard.observe.health.absent_jobs import absent_jobs
 from jobguard.observe.health.account import Account
 from jobguard.observe.health.check import job_health
-from jobguard.observe.views.accounts import Period
+from jobguard.observe.reader import Reader
+from jobguard.observe.views.accounts import Period, accounts
 from jobguard.operate.acknowledge import acknowledge
 from jobguard.runs import recovery
 from jobguard.runs.keys import Keys
@@ -314,6 +315,17 @@ def test_the_message_has_only_the_latest_outage(team: Team, monkeypatch: pytest.
     team.end("poll", Verdict.MISSED, 140, ground=Ground.NO_BEAT, count=6, until=now - timedelta(seconds=40))
     team.end("poll", Verdict.MISSED, 20, ground=Ground.NO_BEAT)
     assert team.news()[-1] == "The beat plans jobs again, but has missed 7 runs of poll"
+
+
+def test_a_late_report_has_a_job_that_has_gone_on_failing(team: Team) -> None:
+    due = datetime.now(UTC).replace(minute=30) - timedelta(hours=1)
+    for minutes in (-2, 1, 2):
+        moment = due + timedelta(minutes=minutes)
+        team.end("poll", FAILED, nominal=moment.replace(microsecond=0), finished=moment)
+    found, _ = accounts(
+        Reader(team.desk.client), Period(due - timedelta(days=1), due), lambda each: each.undone > 0
+    )
+    assert [(each.job, each.undone) for each in found] == [("poll", 1)]
 
 
 def test_an_outage_that_has_delayed_the_daily_report_has_its_own_message(

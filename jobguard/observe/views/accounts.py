@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
@@ -21,6 +21,7 @@ the counts for the rest.
 """
 _STRAGGLERS = timedelta(minutes=5)
 """A verdict may reach the store this long after its run has ended."""
+_EPOCH = datetime.fromtimestamp(0, UTC)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,18 +45,20 @@ def accounts(
     found = summaries.found(snapshot.ranges[0])
     of_subtasks = {job: each.recent.setbacks for job, each in days.records.items() if each.recent}
 
-    def account(job: str, since: datetime, kvs: KeyValues = ()) -> Account:
+    def account(job: str, since: datetime, until: datetime, kvs: KeyValues = ()) -> Account:
         summary, verdicts = found.get(job, JobSummary()), _verdicts(kvs, period)
-        return account_of(job, summary, of_subtasks.get(job, ()), verdicts, since, period.until)
+        return account_of(job, summary, of_subtasks.get(job, ()), verdicts, since, until)
 
     names = {job for job, each in found.items() if each.recent or each.skipped}.union(of_subtasks) - {
         CLEAN_UP
     }
-    rough = filter(is_wanted, (account(job, period.since - _STRAGGLERS) for job in names))
+    # A summary adds its runs up by the hour, so the first look must take the whole last hour.
+    full_hour = period.until + (_EPOCH - period.until) % timedelta(hours=1)
+    rough = filter(is_wanted, (account(job, period.since - _STRAGGLERS, full_hour) for job in names))
     worst = sorted(rough, key=lambda each: each.rank)
     for position, each in enumerate(worst[:_JOBS_READ]):
         kvs = reader.read_one(last_written(reader.keys.prefix("done", each.job), _VERDICTS_READ))
-        worst[position] = account(each.job, period.since, kvs)
+        worst[position] = account(each.job, period.since, period.until, kvs)
     return sorted(filter(is_wanted, worst), key=lambda each: each.rank), snapshot.revision
 
 
