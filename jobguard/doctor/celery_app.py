@@ -7,6 +7,7 @@ import json
 import os
 import shlex
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -59,6 +60,7 @@ from jobguard.inputs.variables import variable
 from jobguard.jobs.policy import DEFAULTS, suggest
 from jobguard.observe import confirm
 from jobguard.observe.facts.beats import Schedulers, schedulers
+from jobguard.observe.reader import Reader
 from jobguard.observe.wording import named
 from jobguard.operate.import_schedules import imported
 from jobguard.runs.keys import Keys
@@ -145,6 +147,7 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
     if broker_answers:
         yield from _remote_control(app, workers)
         yield from _workers(workers, store_answers)
+    yield from _worker_names(Reader(client).records("workers", Worker) if store_answers else ())
     yield from _worker_versions(workers)
     yield from _pools(workers)
     yield from _shutdown(workers)
@@ -378,7 +381,8 @@ def _ask_workers(app: Celery, client: Client, store_answers: bool, broker_answer
         answered = ask(app, "conf", with_defaults=True)
         unlisted = sorted(answered.keys() - guarding.keys())
         serves = ask(app, "registered", unlisted, taskinfoitems=[SERVES], builtins=True)
-        tasks, queues = (ask(app, command, sorted(answered)) for command in ("registered", "active_queues"))
+        # Naming the nodes would end the wait after one answer for each name, but workers may share one.
+        tasks, queues = (ask(app, each) if answered else {} for each in ("registered", "active_queues"))
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         unasked = why_no_remote_control(app, error) or f"the broker has failed ({explained(error)})"
         return WorkerReports({}, {}, guarding, unasked=unasked)
@@ -451,6 +455,16 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
     if workers.busy:
         text = f"the store lists {named(workers.busy)} with the solo pool, which answers only between tasks"
         yield passed("workers", text)
+
+
+def _worker_names(listed: Iterable[Worker]) -> Iterator[Finding]:
+    counts = Counter(each.worker for each in listed if not each.shutting_down)
+    if shared := [name for name, count in counts.items() if count > 1]:
+        yield warned(
+            "worker-names",
+            f"several workers are named {named(shared)}, so Celery's remote control cannot tell them apart",
+            "give each its own name, as in -n reports@%h; a killed worker is listed until its lease ends",
+        )
 
 
 def _worker_versions(workers: WorkerReports) -> Iterator[Finding]:

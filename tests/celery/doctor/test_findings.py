@@ -432,6 +432,24 @@ def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch
     assert "set differently on w1@test (celery.beat:PersistentScheduler)" in said(found, "schedulers")[1]
 
 
+def test_two_workers_with_one_name_both_count_and_are_named(
+    bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.celery.ask_workers.WORKER_ANSWER_S", 1.0)
+    for queue in ("a", "b"):
+        bench.worker("-n", "celery@test", "-Q", queue)
+    app.conf.beat_schedule = {
+        queue: {"task": "run_once", "schedule": 60.0, "options": {"queue": queue}} for queue in ("a", "b")
+    }
+
+    def ask() -> Found | None:
+        found = find(app, bench)
+        return found if "tasks" in found and "queues" not in found else None
+
+    status, text = said(until(ask, "both answer"), "worker-names")
+    assert (status, "celery@test" in text) == ("warn", True)
+
+
 def test_a_worker_of_another_project_needs_no_guard_but_queues_of_its_own(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
