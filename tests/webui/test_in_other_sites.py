@@ -49,6 +49,10 @@ def user_from_cookie(cookie: str | None) -> Any:
     return cookie and SimpleNamespace(email=cookie, is_superuser=cookie == "ann", is_authenticated=True)
 
 
+async def signed_in_user(request: Any) -> Any:
+    return user_from_cookie(request.cookies.get("session"))
+
+
 def current_user() -> Any:
     """Stands for Flask-Login, which works only in a request of the site's own application."""
     assert current_app.name == "site"
@@ -68,7 +72,7 @@ def test_the_manuals_lines_mount_it_behind_the_sites_login(
     monkeypatch.setenv("JOBGUARD_TIMEOUT", "60")
     monkeypatch.setenv("JOBGUARD_WEB_TOKEN", TOKEN)
     site = make()
-    exec(lines, {"app": site, "user_from_cookie": user_from_cookie, "current_user": LocalProxy(current_user)})
+    exec(lines, {"app": site, "signed_in_user": signed_in_user, "current_user": LocalProxy(current_user)})
     site.get("/own")(lambda: "the site's own page")
     with serve(site) as url, requests.Session() as browser:
         browser.trust_env = False

@@ -56,7 +56,8 @@ app = FastAPI()
 def login(name: str, response: Response):
     response.set_cookie("session", name)
 
-def user_from_cookie(name):
+async def signed_in_user(request):
+    name = request.cookies.get("session")
     return name and SimpleNamespace(email=f"{name}@example.org", is_superuser=name == "ann")
 """
 
