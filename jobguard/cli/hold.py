@@ -8,6 +8,7 @@ Invariant: the command is never stopped because the hold has ended. Half a migra
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from math import inf
@@ -260,6 +261,10 @@ class _Deploy:
         kept.renew(lasts=self.lasts)
         _say("no job is running. Starting the command.")
         code = _run(child, self.argv, kept)
+        # The workers that an earlier deploy has started meanwhile have the old code, too.
+        if kept.taken_over:
+            with suppress(JobguardError):
+                found = kept.standstill()
         old_workers = tuple(each.process_name for each in found.workers if not each.shutting_down)
         if code == 0 and old_workers:
             self._leave_to_restart(kept, old_workers)

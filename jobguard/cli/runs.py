@@ -30,6 +30,7 @@ from jobguard.observe.facts.subtasks import RunSubtasks
 from jobguard.observe.health.check import job_health
 from jobguard.observe.wording import clock, duration
 from jobguard.operate import stacks
+from jobguard.operate.holds import hold_state
 from jobguard.operate.manual_runs import BadRuns, Wanted, bad_runs, next_repeat, run_all_again
 from jobguard.operate.release_holders import Then, effect_on_process, run_to_stop, stop_run
 from jobguard.runs.keys import Occurrence, stamp
@@ -240,6 +241,9 @@ def again(
         uses = uses if now.portable else " It uses the job's current arguments."
         text = f"{job} runs again, as the run of {started.stamp}.{resumes}{uses}"
         call.answer(_as_json(started), text)
+        if hold := hold_state(call.client).active(call.client.store_time()):
+            then = "It may be skipped if another run of the job starts first"
+            click.echo(f"Warning: {one_line(hold.who)} holds all jobs, so the run waits. {then}.", err=True)
     elif confirm:
         runs = run_all_again(call.client, wanted, count=confirm, actor=by_cli(reason), start_over=start_over)
         text = f"{len(runs)} runs start again now, with their jobs' current arguments."

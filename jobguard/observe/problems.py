@@ -455,6 +455,12 @@ class Kind(StrEnum):
         fix="check whether the deploy has finished; jobguard runs list shows the runs that may have met its "
         "migration. This problem ends after a day, or with: jobguard hold --end",
     )
+    NOT_RESTARTED = KindRow(
+        "not restarted", SCHEDULE, ADVICE, "Workers were not restarted after a migration",
+        text="The hold by {who} waited for a restart until {end}. Since then, {names} may run the old code.",
+        fix="restart these workers",
+        told_by=REPORT,
+    )
     SILENCED = KindRow(
         "silenced", SCHEDULE, ADVICE, "{jobs_are} silenced",
         fix="to get alarms again before then: jobguard acknowledge --undo {name}",

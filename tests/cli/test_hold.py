@@ -256,6 +256,38 @@ def test_a_further_deploy_takes_over_a_hold_that_waits_for_a_restart_and_gives_i
     assert "old code" not in result.stderr
 
 
+def test_the_workers_of_an_earlier_deploy_are_old_for_the_next_one(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker(client)
+    run("hold", "--until-restart", "--", "true")
+    start = HeldCommand.start
+    monkeypatch.setattr(HeldCommand, "start", lambda *given: (worker(client, "two"), start(*given)))
+    run("hold", "--until-restart", "--", "true")
+    hold = hold_state(client).latest
+    assert hold
+    assert "two" in hold.old_workers
+
+
+def test_status_names_the_workers_that_have_outlasted_the_hold(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.cli.hold.RESTART_MAX", timedelta(microseconds=1))
+    worker(client)
+    run("hold", "--until-restart", "--", "true")
+    eventually(lambda: not is_held(client))
+    assert "w1 may run the old code" in run("status").stdout
+    worker(client, "two")
+    assert "old code" not in run("status").stdout
+
+
+def test_a_repeat_says_that_it_waits_for_the_hold(run: Run, client: Client) -> None:
+    schedules.add(client, "digest", schedules.Definition(task="t", cron=NOT_SOON), actor=ANN)
+    ended(client, done("digest", 60, Verdict.FAILED))
+    run("hold", "--for", "1h")
+    assert "holds all jobs, so the run waits" in run("runs", "again", "digest").stderr
+
+
 # --- jobguard is off ---
 
 

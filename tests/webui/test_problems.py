@@ -35,6 +35,7 @@ from jobguard.observe.facts import workers
 from jobguard.observe.facts.cluster import Answer, NoStatus, State
 from jobguard.observe.health.store_health import Notice, disturbed, lost_writes
 from jobguard.observe.problems import KINDS, Kind, Part
+from jobguard.observe.reader import Reader
 from jobguard.postgres.facts import DatabaseStatus
 from jobguard.postgres.neighbours import Neighbours
 from jobguard.runs import recovery
@@ -257,6 +258,14 @@ GONE = Gone(at=NOW, by="a")
 ONE_RETRY = Retries(since=NOW, at=NOW, count=1, error="ConnectionError: refused")
 MANY_RETRIES = Retries(since=NOW - 2 * HOUR, at=NOW, count=37, error="ConnectionError: refused")
 
+
+def not_restarted(scene: Scene) -> None:
+    names = tuple(each.process_name for each in Reader(scene.client).records("workers", Worker))
+    scene.put(
+        scene.keys.key(HOLD, "record"), msgspec.structs.replace(hold_until(NOW - HOUR), old_workers=names)
+    )
+
+
 CASES = {
     Kind.HANGING: Case(Scene.hangs, "hanging"),
     Kind.SUBTASKS_HANGING: Case(
@@ -348,6 +357,7 @@ CASES = {
     Kind.GONE: advice(lambda s: s.put(s.keys.key("gone", "old"), GONE)),
     Kind.PAUSED: advice(lambda s: s.paste("jobguard pause digest --reason migration")),
     Kind.HELD: advice(lambda s: s.put(s.keys.key(HOLD, "record"), hold_until(NOW + 24 * HOUR))),
+    Kind.NOT_RESTARTED: advice(not_restarted),
     Kind.HOLD_EXPIRED: Case(
         lambda s: s.put(s.keys.key(HOLD, "record"), hold_until(NOW - HOUR)), urgent=False
     ),

@@ -1,16 +1,19 @@
-"""Say that a deploy holds all jobs, or that its hold has expired. It reads nothing."""
+"""Say that a deploy holds all jobs, or that its hold has run out."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.problems import Kind
+from jobguard.observe.wording import named
 from jobguard.runs.holds import HoldState
+from jobguard.runs.records.worker import Worker
 
 _MENTIONED_FOR = timedelta(days=1)
 
 
-def held_jobs(state: HoldState, now: datetime) -> Iterator[Concern]:
+def held_jobs(state: HoldState, now: datetime, workers: Callable[[], Iterable[Worker]]) -> Iterator[Concern]:
     end = f"{state.end.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
     if hold := state.active(now):
         end = f"the workers have restarted, or {end}" if hold.old_workers else end
@@ -18,3 +21,8 @@ def held_jobs(state: HoldState, now: datetime) -> Iterator[Concern]:
     elif (hold := state.expired(now)) and now - state.end < _MENTIONED_FOR:
         why = "its time was up" if state.end == hold.until else "its process had died or lost the store"
         yield system_concern(Kind.HOLD_EXPIRED, hold.id, since=state.end, who=hold.who, end=end, why=why)
+    elif (hold := state.latest) and hold.old_workers and not hold.ended and now - state.end < _MENTIONED_FOR:
+        staying = (each for each in workers() if not each.shutting_down)
+        if old := {each.worker for each in staying if each.process_name in hold.old_workers}:
+            facts: dict[str, Any] = {"who": hold.who, "end": end, "names": named(old)}
+            yield system_concern(Kind.NOT_RESTARTED, hold.id, since=state.end, **facts)

@@ -36,7 +36,7 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Outages
-from jobguard.runs.records.worker import RefusedLogin
+from jobguard.runs.records.worker import RefusedLogin, Worker
 
 T = TypeVar("T")
 
@@ -258,6 +258,7 @@ class FirstPage:
         latest = (each for stored in readable(outages, Outages) for each in stored.latest)
         gone, is_empty = report.loose_ends.gone, report.loose_ends.is_emptied
         now = client.store_time()
+        held = held_jobs(report.hold, now, lambda: reader.records("workers", Worker))
         found = attention(
             store,
             leaders,
@@ -269,7 +270,7 @@ class FirstPage:
             receivers=delivery.receivers,
             of_workers=refused_logins(list(readable(logins, RefusedLogin))),
             outages=[each for each in latest if client.store_time() - each.until < _DAY],
-            absent=[*held_jobs(report.hold, now), *absent_jobs(report.items, gone, now, is_empty=is_empty)],
+            absent=[*held, *absent_jobs(report.items, gone, now, is_empty=is_empty)],
             now=now,
         )
         return with_acknowledgements(reader, found, report.items)
