@@ -54,7 +54,7 @@ def distributions_by_module() -> dict[str, set[str]]:
 
 def failures(extra: str, lines: Sequence[str]) -> dict[str, str]:
     """Run `jobguard` with only this extra, and return the output for each line that fails."""
-    installed = installed_with(extra)
+    installed = installed_with(extra) | {"pip"}
     hidden = [module for module, names in distributions_by_module().items() if not names & installed]
     ran = subprocess.run(
         [sys.executable, "-c", PROGRAM],
