@@ -48,10 +48,9 @@ def name_of(index: int) -> Snapshot:
 
 def cut(member: Member, target: Path) -> Snapshot:
     """Make a snapshot as a sender does, and move the file to where a receiver stores it."""
-    begun = member.database.cut(member.database.leaving_path)
-    name = name_of(begun.applied_index)
-    begun.copy(name)
-    begun.close()
+    with closing(member.database.cut(member.database.leaving_path)) as begun:
+        name = name_of(begun.applied_index)
+        begun.copy(name)
     target.parent.mkdir(exist_ok=True)
     member.database.leaving_path.rename(target)
     return name
@@ -403,6 +402,8 @@ def test_a_full_disk_while_a_snapshot_is_made_or_installed(
         patched.setattr(meta, "create", full)
         with pytest.raises(DiskFull):
             cut(member, member.path.with_name("cut.sqlite"))
+    still_open = {each.resolve() for each in Path("/proc/self/fd").iterdir()}
+    assert member.database.leaving_path.resolve() not in still_open
     before = digest_of(other.machine)
     other.database.adopt(staged, None)
     other.restart()

@@ -81,10 +81,8 @@ class Cut:
             driver(self._source).execute("DETACH leaving")
             # Triggers are created last, because they must not fire for the copied rows.
             self._make(("trigger",))
-            engine = open_sqlite.private_engine(self._target)
-            with engine.begin() as tx:
+            with _writing(self._target) as tx:
                 meta.create(tx, meta.with_state_of(meta.NEW, replace(self._row, **meta.base_columns(name))))
-            engine.dispose()
 
     def interrupt(self) -> None:
         """Make a `copy` that runs on another thread raise an error soon."""
@@ -100,14 +98,12 @@ class Cut:
         made = driver(self._source).execute(schema).fetchall()
         if new:
             open_sqlite.remove(self._target)
-        engine = open_sqlite.private_engine(self._target)
-        with engine.begin() as tx:
+        with _writing(self._target) as tx:
             if new:
                 tx.exec_driver_sql(f"PRAGMA application_id = {open_sqlite.APPLICATION_ID}")
             for kind, statement in made:
                 if kind in kinds:
                     tx.exec_driver_sql(statement)
-        engine.dispose()
 
 
 # --- where it arrives ---------------------------------------------------------------------------------
@@ -183,17 +179,24 @@ def add_node_rows(
     `met` has the latest known start of each other member. When a new cluster begins, `alarms` replace those
     in the snapshot, which are about members of the old cluster.
     """
-    engine = open_sqlite.private_engine(staged.path)
+    with _explained(), _writing(staged.path) as tx:
+        meta.write(tx, row)
+        if alarms is not None:
+            machine_state.write_alarms(tx, alarms)
+        for member, life in met.items():
+            meta.remember_life(tx, member, life)
+    open_sqlite.sync(staged.path)
+
+
+@contextmanager
+def _writing(path: Path) -> Iterator[Connection]:
+    """Close the file also after an error. Otherwise it would keep its room on a full disk."""
+    engine = open_sqlite.private_engine(path)
     try:
-        with _explained(), engine.begin() as tx:
-            meta.write(tx, row)
-            if alarms is not None:
-                machine_state.write_alarms(tx, alarms)
-            for member, life in met.items():
-                meta.remember_life(tx, member, life)
+        with engine.begin() as tx:
+            yield tx
     finally:
         engine.dispose()
-    open_sqlite.sync(staged.path)
 
 
 @contextmanager
