@@ -275,9 +275,11 @@ def test_a_resumable_body_hands_over_at_each_checkpoint_of_a_worker_that_shuts_d
 
 @pytest.mark.parametrize(("batches", "attempts"), [([[1], [2], [3]], 2), ([[1, 2, 3]], 1)])
 def test_a_hand_over_follows_a_commit_and_spares_a_body_that_is_one_transaction(
-    bench: Bench, worker: Worker, batches: list[list[int]], attempts: int
+    bench: Bench, worker: Worker, batches: list[list[int]], attempts: int, request: pytest.FixtureRequest
 ) -> None:
-    occurrence, session = bench.plan("digest", "t"), Session(create_engine("sqlite://"))
+    engine = create_engine("sqlite://")
+    request.addfinalizer(engine.dispose)
+    occurrence, session = bench.plan("digest", "t"), Session(engine)
     with session.begin():
         session.execute(text("create table paid (invoice)"))
 
