@@ -87,6 +87,7 @@ def jobguard(node: Node, *arguments: str, **user: str) -> subprocess.CompletedPr
 
 @pytest.mark.parametrize("kind", PLUGINS_KINDS)
 @pytest.mark.long
+@pytest.mark.timeout(900)
 def test_jobs_keep_running_for_three_times_what_used_to_fill_the_store(
     kind: Kind, tmp_path: Path, redis_url: str
 ) -> None:
@@ -111,6 +112,7 @@ def test_jobs_keep_running_for_three_times_what_used_to_fill_the_store(
 
 @pytest.mark.parametrize("kind", PLUGINS_KINDS)
 @pytest.mark.long
+@pytest.mark.timeout(900)
 def test_hosts_keep_the_budget_without_a_beat(
     kind: Kind, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
