@@ -38,6 +38,7 @@ from jobguard.operate.holds import (
 )
 from jobguard.operate.standstill import Work
 from jobguard.postgres.installing import only_reading
+from jobguard.runs.holds import staying
 from jobguard.runs.keys import Keys
 from jobguard.settings import is_switched_off
 
@@ -265,7 +266,7 @@ class _Deploy:
         if kept.taken_over:
             with suppress(JobguardError):
                 found = kept.standstill()
-        old_workers = tuple(each.process_name for each in found.workers if not each.shutting_down)
+        old_workers = tuple(staying(found.workers))
         if code == 0 and old_workers:
             self._leave_to_restart(kept, old_workers)
         return code

@@ -16,7 +16,7 @@ from jobguard.observe.facts.locks import contender
 from jobguard.observe.reader import KeyValues, Reader
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.standstill import PARTS, Work, unfinished_work
-from jobguard.runs.holds import MARGIN, OBEYS_HOLDS, Hold, HoldState
+from jobguard.runs.holds import MARGIN, OBEYS_HOLDS, Hold, HoldState, staying
 from jobguard.runs.keys import HOLD, Keys, stamp
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.worker import Worker
@@ -186,8 +186,7 @@ def waits_for_caller(client: Client, hold: Hold, actor: Actor) -> bool:
     """Whether the hold will end only by a later step of the script that has called this process."""
     if hold.renewed_until or hold.by != actor.by:
         return is_around_us(hold)
-    workers = Reader(client).records("workers", Worker)
-    connected = {each.process_name for each in workers if not each.shutting_down}
+    connected = {*staying(Reader(client).records("workers", Worker))}
     return hold.is_between_steps or connected == {*hold.old_workers}
 
 

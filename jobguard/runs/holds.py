@@ -72,7 +72,7 @@ class Hold(Record, frozen=True, kw_only=True):
 
     def are_replaced(self, connected: Iterable[Worker]) -> bool:
         """Whether a worker is `connected`, and none of the old ones, apart from those that are stopping."""
-        names = {each.process_name for each in connected if not each.shutting_down}
+        names = staying(connected).keys()
         return bool(names) and names.isdisjoint(self.old_workers)
 
 
@@ -152,6 +152,11 @@ class HoldState:
 
 
 NO_HOLD = HoldState()
+
+
+def staying(connected: Iterable[Worker]) -> dict[str, Worker]:
+    """Return the workers that can still take a run, by the names that `old_workers` has."""
+    return {each.process_name: each for each in connected if not each.shutting_down}
 
 
 def is_parked(run: Open) -> bool:

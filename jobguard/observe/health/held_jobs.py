@@ -7,7 +7,7 @@ from typing import Any
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.problems import Kind
 from jobguard.observe.wording import named
-from jobguard.runs.holds import HoldState
+from jobguard.runs.holds import HoldState, staying
 from jobguard.runs.records.worker import Worker
 
 _MENTIONED_FOR = timedelta(days=1)
@@ -22,7 +22,7 @@ def held_jobs(state: HoldState, now: datetime, workers: Callable[[], Iterable[Wo
         why = "its time was up" if state.end == hold.until else "its process had died or lost the store"
         yield system_concern(Kind.HOLD_EXPIRED, hold.id, since=state.end, who=hold.who, end=end, why=why)
     elif (hold := state.latest) and hold.old_workers and not hold.ended and now - state.end < _MENTIONED_FOR:
-        staying = (each for each in workers() if not each.shutting_down)
-        if old := {each.worker for each in staying if each.process_name in hold.old_workers}:
+        staying_now = staying(workers())
+        if old := {staying_now[name].worker for name in hold.old_workers if name in staying_now}:
             facts: dict[str, Any] = {"who": hold.who, "end": end, "names": named(old)}
             yield system_concern(Kind.NOT_RESTARTED, hold.id, since=state.end, **facts)
