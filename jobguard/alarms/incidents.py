@@ -224,6 +224,8 @@ class Causes:
 
     def __init__(self) -> None:
         self._gathering: dict[str, _Gathering] = {}
+        # This says since when a cause has had only jobs that were late before.
+        self._no_news_since: dict[str, datetime] = {}
 
     def steps(
         self,
@@ -240,6 +242,7 @@ class Causes:
         `unended` has the ids of the runs that have not ended.
         """
         before, self._gathering = self._gathering, {}
+        no_news_since, self._no_news_since = self._no_news_since, {}
         alarming = {concern.cause: (concern, names) for concern, names in _alarming(concerns, jobs)}
         system = [each for each, names in alarming.values() if not names and each.kind not in DISMISSIBLE]
         alarms = {cause: _only_named(each) for cause, each in alarms.items()}
@@ -270,6 +273,12 @@ class Causes:
             concern, names = alarming[cause]
             if cause in changed or not (settled or concern.state not in _NOT_YET):
                 continue
+            if names and not (fresh := _not_late_before(concern, names, jobs, lingering)):
+                self._no_news_since[cause] = no_news_since.get(cause, now)
+                if now - self._no_news_since[cause] < AGAIN:
+                    continue
+            elif names:
+                names = fresh
             if change is Transition.NEW:
                 if self._has_gathered(before, concern, names, now):
                     steps += _first_report(concern, names, jobs, lingering, now)
@@ -316,6 +325,17 @@ def _raises(kind: Kind, job: JobHealth) -> bool:
     if kind is Kind.FAILS_OFTEN:
         return job.about.alert_after == 1 and not job.silenced_until
     return ALARM in kind.row.outlet and is_alarming(job) and not job.has_routine_failure
+
+
+def _not_late_before(
+    concern: Concern, names: Sequence[str], jobs: Mapping[str, JobHealth], lingering: Sequence[Alarm]
+) -> list[str]:
+    """Leave out the late jobs that have an open alarm for being late with another cause.
+
+    They are overdue already, so they would report each restart of the workers, and never recover from it.
+    """
+    earlier = [each for each in lingering if _event(each) == concern.kind.row.event == "late"]
+    return [name for name in names if not any(_covers(each, jobs[name]) for each in earlier)]
 
 
 def _first_report(

@@ -127,6 +127,20 @@ def test_a_job_that_has_stopped_needs_no_second_alarm_on_the_day_of_its_first() 
     assert [person.learns(second, stopped) for second in (3 * HOUR, DAY + 60)] == [[], ["idle 1"]]
 
 
+def test_a_job_that_was_late_before_is_not_the_one_to_say_that_the_workers_have_died() -> None:
+    def late(name: str, cause: str) -> JobHealth:
+        return bad(name, cause=cause, state="not started")
+
+    person, typo, stranded = Person(), late("a", "unknown task"), late("a", "no worker")
+    assert person.learns(0, typo) == ["unknown task 1"]
+    assert person.learns(5 * HOUR, stranded) + person.learns(6 * HOUR, typo) == [], "that was a restart"
+    assert person.learns(7 * HOUR, stranded) == []
+    assert person.learns(7 * HOUR + 90, stranded, late("b", "no worker")) == ["no worker 1"]
+    assert person.learns(9 * HOUR, stranded, late("b", "no worker")) == []
+    assert person.learns(10 * HOUR, typo, well("b", 10 * HOUR)) == ["recovered no worker 1"]
+    assert [person.learns(hour * HOUR, stranded) for hour in (12, 13)] == [[], ["no worker 1"]]
+
+
 def test_a_job_that_release_0_5_has_added_in_silence_is_news() -> None:
     person = Person()
     person.learns(0, bad("a"))
