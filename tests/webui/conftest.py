@@ -25,6 +25,12 @@ TOKEN = "a token for tests"
 OURS = {"Sec-Fetch-Site": "same-origin"}
 
 
+@pytest.fixture
+def own_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Act as a server of only these pages. Unlike a site, it exits if a setting is wrong."""
+    monkeypatch.setattr("sys.argv", ["gunicorn", "jobguard_webui:create_app()"])
+
+
 @pytest.fixture(scope="session", params=KINDS)
 def kind(request: pytest.FixtureRequest) -> Kind:
     return request.param  # type: ignore[no-any-return]

@@ -187,6 +187,7 @@ def test_a_long_right_token_is_accepted_while_others_guess(client: Client) -> No
     assert browser.get("/api/v1/locks", headers={"Authorization": f"Bearer {token}"}).status_code == 200
 
 
+@pytest.mark.usefixtures("own_server")
 def test_behind_a_proxy_the_audit_log_has_the_address_of_the_caller(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

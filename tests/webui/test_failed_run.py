@@ -52,6 +52,7 @@ def test_the_logs_are_one_click_away(client: Client, monkeypatch: pytest.MonkeyP
 @pytest.mark.parametrize(
     "wrong", ["logs.example", "https://logs.example/{nothing}", "https://logs.example/{"]
 )
+@pytest.mark.usefixtures("own_server")
 def test_a_mistake_in_the_address_is_one_sentence(
     client: Client, monkeypatch: pytest.MonkeyPatch, wrong: str
 ) -> None:

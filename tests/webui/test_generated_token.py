@@ -48,6 +48,7 @@ def test_forked_workers_have_the_same_token_and_each_start_a_new_one() -> None:
     assert re.fullmatch(r"jg_[\w-]{32}", first[0])
 
 
+@pytest.mark.usefixtures("own_server")
 def test_no_token_is_generated_if_the_hash_key_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONHASHSEED", "0")
     monkeypatch.delenv("JOBGUARD_WEB_TOKEN", raising=False)

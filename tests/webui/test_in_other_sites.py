@@ -146,7 +146,7 @@ def test_a_site_sends_alarms_only_once_it_is_asked_and_never_while_jobguard_is_o
     assert len(started) == later
 
 
-@pytest.mark.parametrize(("enabled", "user"), [("0", None), ("1", lambda _: None)])
+@pytest.mark.parametrize(("enabled", "user"), [("0", None), ("1", None), ("1", lambda _: None)])
 def test_a_wrong_setting_does_not_keep_the_site_from_starting(
     enabled: str, user: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

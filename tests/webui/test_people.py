@@ -186,6 +186,7 @@ def test_who_signs_in_through_a_proxy_may_look_unless_a_role_says_more(
 
 
 @pytest.mark.parametrize("wrong", ["", "10.0.0", "10.0.0.5/8"])
+@pytest.mark.usefixtures("own_server")
 def test_a_mistake_in_the_addresses_is_one_sentence(
     client: Client, monkeypatch: pytest.MonkeyPatch, wrong: str
 ) -> None:

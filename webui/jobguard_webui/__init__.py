@@ -48,13 +48,12 @@ def create_app(
     if inspect.iscoroutinefunction(user):
         raise TypeError("create_app(user=…) calls that function in a thread: define it without async")
     is_own_server = any("jobguard_webui:create_app" in word for word in sys.argv)
-    is_off = False
     try:
         is_off = is_switched_off(ask_app=False)
         app = build(client, token, site=site_login(user) if user else None)
         senders = [] if is_off else alarm_senders(Settings.from_environment(), client)
     except ConfigurationError as error:
-        if is_own_server or not (user or is_off):
+        if is_own_server:
             raise SystemExit(f"jobguard web: {error}") from None
         return _out_of_order(error)
     if is_own_server:
