@@ -221,6 +221,11 @@ def test_pages_link_below_the_prefix(server: Server) -> None:
     assert browser.get(f"{JOBS}/runs").headers["Location"] == f"{server.url}{JOBS}/runs/"
 
 
+def test_links_keep_the_prefix_that_a_proxy_has_cut_off(site: Site) -> None:
+    with site.served("asgi", SITE_PREFIX="/shop") as server:
+        assert f'href="/shop{JOBS}/runs/"' in server.browser("viewer").get(f"{JOBS}/").text
+
+
 @pytest.mark.parametrize(("first", "second"), [("wsgi", "asgi"), ("asgi", "wsgi")])
 def test_a_change_names_the_user_and_another_worker_confirms_it(
     site: Site, servers: dict[str, Server], first: str, second: str

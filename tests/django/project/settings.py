@@ -9,6 +9,7 @@ SECRET_KEY = "of no use outside of the tests"
 ALLOWED_HOSTS = ["127.0.0.1"]
 ROOT_URLCONF = "tests.django.project.urls"
 STATIC_URL = "static/"
+FORCE_SCRIPT_NAME = os.environ.get("SITE_PREFIX")
 INSTALLED_APPS = [
     "jobguard.django",  # before the admin, which has then not found its classes yet
     *(f"django.contrib.{each}" for each in ("admin", "auth", "contenttypes", "messages", "sessions")),
