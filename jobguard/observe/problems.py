@@ -433,7 +433,7 @@ class Kind(StrEnum):
     )
     GONE = KindRow(
         "gone", SCHEDULE, ADVICE, "{jobs_are} gone from the schedule",
-        text="A deploy or an edit has removed or renamed {them}.",
+        text="Removed or renamed within the last day: {them}.",
         fix="if that was a mistake, undo it. This ends after a day, or with: jobguard acknowledge gone",
         check="entries",
         told_by=REPORT,

@@ -54,7 +54,7 @@ def test_a_failed_job_is_named_with_the_reason_and_what_to_do(client: Client, ru
     shown = f"jobguard runs show 'the digest' {failed.occurrence.stamp}"
     assert (
         fix
-        == f"  fix: {shown}; then jobguard runs again 'the digest' {failed.occurrence.stamp} starts it again"
+        == f"  fix: {shown}; then start it again: jobguard runs again 'the digest' {failed.occurrence.stamp}"
     )
 
 
@@ -67,7 +67,7 @@ def test_jobs_that_failed_for_one_reason_stand_together(client: Client, run: Run
     assert told[4].startswith("  jobs: import 00, import 01, ")
     assert told[4].endswith(", import 09 and 2 more")
     cause = observe.status(client).attention[0].cause
-    assert told[5] == f"  fix: jobguard runs again --problem {cause} shows them, and starts them again"
+    assert told[5] == f"  fix: see them, and start them again: jobguard runs again --problem {cause}"
 
 
 def test_a_missed_run_is_not_urgent_but_no_success(client: Client, run: Run) -> None:

@@ -659,10 +659,10 @@ def test_a_printed_fix_selects_exactly_the_runs_of_its_problem(scene: Scene) -> 
         scene.job(job)
         ended(scene.client, done(job, 60, Verdict.FAILED, error))
     alone, together = sorted(observe.status(scene.client).attention, key=lambda each: len(each.jobs))
-    listed = scene.paste(together.fix.partition(" shows")[0] + " -o json")
+    listed = scene.paste(together.fix.partition(": ")[2] + " -o json")
     assert [each["job"] for each in json.loads(listed.stdout)["runs"]] == ["a", "b"]
     ended(scene.client, done(alone.job, 30, Verdict.MISSED, RESTORED))
-    show, again = alone.fix.removesuffix(" starts it again").split("; then ")
+    show, again = alone.fix.split("; then start it again: ")
     assert (scene.paste(show).exit_code, scene.paste(again).exit_code) == (0, 0)
     (repeat,) = observe.runs(scene.client, verdict="waiting").items
     assert repeat.nominal_time == occurrence(alone.job, 60).nominal + timedelta(microseconds=1)

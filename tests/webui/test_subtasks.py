@@ -206,7 +206,7 @@ def test_the_fix_works_until_a_repeat_has_succeeded_with_its_subtasks(
 ) -> None:
     first = fan_out(scene, 6, good=0, bad=2)
     again = f"jobguard runs again digest {first.stamp}"
-    assert f"then {again} starts it again" in observe.status(scene.client).attention[0].fix
+    assert f"then start it again: {again}" in observe.status(scene.client).attention[0].fix
     assert re.search(r'primary" href="[^"]+">Run it again…', pages.get("/").text)
     assert scene.paste("jobguard runs again digest").exit_code == 0
     repeated(scene, first, 1, outcome(0, "boom"), outcome(1))

@@ -375,9 +375,9 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
         again = _AGAIN_ON_A_HOST.get(job.started_by, "start it again on a host, a command with --again")
         again = again if alone else f"for each job, {again}"
     elif alone:
-        again = f"jobguard runs again {run} starts it again"
+        again = f"start it again: jobguard runs again {run}"
     else:
-        again = f"jobguard runs again --problem {cause} shows them, and starts them again"
+        again = f"see them, and start them again: jobguard runs again --problem {cause}"
     route = _fix_route(job.route, of_one_job=alone) if job.route else ""
     if job.route and job.route.problem:
         repeat = f"{route}; then {again}"
