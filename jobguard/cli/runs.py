@@ -242,8 +242,7 @@ def again(
         text = f"{job} runs again, as the run of {started.stamp}.{resumes}{uses}"
         call.answer(_as_json(started), text)
         if hold := hold_state(call.client).active(call.client.store_time()):
-            then = "It may be skipped if another run of the job starts first"
-            click.echo(f"Warning: {one_line(hold.who)} holds all jobs, so the run waits. {then}.", err=True)
+            click.echo(f"Warning: {one_line(hold.who)} holds all jobs, so the run waits.", err=True)
     elif confirm:
         runs = run_all_again(call.client, wanted, count=confirm, actor=by_cli(reason), start_over=start_over)
         text = f"{len(runs)} runs start again now, with their jobs' current arguments."

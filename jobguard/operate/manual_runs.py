@@ -141,7 +141,9 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
         schedule, now = defined(client, before.job), store_time(client)
         opened = started_by_hand(schedule.record, _repeat(before).nominal, now, client.cluster_id())
         # The run is not late, although it was due long ago.
-        opened = msgspec.structs.replace(opened, not_before=now.replace(microsecond=0))
+        opened = msgspec.structs.replace(
+            opened, not_before=now.replace(microsecond=0), overlap=_overlap(schedule.record)
+        )
         after = opened.occurrence
         unchanged = compare_mod(keys.schedule(before.job), schedule.mod_revision)
         seen = [
@@ -408,6 +410,7 @@ def _backfilled(schedule: StoredSchedule, nominal: datetime, now: datetime, clus
 
 
 def _overlap(schedule: StoredSchedule) -> str:
+    """A repeat waits for a run that is in its way, because no other run would do its work."""
     return "allow" if schedule.policy.get("overlap") == "allow" else "wait"
 
 

@@ -363,6 +363,20 @@ def test_an_ended_run_resumes_only_with_the_arguments_of_its_checkpoint(project:
     assert project.stage.client.get(project.stage.keys.checkpoint(repeat))
 
 
+def test_a_repeat_waits_for_the_run_that_is_in_progress(project: Project) -> None:
+    project.deploy(entry("december"))
+    project.work(failed := project.trigger(), fails=True)
+    client, keys, later = project.stage.client, project.stage.keys, project.trigger()
+    attempt = Attempt(n=1, r=0, host="h", pid=1, nonce="later", since=project.stage.now)
+    claim = claims.claim(keys, later, attempt, lease=0, overlap="skip").send(client)
+    assert isinstance(claim, claims.Claimed)
+    assert run_again(project.operator, run_id(failed), actor=ANN)
+    assert project.recover() == [], "a worker would skip it"
+    done = claim.open.record.ended(Verdict.RAN, nonce="later", finished=project.stage.now)
+    claim_endings.finish(keys, later, token=claim.token, done=done).send(client)
+    assert project.recover() == [("mail", "december")]
+
+
 def test_an_ended_run_can_only_start_over_if_its_arguments_are_unknown(project: Project) -> None:
     project.deploy(entry("december"))
     project.work(run := project.trigger(), fails=True)
