@@ -154,7 +154,8 @@ def _off_without_store() -> str:
     """
     is_off = False
     try:
-        if not (is_off := is_switched_off()):
+        # The variable counts even against the app's settings, because `_refuse` names it as the way out.
+        if not (is_off := is_switched_off(ask_app=False) or is_switched_off()):
             return ""
         with only_reading(), connect(store_options()) as client:
             prefix = Keys(client.namespace).prefix()

@@ -320,6 +320,18 @@ def test_without_the_switch_a_missing_store_is_refused_and_the_way_out_is_named(
     assert (result.exit_code, "set JOBGUARD_ENABLED=0" in result.stderr) == (125, True)
 
 
+def test_the_way_out_also_works_if_the_app_switches_jobguard_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "jobguard.settings.current_app", lambda: SimpleNamespace(conf={"jobguard_enabled": 1})
+    )
+    variables = {
+        "JOBGUARD_ENDPOINTS": f"http://{REFUSING}",
+        "JOBGUARD_TIMEOUT": "0.2",
+        "JOBGUARD_ENABLED": "0",
+    }
+    assert CliRunner(env=variables).invoke(main, ["hold", "--", "sh", "-c", "exit 3"]).exit_code == 3
+
+
 def test_another_environment_neither_begins_nor_ends_a_hold(
     run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
