@@ -28,7 +28,8 @@ from msgspec.structs import replace
 from jobguard.observe.health.attention import narrowed
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.lateness import LATE
+from jobguard.observe.health.lateness import GRACE, LATE
+from jobguard.observe.health.open_run_problems import NO_WORKER_S
 from jobguard.observe.ids import occurrence_of
 from jobguard.observe.problems import ALARM, DISMISSIBLE, FAILURES, KINDS, STORE, Kind
 from jobguard.runs.keys import REPEATS
@@ -42,6 +43,8 @@ JOINED = timedelta(minutes=2)
 """Jobs that join a reported cause get a message of their own, but not sooner than this after the last one."""
 RESTART = timedelta(seconds=30)
 """A problem of the beats or the store must last this long to be reported, because deploys restart them."""
+UNSERVED = timedelta(seconds=NO_WORKER_S) - GRACE - GATHER_LULL
+"""A waiting run must have had no worker for this long. That delays no run that was due without workers."""
 REMIND = timedelta(days=1)
 """People are reminded of a cause after this time, however many runs have gone wrong meanwhile."""
 AGAIN = timedelta(hours=1)
@@ -215,6 +218,39 @@ class _Gathering:
     jobs: int
 
 
+class _LateJobs:
+    """Keeps a restart of the workers from raising an alarm.
+
+    A run that has waited for a while is overdue as soon as the workers are gone. So these rules count from
+    when a cause was first seen, and not from when the run was due.
+    """
+
+    def __init__(self) -> None:
+        self._cause_since: dict[str, datetime] = {}
+        self._unserved_since: dict[str, datetime] = {}
+
+    def note(self, concerns: Sequence[Concern], now: datetime) -> None:
+        unserved = (name for each in concerns if each.route and each.route.problem for name in each.jobs)
+        self._unserved_since = {name: self._unserved_since.get(name, now) for name in unserved}
+        self._cause_since = {each.cause: self._cause_since.get(each.cause, now) for each in concerns}
+
+    def news(
+        self,
+        concern: Concern,
+        names: list[str],
+        jobs: Mapping[str, JobHealth],
+        lingering: Sequence[Alarm],
+        now: datetime,
+    ) -> list[str]:
+        """Return those of a cause's jobs that people should hear of now."""
+        if concern.kind is Kind.NOT_STARTED and concern.route and concern.route.problem:
+            names = [name for name in names if now - self._unserved_since[name] >= UNSERVED]
+        # A job that is late for another cause as well would keep the others from getting their all-clear.
+        earlier = [each for each in lingering if _event(each) == concern.kind.row.event == "late"]
+        new = [name for name in names if not any(_covers(each, jobs[name]) for each in earlier)]
+        return new or (names if now - self._cause_since[concern.cause] >= AGAIN else [])
+
+
 class Causes:
     """Decides the steps for the cards of the first page, and remembers those that are not reported yet.
 
@@ -224,8 +260,7 @@ class Causes:
 
     def __init__(self) -> None:
         self._gathering: dict[str, _Gathering] = {}
-        # This says since when a cause has had only jobs that were late before.
-        self._no_news_since: dict[str, datetime] = {}
+        self._late = _LateJobs()
 
     def steps(
         self,
@@ -242,7 +277,7 @@ class Causes:
         `unended` has the ids of the runs that have not ended.
         """
         before, self._gathering = self._gathering, {}
-        no_news_since, self._no_news_since = self._no_news_since, {}
+        self._late.note(concerns, now)
         alarming = {concern.cause: (concern, names) for concern, names in _alarming(concerns, jobs)}
         system = [each for each, names in alarming.values() if not names and each.kind not in DISMISSIBLE]
         alarms = {cause: _only_named(each) for cause, each in alarms.items()}
@@ -273,12 +308,8 @@ class Causes:
             concern, names = alarming[cause]
             if cause in changed or not (settled or concern.state not in _NOT_YET):
                 continue
-            if names and not (fresh := _not_late_before(concern, names, jobs, lingering)):
-                self._no_news_since[cause] = no_news_since.get(cause, now)
-                if now - self._no_news_since[cause] < AGAIN:
-                    continue
-            elif names:
-                names = fresh
+            if names and not (names := self._late.news(concern, names, jobs, lingering, now)):
+                continue
             if change is Transition.NEW:
                 if self._has_gathered(before, concern, names, now):
                     steps += _first_report(concern, names, jobs, lingering, now)
@@ -325,17 +356,6 @@ def _raises(kind: Kind, job: JobHealth) -> bool:
     if kind is Kind.FAILS_OFTEN:
         return job.about.alert_after == 1 and not job.silenced_until
     return ALARM in kind.row.outlet and is_alarming(job) and not job.has_routine_failure
-
-
-def _not_late_before(
-    concern: Concern, names: Sequence[str], jobs: Mapping[str, JobHealth], lingering: Sequence[Alarm]
-) -> list[str]:
-    """Leave out the late jobs that have an open alarm for being late with another cause.
-
-    They are overdue already, so they would report each restart of the workers, and never recover from it.
-    """
-    earlier = [each for each in lingering if _event(each) == concern.kind.row.event == "late"]
-    return [name for name in names if not any(_covers(each, jobs[name]) for each in earlier)]
 
 
 def _first_report(

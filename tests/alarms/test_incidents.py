@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from jobguard.alarms.incidents import Alert, Causes, Recovery
 from jobguard.jobs.policy import About
 from jobguard.observe import run_id
+from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.episode import Episode
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import KINDS
@@ -139,6 +140,18 @@ def test_a_job_that_was_late_before_is_not_the_one_to_say_that_the_workers_have_
     assert person.learns(9 * HOUR, stranded, late("b", "no worker")) == []
     assert person.learns(10 * HOUR, typo, well("b", 10 * HOUR)) == ["recovered no worker 1"]
     assert [person.learns(hour * HOUR, stranded) for hour in (12, 13)] == [[], ["no worker 1"]]
+
+
+def test_a_run_that_has_waited_behind_busy_workers_raises_no_alarm_while_they_restart() -> None:
+    def look(second: int, problem: Any) -> list[str]:
+        route = Route(queue="celery", task="t", problem=problem)
+        card = replace(system("none", "not started" if problem else "waiting", "a"), route=route)
+        return person.gets(second, card, bad("a", cause="none", state=card.state))
+
+    person = Person()
+    restart = [look(second, "no consumer") for second in range(600, 650, 5)]
+    assert [*restart, look(650, "")] == [[]] * 11
+    assert [second for second in range(700, 800, 5) if look(second, "no worker")] == [760]
 
 
 def test_a_job_that_release_0_5_has_added_in_silence_is_news() -> None:

@@ -131,7 +131,7 @@ def test_commands_share_a_concern_only_if_they_printed_the_same_error() -> None:
     assert attention(STORE, [], jobs[-1:])[0].cause == found[-1].cause
 
 
-def test_one_busy_or_missing_worker_is_one_cause_however_many_queues_it_has() -> None:
+def test_busy_or_missing_workers_are_one_cause_however_many_queues_they_have() -> None:
     def cards(**workers: tuple[str, ...]) -> list[observe.Concern]:
         entries = [
             Worker(worker=name, host="h", pid=1, since=NOW, queues=queues, tasks=task_digests(["t"]))
@@ -142,7 +142,7 @@ def test_one_busy_or_missing_worker_is_one_cause_however_many_queues_it_has() ->
         ]
         return [each for each in attention(STORE, [], jobs) if each.is_about_jobs]
 
-    assert [each.jobs for each in cards(w1=("a", "b"), w2=("c",))] == [["a", "b"], ["c"]]
+    assert [each.jobs for each in cards(w1=("a", "b"), w2=("c",))] == [["a", "b", "c"]]
     assert [(each.jobs, each.text) for each in cards()] == [(["a", "b", "c"], "For example a: It waits.")]
     assert [each.jobs for each in cards(w1=("c",))] == [["a"], ["b"], ["c"]]  # each needs its own -Q
 
@@ -189,7 +189,7 @@ def test_a_run_that_a_worker_without_jobguard_may_have_taken_is_reported_while_i
     assert observe.status(client).state == "well"
 
 
-@pytest.mark.parametrize("before", [None, (("other",), "t"), (("reports",), "other")])
+@pytest.mark.parametrize("before", [None, (("other",), "t"), (("reports",), "other"), (("reports",), "t")])
 def test_the_advice_finds_the_dropped_runs_after_the_worker_was_started(client: Client, before: Any) -> None:
     for job in ("digest", "invoices"):
         schedules.add(
@@ -203,7 +203,7 @@ def test_the_advice_finds_the_dropped_runs_after_the_worker_was_started(client: 
     (problem,) = re.findall(
         r"runs again --problem (\w+)", " ".join(each.fix for each in observe.status(client).attention)
     )
-    worker(client, "w1", ("reports",), "t")
+    worker(client, "w2", ("reports",), "t")
     assert [each.job for each in bad_runs(client, Wanted(problem=problem)).runs] == ["digest", "invoices"]
 
 

@@ -282,9 +282,9 @@ def cause_of(job: JobHealth) -> str:
 
 
 def causes_of(job: JobHealth) -> set[str]:
-    """Return the job's cause, and those that it may have had before someone started a missing worker."""
-    obstacles = ("no worker", "no consumer", "unknown task")
-    earlier = [replace(job.route, problem=each, consumers=[]) for each in obstacles] if job.route else []
+    """Return the job's cause, and those that it may have had before the workers changed."""
+    obstacles = ("", "no worker", "no consumer", "unknown task")
+    earlier = [replace(job.route, problem=each) for each in obstacles] if job.route else []
     return {cause_of(job), *(cause_of(replace(job, route=each)) for each in earlier)}
 
 
@@ -309,12 +309,15 @@ def _cause(job: JobHealth) -> tuple[str, ...]:
 
 
 def _in_the_way(route: Route) -> tuple[str, ...]:
-    """Return what keeps a run from starting. Workers that are busy or gone hold up all their queues."""
+    """Return what keeps a run from starting. Workers that are busy or gone hold up all their queues.
+
+    The workers' names are left out, because a deploy changes them.
+    """
     if route.problem == "unknown task":
         return "task", route.queue, route.task
     if route.problem == "no consumer":
         return "queue", route.queue
-    return route.problem or "busy", *route.consumers
+    return (route.problem or "busy",)
 
 
 def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
