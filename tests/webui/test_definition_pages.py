@@ -201,6 +201,11 @@ def test_a_change_that_the_audit_log_does_not_have_is_not_found(client: Client, 
     assert pages.get(f"{page}?back={observe.schedule(client, 'digest').revision}").status_code == 404
 
 
+def test_the_backfill_of_a_frequent_job_opens_with_the_last_hour(client: Client, pages: FlaskClient) -> None:
+    schedules.add(client, "poll", schedules.Definition(task="t", cron="* * * * *"), actor=ANN)
+    assert "60 runs of poll will start again." in pages.get(f"{path_of('poll')}/backfill").text
+
+
 def test_a_backfill_starts_as_many_runs_as_its_page_has_counted(client: Client, pages: FlaskClient) -> None:
     schedules.add(client, "digest", NIGHTLY, actor=ANN)
     path = f"{path_of('digest')}/backfill"

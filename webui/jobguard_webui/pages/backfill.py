@@ -22,8 +22,8 @@ Form = MultiDict[str, str]
 
 @bp.get("/<id>/backfill")
 def preview(id: str) -> ResponseReturnValue:
-    """Count the runs of a window, which at first is the last day."""
-    return _page(id, request.args or _last_day())
+    """Count the runs of a window, which at first is the last day, or the last hour if a day has too many."""
+    return _page(id, request.args or _first_window(observe.job_of(id)))
 
 
 @bp.post("/<id>/backfill")
@@ -45,9 +45,18 @@ def _window(form: Form) -> tuple[datetime, datetime]:
     return read_moment(form, "start", zone), read_moment(form, "end", zone)
 
 
-def _last_day() -> Form:
+def _first_window(job: str) -> Form:
+    day = _last(timedelta(days=1))
+    try:
+        schedules.preview_backfill(store().client, job, *_window(day))
+    except ConfigurationError:
+        return _last(timedelta(hours=1))
+    return day
+
+
+def _last(span: timedelta) -> Form:
     now = datetime.now(viewer_zone())
-    start, end = (f"{each:%Y-%m-%dT%H:%M}" for each in (now - timedelta(days=1), now))
+    start, end = (f"{each:%Y-%m-%dT%H:%M}" for each in (now - span, now))
     return MultiDict({"start": start, "end": end, "zone": zone_name(viewer_zone())})
 
 
