@@ -149,6 +149,8 @@ def test_the_leader_ends_a_hold_when_the_last_old_worker_has_gone(stage: Stage) 
         stage.recover(leader)
         leader.plan_due()
         assert len(stage.open()) == planned
+    (end,) = (each for each in stage.audits() if each.action == "end hold")
+    assert end.reason == "the workers have restarted"
 
 
 def test_the_hold_stays_until_a_new_worker_is_there(stage: Stage) -> None:

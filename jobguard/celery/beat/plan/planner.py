@@ -33,7 +33,8 @@ from jobguard.jobs.times import next_look
 from jobguard.runs import beat_transactions
 from jobguard.runs.holds import HoldState
 from jobguard.runs.keys import HOLD
-from jobguard.runs.records.encoding import readable
+from jobguard.runs.records.encoding import encode, readable
+from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import Control, Cursor
 from jobguard.runs.records.worker import Worker
@@ -43,6 +44,7 @@ from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Wr
 
 logger = get_logger("jobguard.beat")
 
+_RESTARTED = "the workers have restarted"
 _TICK = 1000
 """One tick plans at most this many jobs. Ten thousand may be due after a downtime, and a leader whose tick
 takes too long resigns.
@@ -137,10 +139,11 @@ class Planner:
             return
         if not hold.are_replaced(readable(store.client.prefix(keys.prefix("workers")).kvs, Worker)):
             return
-        if store.send(
-            only_if([store.fence.holds(), state.unchanged(keys)], *state.ending(keys, store.clock()))
-        ):
-            logger.info("jobguard: the workers have restarted, so the hold by %s is over", hold.who)
+        now, host = store.clock(), self.definitions.registration.host
+        audit = Audit(at=now, by=host, via="beat", action="end hold", target="all jobs", reason=_RESTARTED)
+        writes = *state.ending(keys, now), put_op(keys.audit(now, hold.id), encode(audit))
+        if store.send(only_if([store.fence.holds(), state.unchanged(keys)], *writes)):
+            logger.info("jobguard: %s, so the hold by %s is over", _RESTARTED, hold.who)
         self.read_hold()
 
     def reload_jobs(self, *names: str) -> None:
