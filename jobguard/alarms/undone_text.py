@@ -72,10 +72,10 @@ def _cause(setback: Setback, zone: tzinfo, *, in_full: bool) -> str:
         return text
     first, last = _short(setback.due, zone), _short(setback.last_due, zone)
     due = first if first == last else f"{first} to {last}"
-    error = f", {'' if setback.is_one else 'last '}with {plain(setback.error, _ERROR_MAX)}" * bool(
-        setback.error
-    )
-    return f"{text} (due {due}{error})"
+    # The cause of a loss is a long sentence, which would not fit here.
+    if setback.error and setback.what != What.LOST:
+        due += f", {'' if setback.is_one else 'last '}with {plain(setback.error, _ERROR_MAX)}"
+    return f"{text} (due {due})"
 
 
 def _short(moment: datetime, zone: tzinfo) -> str:

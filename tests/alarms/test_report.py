@@ -228,6 +228,11 @@ def test_a_report_has_one_time_zone() -> None:
     )
 
 
+def test_a_report_has_no_half_sentence_about_a_lost_run() -> None:
+    lost = Setback(what=What.LOST, due=at(0), at=at(1), error="its lease expired, so its worker died")
+    assert re.search(r"1 lost \(due [^,]*\)\.", report_of(Account("digest", 0, 0, [lost])).body)
+
+
 def test_a_report_has_no_command_that_cannot_repeat_a_run_of_hosts() -> None:
     failed = Account("dump@db1", 0, 0, [Setback(what=What.FAILED, due=at(0), at=at(1))])
     message = report_of(failed, by_hosts=True, started_by="command")
