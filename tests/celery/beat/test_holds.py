@@ -13,7 +13,8 @@ from jobguard.celery.beat.leader_store import Stale
 from jobguard.operate.holds import hold_state
 from jobguard.runs.holds import MARGIN, Hold
 from jobguard.runs.keys import HOLD
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Ground, Open, Verdict
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.recovery import Workers
@@ -149,8 +150,8 @@ def test_the_leader_ends_a_hold_when_the_last_old_worker_has_gone(stage: Stage) 
         stage.recover(leader)
         leader.plan_due()
         assert len(stage.open()) == planned
-    (end,) = (each for each in stage.audits() if each.action == "end hold")
-    assert end.reason == "the workers have restarted"
+    last = decode(stage.client.prefix(stage.keys.prefix("audit")).kvs[-1].value, Audit)
+    assert (last.action, last.reason) == ("end hold", "the workers have restarted")
 
 
 def test_the_hold_stays_until_a_new_worker_is_there(stage: Stage) -> None:
