@@ -55,19 +55,25 @@ class Shell:
         return shows(printed, lines)
 
     def running(self) -> list[int]:
-        """Return the processes that the shell has started, at any depth, and that have not ended."""
-        found = []
+        """Return the processes that the shell has started, at any depth, and that have not ended.
+
+        They are in its session, or in that of a child which it has started with `setsid`.
+        """
+        session_of, ours = {}, {self.process.pid}
         for stat in Path("/proc").glob("[0-9]*/stat"):
             with suppress(FileNotFoundError, ProcessLookupError):  # it has ended meanwhile
-                state, _, _, session, *_ = stat.read_bytes().rpartition(b")")[2].split()
-                if int(session) == self.process.pid != int(stat.parent.name) and state != b"Z":
-                    found.append(int(stat.parent.name))
-        return found
+                state, parent, _, session, *_ = stat.read_bytes().rpartition(b")")[2].split()
+                if int(parent) == self.process.pid:
+                    ours.add(int(session))
+                if state != b"Z":
+                    session_of[int(stat.parent.name)] = int(session)
+        return [pid for pid, session in session_of.items() if session in ours and pid != self.process.pid]
 
     def close(self) -> None:
         """Kill the shell, and all that it has started."""
+        started = self.running()
         os.killpg(self.process.pid, signal.SIGKILL)
-        for pid in self.running():  # with job control, each job has a process group of its own
+        for pid in {*started, *self.running()}:  # with job control, each job has a process group of its own
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self.process.communicate()

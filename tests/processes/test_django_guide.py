@@ -103,7 +103,7 @@ class Server:
                     self.start_unit(unit)
                 case ["systemctl", "restart", *services]:
                     for name in services:
-                        self.run(f"env $(cat shop.env) {OWN_SERVICES[name]} > {name}.log 2>&1 &")
+                        self.start_service(name, f"env $(cat shop.env) {OWN_SERVICES[name]}")
                 case _:
                     self.run(command, *lines)
 
@@ -112,7 +112,15 @@ class Server:
         variables = re.findall(r"^Environment=(.*)", unit, re.MULTILINE)
         variables += [f"$(cat {file})" for file in re.findall(r"^EnvironmentFile=-?(.*)", unit, re.MULTILINE)]
         (command,) = re.findall(r"^ExecStart=(.*)", unit, re.MULTILINE)
-        self.run(f"env -i {' '.join(variables)} {command} > {name}.log 2>&1 &")
+        self.start_service(name, f"env -i {' '.join(variables)} {command}")
+
+    def start_service(self, name: str, command: str) -> None:
+        """Give a service a session of its own, as systemd does.
+
+        Linux shares the processors among sessions. On a busy machine, a store in the shell's session got so
+        little time that no login succeeded.
+        """
+        self.run(f"setsid {command} > {name}.log 2>&1 &")
 
 
 @pytest.fixture
