@@ -124,7 +124,7 @@ test-plugin: programs
 
 test-long: programs
 	@echo "Running the long tests"
-	@$(PYTEST) -m long $(SIDE_BY_SIDE) $(ARGS)
+	@$(PYTEST) -m long --timeout 900 $(SIDE_BY_SIDE) $(ARGS)
 
 test-postgres: programs
 	@for store in postgres pgbouncer; do \
