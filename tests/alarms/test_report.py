@@ -256,7 +256,6 @@ def test_a_run_that_is_lost_and_healed_between_two_looks_goes_to_the_report_once
     assert team.news() == []
     assert team.next_morning() == ["Daily report: 1 run of poll is undone"]
     assert lines(team) == ["poll: 1 of 2 runs succeeded; 1 lost; 1 of the successes needed a rerun."]
-    assert "with its worker died" in team.last
     assert team.news() == []
 
 

@@ -433,9 +433,8 @@ def judge(
         (status_code, status), (doctor_code, doctor) = command("status"), command("doctor")
         view, causes, page = observe.overview(client), Causes(), unescape(pages.get("/").text)
         jobs = {each.job: each for each in view.health}
-        steps = [
-            each for at in (view.at, view.at + HOUR) for each in causes.steps(view.attention, jobs, {}, at)
-        ]
+        looks = (causes.steps(view.attention, jobs, {}, view.at + hours * HOUR) for hours in range(3))
+        steps = next(filter(None, looks), [])
         return Judgement(
             status=(
                 status_code,
@@ -677,7 +676,7 @@ def test_a_restore_comes_first_and_its_fix_starts_nothing(scene: Scene) -> None:
     found = observe.status(scene.client)
     assert found.summary.startswith("The store was restored")
     assert found.attention[0].fix.endswith("jobguard runs again JOB DUE")
-    listed = scene.paste(found.attention[-1].fix.partition(" shows")[0] + " -o json")
+    listed = scene.paste(found.attention[-1].fix.partition(": ")[2] + " -o json")
     assert [each["job"] for each in json.loads(listed.stdout)["runs"]] == ["tidy", "trim"]
 
 
