@@ -213,11 +213,12 @@ def test_the_latest_run_is_shown_if_no_time_is_given(client: Client, run: Run) -
 
 
 def test_runs_are_listed_since_some_time_ago(client: Client, run: Run) -> None:
-    ended(client, done("old", 3 * 3600), done("recent", 1800))
-    since = run("runs", "list", "--since", "1h").stdout
+    """The samples count from the start of the whole suite, which may be an hour ago."""
+    ended(client, done("old", 20 * 3600), done("recent", 1800))
+    since = run("runs", "list", "--since", "10h").stdout
     assert "recent" in since
     assert "old" not in since
-    assert "old" in run("runs", "list", "--since", "1d", "--until", "2h").stdout
+    assert "old" in run("runs", "list", "--since", "1d", "--until", "15h").stdout
 
 
 def test_config_is_put_with_its_audit_entry_and_read_back(client: Client, run: Run) -> None:

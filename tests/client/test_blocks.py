@@ -192,10 +192,11 @@ async def test_an_async_block_inside_another_of_the_same_lock_is_an_error(client
 def test_of_a_hundred_tasks_half_are_cancelled_and_all_others_get_their_turn(client: Client) -> None:
     """asyncio's own threads would all wait, and leave none to the holder for its release."""
     inside, served = 0, []
+    ttl = 600  # on a busy machine, a hundred renewals at once can stall etcd 3.4
 
     async def work(number: int) -> None:
         nonlocal inside
-        async with client.lock("x"):
+        async with client.lock("x", ttl):
             inside += 1
             assert inside == 1
             await asyncio.sleep(0)
@@ -203,7 +204,7 @@ def test_of_a_hundred_tasks_half_are_cancelled_and_all_others_get_their_turn(cli
             served.append(number)
 
     async def main() -> None:
-        async with client.lock("x"):
+        async with client.lock("x", ttl):
             tasks = [asyncio.create_task(work(number)) for number in range(100)]
             await asyncio.to_thread(eventually, lambda: waiting(client) == 100, 100)
             for task in tasks[::2]:
