@@ -87,7 +87,8 @@ def start() -> Iterator[Start]:
         (("sh", "-c", "exit 7"), 7, "False  b''"),
         (("sh", "-c", "kill -TERM $$"), -signal.SIGTERM, "False  b''"),
         (("sh", "-c", "kill -KILL $$"), -signal.SIGKILL, "False  b''"),
-        (("no-such-command",), 127, "False No such file or directory b''"),
+        # A search would end with "Permission denied" if PATH has a folder that the user may not read.
+        (("./no-such-command",), 127, "False No such file or directory b''"),
         (("/etc/passwd",), 126, "False Permission denied b''"),
     ],
 )

@@ -284,7 +284,7 @@ def test_the_last_lines_of_a_run_are_shown(run: Callable[..., Result], jobguard_
     assert run("runs", "show", "backup").stdout.endswith("Its last lines of output:\none\n two\n")
 
 
-@pytest.mark.parametrize(("program", "code"), [("true", 0), ("caf\udce9", 127)])
+@pytest.mark.parametrize(("program", "code"), [("true", 0), ("./caf\udce9", 127)])
 def test_a_command_may_have_bytes_that_are_no_text(
     run: Callable[..., Result], jobguard_run: Start, program: str, code: int
 ) -> None:
