@@ -242,7 +242,7 @@ class _LateJobs:
         lingering: Sequence[Alarm],
         now: datetime,
     ) -> list[str]:
-        """Return those of a cause's jobs that people should hear of now."""
+        """Return the jobs in `names` that may raise an alarm for this concern now."""
         if concern.kind is Kind.NOT_STARTED and concern.route and concern.route.problem:
             names = [name for name in names if now - self._unserved_since[name] >= UNSERVED]
         # A job that is late for another cause as well would keep the others from getting their all-clear.
