@@ -284,6 +284,15 @@ class Bench:
             until(lambda: app.control.ping(timeout=1, limit=1), "a worker listens")
             app.control.revoke(task_id, terminate=True)
 
+    def wait_until_busy(self, worker: WorkerProcess) -> None:
+        """Wait until a worker's main process knows that a task has begun, which may be after its body has.
+
+        If a worker is told to stop before that, Celery forgets the task, and returns its message.
+        """
+        with Celery("operator", broker=self.broker, set_as_current=False) as app:
+            asked = app.control.inspect([f"{worker.name}@test"], timeout=1)
+            until(lambda: any((asked.active() or {}).values()), f"{worker.name} has an active task")
+
     def result(self, task_id: str) -> dict[str, Any] | None:
         with redis.Redis.from_url(self.backend) as connection:
             stored = connection.get(f"celery-task-meta-{task_id}")

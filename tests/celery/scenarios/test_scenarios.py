@@ -118,10 +118,13 @@ class Real:
     def directory_of(self, pid: int) -> WorkerDirectory:
         return directory_of(pid)
 
-    def kill(self, pid: int) -> None:
-        # Until the main process has heard who has accepted a task, it would just pass it to another process.
+    def let_the_main_process_catch_up(self) -> None:
+        """Until it has heard who has accepted a task, it would pass the task on, or return its message."""
         latest = self.name_of_worker(len(self.bench.workers) - 1)
         assert self.app.control.ping([latest], timeout=PATIENCE_S)
+
+    def kill(self, pid: int) -> None:
+        self.let_the_main_process_catch_up()
         os.kill(pid, signal.SIGKILL)
 
     def kill_beat(self) -> None:
@@ -138,6 +141,7 @@ class Real:
         self.bench.workers[-1].kill()
 
     def stop_worker(self) -> None:
+        self.let_the_main_process_catch_up()
         self.bench.workers[-1].process.terminate()
 
     def suspend_worker(self) -> None:

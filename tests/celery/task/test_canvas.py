@@ -224,6 +224,7 @@ def test_a_soft_shutdown_lets_a_body_end(bench: Bench) -> None:
     occurrence, gate = bench.plan("ending", "run_once"), bench.gate("ending")
     bench.send(occurrence, "run_once", 1, str(gate))
     bench.started(occurrence)
+    bench.wait_until_busy(worker)
     worker.process.send_signal(signal.SIGQUIT)
     until(lambda: "Initiating Soft Shutdown" in worker.log, "the worker waits")
     with stopped(worker.process.pid):  # its time would be over before a busy host runs the body

@@ -48,6 +48,7 @@ def test_a_message_is_sent_again_for_a_retry_too_and_by_a_worker_that_stops(benc
     asked.write_text("landed")
     bench.send(leaving, "run_once")
     pid = held_claim(bench)
+    bench.wait_until_busy(worker)
     worker.process.terminate()
     until(lambda: "Warm shutdown" in worker.log, "the worker is told to stop")
     os.kill(pid, signal.SIGKILL)

@@ -311,6 +311,7 @@ def test_a_worker_that_is_told_to_stop_leaves_nothing(bench: Bench, signum: sign
     gate = bench.gate("stopped")
     sent = bench.send(occurrence, "run_once", 1, str(gate))
     bench.started(occurrence)
+    bench.wait_until_busy(worker)
     worker.process.send_signal(signum)
     if signum is signal.SIGTERM:
         until(lambda: "Warm shutdown" in worker.log, "the worker has heard it")
