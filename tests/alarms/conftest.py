@@ -14,7 +14,12 @@ from tests.harness.stores import Cluster, Kind
 
 
 @pytest.fixture(params=["jobguard"])
-def client(request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster]) -> Iterator[Client]:
+def client(
+    request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster], monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Client]:
+    """Give the node time to answer, because on a busy host a slow store would be one more problem."""
+    monkeypatch.setattr("jobguard.doctor.store._TIMEOUT_S", 30.0)
+    monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 30.0)
     with Client(stores(request.param).endpoints, namespace=uuid4().hex[:8], timeout=30) as client:
         yield client
 
@@ -39,7 +44,6 @@ def mail() -> Iterator[Mailbox]:
 @pytest.fixture
 def desk(client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Desk]:
     """A namespace with a leading beat, in which a problem is reported by the first round that sees it."""
-    monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 30.0)
     monkeypatch.setattr(incidents, "GATHER_LULL", timedelta())
     monkeypatch.setattr(incidents, "RESTART", timedelta())
     monkeypatch.setattr(sender, "SETTLED_S", 0.0)

@@ -22,6 +22,8 @@ from tests.harness.stores import Cluster, Kind
 ROOT = Path(__file__).resolve().parents[2]
 ROWS = "/admin/django_celery_beat/periodictask/"
 JOBS = "/ops/jobs"
+PATIENT = {"JOBGUARD_TIMEOUT": "60", "SITE_ADMIN_IS_PATIENT": "1"}
+"""The variables of a site that does not take a pause of a busy host for an outage of the store."""
 SERVERS = {
     "wsgi": "gunicorn --no-control-socket --bind fd://{} django.core.wsgi:get_wsgi_application()",
     "asgi": "uvicorn --lifespan off --fd {} --factory django.core.asgi:get_asgi_application",
@@ -126,4 +128,4 @@ def site(stores: Callable[[Kind], Cluster], tmp_path_factory: pytest.TempPathFac
 def servers(site: Site) -> Iterator[dict[str, Server]]:
     """Two web workers of the site, one of each kind."""
     with ExitStack() as stack:
-        yield {kind: stack.enter_context(site.served(kind, JOBGUARD_TIMEOUT="60")) for kind in SERVERS}
+        yield {kind: stack.enter_context(site.served(kind, **PATIENT)) for kind in SERVERS}

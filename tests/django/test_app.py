@@ -18,7 +18,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import DJANGO_CELERY_BEAT, Identity
 from jobguard_webui import auth, create_app
-from tests.django.conftest import JOBS, ROWS, Browser, Server, Site
+from tests.django.conftest import JOBS, PATIENT, ROWS, Browser, Server, Site
 from tests.harness.sample_records import NOT_SOON, done, ended, put
 from tests.harness.stores import eventually
 from tests.webui.test_schedule_pages import audits
@@ -314,7 +314,7 @@ def test_no_row_runs_with_former_arguments(site: Site, servers: dict[str, Server
 
 def test_a_review_app_that_has_inherited_the_store_starts_none_of_its_jobs(site: Site) -> None:
     keys, broker, before = Keys(site.client.namespace), "redis://production:6379/0", triggered(site.client)
-    with site.client.session(600) as workers, site.served(JOBGUARD_TIMEOUT="60") as review:
+    with site.client.session(600) as workers, site.served(**PATIENT) as review:
         owner = Identity(id="production", since=datetime.now(UTC), broker=broker)
         put(site.client, keys.identity(), owner, workers.lease_id)
         site.client.put(keys.consumer(broker, "w1", lease=1), b'{"v":1}', workers.lease_id)

@@ -145,8 +145,7 @@ def test_a_value_may_have_any_name(api: FlaskClient, key: str) -> None:
     assert api.get(path).json["key"] == key
 
 
-def test_the_doctor_checks_the_store(api: FlaskClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobguard.doctor.store._TIMEOUT_S", 30.0)
+def test_the_doctor_checks_the_store(api: FlaskClient) -> None:
     found = api.get("/api/v1/doctor").json
     checks = {each["check"]: each["status"] for each in found["findings"]}
     assert (found["worst"], checks["endpoints"], checks["beats"]) == ("fail", "pass", "fail")

@@ -155,6 +155,12 @@ def led(client: Client) -> int:
     return int(elected[0].revision)
 
 
+@pytest.fixture
+def clock_is_frozen(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run may wait an hour for busy workers. Records count from `NOW`, which may be nearly that old."""
+    monkeypatch.setattr(client, "store_time", lambda: NOW)
+
+
 def waits(client: Client, **fields: Any) -> Open:
     """Write a run of digest that was planned for five minutes ago, and has only just been published."""
     record = Open(
@@ -212,7 +218,7 @@ def trouble(client: Client) -> observe.Trouble:
     return found
 
 
-@pytest.mark.usefixtures("led")
+@pytest.mark.usefixtures("led", "clock_is_frozen")
 def test_status_says_why_no_worker_starts_a_run(client: Client) -> None:
     waits(client)
     assert trouble(client).text.endswith("No worker with jobguard is connected to consume queue 'reports'.")
@@ -233,7 +239,7 @@ def test_status_says_why_no_worker_starts_a_run(client: Client) -> None:
     assert busy.text.endswith("The queue 'reports' is consumed by w2, which may be busy.")
 
 
-@pytest.mark.usefixtures("led")
+@pytest.mark.usefixtures("led", "clock_is_frozen")
 def test_a_run_whose_queue_only_the_broker_knows_may_wait_for_a_busy_worker(client: Client) -> None:
     waits(client, queue="")
     worker(client, "w1", ("celery",), "t")

@@ -41,6 +41,8 @@ def test_nobody_waits_while_a_thread_reads_anew(monkeypatch: pytest.MonkeyPatch)
     looks.go_on.clear()
     assert [reading(), reading()] == [(1, False)] * 2
     eventually(lambda: looks.count == 2)
+    # A third reading could replace the second one before the test has seen it.
+    monkeypatch.setattr("jobguard_webui.reading.FRESH_S", 1e6)
     looks.go_on.set()
     eventually(lambda: reading() == (2, False))
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from flask import Flask
 from flask.testing import FlaskClient
 
 from jobguard import Client, cli, observe, schedules
@@ -20,6 +19,8 @@ from tests.harness.sample_records import NOT_SOON
 from tests.harness.stores import Cluster, Kind, eventually, running
 from tests.webui.conftest import OURS, TOKEN
 from tests.webui.test_schedule_pages import ANN, path_of
+
+PATIENT_S, HASTY_S = 30.0, 0.5
 
 
 @pytest.fixture(scope="module")
@@ -35,15 +36,23 @@ def store(tmp_path: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def client(store: Cluster) -> Iterator[Client]:
-    with Client(store.endpoints, timeout=5) as client:
+    with Client(store.endpoints, timeout=PATIENT_S) as client:
         for job in ("digest", "report"):
             schedules.add(client, job, schedules.Definition(task="t", cron=NOT_SOON), actor=ANN)
         yield client
 
 
-@pytest.fixture
-def app(client: Client) -> Flask:
-    return create_app(client.at(client.urls, timeout=0.5), token=TOKEN)
+def stop(store: Cluster, client: Client) -> None:
+    """Kill the store. The client gives up early only now, because a working store may be slow, too."""
+    store.nodes[0].kill()
+    client.timeout = HASTY_S
+
+
+def restart(store: Cluster, client: Client, pages: FlaskClient) -> None:
+    store.nodes[0].start()
+    store.wait_healthy()
+    client.timeout = PATIENT_S
+    eventually(lambda: pages.get("/readyz").status_code == 200)
 
 
 def fields(page: str) -> dict[str, list[str]]:
@@ -59,24 +68,23 @@ def test_a_form_is_kept_until_the_store_works_again(
 ) -> None:
     start = f"{path_of('digest')}/trigger"
     (key,) = re.findall(r'name="form" value="(\w+)"', pages.get(path_of("digest")).text)
-    store.nodes[0].kill()
+    stop(store, client)
     answer = pages.post(start, data={"form": key, "reason": 'the "mail" moves'}, headers=OURS)
     assert answer.status_code == 503
     assert "<h1>Nothing was changed</h1>" in answer.text
     kept = fields(answer.text)
     assert kept["reason"] == ['the "mail" moves']
-    store.nodes[0].start()
-    eventually(lambda: pages.get("/readyz").status_code == 200)
+    restart(store, client, pages)
     assert pages.post(start, data=kept, headers=OURS).status_code == 303
     assert [run.trigger for run in observe.runs(client).items] == ["manual"]
 
 
-def stops_after(node: Any, change: Any) -> Any:
+def stops_after(store: Cluster, client: Client, change: Any) -> Any:
     """Return `change`, after which the store dies."""
 
     def changed(*args: Any, **how: Any) -> Any:
         answer = change(*args, **how)
-        node.kill()
+        stop(store, client)
         return answer
 
     return changed
@@ -86,13 +94,11 @@ def test_no_error_denies_a_change_that_was_made(
     store: Cluster, client: Client, pages: FlaskClient, api: FlaskClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The store takes the first pause, and then it dies."""
-    (node,) = store.nodes
-    monkeypatch.setattr(schedules, "pause", stops_after(node, schedules.pause))
+    monkeypatch.setattr(schedules, "pause", stops_after(store, client, schedules.pause))
     answer = api.post(f"/api/v1{path_of('digest')}/pause", json={"reason": "mail moves"})
     assert (answer.status_code, answer.json["type"]) == (504, "urn:jobguard:problem:unknown-outcome")
     assert answer.json["detail"].startswith("one change was made, and then the store did not answer")
-    node.start()
-    eventually(lambda: pages.get("/readyz").status_code == 200)
+    restart(store, client, pages)
     jobs = [observe.job_id(job) for job in ("digest", "report")]
     form = {"job": jobs, "reason": "mail moves", "end": "resumed"}
     page = pages.post("/maintenance/pause", data=form, headers=OURS)
@@ -113,7 +119,7 @@ def test_after_one_failure_no_request_waits_for_the_store_until_it_is_back(
     monkeypatch.setattr("jobguard_webui.outages._GRACE_S", 3600.0)
     with proxied(store.endpoints[0]) as proxy:
         url = proxy.url if how == "silent" else store.endpoints[0]
-        tab = create_app(client.at([url], timeout=0.5), token=TOKEN).test_client()
+        tab = create_app(client.at([url], timeout=HASTY_S), token=TOKEN).test_client()
         eventually(lambda: tab.post("/sign-in", data={"token": TOKEN}, headers=OURS).status_code == 303)
         proxy.freeze() if how == "silent" else store.nodes[0].kill()
         assert tab.get("/runs/").status_code == 503

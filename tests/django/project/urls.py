@@ -1,5 +1,6 @@
 """The site's URLs. It registers its own admin class as late as a project can."""
 
+import os
 from typing import Any
 
 from django.apps import apps
@@ -37,3 +38,8 @@ urlpatterns = [
 ]
 if apps.is_installed("jobguard.django"):
     urlpatterns.append(path("ops/jobs/", include("jobguard.django.urls")))
+if "SITE_ADMIN_IS_PATIENT" in os.environ:
+    from jobguard.django import web_ui
+
+    # No setting changes how long the admin's list waits for the store.
+    web_ui.STORE_TIMEOUT_S = 60.0

@@ -97,8 +97,8 @@ def test_a_run_that_begins_meanwhile_is_named_before_the_job_is_started(client: 
 def test_a_release_works_again_by_itself_once_the_store_does(browser: Browser, tmp_path: Path) -> None:
     with running("jobguard", tmp_path, 3, SURVIVES_KILLS["jobguard"]) as cluster:
         patient = Client(cluster.endpoints, timeout=30)
-        app = create_app(patient.at(patient.urls, timeout=STORE_TIMEOUT_S), token=TOKEN)
-        with queue(patient, "nightly"), signed_in(app, browser) as tab:
+        of_pages = patient.at(patient.urls, timeout=STORE_TIMEOUT_S)
+        with queue(patient, "nightly"), signed_in(create_app(of_pages, token=TOKEN), browser) as tab:
             (lock,) = observe.locks(patient).items
             for node in cluster.nodes[1:]:
                 node.kill()
@@ -108,6 +108,8 @@ def test_a_release_works_again_by_itself_once_the_store_does(browser: Browser, t
             for node in cluster.nodes[1:]:
                 node.start()
             cluster.wait_healthy()
+            # From here on, a pause of a busy host must not count as another outage.
+            of_pages.timeout = patient.timeout
             expect(tab.get_by_label("Reason")).to_be_enabled(timeout=60_000)
             expect(tab.get_by_text("Disabled: the store has no")).to_be_hidden()
             tab.get_by_label("Reason").fill("stuck")
