@@ -152,15 +152,18 @@ def test_what_the_command_leaves_behind_may_end_by_itself_and_is_then_stopped(st
 IN_ANOTHER_GROUP = f"""{sys.executable} -S -c '
 import os, time
 os.setpgid(0, 0)
-print(os.environ["WATCHDOG"], flush=True)
-time.sleep(600)'"""
+if os.fork() == 0:
+    time.sleep(600)
+else:
+    print(os.environ["WATCHDOG"], flush=True)'"""
+"""Leaves a child behind in a new process group. It ends only once that child exists."""
 
 
 @pytest.mark.parametrize("event", ["sigterm", "killed", "watchdog killed", "lease ends", "left behind"])
 def test_a_descendant_in_another_process_group_is_stopped_too(start: Start, event: str) -> None:
     """`timeout`, `make` and shells with job control all start such groups."""
-    then = "" if event == "left behind" else "sleep 600"
-    work = f"export WATCHDOG=$PPID; ({IN_ANOTHER_GROUP} &); {then}"
+    then = "exit" if event == "left behind" else "sleep 600"
+    work = f"export WATCHDOG=$PPID; {IN_ANOTHER_GROUP}; {then}"
     started = start("sh", "-c", work, ttl=4 if event == "lease ends" else 60, renewed=event != "lease ends")
     watchdog = int(started.first_line())
     if event == "sigterm":
@@ -188,6 +191,7 @@ def test_the_command_gets_sigterm_once(start: Start, how: str) -> None:
     shell = ("sh", "-c", 'WATCHDOG=$PPID "$@"; exit', "sh") if "shell" in how else ()
     started = start(*shell, sys.executable, "-S", "-c", COUNTS_SIGTERM)
     others = [int(pid) for pid in started.first_line().split()]
+    eventually(lambda: catches_sigterm(others[1]), what="the watchdog's handler")
     for pid in (started.process.pid, *(others if "systemd" in how else ())):
         os.kill(pid, signal.SIGTERM)
     assert started.process.communicate(timeout=60)[0] == "once\n"
@@ -286,6 +290,11 @@ os.execv(sys.argv[1], sys.argv[1:])
     os.write(keyboard, b"\x03")
     assert process.wait(60) == -signal.SIGINT
     os.close(keyboard)
+
+
+def catches_sigterm(pid: int) -> bool:
+    caught = Path(f"/proc/{pid}/status").read_text().partition("SigCgt:")[2].split()[0]
+    return bool(int(caught, 16) & 1 << (signal.SIGTERM - 1))
 
 
 def has_ended(pid: int) -> bool:

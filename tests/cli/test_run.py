@@ -98,7 +98,7 @@ def test_a_command_is_stopped_if_the_store_does_not_renew_its_lock() -> None:
 def test_a_command_is_stopped_if_an_operator_takes_its_lock(
     client: Client, jobguard_run: Start, what: tuple[str, ...], why: str
 ) -> None:
-    process = jobguard_run(*what, "--ttl", "4", "--", "sh", "-c", "echo begun; sleep 600 & wait")
+    process = jobguard_run(*what, "--ttl", "5", "--", "sh", "-c", "echo begun; sleep 600 & wait")
     assert process.stdout is not None
     assert process.stdout.readline() == "begun\n"
     (lock,) = observe.locks(client).items

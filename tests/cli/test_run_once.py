@@ -26,6 +26,8 @@ from tests.harness.stores import eventually
 NIGHTLY = ("--once", "backup", "--cron", "0 2 * * *", "--zone", "Europe/Berlin")
 
 on_our_store = pytest.mark.parametrize("kind", ["jobguard"], indirect=True)
+SHORT_TTL = ("--ttl", "5")
+"""This lease survives a pause of 2 s. It is renewed after a third, and its command stopped at four fifths."""
 
 
 def begun(process: subprocess.Popen[str]) -> subprocess.Popen[str]:
@@ -60,11 +62,11 @@ def test_one_of_three_hosts_runs_it(client: Client, jobguard_run: Start) -> None
 
 
 def test_another_host_takes_over_from_one_that_was_killed(client: Client, jobguard_run: Start) -> None:
-    command = ("--ttl", "3", "--", "sh", "-c", "echo begun; sleep 600")
+    command = (*SHORT_TTL, "--", "sh", "-c", "echo begun; sleep 600")
     first = jobguard_run(*NIGHTLY, *command)
     assert first.stdout is not None
     assert first.stdout.readline() == "begun\n"
-    second = jobguard_run(*NIGHTLY, "--ttl", "3", "--", "echo", "in its place")
+    second = jobguard_run(*NIGHTLY, *SHORT_TTL, "--", "echo", "in its place")
     eventually(lambda: waiting(client) == 1)
     first.kill()
     assert second.communicate(timeout=60) == ("in its place\n", "")
@@ -78,7 +80,7 @@ def test_a_host_that_loses_its_lease_and_lives_on_is_not_taken_for_dead(
     """A busy host may lose it many times, and after four dead hosts the run would be given up."""
     tries, losses = tmp_path / "tries", host_runs.LOST_MAX + 2
     work = f"echo tried >>{tries}; test $(wc -l <{tries}) -gt {losses} || sleep 600"
-    host = jobguard_run(*NIGHTLY, "--ttl", "3", "--", "sh", "-c", work)
+    host = jobguard_run(*NIGHTLY, *SHORT_TTL, "--", "sh", "-c", work)
     for number in range(1, losses + 1):
         eventually(lambda number=number: tries.exists() and tries.read_text().count("\n") == number)
         holder = client.get(host_runs.holder_key(Keys(client.namespace), "backup"))
@@ -159,7 +161,7 @@ def test_a_start_after_a_failure_says_so_and_a_standby_does_not(
     ("options", "work", "code", "why"),
     [
         ((), "exec sleep 600", -signal.SIGINT, "ended by SIGINT"),  # dash loses a SIGINT while it forks
-        (("--timeout", "1s"), "trap 'exit 0' TERM; sleep 600", 124, "took longer than --timeout"),
+        (("--timeout", "3s"), "trap 'exit 0' TERM; sleep 600", 124, "took longer than --timeout"),
         ((), "sleep 600 & exit 0", 125, "left processes behind"),
     ],
     ids=["ctrl-c", "timeout", "background"],
@@ -249,7 +251,7 @@ def waits_for_the_store(client: Client, tmp_path: Path) -> Iterator[tuple[subpro
     """`jobguard run`, whose command has ended while the store is away, and what keeps the store away."""
     with proxied(client.urls[0]) as proxy, Client([proxy.url], namespace=client.namespace) as far:
         work = f"echo begun; until test -e {tmp_path}/go; do sleep 0.1; done"
-        process = start(far, *NIGHTLY, "--ttl", "60", "--", "sh", "-c", work, timeout=2)
+        process = start(far, *NIGHTLY, "--ttl", "60", "--", "sh", "-c", work, timeout=3)
         assert process.stdout is not None
         assert process.stderr is not None
         assert process.stdout.readline() == "begun\n"
