@@ -829,7 +829,7 @@ def test_the_pages_say_who_holds_the_jobs(scene: Scene, app: Flask, pages: Flask
 
 def test_the_next_runs_are_not_promised_during_a_hold(scene: Scene, app: Flask, pages: FlaskClient) -> None:
     scene.job()
-    assert "These runs wait" not in pages.get("/").text
+    assert "until the hold has ended" not in pages.get("/").text
     scene.put(scene.keys.key(HOLD, "record"), hold_until(NOW + 24 * HOUR))
     expire_all(app)
-    assert "These runs wait until the hold has ended." in pages.get("/").text
+    assert "No run starts until the hold has ended." in pages.get("/").text
