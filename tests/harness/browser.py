@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import Browser, Page, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from tests.harness.debian import CHROMIUM, environment, program
 
@@ -27,6 +27,8 @@ FONTS = """<fontconfig>
 @contextmanager
 def launched() -> Iterator[Browser]:
     """Start a browser that has the same fonts on every machine."""
+    # A page updates itself only every 2 s, so Playwright's 5 s leave too little for a busy host.
+    expect.set_options(timeout=30_000)
     binary = program(*CHROMIUM)
     root = Path(str(binary).removesuffix(CHROMIUM[1]))
     with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:

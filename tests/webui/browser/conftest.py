@@ -6,14 +6,11 @@ from typing import Any
 
 import pytest
 from flask import Flask
-from playwright.sync_api import Browser, Page, expect
+from playwright.sync_api import Browser, Page
 
 from tests.harness.browser import launched
 from tests.harness.stores import Kind
 from tests.webui.conftest import TOKEN, served
-
-# A page updates itself only every 2 s, so Playwright's 5 s leave too little for a busy host.
-expect.set_options(timeout=30_000)
 
 
 @pytest.fixture(scope="session")
