@@ -76,7 +76,8 @@ def test_a_store_that_is_away_is_unavailable_within_the_timeout(virtual_time: Vi
 
 @pytest.mark.of_nodes
 def test_a_read_leaves_a_node_that_fell_silent(store: Cluster) -> None:
-    with proxied(store.endpoints[0]) as silent, Client([silent.url, *store.endpoints], timeout=4) as client:
+    # Each node has a third of the timeout, which must outlast a pause of the node that answers.
+    with proxied(store.endpoints[0]) as silent, Client([silent.url, *store.endpoints], timeout=7) as client:
         client.get("k")
         silent.freeze()
         client.get("k")

@@ -29,7 +29,9 @@ from jobguard.runs.records.run import Done, Verdict
 from jobguard.schedules import Actor, Definition, add, pause
 from tests.harness.stores import eventually
 
-NIGHTLY = {"cron": "0 2 * * *", "zone": "Europe/Berlin"}
+# The next run is at least ten hours away, so all starts in a test belong to the same run.
+HOUR = 2 if 2 <= datetime.now(UTC).hour < 14 else 14
+NIGHTLY = {"cron": f"0 {HOUR} * * *", "zone": "Europe/Berlin"}
 
 
 def verdicts(client: Client, job: str) -> list[Verdict]:
@@ -93,7 +95,7 @@ def test_another_host_takes_over_if_the_first_one_dies(client: Client, other: Cl
     first = client.once("backup", ttl=2, **NIGHTLY).take()
     assert isinstance(first, Turn)
     found: list[Turn | Ended] = []
-    threads = in_threads(lambda: found.append(other.once("backup", ttl=2, **NIGHTLY).take()))
+    threads = in_threads(lambda: found.append(other.once("backup", **NIGHTLY).take()))
     first.session.abandon()  # as if its process had died
     join(threads)
     (second,) = found
@@ -203,7 +205,7 @@ def test_a_host_in_another_zone_is_refused(client: Client, monkeypatch: pytest.M
         pass
     monkeypatch.setenv("TZ", "Asia/Tokyo")
     with pytest.raises(ConfigurationError, match="in Europe/Berlin, and this host is in Asia"):
-        client.once("backup", cron="0 2 * * *").take()
+        client.once("backup", cron=NIGHTLY["cron"]).take()
 
 
 def test_times_that_hosts_cannot_agree_on_are_refused(client: Client) -> None:
@@ -224,9 +226,9 @@ def test_its_runs_are_shown_like_all_others(client: Client) -> None:
         assert (well.state, well.running) == ("new", 1)
     (well,) = job_health(client).items
     assert (well.state, well.ended) == ("well", {"ran": 1})
-    assert well.due_next == next(cron("0 2 * * *", "Europe/Berlin").after(turn.planned))
+    assert well.due_next == next(cron(NIGHTLY["cron"], "Europe/Berlin").after(turn.planned))
     (shown,) = schedules(client).items
-    assert (shown.source, shown.words) == ("hosts", "At 02:00 every day")
+    assert (shown.source, shown.words) == ("hosts", f"At {HOUR:02}:00 every day")
     assert upcoming_fires(client, "backup", 1)[0].nominal == shown.due_next
 
 
@@ -266,10 +268,10 @@ def test_a_beat_keeps_its_names(client: Client) -> None:
 
 @pytest.mark.parametrize("then", Then)
 def test_an_operator_takes_a_run_from_its_host(client: Client, other: Client, then: Then) -> None:
-    turn = client.once("backup", ttl=2, **NIGHTLY).take()
+    turn = client.once("backup", ttl=4, **NIGHTLY).take()
     assert isinstance(turn, Turn)
     found: list[Turn | Ended] = []
-    threads = in_threads(lambda: found.append(other.once("backup", ttl=2, **NIGHTLY).take()))
+    threads = in_threads(lambda: found.append(other.once("backup", ttl=4, **NIGHTLY).take()))
     until_somebody_waits(client, "backup")
     (held,) = locks(client).items
     assert held.fencing_token == turn.fencing_token

@@ -92,6 +92,8 @@ class Etcdctl:
         assert node.tls is not None
         program = debian.program(*debian.ETCDCTL)
         options = [f"--{name}={value}" for name, value in node.tls.settings.items()]
+        # The first call waits until our node has started its gRPC process. By default it may take only 5 s.
+        options += [f"--{name}-timeout={PATIENCE_S}s" for name in ("dial", "command")]
         self._start = [str(program), f"--endpoints={node.url}", *options]
         self._folder = folder
         self._known: dict[str, str] = {}

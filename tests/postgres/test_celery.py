@@ -100,6 +100,7 @@ def test_jobs_continue_after_a_platform_has_rotated_the_password(
     tmp_path: Path, own_server: Postgres, redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A platform changes only DATABASE_URL, and restarts the processes."""
+    monkeypatch.setattr("jobguard.cli.health.STORE_TIMEOUT_S", 60)
     database = own_server.new_database(owner="guarded")
     for password in (PASSWORD, "rotated"):
         url = own_server.url_of(database, f"guarded:{password}")

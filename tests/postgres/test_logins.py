@@ -4,6 +4,7 @@ import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -120,16 +121,24 @@ def test_a_database_that_refuses_us_is_spared_by_all_threads(
     logins.clear()
     admin.execute(f"ALTER DATABASE {database} {refuse}")
     logged = len(server.said())
+    waits, wait = [], login.Login.wait
+
+    def note_and_wait(self: login.Login, deadline: float) -> Link | None:
+        waits.append(deadline)
+        return wait(self, deadline)
+
+    monkeypatch.setattr(login.Login, "wait", note_and_wait)
 
     def ask(_: object = None) -> None:
         with pytest.raises(Unavailable, match=words):
             client.txn(timeout=0.1)
 
     def is_paused() -> bool:
-        before = len(logins)
+        """Whether a request neither begins a login nor continues a slow one."""
+        before = len(waits)
         with suppress(Unavailable):
             client.txn(timeout=0.5)
-        return len(logins) == before
+        return len(waits) == before
 
     eventually(is_paused, what="the logins pause")
     before = len(logins)
@@ -151,10 +160,18 @@ def test_a_statement_that_is_always_refused_is_not_repeated_without_pause(
     client.put("k", "v")
     admin.execute("ALTER TABLE jobguard.keys ADD CONSTRAINT always_refused CHECK (false) NOT VALID")
     logged = len(server.said())
-    for _ in range(20):
+
+    def write(timeout_s: float) -> int:
+        """Try to write, and return how often the server has refused so far."""
         with pytest.raises(JobguardError):
-            client.txn([], [put_op("k", "w")], timeout=0.1)
-    assert 1 <= server.said()[logged:].count("violates check constraint") <= 6
+            client.txn([], [put_op("k", "w")], timeout=timeout_s)
+        return server.said()[logged:].count("violates check constraint")
+
+    # On a busy host, a short request may time out before the server refuses it.
+    timeouts_s = (0.1 * 2**tries for tries in count())
+    eventually(lambda: write(next(timeouts_s)), what="the first refusal")
+    refusals = [write(0.1) for _ in range(20)]
+    assert 1 <= refusals[-1] <= 6
 
 
 def test_after_a_few_logins_there_is_one_a_second_even_if_reads_are_answered(

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from threading import Event
 
 import psycopg
@@ -150,7 +151,11 @@ def test_the_schema_comes_back_if_no_restore_brings_it(
 @pytest.mark.parametrize(
     "line", ["status", "doctor", "health", "jobs", "runs list", "cluster status", "notify status", "workers"]
 )
-def test_a_command_that_only_reads_creates_no_schema(url: str, admin: Admin, line: str) -> None:
+def test_a_command_that_only_reads_creates_no_schema(
+    url: str, admin: Admin, line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Without a cluster id, `health` would count the beats of other tests, whose pulses are in that folder.
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     without = run(url, line)
     assert not has_schema(admin)
     with psycopg.connect(url) as connection:

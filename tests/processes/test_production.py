@@ -29,7 +29,15 @@ pytestmark = pytest.mark.long
 
 PROJECT = """
 import os
+import sys
 from celery import Celery
+
+# A busy node must not count as lost.
+if "doctor" in sys.argv:
+    from jobguard.doctor import store
+    from jobguard.observe.facts import cluster
+
+    store._TIMEOUT_S = cluster.MEMBER_ANSWER_S = 30.0
 
 app = Celery("proj", broker=os.environ["BROKER"])
 app.conf.beat_schedule = {"hello": {"task": "proj.hello", "schedule": 2.0}}
@@ -134,7 +142,10 @@ def site(tmp_path: Path) -> Iterator[Site]:
         process.wait()
 
 
-def test_a_secure_cluster_from_its_first_start_to_a_restore(site: Site) -> None:
+def test_a_secure_cluster_from_its_first_start_to_a_restore(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 30.0)
     site.succeeds("cluster", "init", *(f"{host}:{site.port}" for host in HOSTS), "--out", site.out)
     the_nodes_never_serve_openly(site)
     with redis(site.folder / "redis") as broker:

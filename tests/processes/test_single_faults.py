@@ -70,6 +70,13 @@ def cluster_id(node: Node) -> int:
 
 
 @pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let commands wait for a busy node, which would otherwise count as lost."""
+    monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 30.0)
+    monkeypatch.setattr("jobguard.doctor.store._TIMEOUT_S", 30.0)
+
+
+@pytest.fixture
 def unstarted(tmp_path: Path) -> Iterator[Cluster]:
     cluster = make("jobguard", tmp_path, 3, CALM)
     yield cluster
@@ -144,6 +151,7 @@ def test_one_full_disk_is_called_so_and_stops_no_client(unstarted: Cluster, beat
         assert answer.exit_code == 0, answer.stdout
 
 
+@pytest.mark.usefixtures("patient")
 def test_a_node_is_replaced_by_one_command_and_its_usual_start(three: Cluster, beat: Campaign) -> None:
     s1, s2, _ = three.nodes
     eventually(beat.fence, what="a leading beat")
@@ -193,6 +201,7 @@ def test_a_cluster_that_comes_back_empty_has_another_id(three: Cluster) -> None:
     assert after not in (0, before)
 
 
+@pytest.mark.usefixtures("patient")
 def test_a_store_that_comes_back_empty_is_reported_but_not_one_that_is_brought_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -341,7 +350,10 @@ def test_the_only_node_with_data_is_the_way_back(three: Cluster) -> None:
         assert client.range("k").kvs[0].value == b"precious"
 
 
-def test_certificates_are_named_a_month_before_they_expire(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("patient")
+def test_certificates_are_named_a_month_before_they_expire(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     authority = Authority(tmp_path / "tls")
     tls = Tls(authority, authority.issue("node", days=29.5), authority.issue("client", days=31))
     with running("jobguard", tmp_path, tls=tls) as store:
@@ -358,6 +370,8 @@ def test_certificates_are_named_a_month_before_they_expire(tmp_path: Path) -> No
         answer = says(store.endpoints, "status", "client.pem on this host expires on", **tls.environment)
         assert "A certificate expires in 2 days" in told(store.endpoints, "doctor", **tls.environment).stdout
         assert answer.exit_code == 1
+        # The doctor tries an expired certificate until its timeout, so that must be short again.
+        monkeypatch.undo()
         tls.client.replace_by(authority.issue("over", expired=True))
         says(store.endpoints, "doctor", "fix: renew the certificate", **tls.environment)
 

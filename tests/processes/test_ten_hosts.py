@@ -32,7 +32,9 @@ mkdir first 2>/dev/null && {{ echo $PPID >watchdog; sleep 600; }}
 echo $JOBGUARD_PLANNED >>completed
 """
     clocks = [-CLOCKS_APART_S / 2, 0.0, CLOCKS_APART_S / 2]
-    line = ("--once", "backup", "--cron", "0 2 * * *", "--zone", "UTC", "--ttl", "4", "--", "sh", "-c", work)
+    # The next run is hours away, so all clocks choose the same run.
+    daily = f"0 {(time.gmtime().tm_hour + 12) % 24} * * *"
+    line = ("--once", "backup", "--cron", daily, "--zone", "UTC", "--ttl", "4", "--", "sh", "-c", work)
     with (
         running("jobguard", tmp_path / "store") as store,
         hosts(store.endpoints, clocks, tmp_path / "log") as three,
