@@ -57,7 +57,8 @@ class Site:
     def migrate(self) -> None:
         """Change the tables, and take so long that a daily job becomes due."""
         self.note("migration")
-        due = self.client.store_time().replace(microsecond=0) + timedelta(seconds=2)
+        # If this time passes before the job is added, its first run is tomorrow.
+        due = self.client.store_time().replace(microsecond=0) + timedelta(seconds=3)
         offset_s = int(due.timestamp()) % DAY_S
         daily = schedules.Definition(
             task="site.work", args=["daily"], every_seconds=DAY_S, offset_seconds=offset_s

@@ -141,7 +141,7 @@ def test_a_replaced_beat_sends_nothing_however_often_it_is_started(bench: Bench)
         until(lambda: unguarded() >= 2, "it sends alone, and runs on")
         ours = on.start(**environment)
         assert old.process.wait(60) == 0
-        assert ours.leads
+        until(lambda: ours.leads, "our beat says that it leads")
         assert "this beat exits, because" in old.log
         sent = unguarded()
         again = on.start(TEST_STOCK_BEAT="1", **environment)

@@ -230,7 +230,13 @@ def test_a_real_fleet_stands_still_in_a_hold_and_resumes_when_its_process_is_kil
             holder.kill()
             holder.communicate(timeout=60)
         assert hold_state(client).expired(client.store_time())
-        runs = observe.runs(client, job="work", limit=500).items
-        assert any("in a hold" in each.why and each.verdict == Verdict.SKIPPED for each in runs)
+
+        def with_skipped_runs() -> list[observe.Run] | None:
+            """The beat may send the manual run before it plans again."""
+            runs = observe.runs(client, job="work", limit=500).items
+            is_planned = any("in a hold" in each.why and each.verdict == Verdict.SKIPPED for each in runs)
+            return runs if is_planned else None
+
+        runs = until(with_skipped_runs, "runs that were due in the hold are skipped")
         assert not any(each.verdict == Verdict.MISSED and each.nominal_time > began for each in runs)
         assert "hold expired" in [each.kind for each in observe.status(client).attention]

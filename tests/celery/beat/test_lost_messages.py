@@ -3,6 +3,7 @@
 import signal
 import time
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -52,6 +53,19 @@ def app(bench: Bench) -> Celery:
 @pytest.fixture(autouse=True)
 def each_question_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lost_messages, "_GAP_S", 0.0)
+
+
+@pytest.fixture
+def workers_answer_in_time(bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let each question wait for all workers that are not frozen. On a busy host, a second is too short."""
+    broadcast = app.control.broadcast
+
+    def wait_for_all(command: str, **how: Any) -> Any:
+        states = (Path(f"/proc/{each.process.pid}/stat").read_text() for each in bench.workers)
+        limit = how["limit"] or sum(") T " not in each for each in states)
+        return broadcast(command, **how | {"limit": limit, "timeout": 5.0})
+
+    monkeypatch.setattr(app.control, "broadcast", wait_for_all)
 
 
 # --- who guards ---
@@ -233,6 +247,7 @@ def test_a_beat_that_leads_again_remembers_an_unguarded_worker_that_has_stopped(
 # --- who can have run it ---
 
 
+@pytest.mark.usefixtures("workers_answer_in_time")
 def test_a_worker_of_another_project_keeps_no_message_from_being_sent_again(
     bench: Bench, app: Celery, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -280,6 +295,7 @@ def test_a_jobs_queue_is_found_as_celery_finds_it() -> None:
 # --- who has it ---
 
 
+@pytest.mark.usefixtures("workers_answer_in_time")
 def test_a_worker_says_which_runs_it_has_received(bench: Bench, app: Celery) -> None:
     """That includes runs that wait for their time. A silent worker may have any message."""
     fleet = LostMessages(app, bench.client, bench.keys)
@@ -351,6 +367,7 @@ def test_a_worker_does_not_have_a_message_whose_process_hangs(
     assert caplog.text.count("process 7 took it 61 s ago") == 1
 
 
+@pytest.mark.usefixtures("workers_answer_in_time")
 def test_a_message_that_a_guarded_worker_has_is_not_with_an_unguarded_one(bench: Bench, app: Celery) -> None:
     """During a roll-out, a retry that waited in a new worker ended as unclaimed, and was then dropped."""
     fleet = LostMessages(app, bench.client, bench.keys)
@@ -365,6 +382,7 @@ def test_a_message_that_a_guarded_worker_has_is_not_with_an_unguarded_one(bench:
 
 
 @WORLDS
+@pytest.mark.usefixtures("workers_answer_in_time")
 def test_a_message_waits_until_its_queue_has_moved_past_it(bench: Bench, app: Celery) -> None:
     """The queue is never empty. The first run's message is in it, and the second run's was lost."""
     fleet = LostMessages(app, bench.client, bench.keys)

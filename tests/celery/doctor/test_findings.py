@@ -418,7 +418,7 @@ def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch
 
     def ask() -> Found | None:
         found = find(app, bench)
-        return found if "tasks" in found and said(found, "workers")[0] == "pass" else None
+        return found if {"tasks", "queues"} <= found.keys() and said(found, "workers")[0] == "pass" else None
 
     found = until(ask, "the worker answers")
     assert [each.text for each in found["tasks"]] == [

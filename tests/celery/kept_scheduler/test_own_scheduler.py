@@ -71,7 +71,7 @@ def test_its_table_its_tick_and_its_receivers_keep_working(project: Make) -> Non
     shop.worker()
     beats = [shop.leading_beat(), shop.beat()]
     assert until(lambda: shop.concern("empty"), "status says that there are no jobs").urgent is False
-    assert "the schedule has no jobs" in beats[0].log
+    until(lambda: "the schedule has no jobs" in beats[0].log, "the leader's log says so, too")
 
     shop.sql("INSERT INTO jobs (name) VALUES ('work')", "INSERT INTO jobs (name, enabled) VALUES ('off', 0)")
     shop.wait_for_runs("work", 2)

@@ -1,6 +1,7 @@
 """Two variables switch jobguard on in a project that never names it."""
 
 import os
+import re
 import signal
 from collections.abc import Callable
 from contextlib import suppress
@@ -45,8 +46,19 @@ def kill_leaders_in_turn(project: Project, start: Callable[[], CeleryProcess]) -
         project.wait_for_runs("work", 2)
 
 
+def doctor(project: Project) -> tuple[int, str]:
+    """Return the doctor's exit code and output. It waits only a second for workers, which may be late."""
+
+    def ask() -> tuple[int, str] | None:
+        code, said = project.command("doctor")
+        print(said)
+        return None if re.search(r"no worker (that )?answers", said) else (code, said)
+
+    return until(ask, "the workers answer the doctor")
+
+
 def assert_each_planned_run_started_once(project: Project) -> None:
-    code, said = project.command("doctor")
+    code, said = doctor(project)
     assert code == 0, said
     assert "pass  install" in said, said
     schedules.pause(project.client, "work", actor=Actor(by="test", via="cli", reason="to count"))
@@ -191,7 +203,7 @@ def test_redbeat_is_replaced_and_its_run_time_entries_are_named_until_they_are_i
 
     assert until(lambda: shop.concern("not sent"), "status names it").headline == "No beat sends made"
     assert observe.status(shop.client).state == "trouble"
-    assert "schedules import redbeat" in beat.log
+    until(lambda: "schedules import redbeat" in beat.log, "the log says what to do")
     assert "Traceback" not in beat.log
     assert shop.command("doctor")[0] == 1
 
@@ -204,6 +216,6 @@ def test_doctor_recognises_a_scheduler_and_a_module_that_only_variables_name(pro
     shop = project("plain", JOBGUARD_ENABLED="0", CELERY_BEAT_SCHEDULER="jobguard")
     shop.worker(JOBGUARD_ENABLED="1")
     shop.leading_beat()
-    code, said = shop.command("doctor")
+    code, said = doctor(shop)
     assert code == 0, said
     assert "it is in all workers that answer" in said

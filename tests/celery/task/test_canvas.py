@@ -67,6 +67,7 @@ def test_a_copy_that_comes_before_the_result_is_stored_calls_no_link_again(bench
     link = bench.signature(app, occurrence, "tell_slowly", str(gate)).set(link=app.signature("tell"))
     result = link.apply_async()
     until(Path(f"{gate}.held").exists, "the result is about to be stored")
+    until(bench.told, "the link has run")
     link.apply_async()
     until(lambda: bench.workers[0].log.count("received") >= 3, "both copies and the link are there")
     gate.touch()
@@ -132,7 +133,8 @@ def test_a_process_killed_after_its_outcome_was_recorded_costs_nobody_anything(
     bench: Bench, app: Celery, task: str
 ) -> None:
     """Celery has not stored the outcome. Another delivery gives it, and the chain goes on."""
-    bench.worker("-c", "2")
+    # With a short TTL, the worker may check its claims between the verdict and the kill, and stop the body.
+    bench.worker("-c", "2", TEST_TTL="600")
     for job, build, expected in (
         ("chained", lambda first: chain(first, app.signature("tell")), "kept"),
         (
@@ -220,7 +222,7 @@ def test_a_thousand_retries_at_once(bench: Bench, app: Celery) -> None:
 @needs_celery(5, 5, "soft shutdown")
 def test_a_soft_shutdown_lets_a_body_end(bench: Bench) -> None:
     """After SIGQUIT a body has some time to end. The worker then leaves nothing in the store."""
-    worker = bench.worker(TEST_SOFT_SHUTDOWN="2", TEST_TTL="600")
+    worker = bench.worker(TEST_SOFT_SHUTDOWN="3", TEST_TTL="600")
     occurrence, gate = bench.plan("ending", "run_once"), bench.gate("ending")
     bench.send(occurrence, "run_once", 1, str(gate))
     bench.started(occurrence)

@@ -37,6 +37,8 @@ def operator(bench: Bench) -> Iterator[Client]:
 
 
 def start(bench: Bench, job: str, later: timedelta, *users: str, task: str = "digest") -> Occurrence:
+    # A run may end after its subtasks, and this run would be skipped until then.
+    until(lambda: not bench.client.prefix(bench.keys.prefix("open", job)).kvs, "the run before has ended")
     opened = Open(n=1, r=0, job=job, nominal=NOW.replace(microsecond=0) + later, task=task)
     bench.client.put(bench.keys.open(opened.occurrence), encode(opened))
     bench.send(opened.occurrence, task, 1, *users)

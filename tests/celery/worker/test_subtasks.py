@@ -80,6 +80,8 @@ def test_every_task_that_a_run_sends_counts_once(bench: Bench, pool: str) -> Non
         [("ValueError: ", 1), (f"ValueError: for {n}", 2), ("ValueError: stored", 1), ("rejected: no", 1)]
         for n in (1, 2)
     ]
+    for run in (ways, bad, ignored):
+        bench.verdict(run)
     assert [shown(bench, each).shown_as for each in (ways, bad, ignored)] == ["ran", "subtasks failed", "ran"]
     assert shown(bench, ignored).subtasks is None
     failing = bench.client.prefix(bench.keys.prefix("failed-subtasks")).kvs
@@ -206,7 +208,7 @@ def test_a_run_that_waits_for_its_subtasks_outlives_its_worker_and_its_beat(
     counted(bench, slow, succeeded=2, waiting=1)
     attempt = until(lambda: (each := bench.attempt(slow, 1)) and each.outcome and each, "its task has ended")
     assert (attempt.outcome, bench.active(slow)) == ("returned", None)
-    assert bench.state(attempt.task_id) == "SUCCESS", "Celery's result does not wait"
+    until(lambda: bench.state(attempt.task_id) == "SUCCESS", "Celery's result does not wait")
     skipped = bench.verdict(project.trigger("slow"))
     assert (skipped.verdict, skipped.blocked_by) == (Verdict.SKIPPED, slow.nominal)
     assert "waiting for the subtasks" in skipped.reason
@@ -224,4 +226,5 @@ def test_a_run_that_waits_for_its_subtasks_outlives_its_worker_and_its_beat(
     project.start_worker()
     failed = bench.verdict(project.trigger("bad"))
     assert (failed.verdict, failed.error) == (Verdict.FAILED, "1 of 2 subtasks failed: ValueError: now")
-    assert bench.state(task_id(bench.namespace, failed.occurrence, 1)) == "SUCCESS"
+    its_id = task_id(bench.namespace, failed.occurrence, 1)
+    until(lambda: bench.state(its_id) == "SUCCESS", "Celery has stored the task's own result")
