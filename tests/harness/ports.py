@@ -8,14 +8,23 @@ the first port of it.
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 _SPANS = range(11_000, 31_000, 200)
 
 
 def free_ports(count: int) -> list[int]:
-    """Return `count` different free TCP ports on loopback. None of them is returned again soon."""
-    return [next(_ports) for _ in range(count)]
+    """Return `count` free TCP ports on loopback. None of them is returned again soon.
+
+    They are consecutive, because `cluster init` gives a node the port after its client port, too.
+    """
+    ports: list[int] = []
+    for port in islice(_ports, 2 * _SPANS.step):
+        ports = [*ports, port] if port - 1 in ports else [port]
+        if len(ports) == count:
+            return ports
+    raise OSError(f"this process has no {count} consecutive ports left")
 
 
 def refusing_port() -> int:
