@@ -5,12 +5,14 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
-from click.testing import Result
+from click.testing import CliRunner, Result
 
 from jobguard import Client, observe, schedules
+from jobguard.cli import main
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
 from jobguard_webui import create_app
+from tests.harness.ports import REFUSING
 from tests.harness.sample_records import NOT_SOON, done, ended, worker
 
 Run = Callable[..., Result]
@@ -96,6 +98,7 @@ def test_json_is_the_body_of_the_api(client: Client, run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_a_store_that_does_not_answer_is_exit_code_6(run: Run) -> None:
-    told = run("status", "--endpoints", "http://127.0.0.1:1")
+def test_a_store_that_does_not_answer_is_exit_code_6() -> None:
+    asked = ["status", "--endpoints", f"http://{REFUSING}"]
+    told = CliRunner(env={"JOBGUARD_TIMEOUT": "1"}).invoke(main, asked, catch_exceptions=False)
     assert told.exit_code == 6
