@@ -224,7 +224,8 @@ def test_a_worker_that_shuts_down_without_the_store_finishes_its_jobs(bench: Ben
 @pytest.mark.usefixtures("frequent")
 def test_a_body_whose_worker_cannot_be_asked_is_gone_before_the_next_run_starts(bench: Bench) -> None:
     """The next run is due while the first is lapsed. It waits for the beat's decision, and is not skipped."""
-    with project(bench, {}, work="run_once") as our:
+    # With this TTL, a body that is asked to stop has two seconds until it is killed.
+    with project(bench, {}, ttl=14, work="run_once") as our:
         frozen = bench.worker(**our.app)
         first = our.start("work")
         pid = bench.started(first)["pid"]

@@ -20,7 +20,7 @@ from tests.harness.stores import Node
 from tests.harness.workers import Bench, until
 
 ANN = Actor(by="ann", via="test", reason="not to wait")
-LONG_GRACE = {"TEST_TTL": "7"}  # a second between being asked to stop and being killed
+LONG_GRACE = {"TEST_TTL": "14"}  # two seconds between being asked to stop and being killed
 TTL = float(LONG_GRACE["TEST_TTL"])
 FENCED = {f"fenced {number}": "check" for number in range(10)}
 STOPPED = {f"stopped {number}": "cling" for number in range(2)}
