@@ -14,7 +14,7 @@ from threading import Thread
 from typing import Any
 
 from amqp.exceptions import NotFound
-from kombu import Connection
+from kombu import Connection, pools
 
 from tests.harness import debian
 from tests.harness.ports import free_ports
@@ -135,6 +135,12 @@ def delete_queue(url: str, name: str) -> None:
     """Delete a queue with its messages, also those that a killed worker has not acknowledged."""
     with Connection(url) as connection:
         connection.default_channel.queue_delete(name)
+    # All apps of a process share these connections. Each declares a queue only once, so the broker would drop
+    # what it sends before a worker has declared the queue again.
+    for pool in pools.connections.values():
+        for pooled in list(pool._resource.queue):
+            if isinstance(pooled, Connection):
+                pooled.declared_entities.clear()
 
 
 def headers(url: str, queue: str) -> list[dict[str, Any]]:
