@@ -153,8 +153,9 @@ def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Kind]
         @cache
         def store(kind: Kind) -> Cluster:
             if kind in ("etcd", "etcd-now"):
-                return Cluster(kind, stack.enter_context(etcd(kind=kind, extra=MOSTLY_IDLE)))
-            cluster = stack.enter_context(running(kind, tmp_path_factory.mktemp(kind), extra=MOSTLY_IDLE))
+                return Cluster(kind, stack.enter_context(etcd(kind=kind, extra=MOSTLY_IDLE, shared=True)))
+            folder = tmp_path_factory.mktemp(kind)
+            cluster = stack.enter_context(running(kind, folder, extra=MOSTLY_IDLE, shared=True))
             if is_database(cluster.endpoints[0]):  # or else the first test's request would find no schema
                 with Client(cluster.endpoints, timeout=60) as client:
                     client.get("/")

@@ -12,7 +12,7 @@ IN_MEMORY = Path("/dev/shm")
 _CHOSEN = Path(os.environ.get("TMPDIR", "/tmp"))  # by the user, or by the test that has started this process
 ON_DISK = Path("/tmp") if _CHOSEN == IN_MEMORY else _CHOSEN
 """For a test that depends on how long a sync takes, and for large files that are never synced."""
-_ENOUGH = 4 << 30  # a real etcd reserves 128 MiB for its log
+_ENOUGH = 6 << 30  # a real etcd reserves 128 MiB for its log
 
 
 def prefer_memory() -> None:

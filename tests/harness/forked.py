@@ -61,12 +61,23 @@ def run(
 
 
 def start(
-    command: Command, log: IO[bytes], env: Mapping[str, str] | None = None, own_group: bool = False
+    command: Command,
+    log: IO[bytes],
+    env: Mapping[str, str] | None = None,
+    own_group: bool = False,
+    own_session: bool = False,
 ) -> Process:
     """Start a command in the project's folder, with its output in `log`."""
     group = 0 if own_group else None
     return popen(
-        command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=group
+        command,
+        cwd=ROOT,
+        env=env,
+        stdin=subprocess.DEVNULL,
+        stdout=log,
+        stderr=log,
+        process_group=group,
+        start_new_session=own_session,
     )
 
 

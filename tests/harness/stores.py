@@ -81,12 +81,13 @@ class Node:
     log: Path
     tls: Tls | None = None
     process: forked.Process | None = None
+    own_session: bool = False
 
     def start(self) -> None:
         """Start the process, or start it again with the data it left."""
         assert self.process is None
         with self.log.open("ab") as log:
-            self.process = forked.start(self.command, log)
+            self.process = forked.start(self.command, log, own_session=self.own_session)
 
     def kill(self, signal_number: int = signal.SIGKILL) -> None:
         """End the process, by default with SIGKILL."""
@@ -192,8 +193,13 @@ def running(
     extra: Sequence[str] = (),
     tls: Tls | None = None,
     program: Sequence[str] = (),
+    shared: bool = False,
 ) -> Iterator[Cluster]:
-    """Run a store of `nodes` processes with its data below `directory`, and wait until it is healthy."""
+    """Run a store of `nodes` processes with its data below `directory`, and wait until it is healthy.
+
+    Linux divides CPU time evenly between sessions, and each process of PostgreSQL has one. So a store that is
+    `shared` by many tests and their workers gets one, too. Otherwise it may be silent for a whole lease.
+    """
     if kind == "postgres":
         from tests.harness.postgres import server  # which needs this module
 
@@ -203,6 +209,7 @@ def running(
     cluster = make(kind, directory, nodes, extra, tls, program)
     try:
         for node in cluster.nodes:
+            node.own_session = shared
             node.start()
         cluster.wait_healthy()
         yield cluster
@@ -213,16 +220,18 @@ def running(
 
 
 @contextmanager
-def etcd(size: int = 1, kind: Kind = "etcd", extra: Sequence[str] = ()) -> Iterator[list[Node]]:
+def etcd(
+    size: int = 1, kind: Kind = "etcd", extra: Sequence[str] = (), shared: bool = False
+) -> Iterator[list[Node]]:
     """Run a real etcd to compare answers with. It does not sync its disk, so it is fast but survives no
-    crash.
+    crash. A `shared` one is in memory if possible, because a busy disk would stall it all the same.
 
     Pause only the kind "etcd-now". etcd 3.5.1 ends if a client closes its connection during a transaction
     that only reads (etcd-io/etcd#14110).
     """
     with (
-        tempfile.TemporaryDirectory(prefix="jobguard-test-", dir=ON_DISK) as directory,
-        running(kind, Path(directory), size, ["--unsafe-no-fsync", *extra]) as cluster,
+        tempfile.TemporaryDirectory(prefix="jobguard-test-", dir=None if shared else ON_DISK) as directory,
+        running(kind, Path(directory), size, ["--unsafe-no-fsync", *extra], shared=shared) as cluster,
     ):
         for node in cluster.nodes:
             eventually(node.knows_its_version, 60, f"the cluster's version at {node.name}")
