@@ -273,13 +273,14 @@ def retry_to_settle(opened: Seen[Open] | None, n: int, r: int) -> int:
     return min(opened.record.r, r) if opened and opened.record.n == n else r
 
 
-def wait(keys: Keys, seen: Seen[Open]) -> Transaction[Seen[Open] | None]:
+def wait(keys: Keys, seen: Seen[Open], changed: Open | None = None) -> Transaction[Seen[Open] | None]:
     """Record that a run has no message any more, because its last one came while another run was in progress.
 
     The leading beat then publishes the run as if for the first time, as soon as the job is free. If the run
     has changed since it was read, nothing is written, and the result is the run as it is now.
+    `changed` replaces the record that was `seen`.
     """
-    record, key = seen.record, keys.open(seen.record.occurrence)
+    record, key = changed or seen.record, keys.open(seen.record.occurrence)
     expires = None if record.claimed or not record.deadline else record.expiry_lasting(record.deadline)
     unpublished = msgspec.structs.replace(record, published=0, published_at=None, planner="", expires=expires)
 

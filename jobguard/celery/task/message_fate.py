@@ -51,8 +51,8 @@ class NotRun(Enum):
     FORMER_STORE = auto()
     NOT_PLANNED = auto()
     # The store rejected the claim. An attempt is IN_USE if a copy of the message has claimed it, or if the
-    # retry before it has not ended. A run MUST_WAIT if another run of its job is running and the policy
-    # `overlap` says so. If a copy has run, the message is ANSWERED when Celery has the result or a retry
+    # retry before it has not ended. A run MUST_WAIT if another run of its job is running and it is not
+    # skipped for that. If a copy has run, the message is ANSWERED when Celery has the result or a retry
     # follows, and RESULT_MISSING when only our store has the result. OVER means that no delivery will give
     # this task id a result: the run was skipped, late, lost, released or handed over.
     IN_USE = auto()

@@ -25,6 +25,7 @@ from jobguard.celery.task.saved_results import (
 )
 from jobguard.errors import JobguardError
 from jobguard.runs import claims
+from jobguard.runs.backlog import Backlog, joined_behind
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Attempt, Done, Ground, Open, Outcome, Verdict
@@ -91,7 +92,9 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
     """
     # If the message was sent without the store, another beat may have planned the run to wait for its turn.
     overlap = refused.waiting.record.overlap if refused.waiting else delivery.header.overlap
-    if refused.reason is RejectionReason.OVERLAP and overlap == "skip":
+    may_skip = refused.reason is RejectionReason.OVERLAP and overlap == "skip"
+    backlog = _backlog_to_join(process, refused) if may_skip else None
+    if may_skip and backlog is None:
         # If this skips the run, it raises. The verdict then has the reason, so no report is needed.
         _skip_if_in_the_way(process, delivery, refused)
     _report(process, delivery, refused)
@@ -112,7 +115,7 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
             "set jobguard_endpoints to one store for all beats and workers",
             *(delivery, ", ".join(process.settings.endpoints)),
         )
-    wait = partial(_wait_for_turn, process, delivery, refused.waiting)
+    wait = partial(_wait_for_turn, process, delivery, refused.waiting, backlog)
     return resend.drop(delivery, fate, why, notify_beat=wait)
 
 
@@ -195,6 +198,17 @@ def _is_settled_soon(delivery: Delivery, done: Done) -> bool:
     return True
 
 
+def _backlog_to_join(process: PoolProcess, refused: Rejected) -> Backlog | None:
+    """Return the job's backlog if the run in the way belongs to one, so that this run is not skipped."""
+    assert refused.other is not None, "it overlaps with something"
+    assert refused.holder is not None, "which has begun"
+    step = joined_behind(process.keys, refused.other, refused.holder, process.client.store_time())
+    try:
+        return step.send(process.client)
+    except JobguardError:
+        return None
+
+
 def _running_instead(process: PoolProcess, refused: Rejected) -> tuple[str, str] | None:
     """Describe the run that keeps this one from starting: in a few words, and in full.
 
@@ -230,7 +244,9 @@ def _log_first_skip(job: str) -> None:
     )
 
 
-def _wait_for_turn(process: PoolProcess, delivery: Delivery, opened: Seen[Open] | None) -> None:
+def _wait_for_turn(
+    process: PoolProcess, delivery: Delivery, opened: Seen[Open] | None, backlog: Backlog | None
+) -> None:
     """Leave a run to the leading beat, which publishes it again when it may start."""
     until = time.monotonic() + process.settings.timeout
     while opened is not None and (opened.record.n, opened.record.r) == (delivery.header.n, delivery.r):
@@ -238,7 +254,8 @@ def _wait_for_turn(process: PoolProcess, delivery: Delivery, opened: Seen[Open] 
         # copies would pile up there.
         if opened.record.published > delivery.header.published + 1:
             return
-        opened = process.send_briefly(delivery.nonce, claims.wait(process.keys, opened), until)
+        joined = backlog.joined(opened.record, process.client.store_time()) if backlog else None
+        opened = process.send_briefly(delivery.nonce, claims.wait(process.keys, opened, joined), until)
 
 
 def _skip_if_in_the_way(process: PoolProcess, delivery: Delivery, refused: Rejected) -> None:

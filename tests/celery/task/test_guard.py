@@ -32,6 +32,7 @@ from jobguard.runs import claims
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed
 from jobguard.runs.claims import Claimed, Rejected, RejectionReason, overlap_text
 from jobguard.runs.holds import Hold
+from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import HOLD, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import HEADER, header
@@ -365,6 +366,38 @@ def test_a_run_waits_for_its_turn_though_its_message_says_that_it_is_skipped(
     guard.run(task, task.request, header(bench.namespace, first, 1), while_it_runs)
     assert bench.open(second)
     assert bench.done(second) is None
+
+
+@pytest.mark.parametrize(
+    ("in_the_way", "usual_s", "waits"),
+    [
+        pytest.param({"trigger": "manual", "overlap": "wait"}, 7200, True, id="a repeat"),
+        pytest.param({"trigger": "backfill", "overlap": "wait"}, 2100, True, id="a backfill"),
+        pytest.param({"trigger": "catch-up"}, 2100, True, id="a catch-up"),
+        pytest.param({"overlap": "wait"}, 2100, True, id="a run that has waited"),
+        pytest.param({"overlap": "wait"}, 4000, False, id="a job that never catches up"),
+        pytest.param({}, 2100, False, id="a regular run"),
+    ],
+)
+def test_work_for_another_period_costs_no_run(
+    bench: Bench, app: Celery, task: Any, in_the_way: dict[str, Any], usual_s: float, waits: bool
+) -> None:
+    now = datetime.now(UTC)
+    first = bench.plan("bill", "t", period_s=3600, **in_the_way)
+    second = bench.plan("bill", "t", period_s=3600, deadline=now + timedelta(hours=1))
+    bench.client.put(bench.keys.summary("bill"), encode(JobSummary(took=[usual_s])))
+    attempt = Attempt(n=1, r=0, host="here", pid=1, nonce="n", since=now)
+    claims.claim(bench.keys, first, attempt, lease=0).send(bench.client)
+    with pytest.raises(Ignore):
+        TaskGuard(app).run(task, task.request, header(bench.namespace, second, 1), lambda: None)
+    if not waits:
+        assert bench.verdict(second).verdict is Verdict.SKIPPED
+        return
+    opened = bench.open(second)
+    assert opened is not None
+    assert (opened.overlap, opened.published) == ("wait", 0), "the beat sends it when the job is free"
+    assert opened.deadline is not None
+    assert opened.deadline >= now + timedelta(hours=23)
 
 
 def test_a_window_ends_by_the_stores_clock(

@@ -118,8 +118,12 @@ class PlannedRun:
     @property
     def waits(self) -> bool:
         """Whether it waits for its turn while another run of the job goes on, instead of being skipped."""
-        in_backlog = self.extension > 0 and self.open is not None and self.open.overlap == "wait"
-        return self.always_waits or in_backlog
+        return self.always_waits or self.in_backlog
+
+    @property
+    def in_backlog(self) -> bool:
+        """Whether it has lined up behind runs that wait for a worker, or behind work for another period."""
+        return self.open is not None and self.open.overlap == "wait"
 
     @property
     def always_waits(self) -> bool:
@@ -141,7 +145,8 @@ class PlannedRun:
         chosen, delay = self.job.policy.get("start_deadline"), self.job.options.get("countdown", 0)
         if chosen is not None and self.trigger != "backfill":
             return (self.planned if self.by_hand else self.nominal) + delay + float(chosen)
-        default = self.planned + delay + (DAY if self.always_waits or self.by_hand else max(self.every_s, 60))
+        has_a_day = self.always_waits or self.by_hand or (self.in_backlog and not self.extension)
+        default = self.planned + delay + (DAY if has_a_day else max(self.every_s, 60))
         expires = self.nominal + self.extension
         return expires if expires >= default else max(default, self.planned + self.extension)
 

@@ -1,0 +1,75 @@
+"""Decide whether a run waits for another run of its job, although its policy `overlap` says to skip it.
+
+A skip is harmless if the run in the way is doing the work that is due now. A repeat, a backfill or a catch-up
+is working on an earlier period, so the new run waits for it. Then the new run starts late, and may be in the
+way of the next run, which waits too. That backlog shrinks as long as runs take less than their period.
+
+Invariant: a backlog ends. No run waits behind a late run if the job is too slow to catch up.
+"""
+
+from dataclasses import dataclass
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from jobguard.etcd.txn import get_op, get_prefix_op
+from jobguard.etcd.wire import TxnResponse
+from jobguard.jobs.times import DAY
+from jobguard.runs.job_summary import JobSummary, usual
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import first_readable
+from jobguard.runs.records.run import Active, Open
+from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.transaction_parts import Transaction, kvs
+
+OPEN_MAX = 2000
+"""No run joins a backlog of this length, because the leading beat reads all open runs in each round."""
+
+
+@dataclass(frozen=True, slots=True)
+class Backlog:
+    """A job has this many `open_runs`, and its runs usually take `usual_s` seconds, or 0 if unknown."""
+
+    open_runs: int = 0
+    usual_s: float = 0.0
+    has_start_deadline: bool = False
+
+    def is_joined_behind(self, other: Open, claim: Active, now: datetime) -> bool:
+        """Return whether a new run waits for the `other` run, whose last claim is `claim`."""
+        if self.open_runs >= OPEN_MAX:
+            return False
+        has_waited = other.overlap == "wait"
+        # A repeat, a backfill, or one of several runs that catch up.
+        if has_waited and other.trigger != "schedule":
+            return True
+        if not has_waited and other.trigger != "catch-up":
+            return False
+        # The other run has started late. Would it have been out of the way if it had started on time?
+        return not other.claimed and max((now - claim.since).total_seconds(), self.usual_s) < other.period_s
+
+    def joined(self, record: Open, now: datetime) -> Open:
+        """Return the record of a run that waits for its turn, for a day unless the user has set a limit."""
+        deadline = record.deadline
+        if deadline and not self.has_start_deadline:
+            deadline = max(deadline, min(now + DAY, record.expiry_lasting(deadline) or now + DAY))
+        return replace(record, overlap="wait", deadline=deadline)
+
+
+def joined_behind(keys: Keys, other: Occurrence, claim: Active, now: datetime) -> Transaction[Backlog | None]:
+    """Read whether a new run waits for the `other` run of its job. The result is None if it does not."""
+
+    def read(answer: TxnResponse) -> Backlog | None:
+        record = first_readable(kvs(answer, 0), Open)
+        schedule = first_readable(kvs(answer, 1), StoredSchedule)
+        summary = first_readable(kvs(answer, 2), JobSummary) or JobSummary()
+        opened = answer.responses[3].response_range
+        found = Backlog(
+            open_runs=int(opened.count) if opened else 0,
+            usual_s=usual(summary.took) or 0.0,
+            has_start_deadline=schedule is not None and schedule.policy.get("start_deadline") is not None,
+        )
+        return found if record and found.is_joined_behind(record, claim, now) else None
+
+    wanted = keys.open(other), keys.schedule(other.job), keys.summary(other.job)
+    counted = get_prefix_op(keys.prefix("open", other.job), limit=1)
+    return Transaction(compare=(), success=(*map(get_op, wanted), counted), failure=(), read=read)
