@@ -6,6 +6,7 @@ from shlex import quote
 import click
 
 from jobguard import observe
+from jobguard.alarms.explanation import explain
 from jobguard.cli.command import Invocation, command, one_line, page_options, print_table, utc
 from jobguard.jobs.policy import Unchosen, as_chosen
 from jobguard.jobs.preview import by_the_clock
@@ -16,6 +17,7 @@ from jobguard.observe.facts.subtasks import subtasks_of
 from jobguard.observe.health.check import job_health
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.reader import Reader
+from jobguard.observe.views.overview import ProblemsOnly
 from jobguard.observe.wording import duration, some_of
 from jobguard.runs.keys import Occurrence, stamp
 
@@ -35,7 +37,7 @@ def jobs(call: Invocation, job: str | None, limit: int, cursor: str | None) -> N
     found = observe.job(call.client, job, stale=call.stale)
     health = observe.health_of(call.client, job, stale=call.stale)
     answer = {"schedule": found.schedule, "health": health, "runs": found.runs}
-    call.answer(answer, lambda: _print_job(found, health))
+    call.answer(answer, lambda: _print_job(found, health, _about_alarm(call, health)))
 
 
 def pause_text(schedule: observe.Schedule) -> str:
@@ -81,12 +83,20 @@ def _print_jobs(call: Invocation, page: observe.Page[observe.Schedule]) -> None:
         )
 
 
-def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
+def _about_alarm(call: Invocation, job: JobHealth) -> str:
+    if not job.troubled:
+        return ""
+    view = ProblemsOnly(call.client).look(stale=call.stale)
+    return explain(call.client, view, job.job, stale=call.stale)
+
+
+def _print_job(job: observe.JobOverview, health: JobHealth, about_alarm: str) -> None:
     schedule = job.schedule
     click.echo(one_line(f"{schedule.job}: {_state(health)}"))
     of_what = " (of the task alone)" if health.subtasks and health.last_succeeded else ""
     facts = {
         "why": health.why,
+        "alarm now": about_alarm,
         "paused": pause_text(schedule),
         "silenced": _silence_text(health),
         **{row.title.lower(): text for row, text in about_facts(schedule)},
