@@ -606,7 +606,7 @@ def upcoming(times: Times, moment: datetime, count: int) -> list[datetime]:
     return list(islice(times.after(moment), count))
 
 
-# --- what a moved crontab owes ---
+# --- what a moved crontab owes, and what it must not repeat ---
 
 RUNS_COMPARED = 100
 """This many of a job's newest runs are compared. A job with more in one period is never owed a run."""
@@ -615,7 +615,7 @@ RUNS_COMPARED = 100
 def owed_run(
     old: Cron, new: Cron, planned: Collection[datetime], *, since: datetime, cursor: datetime, now: datetime
 ) -> datetime | None:
-    """Return the latest of the `new` times if its period would otherwise lack a run.
+    """Return the latest of the `new` times if its period would otherwise get fewer runs than both give it.
 
     A crontab repeats each hour, day, week, month or year: its period. If a nightly job is moved from 23:00 to
     03:00 at noon, that day would have no run. If it is moved from 02:00 to 03:00, the day has had its run.
@@ -631,19 +631,41 @@ def owed_run(
     runs = {*planned, cursor} if cursor > since else set(planned)
     if any(each >= passed for each in runs):
         return None
+    # The job has never run, so more likely a mistake in a new job was corrected.
+    if not runs and passed <= since and now - passed > DAY:
+        return None
     start = _start_of_period(new, passed)
-    if passed <= since:
-        # The job may be new. Then it is owed a run only if the old times had promised one for this period.
-        promised = next(old.after(cursor), None)
-        if promised is None or _start_of_period(new, promised) != start:
-            return None
-        # The job has never run, so more likely a mistake in a new job was corrected.
-        if not runs and now - passed > DAY:
-            return None
-    # If the zone has changed, the same period may have begun earlier in the old one.
-    counted_from = min(start, start.astimezone(new.zone).replace(tzinfo=old.zone))
-    wanted = takewhile(lambda each: each <= passed, islice(new.after(start - _MICROSECOND), RUNS_COMPARED))
-    return passed if sum(each >= counted_from for each in runs) < len(list(wanted)) else None
+    # A day, or a longer period, begins at another moment in the old zone.
+    periods = new if new.fields[1:] == ("*",) * 4 else replace(new, zone=old.zone)
+    old_start = _same_local_time(start, new.zone, periods.zone)
+    promised, wanted = _in_period(old, periods, old_start), _in_period(new, new, start)
+    # The old times up to the cursor count as runs. Another scheduler has sent those from before `since`.
+    had = max(sum(each <= cursor for each in promised), sum(each >= old_start for each in runs))
+    to_come = sum(each > passed for each in wanted)
+    return passed if had + to_come < min(len(promised), len(wanted)) else None
+
+
+def in_new_zone(old: Cron, new: Cron, reached: datetime) -> datetime | None:
+    """Return up to when the `new` times repeat local times that the `old` ones had `reached` in their zone.
+
+    A change of the zone is like a change of the clocks: a crontab with a fixed minute and hour runs once at
+    each local time. Returns None for other crontabs, and if the fields have changed, too.
+    """
+    is_same = old.fields == new.fields and not new.wildcard
+    return _same_local_time(reached, old.zone, new.zone) if is_same else None
+
+
+def _same_local_time(moment: datetime, here: tzinfo, there: tzinfo) -> datetime:
+    """Return when the clocks `there` show what the clocks `here` show at `moment`."""
+    wall = moment.astimezone(here)
+    # If the clocks there show that time twice, the first one counts, as it does for a crontab.
+    return moment if here is there else wall.replace(tzinfo=there, fold=0).astimezone(UTC)
+
+
+def _in_period(times: Cron, periods: Cron, start: datetime) -> list[datetime]:
+    """Return the first of the `times` within the period of `periods` that begins at `start`."""
+    following = islice(times.after(start - _MICROSECOND), RUNS_COMPARED)
+    return list(takewhile(lambda each: _start_of_period(periods, each) == start, following))
 
 
 def _start_of_period(times: Cron, moment: datetime) -> datetime:

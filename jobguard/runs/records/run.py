@@ -274,8 +274,9 @@ class Ground(StrEnum):
     why. With OTHER, the detail of a lost attempt is its error, without the process.
 
     A run is skipped if its job was PAUSED, or if a deploy HELD all jobs and the run was not caught up. It is
-    NOT_WANTED if the task's option `once` was met already, and LOCKED if a library such as celery-singleton
-    sent no message. If another run was IN_THE_WAY, the detail says what that run was doing.
+    NOT_WANTED if the task's option `once` was met already, or if it has run in its crontab's former zone. It
+    is LOCKED if a library such as celery-singleton sent no message. If another run was IN_THE_WAY, the detail
+    says what that run was doing.
     """
 
     OTHER = "other"

@@ -403,6 +403,9 @@ class Cursor(Record, frozen=True, kw_only=True):
     not_due_at: datetime | None = None
     # A beat without jobguard sent the runs up to this time, so they have no verdicts. Older builds drop it.
     sent_by_other: datetime | None = None
+    # The crontab's zone was changed, and its local times up to this moment have had their runs in the former
+    # zone. Builds before 0.7.0 drop it, and start those runs again.
+    had_until: datetime | None = None
 
 
 build_decoders(*structs_in(globals()))

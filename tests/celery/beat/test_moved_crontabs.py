@@ -1,22 +1,28 @@
 """A deploy that moves a crontab costs no period its run, and starts no second run to make up for it."""
 
+import random
+from collections import Counter
+from collections.abc import Iterable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from itertools import takewhile
 from typing import Any
 
 import pytest
 
-from jobguard.jobs.times import cron, latest, owed_run
+from jobguard.jobs.times import Cron, cron, latest, owed_run
 from jobguard.runs.records.run import Verdict
-from tests.celery.stage import START, Stage, job
+from tests.celery.stage import START, Stage, job, problems_of_jobs, work
 
 HOUR = 3600  # START is a Tuesday, at 02:00
 
 
-def deploy(stage: Stage, fields: str, hour: float, until: float | None = None, **policy: Any) -> None:
+def deploy(
+    stage: Stage, fields: str, hour: float, until: float | None = None, zone: str = "UTC", **policy: Any
+) -> None:
     """Let a beat with this crontab lead from this hour on, and plan what is due `until` then."""
     stage.at((hour - 2) * HOUR)
-    leader = stage.term(replace(job(**policy), times=cron(fields)), registered=stage.now)
+    leader = stage.term(replace(job(**policy), times=cron(fields, zone)), registered=stage.now)
     for moment in (hour, until or hour):
         stage.at((moment - 2) * HOUR)
         leader.plan_due()
@@ -27,7 +33,7 @@ def sent(stage: Stage) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "added"), [("0 23 * * *", "0 3 * * *", 2), ("0 3 * * 5", "0 3 * * 1", -40)]
+    ("old", "new", "added"), [("0 23 * * *", "0 3 * * *", 2), ("0 3 * * 5", "0 3 * * 2", -40)]
 )
 def test_a_job_that_is_moved_to_a_time_that_has_passed_runs_at_once(
     stage: Stage, old: str, new: str, added: int
@@ -36,6 +42,33 @@ def test_a_job_that_is_moved_to_a_time_that_has_passed_runs_at_once(
     deploy(stage, new, 12)
     assert sent(stage) == ["03:00"]
     assert [each.trigger for each in stage.open()] == ["catch-up"]
+
+
+def test_an_owed_run_starts_no_later_than_catch_up_allows(stage: Stage) -> None:
+    deploy(stage, "0 3 * * 5", -40)
+    deploy(stage, "0 3 * * 1", 12)
+    assert (sent(stage), [each.verdict for each in stage.done()]) == ([], [Verdict.MISSED])
+    assert problems_of_jobs(stage) == ["missed"]
+
+
+@pytest.mark.parametrize(("moved_at", "verdicts"), [(6, [Verdict.SKIPPED]), (12, [])])
+def test_a_quarterly_job_does_not_run_again_in_its_new_zone(
+    stage: Stage, moved_at: int, verdicts: list[Verdict]
+) -> None:
+    """jobguard has seen only the last of this year's four runs."""
+    deploy(stage, "0 6 24 2,5,8,11 *", 2, until=5, zone="Europe/Berlin")
+    work(stage)
+    deploy(stage, "0 6 24 2,5,8,11 *", moved_at - 0.5, until=moved_at)
+    assert sent(stage) == ["05:00"]
+    assert [each.verdict for each in stage.done()] == [Verdict.RAN, *verdicts]
+    assert problems_of_jobs(stage) == []
+
+
+def test_a_new_time_that_is_still_ahead_runs(stage: Stage) -> None:
+    """People try a job out by moving it to the next minute."""
+    deploy(stage, "0 3 * * *", 2, until=3)
+    deploy(stage, "0 12 * * *", 11.9, until=12)
+    assert sent(stage) == ["03:00", "12:00"]
 
 
 def test_a_day_that_has_had_its_run_gets_no_other_however_often_the_job_moves(stage: Stage) -> None:
@@ -108,3 +141,74 @@ def test_a_run_is_owed_if_its_period_has_had_too_few(old: str, new: str, zone: s
         planned.append(latest(before, planned[-1] - timedelta(seconds=1)) or now)
     found = owed_run(before, cron(new, zone), planned, since=START.replace(2020), cursor=planned[0], now=now)
     assert (found and f"{found:%d %H:%M}") == owed
+
+
+# --- random changes ---
+
+ZONES = ("UTC", "Europe/London", "Europe/Berlin", "America/Los_Angeles", "Asia/Kolkata", "Pacific/Auckland")
+# Each kind of crontab has the format that names its period by the local time, and that period's days.
+KINDS = {
+    "{minute} {hour} * * *": ("%F", 1),
+    "{minute} {hour},22 * * *": ("%F", 1),
+    "{minute} {hour} * * {weekday}": ("%G %V", 7),
+    "{minute} {hour} * * 1-5": ("%G %V", 7),
+    "{minute} {hour} {day} * *": ("%Y %m", 31),
+    "{minute} {hour} {day} 1,4,7,10 *": ("%Y", 366),
+}
+
+
+def between(times: Cron, after: datetime, until: datetime) -> list[datetime]:
+    return list(takewhile(lambda each: each <= until, times.after(after)))
+
+
+def change_at_random(stage: Stage, seed: int) -> None:
+    """Another scheduler sends a job, jobguard takes it over, and a deploy changes its zone, times or both."""
+    rng, name = random.Random(seed), f"job{seed}"
+    kind = rng.choice(list(KINDS))
+    period, length = KINDS[kind][0], timedelta(days=KINDS[kind][1])
+
+    def fields() -> str:
+        hour, day, weekday = rng.randrange(3, 22), rng.randint(1, 28), rng.randrange(7)
+        return kind.format(minute=rng.choice((0, 30)), hour=hour, day=day, weekday=weekday)
+
+    def by_period(times: Cron, moments: Iterable[datetime]) -> Counter[str]:
+        return Counter(format(each.astimezone(times.zone), period) for each in moments)
+
+    def lead(times: Cron, since: datetime, until: datetime) -> list[datetime]:
+        stage.now, before = since, stage.open(name)
+        leader = stage.term(replace(job(name), times=times), registered=START)
+        for stage.now in (since, *between(times, since, until)):
+            leader.plan_due()
+        return [each.nominal for each in stage.open(name) if each not in before]
+
+    old = cron(fields(), rng.choice(ZONES))
+    new = cron(rng.choice((old.spelled, fields())), rng.choice(ZONES))
+    # The hours after a run are the dangerous ones.
+    changed = next(old.after(START + rng.uniform(0, 366) * timedelta(days=1)))
+    changed += rng.random() * rng.choice((timedelta(hours=12), length))
+    known = changed - rng.random() * length * rng.choice((0.01, 0.5, 1.5))
+    first, last = changed - 3 * length, changed + 2 * length
+
+    had = [*between(old, first, known), *lead(old, known, changed)]
+    added = lead(new, changed, changed + length)
+    assert all(each > changed - timedelta(days=1) for each in added), "it is too late to catch up"
+    assert not between(new, changed + timedelta(days=1), changed + length) or added, "the job still runs"
+    # A time that is still ahead runs if the deploy has named it. A run that is not known cannot be compared.
+    may_repeat = new.fields != old.fields or not between(old, known, changed)
+    got = by_period(old, had) + by_period(new, added)
+    given = by_period(old, between(old, first, last)) | by_period(new, between(new, first, last))
+    caught_up = by_period(new, (each for each in added if each <= changed))
+    for each in caught_up if may_repeat else got:
+        assert got[each] <= given[each], f"seed {seed}: {old.text} became {new.text} at {changed}"
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [pytest.param(range(40), marks=pytest.mark.slow), pytest.param(range(40, 600), marks=pytest.mark.long)],
+    ids=["few", "many"],
+)
+def test_no_period_gets_more_runs_than_the_old_or_the_new_crontab_gives_it(
+    stage: Stage, seeds: range
+) -> None:
+    for seed in seeds:
+        change_at_random(stage, seed)

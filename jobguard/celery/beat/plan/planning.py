@@ -26,6 +26,7 @@ _PERIOD_MIN = timedelta(seconds=2)
 The leader publishes at most two waiting runs of a job per second, so a faster job would never catch up.
 """
 _QUEUED = "another run of the job is waiting already; overlap is queue-one"
+_OTHER_ZONE = "the job has had the run of this local time, before its time zone was changed"
 _FAULTY = "planning the job failed when it was due, and the leading beat's log has the error"
 
 
@@ -53,6 +54,10 @@ class JobFacts:
     nonce: str
     intent: str
     hold: HoldState = NO_HOLD
+
+    def has_had(self, nominal: datetime) -> bool:
+        """Return whether the job has had the run of this local time, in its crontab's former zone."""
+        return self.cursor.had_until is not None and nominal <= self.cursor.had_until
 
 
 def find_due(facts: JobFacts) -> tuple[Due, Cursor]:
@@ -121,6 +126,10 @@ def _missed(facts: JobFacts, missed: Missed) -> Open | Done:
         return replace(
             done, verdict=Verdict.SKIPPED, reason=control.skip_reason, ground=Ground.PAUSED, detail=None
         )
+    if facts.has_had(missed.until):
+        return replace(
+            done, verdict=Verdict.SKIPPED, reason=_OTHER_ZONE, ground=Ground.NOT_WANTED, detail=None
+        )
     if facts.hold.covers(missed.nominal + job.delay, missed.until + job.delay):
         reason = f"{facts.hold.skip_reason}, and its catch_up policy does not include this run"
         return replace(done, verdict=Verdict.SKIPPED, reason=reason, ground=Ground.HELD, detail=None)
@@ -147,6 +156,8 @@ def _why_not_started(
     job, control, now = facts.job, facts.control, facts.now
     if control.skips(run.nominal + job.delay):
         return Verdict.SKIPPED, Ground.PAUSED, control.skip_reason
+    if facts.has_had(run.nominal):
+        return Verdict.SKIPPED, Ground.NOT_WANTED, _OTHER_ZONE
     if run.deadline and run.deadline <= now:
         if facts.hold.covers(run.nominal + job.delay):
             return (

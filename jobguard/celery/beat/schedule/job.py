@@ -97,10 +97,8 @@ class Job:
 
     def due(self, cursor: datetime, now: datetime) -> Due:
         """Return the runs due after `cursor` whose delay is over by `now`, and which of them start."""
-        is_owed = self.owed is not None and cursor < self.owed and self.catch_up_within == DAY
-        # An owed run is caught up however old it is, because by default Celery's beat has no limit either.
-        limit = timedelta.max if is_owed else self.catch_up_within
-        return due(self.times, cursor, now - self.delay, catch_up=self.policy.catch_up, within=limit)
+        until = now - self.delay
+        return due(self.times, cursor, until, catch_up=self.policy.catch_up, within=self.catch_up_within)
 
     def definition(self, since: datetime, version: int, by: str = "") -> StoredSchedule:
         """Return the record that stores this job. `since` is when its planned times became active."""
