@@ -2,7 +2,8 @@
 
 There is one rule: a hold waits for what a connected process is running, or is about to run despite the hold.
 Workers start no attempt and no retry during a hold, so a message that merely waits does not count. Subtasks
-are ordinary tasks, which need no claim. So they count for as long as they are making progress.
+are ordinary tasks, which need no claim. So they count while one is running, or while those that are due
+are making progress.
 """
 
 from collections.abc import Collection, Iterator
@@ -13,7 +14,7 @@ from functools import cache
 from jobguard.etcd.wire import KeyValue
 from jobguard.observe.facts.workers import route
 from jobguard.observe.reader import KeyValues, Reader
-from jobguard.observe.wording import why_open
+from jobguard.observe.wording import clock, why_open
 from jobguard.runs.holds import is_parked
 from jobguard.runs.host_runs import OnceHolder
 from jobguard.runs.keys import Occurrence
@@ -82,15 +83,31 @@ def of_subtasks(
     counts = counting.text(tally) if tally.waiting else "its subtasks have not been counted yet"
     connected = {each.incarnation for each in workers}
     is_running = any(each.running for name, each in tally.holders.items() if name in connected)
-    steps = filter(None, (tally.last_sent, tally.last_ended, task_end.finished if task_end else None))
-    if is_running or (workers and any(now - each < PROGRESS for each in steps)):
+    spread_until = _spread_until(tally, now)
+    steps = [task_end.finished if task_end else None]
+    if not spread_until:
+        steps += tally.last_sent, tally.last_ended
+    is_advancing = any(now - each < PROGRESS for each in steps if each)
+    if is_running or (workers and is_advancing):
         return Work(run, f"{counts}.", is_awaited=True, is_of_subtasks=True)
-    why = (
-        f"None is running, or has ended in the last {PROGRESS.seconds} s"
-        if workers
-        else "No worker is connected"
-    )
+    if not workers:
+        why = "No worker is connected"
+    elif spread_until:
+        why = f"None is running, and the last is due at {clock(spread_until)}"
+    else:
+        why = f"None is running, or has ended in the last {PROGRESS.seconds} s"
     return Work(run, f"{counts}. {why}.", is_awaited=False, is_of_subtasks=True)
+
+
+def _spread_until(tally: Tally, now: datetime) -> datetime | None:
+    """Return when the last subtask is due, if countdowns keep each unfinished series from ending soon.
+
+    A retry also postpones its series, but says nothing about the other subtasks in it.
+    """
+    due = [each.due or now for each in tally.senders.values() if counting.waiting_bits(each)]
+    if tally.retrying or not due or min(due) - now <= PROGRESS:
+        return None
+    return max(due)
 
 
 def of_runs(
