@@ -21,7 +21,7 @@ from jobguard.runs.setbacks import TOO_LONG
 
 DUE_TIMES = 3
 ALARM_AFTER = TOO_LONG - timedelta(minutes=5)
-"""A stopped job raises an alarm this long after its last success. That leaves five minutes to send it."""
+"""A stopped job raises an alarm this long after its first owed run. That leaves five minutes to send it."""
 
 _TIMES_MAX = 10_000
 
@@ -46,13 +46,11 @@ def stopped(facts: JobFacts, now: datetime) -> Stopped | None:
     worked_at = _worked_at(facts, definition)
     if _not_before(definition.fingerprint, worked_at.replace(second=0, microsecond=0)) > now:
         return None
-    is_overdue = now - worked_at >= ALARM_AFTER
-    allowed = far_longer_than_most_days(summary) if is_overdue else far_longer(summary)
-    if now - worked_at <= allowed:
-        return None
     due = _due(facts, definition, worked_at, now)
     if len(due) < max(DUE_TIMES, definition.about.alert_after):
         return None
+    is_overdue = now - due[0] >= ALARM_AFTER
+    allowed = far_longer_than_most_days(summary) if is_overdue else far_longer(summary)
     retried = timedelta(seconds=max(summary.retried, default=0.0))
     if now <= max(due[-1] + allowed + retried, due[0] + _chosen(facts, definition)) + definition.delay:
         return None
