@@ -69,7 +69,11 @@ class WorkerEntry:
         if self._written == (lease, entry):
             return
         stopped = msgspec.structs.replace(
-            self._written[1], queues=(), shutting_down=self._stops, full=entry.full
+            self._written[1],
+            queues=(),
+            shutting_down=self._stops,
+            last_queues=entry.last_queues,
+            full=entry.full,
         )
         if (lease, entry) == (self._written[0], stopped):
             self._note_no_queues(lease, entry)
@@ -133,8 +137,11 @@ class WorkerEntry:
         # This is what Celery's `active_queues` reports. There is no consumer while the broker is unreachable.
         consumer = getattr(getattr(self._celery, "consumer", None), "task_consumer", None)
         queues = sorted(queue.name for queue in consumer.queues) if consumer and not self._stops else ()
+        # A stopping worker has no consumer to ask, but its app still knows which queues were chosen.
+        chosen = [*self._celery.app.amqp.queues.consume_from.values()] if self._stops else []
+        last_queues = tuple(sorted(queue.name for queue in chosen))
         tasks = task_digests(self._celery.app.tasks.copy())
-        return msgspec.structs.replace(entry, queues=tuple(queues), tasks=tasks)
+        return msgspec.structs.replace(entry, queues=tuple(queues), last_queues=last_queues, tasks=tasks)
 
     def takes_no_more(self, **_: object) -> None:
         """Note that the worker takes no more messages, although its last tasks may still run for hours.

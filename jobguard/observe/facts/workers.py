@@ -70,8 +70,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
 
     `queue` is empty if it is not known. `consumers` take messages from it. `knowing` are all workers that
     know the task, whatever their queues. Of these, the `busy` ones have had no room for ten seconds. `silent`
-    are older workers, which report neither queues nor tasks. `problem` is empty unless it is certain. `text`
-    says all this in a sentence.
+    are older workers, which report neither queues nor tasks. The `finishing` workers have consumed the queue,
+    and are shutting down. `problem` is empty unless it is certain. `text` says all this in a sentence.
     """
 
     task: str
@@ -80,12 +80,23 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     knowing: list[str] = []
     busy: list[str] = []
     silent: list[str] = []
+    finishing: list[str] = []
     problem: Obstacle = ""
     text: str = ""
 
     @property
+    def awaits_successor(self) -> bool:
+        """Whether the queue's only workers are finishing their tasks.
+
+        Many platforms start the new worker only after that. It may also know tasks that the old one does not.
+        """
+        return bool(self.finishing) and not self.consumers
+
+    @property
     def is_served(self) -> bool:
-        """Whether a worker consumes the queue and knows the task. If the queue is unknown, a busy one may."""
+        """Whether a run only has to wait for its turn. If the queue is unknown, a busy worker may have it."""
+        if self.awaits_successor:
+            return True
         return not {*self.consumers}.isdisjoint(self.knowing) if self.queue else bool(self.busy)
 
 
@@ -98,9 +109,14 @@ def route(task: str, queue: str, workers: Collection[Worker]) -> Route:
         knowing=sorted({each.worker for each in workers if each.knows(task)}),
         busy=sorted({each.worker for each in workers if each.full and each.knows(task)}),
         silent=sorted({each.worker for each in workers if each.queues is None}),
+        finishing=sorted({each.worker for each in workers if _is_finishing(each, task, queue)}),
     )
     problem, text = _explained(found, len(workers))
     return msgspec.structs.replace(found, problem=problem, text=text)
+
+
+def _is_finishing(worker: Worker, task: str, queue: str) -> bool:
+    return worker.shutting_down and (queue in worker.last_queues if queue else worker.knows(task))
 
 
 def is_unknown(client: Client, task: str) -> bool:
@@ -114,6 +130,9 @@ def _explained(found: Route, workers: int) -> tuple[Obstacle, str]:
         return "no worker", f"No worker with jobguard is connected to consume {queue}."
     if able := sorted({*found.consumers} & {*found.knowing}):
         return "", f"The {queue} is consumed by {named(able)}, which may be busy."
+    if found.awaits_successor:
+        are = "are" if len(found.finishing) > 1 else "is"
+        return "", f"The run waits for a new worker, while {named(found.finishing)} {are} shutting down."
     if found.silent:
         older = f"jobguard on {named(found.silent)} is too old to report that"
         return "", f"It is unknown whether a worker consumes {queue} and knows {task}: {older}."

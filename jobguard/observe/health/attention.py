@@ -381,7 +381,7 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
         again = f"start it again: jobguard runs again {run}"
     else:
         again = f"see them, and start them again: jobguard runs again --problem {cause}"
-    route = _fix_route(job.route, of_one_job=alone) if job.route else ""
+    route = _fix_route(job.route, of_one_job=alone, is_urgent=job.urgent) if job.route else ""
     if job.route and job.route.problem:
         repeat = f"{route}; then {again}"
     elif alone:
@@ -410,13 +410,17 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
     }
 
 
-def _fix_route(route: Route, *, of_one_job: bool) -> str:
+def _fix_route(route: Route, *, of_one_job: bool, is_urgent: bool) -> str:
     if route.problem == "unknown task":
         return "correct the job's task name, or import the task's module in the workers and restart them"
     if route.problem:
         is_one_queue = route.queue and (of_one_job or route.problem == "no consumer")
         option = f" with -Q {quote(route.queue)}" if is_one_queue else ""
-        return f"start a worker{option}; if one is running, check that it can reach the store and the broker"
+        on_demand = " (or set the policy alert_if_waiting if workers start on demand)" if is_urgent else ""
+        check = "if one is running, check that it can reach the store and the broker"
+        return f"start a worker{option}{on_demand}; {check}"
+    if route.awaits_successor:
+        return "jobguard workers shows which tasks keep the old worker from stopping; or add a worker"
     if route.is_served:
         return "jobguard workers shows whether they are busy; add workers, or check that the broker delivers"
     return "celery -A proj jobguard doctor asks the workers for their queues and tasks"

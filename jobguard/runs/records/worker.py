@@ -39,7 +39,8 @@ class Worker(Record, frozen=True, kw_only=True):
     cannot be asked for them by remote control.
 
     It is `full` if its pool has had no room for some seconds, whether its tasks are guarded or not. If it
-    `remaps_sigterm`, it does not wait for its tasks when it is stopped.
+    `remaps_sigterm`, it does not wait for its tasks when it is stopped. While it is `shutting_down`, it
+    consumes no queue, and has its former ones in `last_queues`. Workers before 0.7.0 do not report those.
     """
 
     worker: str
@@ -59,6 +60,7 @@ class Worker(Record, frozen=True, kw_only=True):
     queues: tuple[str, ...] | None = None
     tasks: bytes = b""
     shutting_down: bool = False
+    last_queues: tuple[str, ...] = ()
     full: bool = False
     remaps_sigterm: bool = False
     deliveries: Deliveries | None = None

@@ -458,6 +458,8 @@ def test_another_worker_gets_the_runs_that_a_stopping_worker_has_prefetched(
     old.process.terminate()
     assert bench.verdict(run).worker == "w2@test"
     until(lambda: bench.advertised()["w1@test"].shutting_down, "it says that it is shutting down")
+    entry = bench.advertised()["w1@test"]
+    assert (entry.queues, entry.last_queues) == ((), ("celery",))
     assert old.process.poll() is None
     fleet = LostMessages(app, bench.client, bench.keys)
     until(lambda: answered(fleet, minute=1) is Workers.GUARDED, "its silence holds up no other run")
