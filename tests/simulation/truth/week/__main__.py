@@ -1,8 +1,8 @@
 """Score the alarms in simulated weeks of one team (`make sim ARGS="--truth --weeks 200"`).
 
-It counts incidents without a timely alarm, faults of the daily reports, and all
-alarms. It fails if one of the first two counts is above zero, or if a hold lets a task run during a
-migration or loses a daily run. A week depends only on its seed and the code.
+It counts incidents without a timely alarm, faults of the daily reports, false alarms, and all alarms. It
+fails if one of the first three counts is above zero, if a hold lets a task run during a migration or loses a
+daily run, or if a repeat costs another period its work. A week depends only on its seed and the code.
 """
 
 import argparse
@@ -94,6 +94,9 @@ def _summary(scores: list[Score]) -> Iterator[str]:
     yield f"runs that a hold has not protected: {harmed:,}, in {holds:,} holds with {migrations:,} migrations"
     repeats, acknowledged = sum(each.repeats for each in scores), sum(each.acknowledged for each in scores)
     yield f"the team has repeated {repeats:,} runs, and has acknowledged {acknowledged:,} alarms"
+    behind, unworked = sum(each.behind_repeats for each in scores), sum(len(each.unworked) for each in scores)
+    yield f"periods whose work a repeat has cost: {unworked:,} of {behind:,} that were due behind one"
+    yield f"false alarms: {sum(len(each.false_alarms) for each in scores):,}"
     alarms, messages = median(each.alarms for each in scores), median(each.messages for each in scores)
     yield f"alarms in the median week: {alarms:g}, of {messages:g} messages"
 
@@ -133,7 +136,7 @@ def main() -> None:
         print(f"seed {seed} has {score.alarms} alarms, and lacks {len(score.untimely)}", flush=True)
     print(f"{asked.weeks} weeks from seed {asked.first} on; {sum(os.times()[:4]):.0f} s of CPU time")
     print(*_summary(scores), sep="\n")
-    sys.exit(any(each.untimely or each.accounts.wrong or each.harmed for each in scores))
+    sys.exit(any(line for each in scores for line in findings(each)))
 
 
 if __name__ == "__main__":

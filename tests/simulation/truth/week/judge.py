@@ -2,11 +2,14 @@
 
     Interrupt a person only when they can act, and account for everything else each day.
 
-There are three counts:
+There are four counts:
 
 1. Incidents without a timely alarm. An alarm must say what is wrong: see `_EXPECTED`.
 2. Lines of the daily reports that disagree with the ledger, or are missing: see `accounts.py`.
-3. Alarms, which interrupt a person. Reminders are among them.
+3. False alarms, which ask for a worker although each queue has one, or is about to get one.
+4. Alarms, which interrupt a person. Reminders are among them.
+
+It also lists the work that jobguard itself has cost, by a hold or by a repeat.
 """
 
 import re
@@ -51,10 +54,13 @@ _EXPECTED = {
 class Score:
     untimely: list[tuple[Kind, str]] = field(default_factory=list)  # each with what was expected
     accounts: Comparison = field(default_factory=Comparison)
+    false_alarms: list[Mail] = field(default_factory=list)
     incidents: int = 0
     alarms: int = 0
     messages: int = 0
     repeats: int = 0
+    behind_repeats: int = 0
+    unworked: list[Run] = field(default_factory=list)  # of those
     acknowledged: int = 0
     holds: int = 0
     migrations: int = 0
@@ -65,6 +71,8 @@ def judge(week: Week, ledger: Ledger) -> Score:
     score = Score(accounts=compare(week, ledger), incidents=len(week.incidents))
     score.holds, score.migrations, score.harmed = len(ledger.holds), ledger.migrations, _harmed(week, ledger)
     score.repeats, score.acknowledged = len(ledger.repeats), ledger.acknowledged
+    score.behind_repeats, score.unworked = len(ledger.behind_repeats), ledger.periods_without_work()
+    score.false_alarms = [each for each in ledger.mails if _is_false_alarm(each, week)]
     unused = list(ledger.mails)
     for incident in week.incidents:
         visible, over = _visible_from(incident, week, ledger), _over_at(incident, week, ledger)
@@ -90,6 +98,12 @@ def _harmed(week: Week, ledger: Ledger) -> list[Run]:
         run for run in held if not any(each.at - MINUTE < run.due < each.until + MINUTE for each in gone)
     )
     return sorted(ledger.beside_migration.union(run for run in wanted if run not in ledger.ends))
+
+
+def _is_false_alarm(mail: Mail, week: Week) -> bool:
+    dead = (each for each in week.incidents if each.kind is Kind.DEAD_QUEUE)
+    needs_worker = any(each.at <= mail.at <= each.until + _SOON_S for each in dead)
+    return mail.kind == "failure" and "start a worker" in mail.body and not needs_worker
 
 
 # --- incidents ---
@@ -134,7 +148,9 @@ def _is_alarm(mail: Mail, incident: Incident, over: float) -> bool:
 
 
 def findings(score: Score) -> Iterator[str]:
-    """Yield a line for each incident without a timely alarm, and for each fault of a report."""
+    """Yield a line for each fault of the alarms, the holds, the repeats and the reports."""
     yield from (f"{kind}: {expected}" for kind, expected in score.untimely)
     yield from (f"a hold has not protected {job}'s run of {when(due)}" for job, due in score.harmed)
+    yield from (f"a repeat has cost {job} its work of {when(due)}" for job, due in score.unworked)
+    yield from (f"a false alarm came at {when(each.at)}: {each.title}" for each in score.false_alarms)
     yield from score.accounts.wrong

@@ -57,10 +57,23 @@ class Ledger:
     ends: dict[Run, End] = field(default_factory=dict)  # of the runs that reached a worker in time
     mails: list[Mail] = field(default_factory=list)
     repeats: dict[Run, End] = field(default_factory=dict)
+    behind_repeats: set[Run] = field(default_factory=set)  # due while a repeat did another period's work
     acknowledged: int = 0
     holds: list[tuple[float, float]] = field(default_factory=list)
     migrations: int = 0  # the other holds have given up waiting
     beside_migration: set[Run] = field(default_factory=set)  # their tasks or subtasks ran during one
+
+    def periods_without_work(self) -> list[Run]:
+        """Return the periods that no task has worked on, only because a repeat was in their run's way.
+
+        A run does the work of its own period. A repeat does that of the run which it repeats, and no other.
+        """
+        unworked = Outcome.OVERLAPPED, Outcome.DROPPED
+        return sorted(run for run in self.behind_repeats if self._outcome(run) in unworked)
+
+    def _outcome(self, run: Run) -> Outcome:
+        end = self.repeats.get(run) or self.ends.get(run)
+        return end.outcome if end else Outcome.DROPPED
 
     def ended(self, week: Week) -> Iterator[Ended]:
         """Yield how each planned run has ended. A job that is gone has no runs."""

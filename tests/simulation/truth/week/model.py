@@ -142,7 +142,9 @@ class _Worker:
     entry: Worker
     lease: int
     running: set[Run] = field(default_factory=set)
+    has_ordinary_task: bool = False
     is_stopping: bool = False
+    has_exited: bool = False
 
 
 class Model:
@@ -156,7 +158,9 @@ class Model:
         self._jobs = {job.name: job for job in week.jobs}
         self._beat: _Beat | None = None
         self._workers: dict[str, _Worker] = {}  # by queue, those that take messages
+        self._in_long_task: dict[str, _Worker] = {}
         self._filled: set[str] = set()
+        self._with_backlog: set[str] = set()  # the jobs whose runs have ever waited for their turn
         self._is_paused = self._is_store_down = False
         self._is_held = self._is_migrating = False
         self._at_work: set[Run] = set()  # a task or a subtask of theirs is running
@@ -230,11 +234,22 @@ class Model:
                 self._start_worker(step.of)
             case Act.STOP_WORKER:
                 self._stop_worker(self._workers.pop(step.of))
+            # If an earlier restart is still waiting, its new worker gets this release.
+            case Act.RESTART_WORKER if step.of in self._workers:
+                self._stop_worker(old := self._workers.pop(step.of))
+                _thread(self._start_successor, old, step)
+            case Act.BEGIN_TASK:
+                self._in_long_task[step.of] = self._workers[step.of]
+                self._workers[step.of].has_ordinary_task = True
+            case Act.END_TASK:
+                self._in_long_task[step.of].has_ordinary_task = False
+                self._exit_if_idle(self._in_long_task.pop(step.of))
             case Act.KILL_WORKER:
                 _thread(self._kill_worker, self._workers.pop(step.of))
             case Act.FILL_QUEUE | Act.FREE_QUEUE:
                 self._filled ^= {step.of}
-                self._list(self._workers[step.of], full=step.of in self._filled)
+                if step.of in self._workers:
+                    self._list(self._workers[step.of], full=step.of in self._filled)
             case Act.STOP_STORE | Act.START_STORE:
                 self._switch_store()
             case Act.PAUSE | Act.RESUME:
@@ -276,28 +291,31 @@ class Model:
             self._looks.at(now() + 1)
 
     def _paste(self, name: str, due: datetime) -> None:
-        """Repeat a run at a calm moment, if one comes within ten minutes."""
+        """Repeat a run at the first of the team's moments that is calm."""
         job = self._jobs[name]
-        for _ in range(30):
-            is_calm = self._is_ready(job) and now() + MINUTE < self._calm_until
+        for at in people.moments(job, now()):
+            time.sleep(at - now())
+            is_calm = self._is_ready(job) and now() + job.work_s[0] + MINUTE < self._calm_until
             if is_calm and not job.subtasks and not job.times(now() - 5, now() + 10):
                 self._write_verdicts()
                 run_again(self._client, observe.run_id(Occurrence(name, due)), actor=_BOB)
                 self._ticks.at(now() + _MOMENT_S, now() + 5)
                 return
-            time.sleep(20)
 
     def _repeat(self, run: Run, record: Open) -> None:
-        """Work for a second. It fails if its job has a fault that is not fixed yet."""
-        worker = self._workers[self._jobs[run.job].queue]
+        """Work for as long as the fastest runs. It fails if its job has a fault that is not fixed yet."""
+        job, began = self._jobs[run.job], now()
+        worker = self._workers[job.queue]
         attempt = self._attempt_of(worker, record, 0)
         claim = claims.claim(KEYS, record.occurrence, attempt, lease=worker.lease).send(self._client)
         assert isinstance(claim, claims.Claimed), claim
-        time.sleep(1)
+        time.sleep(job.work_s[0])
         faults = (each for each in self.week.incidents if each.jobs == (run.job,) and each.error)
         error = next((each.error for each in faults if each.at <= now() < each.until), "")
         self._finish(claim, attempt, Verdict.FAILED if error else Verdict.RAN, error=error)
         self.ledger.repeats[run] = End(now(), Outcome.FAILED if error else Outcome.DONE)
+        self.ledger.behind_repeats.update(Run(job.name, due) for due in job.times(began, math.ceil(now())))
+        self._ticks.at(now() + _MOMENT_S, now() + 5)
 
     # --- the shortcut for healthy runs ---
 
@@ -469,7 +487,14 @@ class Model:
         process = {"host": name.partition("@")[2], "pid": next(self._pids), "since": datetime.now(UTC)}
         entry = Worker(worker=name, queues=(queue,), tasks=tasks, pool="prefork", concurrency=4, **process)
         self._workers[queue] = _Worker(entry, self._client.grant(MONTH).id)
-        self._list(self._workers[queue])
+        self._list(self._workers[queue], full=queue in self._filled)
+
+    def _start_successor(self, old: _Worker, restart: Step) -> None:
+        self._wait_for(lambda: old.has_exited)
+        self._looks.at(now() + 1, now() + restart.takes_s - _LOOK_S)
+        time.sleep(restart.takes_s)
+        self._wait_for(lambda: True)
+        self._take(Step(now(), Act.START_WORKER, restart.of))
 
     def _list(self, worker: _Worker, **changes: Any) -> None:
         worker.entry = replace(worker.entry, **changes)
@@ -477,12 +502,15 @@ class Model:
 
     def _stop_worker(self, worker: _Worker) -> None:
         worker.is_stopping = True
-        self._list(worker, shutting_down=True, queues=())
+        last = _if_known(Worker, last_queues=worker.entry.queues)
+        self._list(worker, shutting_down=True, queues=(), full=False, **last)
         self._exit_if_idle(worker)
 
     def _exit_if_idle(self, worker: _Worker) -> None:
-        if worker.is_stopping and not worker.running:
+        if worker.is_stopping and not (worker.running or worker.has_ordinary_task):
             self._client.revoke(worker.lease)
+            worker.has_exited = True
+            self._announce_change()
 
     def _kill_worker(self, worker: _Worker) -> None:
         for run in worker.running:
@@ -528,7 +556,7 @@ class Model:
                 queue = self._jobs[run.job].queue
                 self._wait_for(lambda: self._is_served(queue) and not self._is_held)
                 return self._attempt(run, fate, record, retry, self._workers[queue])
-            if claim.reason is claims.RejectionReason.OVERLAP:
+            if claim.reason is claims.RejectionReason.OVERLAP and not self._waits_for_turn(claim):
                 how = {"reason": claim.text, "blocked_by": claim.other.nominal, "finished": attempt.since}
                 how |= _if_known(Done, ground=Ground.IN_THE_WAY, detail=f"running on {claim.holder.holder}")
                 done = record.ended(Verdict.SKIPPED, **who, **how)
@@ -556,8 +584,26 @@ class Model:
         elif is_alive:
             self._end(run, fate, claim, attempt)
         self._at_work.remove(run)
+        if run.job in self._with_backlog:
+            self._ticks.at(now() + 1)
         self._exit_if_idle(worker)
         return is_alive and retry < fate.retries
+
+    def _waits_for_turn(self, rejected: claims.Rejected) -> bool:
+        """Leave a run to the beat if it is not to be skipped, as `celery/task/rejected.py` does."""
+        record, at = rejected.waiting.record, datetime.now(UTC)
+        if not find_spec("jobguard.runs.backlog"):
+            return False
+        from jobguard.runs.backlog import joined_behind  # release 0.6.0 has none
+
+        if record.overlap == "skip":
+            backlog = joined_behind(KEYS, rejected.other, rejected.holder, at).send(self._client)
+            if backlog is None:
+                return False
+            record = backlog.joined(record, at)
+        claims.wait(KEYS, rejected.waiting, record).send(self._client)
+        self._with_backlog.add(record.job)
+        return True
 
     def _retry(self, claim: claims.Claimed, attempt: Attempt, fate: Fate) -> None:
         error = fate.error if "retries" in Open.__struct_fields__ else ""  # release 0.4.0 stores none

@@ -56,7 +56,7 @@ class _Fleet(Stage):
     def _live(self) -> None:
         caller = self._app(guarded=False)
         starts = [Step(DAWN_S, Act.START_WORKER, queue) for queue in (MAIN, SLOW)]
-        for at, act, of in (*starts, Step(DAWN_S, Act.START_BEAT), *SCENE.steps):
+        for at, act, of, _ in (*starts, Step(DAWN_S, Act.START_BEAT), *SCENE.steps):
             time.sleep(at - project.now())
             match act:
                 case Act.START_WORKER:

@@ -108,6 +108,11 @@ class Act(Enum):
     STOP_WORKER = auto()  # it finishes the tasks that it is running
     KILL_WORKER = auto()
     START_WORKER = auto()
+    # The new worker starts only after the old one has finished its tasks, as with systemd or Compose.
+    RESTART_WORKER = auto()
+    # An ordinary task takes one of the worker's processes for some minutes.
+    BEGIN_TASK = auto()
+    END_TASK = auto()
     FILL_QUEUE = auto()  # with ordinary tasks, which occupy its worker
     FREE_QUEUE = auto()
     STOP_STORE = auto()
@@ -123,6 +128,7 @@ class Step(NamedTuple):
     at: float
     act: Act
     of: str = ""  # a queue or a job
+    takes_s: float = 0.0  # from a worker's exit until its successor is ready
 
 
 class Kind(StrEnum):
@@ -306,11 +312,13 @@ class _Draw:
     def _deploy(self, at: float, start: Act = Act.START_BEAT) -> float:
         """Migrate in a hold, and restart the beat and all workers. Return when the beat is back."""
         self._week.steps.append(Step(at - 1, Act.HOLD))
+        return self._restart(at, start)
+
+    def _restart(self, at: float, start: Act = Act.START_BEAT) -> float:
         back = at + self._chance.uniform(5, 40)
         self._week.steps += Step(at, Act.STOP_BEAT), Step(back, start)
         for queue in QUEUES:
-            started = at + self._chance.uniform(10, 45)
-            self._week.steps += Step(at, Act.STOP_WORKER, queue), Step(started, Act.START_WORKER, queue)
+            self._week.steps.append(Step(at, Act.RESTART_WORKER, queue, self._chance.uniform(10, 45)))
         return back
 
     def _add_routine(self) -> None:
@@ -337,3 +345,9 @@ class _Draw:
                 lasts_s, queue = self._minutes(1, 8), chance.choice((MAIN, MAIN, MAIL, SLOW))
                 at = self._in_office_hours(day, lasts_s)
                 steps += Step(at, Act.FILL_QUEUE, queue), Step(at + lasts_s, Act.FREE_QUEUE, queue)
+
+        # This release has no migration, so no hold excuses the wait for a worker that is in a long task.
+        lasts_s = self._minutes(3, 8)
+        at = self._in_office_hours(chance.randrange(7), lasts_s + MINUTE)
+        steps += Step(at - 1, Act.BEGIN_TASK, MAIN), Step(at + lasts_s, Act.END_TASK, MAIN)
+        self._restart(at)

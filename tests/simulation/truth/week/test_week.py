@@ -47,6 +47,8 @@ def test_people_hear_of_all_that_goes_wrong_in_a_week_and_of_little_else(seed: i
     assert "faults of the reports: 0, in 8 with" in score
     assert re.search(r"runs that a hold has not protected: 0, in 10 holds with [1-9]", score)
     assert re.search(r"has repeated [1-9]\d* runs, and has acknowledged [1-9]", score)
+    assert re.search(r"periods whose work a repeat has cost: 0 of [1-9]", score)
+    assert "false alarms: 0\n" in score
     (alarms,) = re.findall(r"alarms in the median week: (\d+)", score)
     assert int(alarms) <= ALARMS_MAX
 
@@ -142,3 +144,18 @@ def test_a_report_must_agree_with_the_ledger(mails: list[Mail]) -> None:
 def test_a_report_must_know_of_a_repeat() -> None:
     repeated = report("20 of 24 runs succeeded; 2 failed; 2 skipped in a pause.")
     assert [len(scored(each, repeated=10 * HOUR).accounts.wrong) for each in (repeated, report())] == [0, 1]
+
+
+def test_an_alarm_that_asks_for_a_worker_is_false_unless_a_queue_has_none() -> None:
+    mail = alarm(text="What to do: start a worker with -Q celery")
+    assert [scored(each).false_alarms for each in (mail, alarm())] == [[mail], []]
+
+
+def test_a_repeat_does_not_do_the_work_of_the_period_that_was_due_behind_it() -> None:
+    repeated, behind = Run(JOB, 10 * HOUR), Run(JOB, 12 * HOUR)
+    ledger = Ledger(repeats={repeated: End(12.1 * HOUR, Outcome.DONE)}, behind_repeats={behind})
+    assert ledger.periods_without_work() == [behind]
+    ledger.ends[behind] = End(12 * HOUR, Outcome.OVERLAPPED)
+    assert ledger.periods_without_work() == [behind]
+    ledger.ends[behind] = End(12.2 * HOUR, Outcome.DONE)
+    assert ledger.periods_without_work() == []
