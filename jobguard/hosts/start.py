@@ -17,14 +17,12 @@ import secrets
 import socket
 import sys
 import time
-import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from itertools import pairwise
 from types import FrameType
 
 import msgspec
@@ -55,6 +53,7 @@ from jobguard.runs.keys import Keys, Occurrence, run_key
 from jobguard.runs.records.run import Done, Ground
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.session import Session, State, borrow, give_back
+from jobguard.system.exits import is_from_signal_handler
 from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.once")
@@ -467,14 +466,8 @@ class Body:
 
 def is_clean_exit(failure: BaseException) -> bool:
     """Whether a body has called `sys.exit(0)` itself. If a signal handler has, the work was cut short."""
-    if not isinstance(failure, SystemExit) or failure.code not in (None, 0):
-        return False
-    for (caller, _), (frame, _) in pairwise(traceback.walk_tb(failure.__traceback__)):
-        # A signal handler is recognised by its argument: the frame that it has interrupted.
-        for value in frame.f_locals.values():
-            if any(each is caller for each in (value if type(value) is tuple else (value,))):
-                return False
-    return True
+    is_zero = isinstance(failure, SystemExit) and failure.code in (None, 0)
+    return is_zero and not is_from_signal_handler(failure)
 
 
 def work_digest(module: str, arguments: list[object]) -> str:

@@ -2,7 +2,7 @@
 
 An attempt is lost in these cases, and `_lost` decides what follows:
 
-    its body is stopped, or raises SystemExit    `abandon` in celery/task/guard.py
+    its body is stopped or interrupted           `abandon` in celery/task/guard.py
     its pool process dies                        `free_claim` in celery/worker/dead_claims.py
     no process of its worker runs it             `_free_abandoned` in celery/worker/claim_audit.py
     its worker's lease expires                   `phase` in state.py

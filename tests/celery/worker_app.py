@@ -8,6 +8,7 @@ import ctypes
 import itertools
 import json
 import os
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -331,6 +332,8 @@ def soft(gate: str) -> str:
 def leave(how: str) -> None:
     """End the process instead of returning."""
     note("started")
+    if how == "SIGTERM":
+        signal.raise_signal(signal.SIGTERM)
     raise {"SystemExit": SystemExit, "KeyboardInterrupt": KeyboardInterrupt}[how]
 
 

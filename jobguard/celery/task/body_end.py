@@ -5,6 +5,7 @@ without one, and call_limits.py for the key of a call.
 """
 
 import inspect
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
@@ -16,8 +17,14 @@ from celery.exceptions import Ignore, Reject, WorkerShutdown, WorkerTerminate
 from jobguard.body.current import HandedOver
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.stopping import RunAborted
+from jobguard.errors import JobguardError
 from jobguard.inputs.masking import error_text, kept_text
 from jobguard.runs.records.run import Ground, Verdict
+from jobguard.system.exits import is_from_signal_handler
+
+
+class TaskExited(JobguardError):
+    """The task of a scheduled run has called `sys.exit` instead of returning."""
 
 
 class How(Enum):
@@ -27,7 +34,7 @@ class How(Enum):
     by `Reject(requeue=True)`, and HANDED_OVER at a checkpoint when its worker shuts down. jobguard has
     STOPPED it if its lease or claim is gone. With gevent, it has TIMED_OUT at the hard time limit, or its
     greenlet was KILLED. SHUT_DOWN means that the worker ends, and EXITED is any other BaseException, such as
-    SystemExit.
+    the SystemExit of a signal handler.
     """
 
     RETURNED = auto()
@@ -166,6 +173,23 @@ def run(process: PoolProcess, body: Callable[[], Any], record: Callable[[BodyEnd
         else:
             record(BodyEnd(How.RETURNED, result))
     return result
+
+
+def failing_at_exit(body: Callable[[], Any]) -> Any:
+    """Call the body of a scheduled run. If it calls `sys.exit`, raise TaskExited instead.
+
+    The run then fails as after any error. As a crash it could be rerun, although the body has ended by its
+    own choice. Exit code 0 is no success either, because Celery has no result, and calls no links.
+    """
+    pid = os.getpid()
+    try:
+        return body()
+    except SystemExit as error:
+        # A process that the body has forked ends like this, too.
+        if how_of(error) is not How.EXITED or is_from_signal_handler(error) or os.getpid() != pid:
+            raise
+        code = "" if error.code is None else repr(error.code)
+        raise TaskExited(f"the task called sys.exit({code}): let it return, or raise an error") from error
 
 
 def how_of(error: BaseException) -> How:

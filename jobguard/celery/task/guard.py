@@ -73,6 +73,7 @@ class TaskGuard:
     def run(self, task: Task, request: Context, header: object, body: Callable[[], Any]) -> Any:
         """Claim a scheduled run and call its body. Raises Ignore if the body must not run."""
         delivery, notes = Delivery.read(task, request, header), notes_of(request)
+        body = partial(body_end.failing_at_exit, body)
         try:
             process = self.own_process()
             process.mark_guarded(task.name)

@@ -84,7 +84,8 @@ def run_batch(task: Task, previous: Callable[..., Any], /, requests: Any, *args:
         call = partial(_call_batch, body, accepted)
         # The body is called under the first run's claim.
         if started:
-            return body_end.run(process, partial(started[0].call, call), partial(_record_all, started))
+            guarded = partial(started[0].call, partial(body_end.failing_at_exit, call))
+            return body_end.run(process, guarded, partial(_record_all, started))
         return call() if accepted else None
     finally:
         # These are abandoned only after the body, because each may have to wait for the store.

@@ -1,5 +1,6 @@
 """How a body ended, as a value, and what a run with a claim records for each way."""
 
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -40,7 +41,7 @@ ENDINGS: dict[How, BaseException | None] = {
     How.TIMED_OUT: gevent.Timeout(5),
     How.KILLED: gevent.GreenletExit(),
     How.SHUT_DOWN: WorkerShutdown(0),
-    How.EXITED: SystemExit(3),
+    How.EXITED: KeyboardInterrupt(),
 }
 
 
@@ -118,6 +119,35 @@ def task(bench: Bench, main: MainProcess) -> Iterator[Any]:
     task.ours = TaskGuard(app)
     yield task
     task.ours.own_process().client.close()
+
+
+@pytest.mark.parametrize("code", [0, 3, "no rows"])
+def test_a_body_that_calls_exit_has_failed_and_gets_no_rerun(
+    bench: Bench, task: Any, code: int | str
+) -> None:
+    run = bench.plan("mails", "t", reruns=3)
+    task.push_request(id="1", retries=0)
+    try:
+        with pytest.raises(body_end.TaskExited):
+            task.ours.run(task, task.request, header(bench.namespace, run, 1), lambda: sys.exit(code))
+    finally:
+        task.pop_request()
+    done = bench.verdict(run)
+    assert (done.verdict, f"sys.exit({code!r})" in done.error, bench.open(run)) == ("failed", True, None)
+
+
+def test_the_exit_of_a_signal_handler_stays_an_exit() -> None:
+    """Celery's pool ends a process like this, whose run is then lost, and may be rerun."""
+
+    def handle(_number: int, _frame: object) -> None:
+        sys.exit(0)
+
+    before = signal.signal(signal.SIGUSR2, handle)
+    try:
+        with pytest.raises(SystemExit):
+            body_end.failing_at_exit(lambda: signal.raise_signal(signal.SIGUSR2))
+    finally:
+        signal.signal(signal.SIGUSR2, before)
 
 
 def ending(bench: Bench, task: Any, how: How, fact: str) -> tuple[str, bool]:

@@ -104,7 +104,15 @@ def test_processes_that_are_replaced_after_each_task_leave_nothing(bench: Bench)
     assert len(bench.client.prefix(bench.keys.prefix("running")).kvs) == 0
 
 
-@pytest.mark.parametrize("how", ["SystemExit", "KeyboardInterrupt"])
+def test_a_body_that_calls_exit_has_failed_and_its_caller_hears_of_it(bench: Bench) -> None:
+    bench.worker()
+    occurrence = bench.plan("leaving", "leave", reruns=3)
+    sent = bench.send(occurrence, "leave", 1, "SystemExit")
+    assert "TaskExited: the task called sys.exit()" in bench.verdict(occurrence).error
+    until(lambda: bench.state(sent) == "FAILURE", "its caller is told")
+
+
+@pytest.mark.parametrize("how", ["SIGTERM", "KeyboardInterrupt"])
 def test_a_body_that_ends_its_process_is_lost_and_not_stuck(bench: Bench, how: str) -> None:
     bench.worker()
     occurrence = bench.plan("leaving", "leave")

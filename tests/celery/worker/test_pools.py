@@ -132,14 +132,17 @@ def test_a_body_whose_lease_expired_learns_that_and_its_outcome_is_rejected(
 
 
 @in_each_pool
-def test_a_body_that_would_end_its_process_is_lost_and_the_worker_lives(
+def test_a_body_that_would_end_its_process_ends_its_run_and_the_worker_lives(
     bench: Bench, worker: WorkerProcess
 ) -> None:
     for how in ("SystemExit", "KeyboardInterrupt"):
         occurrence = bench.plan(how, "leave")
         sent = bench.send(occurrence, "leave", 1, how)
         bench.started(occurrence)
-        lost(bench, occurrence)
+        if how == "SystemExit":
+            assert bench.verdict(occurrence).verdict is Verdict.FAILED
+        else:
+            lost(bench, occurrence)
         until(lambda sent=sent: bench.state(sent) == "FAILURE", "its caller is told")
     following = bench.plan("following", "run_once")
     bench.send(following, "run_once")
