@@ -27,6 +27,7 @@ from typing import Any
 from jobguard.celery.task.shared_files import NOT_SPARED, Rival, Sparing, WorkerDirectory, WorkerLease
 from jobguard.errors import JobguardError
 from jobguard.system.clock import boottime
+from jobguard.system.terminal import foreground_group
 from jobguard.system.threads import start_without_signals
 
 RESEND_S = 0.25
@@ -206,9 +207,13 @@ def without_soft_limit() -> Iterator[None]:
 
 def lead_group() -> None:
     """Make this process lead a process group, so that killing the group also ends what the body started."""
-    # A session leader gets this error, and leads a group already.
+    # A process that gets this error leads a group already.
     with suppress(PermissionError):
-        os.setpgid(0, 0)
+        if foreground_group() is None:
+            os.setpgid(0, 0)
+        else:
+            # Leave the terminal too, or it would suspend the group when a program such as ffmpeg uses it.
+            os.setsid()
 
 
 def kill_group(pid: int) -> None:

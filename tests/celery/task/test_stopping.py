@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
 from threading import Event, Thread
@@ -176,3 +177,28 @@ def test_the_soft_limit_is_ignored_and_then_back() -> None:
             signal.raise_signal(signal.SIGUSR1)
     finally:
         signal.signal(signal.SIGUSR1, before)
+
+
+USES_THE_TERMINAL = """
+import os, sys, termios
+from jobguard.celery.task.stopping import lead_group
+
+os.login_tty(0)
+if (child := os.fork()) == 0:
+    lead_group()
+    termios.tcsetattr(0, termios.TCSANOW, termios.tcgetattr(0))
+    os._exit(os.getpgrp() != os.getpid())
+sys.exit(os.waitpid(child, os.WUNTRACED)[1] != 0)
+"""
+"""A worker in a terminal, whose pool process sets the terminal's modes, as ffmpeg does."""
+
+
+@pytest.mark.slow
+def test_the_terminal_does_not_suspend_a_pool_process_that_leads_a_group() -> None:
+    ours, theirs = os.openpty()
+    try:
+        ended = subprocess.run([sys.executable, "-c", USES_THE_TERMINAL], stdin=theirs, check=False)
+    finally:
+        os.close(ours)
+        os.close(theirs)
+    assert ended.returncode == 0

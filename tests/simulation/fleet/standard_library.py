@@ -366,6 +366,7 @@ def install() -> None:
     os.register_at_fork = lambda **_: None  # only whole histories really fork, and must not notice
     random._urandom = _urandom  # type: ignore[attr-defined]
     os.kill, os.killpg, os.getpgid, os.setpgid = _kill, _killpg, _getpgid, _setpgid
+    os.setsid = lambda: _setpgid(0, 0)
     os.waitid = _waitid  # type: ignore[assignment]
     os.listdir, os.scandir = _listdir, _Scandir  # type: ignore[assignment]
     socket.gethostname = _gethostname
