@@ -1,7 +1,8 @@
 """Run the command of `jobguard hold`, and pass on the signals that end processes.
 
-The command leads a process group of its own. So it gets each signal from this process alone, whether the
-sender has signalled this process or its whole group.
+Without a terminal, the command leads a process group of its own. So it gets each signal from this process
+alone, whether the sender has signalled this process or its whole group. On a terminal, the command stays in
+its caller's group, so that Ctrl-C, Ctrl-Z and questions work as they do without a hold.
 
 Invariant: after a signal, the command has ended only when all its processes have gone.
 """
@@ -11,16 +12,16 @@ import signal
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from math import inf
 from types import FrameType
 
 from jobguard.cli.foreground_command import ENDING, EndedBySignal
-from jobguard.hosts.command_watchdog import Group, adopt_orphans
-from jobguard.hosts.terminal import WANTS_TERMINAL, LentTerminal
+from jobguard.hosts.command_watchdog import Group, adopt_orphans, descendants
 from jobguard.system.clock import CLOCK
+from jobguard.system.terminal import foreground_group
 
 _LOOK_S = 0.05
+_TYPED = (signal.SIGINT, signal.SIGQUIT)
 
 
 class HeldCommand:
@@ -28,8 +29,8 @@ class HeldCommand:
 
     def __init__(self) -> None:
         self._received: list[int] = []
-        self._passed_on = 0
-        self._terminal, self._wants_terminal = LentTerminal(), False
+        self._to_pass_on: list[int] = []
+        self._shares_group = False
 
     def __enter__(self) -> "HeldCommand":
         # A signal that is ignored stays so. `nohup` ignores SIGHUP, for this process and the command.
@@ -43,6 +44,9 @@ class HeldCommand:
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         self._received.append(number)
+        # The terminal has sent Ctrl-C to the command, too, and a second one could cut its clean-up short.
+        if not (self._shares_group and number in _TYPED and foreground_group() == os.getpgrp()):
+            self._to_pass_on.append(number)
 
     def check_signals(self) -> None:
         if self._received:
@@ -51,8 +55,16 @@ class HeldCommand:
     def start(self, argv: Sequence[str], env: Mapping[str, str]) -> None:
         """Start the command. Raises OSError if it cannot be run, and EndedBySignal after a signal."""
         self.check_signals()
-        self._process = subprocess.Popen(argv, env=env, process_group=0)
-        self._group = Group(self._process.pid, CLOCK, inf, inf, spared=os.getpgrp())
+        on_terminal = foreground_group() is not None
+        # A shell that has become this process by `exec` may have left children, which are not the command's.
+        others = descendants().keys()
+        # Ctrl-C may end a script before this process hears of it, and the script's children must stay ours.
+        if on_terminal:
+            adopt_orphans()
+        self._process = subprocess.Popen(argv, env=env, process_group=None if on_terminal else 0)
+        self._shares_group = on_terminal
+        spared = 0 if on_terminal else os.getpgrp()
+        self._group = Group(self._process.pid, CLOCK, inf, inf, spared=spared, others=others)
 
     def wait(self, timeout_s: float) -> int | None:
         """Return the exit code, which is negative for a signal. Return None if it has not ended yet."""
@@ -61,36 +73,25 @@ class HeldCommand:
             if time.monotonic() >= deadline:
                 return None
             time.sleep(_LOOK_S)
-        self._terminal.take_back_from(self._process.pid)
         return self._process.returncode
 
     def _has_ended(self) -> bool:
-        for number in self._received[self._passed_on :]:
-            adopt_orphans()
-            self._group.signal_all(number)
-            self._group.signal_all(signal.SIGCONT)
-            self._passed_on += 1
-        if self._process.returncode is None:
-            self._look_at_leader()
-        if (code := self._process.returncode) is None:
+        while self._to_pass_on:
+            self._pass_on(self._to_pass_on.pop(0))
+        if (code := self._process.poll()) is None:
             return False
         # A script that ends by itself may leave a server running, so do not wait for its children. But do
-        # wait if a signal has ended it, because Ctrl-C may have come directly from the terminal.
+        # wait if a signal has ended it.
         if not self._received and code >= 0:
             return True
         self._group.reap()
         return self._group.is_gone()
 
-    def _look_at_leader(self) -> None:
-        leader = self._process.pid
-        found, status = os.waitpid(leader, os.WNOHANG | os.WUNTRACED)
-        if found and os.WIFSTOPPED(status):
-            self._wants_terminal = os.WSTOPSIG(status) in WANTS_TERMINAL
-        elif found:
-            self._process.returncode = os.waitstatus_to_exitcode(status)
-        if self._wants_terminal:
-            # Without a terminal, a person has suspended the command, and will resume it.
-            with suppress(OSError):
-                if self._terminal.lend_to(leader):
-                    self._wants_terminal = False
-                    os.killpg(leader, signal.SIGCONT)
+    def _pass_on(self, number: int) -> None:
+        adopt_orphans()
+        for each in (number, signal.SIGCONT):
+            # Only Linux lists the command's processes.
+            if self._shares_group and not descendants():
+                self._process.send_signal(each)
+            else:
+                self._group.signal_all(each)

@@ -22,6 +22,7 @@ import select
 import signal
 import sys
 import time
+from collections.abc import Container
 from contextlib import suppress
 
 GRACE_S = 10.0
@@ -41,11 +42,14 @@ _LOOK_AGAIN_S = 0.05
 # Sleeps are short, because `poll` does not count the time while the machine is suspended.
 _LONGEST_SLEEP_S = 1.0
 
-_IGNORED = (
+IGNORED = (
     *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2),
     *(signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU),
 )
-"""A terminal or systemd may send these to all processes at once. The watchdog has to outlive the command."""
+"""A terminal or systemd may send these to all processes at once. The watchdog has to outlive the command.
+
+It is started with these signals blocked. If one ended it just after the fork, the command would get SIGKILL.
+"""
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 
@@ -53,14 +57,24 @@ _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 class Group:
     """A command and its descendants, which end by themselves, or by SIGTERM and then SIGKILL.
 
-    All of them must be descendants of this process. Processes in the process group `spared` are left alone.
+    All of them must be descendants of this process. The processes `others`, and those in the process group
+    `spared`, are left alone.
 
     `status` is the leader's, as `os.waitpid` returns it. `stopped` is LEASE or TIMEOUT if we stopped the
     leader, and `cut_short` says that we stopped processes that had outlived it. `witnessed_at` is when this
     process itself last got SIGTERM.
     """
 
-    def __init__(self, leader: int, clock: int, stop_at: float, kill_at: float, *, spared: int = 0) -> None:
+    def __init__(
+        self,
+        leader: int,
+        clock: int,
+        stop_at: float,
+        kill_at: float,
+        *,
+        spared: int = 0,
+        others: Container[int] = (),
+    ) -> None:
         self.leader = leader
         self.stop_at = stop_at
         self.kill_at = kill_at
@@ -69,7 +83,7 @@ class Group:
         self.cut_short = False
         self.witnessed_at = -_NEVER
         self._clock = clock
-        self._spared = spared
+        self._spared, self._others = spared, others
         self._stop_early_at = self._timeout_at = self._pass_on_at = _NEVER
         self._stopping = ""
         # These processes have got SIGTERM.
@@ -99,7 +113,8 @@ class Group:
         return not self._signal_process_group(0) and not self._members()
 
     def _members(self) -> dict[int, int]:
-        return {pid: group for pid, group in _descendants().items() if group != self._spared}
+        found = descendants().items()
+        return {pid: group for pid, group in found if group != self._spared and pid not in self._others}
 
     def _signal_process_group(self, number: int) -> bool:
         """Send a signal to the command's own process group. Returns False if that is empty."""
@@ -184,7 +199,7 @@ def _signal_each(pids: set[int], number: int) -> None:
             os.kill(pid, number)
 
 
-def _descendants() -> dict[int, int]:
+def descendants() -> dict[int, int]:
     """Return the process group of each descendant that has not called `setsid`. Needs Linux's /proc.
 
     A child counts until it is reaped, because it may have forked after /proc was listed.
@@ -252,6 +267,7 @@ def _watch(group: Group, orders: int, reports: int) -> None:
     events.register(woken, select.POLLIN)
     events.register(orders, select.POLLIN)
     signal.signal(signal.SIGTERM, lambda *_: setattr(group, "witnessed_at", group.now()))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, IGNORED)
     reported = False
     while True:
         if suspended := group.reap():
@@ -313,7 +329,8 @@ def _start(command: list[str], reports: int) -> int:
     # Parent and child both make this call, and it fails here if the child was faster.
     with suppress(OSError):
         os.setpgid(leader, leader)
-    for number in _IGNORED:
+    # This also discards a waiting SIGTERM. The command may have missed it, so it must be passed on.
+    for number in IGNORED:
         signal.signal(number, signal.SIG_IGN)
     return leader
 
@@ -322,6 +339,7 @@ def _execute(command: list[str]) -> None:
     # Python ignores these signals, and the command would inherit that.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, IGNORED)
     try:
         os.execvpe(command[0], command, given_environment())
     except OSError as error:

@@ -97,6 +97,7 @@ class LeasedCommand:
             env,
             file_actions=self._output.file_actions,
             setpgroup=0,
+            setsigmask=command_watchdog.IGNORED,
         )
         os.close(orders)
         os.close(reports)

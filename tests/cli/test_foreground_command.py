@@ -197,6 +197,23 @@ def test_the_command_gets_sigterm_once(start: Start, how: str) -> None:
     assert started.process.communicate(timeout=60)[0] == "once\n"
 
 
+SIGNALS_AT_THE_START = """
+import os, signal, sys
+from jobguard.hosts.leased_command import LeasedCommand
+from jobguard.system.clock import boottime
+
+blocked = "import signal, sys; sys.exit(7 + len(signal.pthread_sigmask(signal.SIG_BLOCK, ())))"
+command = LeasedCommand([sys.executable, "-S", "-c", blocked], os.environ, until=boottime() + 600, ttl=600)
+os.kill(command._watchdog, signal.SIGTERM)
+sys.exit(command.wait(300).exit_code)
+"""
+
+
+@pytest.mark.slow
+def test_a_sigterm_to_all_does_not_kill_the_watchdog_while_it_starts_the_command() -> None:
+    assert subprocess.run([sys.executable, "-c", SIGNALS_AT_THE_START], check=False).returncode == 7
+
+
 def test_a_killed_process_leaves_nothing_behind(start: Start, tmp_path: Path) -> None:
     """The command may clean up after SIGTERM."""
     done = tmp_path / "done"
