@@ -13,6 +13,7 @@ Invariant: if no beat can send a message that may still have to run, it is resen
 lost. And a message has at most one successor. test_message_fate.py lists the exceptions.
 """
 
+import dataclasses
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -26,7 +27,7 @@ LATER_S = 30.0
 # Workers poll Redis each second, and Redis gives a message to the worker that has waited longest. After a
 # pause of whole seconds, the sender would be that worker, and would get its own message back each time.
 _PASS_ON_S = (0.0, 1.5, 2.5, 3.5, 7.5, 15.5, 30.5)
-_HAND_ON_S = (0.0, 0.5, 1.5, 1.5, 2.5, 3.5, 4.5, 7.5)
+_HAND_ON_S = (0.0, 1.5, 1.5, 2.5, 3.5, 4.5, 7.5)
 # Ten passes take two minutes.
 _PASSES_OF_STRAY = 10
 # These take about a day. By then, the beat that planned the run has ended it.
@@ -190,6 +191,14 @@ _FAIL = Fate(Action.DROP, Callers.ERROR)
 
 def decide(event: NotRun | Death, message: MessageFacts) -> Fate:
     """Return a message's fate. No message is resent forever, because its event changes when its run ends."""
+    fate = _first_row(event, message)
+    is_only_copy = message.header.own_call and fate.action is Action.RESEND and fate.callers is Callers.WAIT
+    if is_only_copy and message.unacknowledged and fate.if_unsent is None:
+        return dataclasses.replace(fate, if_unsent=Fate(Action.REQUEUE))
+    return fate
+
+
+def _first_row(event: NotRun | Death, message: MessageFacts) -> Fate:
     header, own_call = message.header, message.header.own_call
     unknown_to_beats = own_call or header.without_store
     match event:

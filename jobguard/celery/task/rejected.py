@@ -204,7 +204,7 @@ def _backlog_to_join(process: PoolProcess, refused: Rejected) -> Backlog | None:
     assert refused.holder is not None, "which has begun"
     step = joined_behind(process.keys, refused.other, refused.holder, process.client.store_time())
     try:
-        return step.send(process.client)
+        return step.read(process.client.txn(success=step.success))
     except JobguardError:
         return None
 

@@ -3,8 +3,9 @@
 import logging
 import secrets
 import threading
+import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from typing import Any, NoReturn
 
@@ -30,6 +31,8 @@ _BROKER_WAIT_S = 600.0
 the process has nothing else to do.
 """
 _CONNECT_S = 1.0
+_DELAY_MIN_S = 1.0
+"""On quorum queues, Celery rounds a countdown down to whole seconds, and then rejects it if that gives 0."""
 _CONFIRM_S = 3.0
 """How long to wait for RabbitMQ to confirm. The main process waits in its event loop, so it must be short."""
 
@@ -82,7 +85,20 @@ def send(delivery: Delivery, header: Header, after_s: float = 0.0, wait_s: float
     again = delivery.task.signature_from_request(delivery.request)
     set_header(again, msgspec.to_builtins(header))
     with header_kept(delivery.request.id, lambda: again.options["headers"][HEADER]):
-        return publish(again, after_s, delivery, wait_s)
+        is_sent = publish(again, after_s, delivery, wait_s)
+        if is_sent or not (header.own_call and after_s and wait_s):
+            return is_sent
+        # No beat can send this message, and perhaps only the broker's delayed delivery has failed. If the
+        # first copy has arrived after all, only one of the two can claim the run.
+        with _undisturbed(wait_s):
+            time.sleep(_DELAY_MIN_S)
+            return publish(again, 0.0, delivery, _CONNECT_S)
+
+
+def _undisturbed(wait_s: float) -> AbstractContextManager[None]:
+    """Ignore a soft time limit. It would lose the message, or leave unknown whether the broker has it."""
+    may_strike = wait_s and threading.current_thread() is threading.main_thread()
+    return without_soft_limit() if may_strike else nullcontext()
 
 
 def publish(again: Signature, after_s: float, call: object, wait_s: float = _BROKER_WAIT_S) -> bool:
@@ -94,22 +110,17 @@ def publish(again: Signature, after_s: float, call: object, wait_s: float = _BRO
     if after_s and any(str(again.options.get(each)).endswith(".fifo") for each in ("queue", "routing_key")):
         # A worker holds the copy until it is due, and meanwhile SQS delivers no other message of its group.
         again.set(MessageGroupId=secrets.token_hex(16))
-    # If a soft time limit struck here, the message would be lost, or we would not know whether the broker has
-    # it.
-    may_strike = wait_s and threading.current_thread() is threading.main_thread()
+    countdown = max(after_s, _DELAY_MIN_S) if after_s else 0.0
     try:
         # Use a new connection, and none of Celery's pool. A process that is forked in place of a dead one
         # shuts those down, perhaps before the broker has confirmed the message. kombu would then publish it a
         # second time.
-        with (
-            without_soft_limit() if may_strike else nullcontext(),
-            again.type.app.connection_for_write() as connection,
-        ):
+        with _undisturbed(wait_s), again.type.app.connection_for_write() as connection:
             if wait_s:
                 # Retry only the connecting, and not the publishing. The broker may have a message that it has
                 # not confirmed, so a second try could duplicate it.
                 connection.ensure_connection(timeout=wait_s)
-            how = {"countdown": after_s, "connection": connection, confirm_option(): _CONFIRM_S}
+            how = {"countdown": countdown, "connection": connection, confirm_option(): _CONFIRM_S}
             if apply_async := send_locks.past_the_lock(again.type):
                 apply_async(again.args, again.kwargs, **again.options | how)
             else:

@@ -140,7 +140,7 @@ def test_a_message_that_cannot_be_claimed_is_handed_on_quickly_and_then_slowly_f
     while (fate := decide(NotRun.CANNOT_CLAIM, message)).header and len(pauses) < 100:
         message = MessageFacts(fate.header, 1, unacknowledged=False, redelivered=False)
         pauses.append(fate.after_s)
-    assert pauses == [0, 0.5, 1.5, 1.5, 2.5, 3.5, 4.5] + [7.5] * 38
+    assert pauses == [0, 1.5, 1.5, 2.5, 3.5, 4.5] + [7.5] * 39
     assert fate.action is Action.DROP
     assert not message.is_stray, "its run was not looked for"
     next_retry = MessageFacts(message.header, 2, unacknowledged=False, redelivered=False)
@@ -219,7 +219,9 @@ class Worker:
             policy=partial(policy_of, {}),
             lease=WorkerLease,
             lease_to_claim_on=lambda _: WorkerLease(1, 1.0, 1.0),
-            client=SimpleNamespace(txn=unavailable, store_replaced_at=changes.get("replaced_at", 0.0)),
+            client=SimpleNamespace(
+                txn=unavailable, store_time=lambda: START, store_replaced_at=changes.get("replaced_at", 0.0)
+            ),
             send=send,
             send_briefly=send,
             pid=1,

@@ -17,6 +17,7 @@ from celery import Celery
 from celery.app.task import Context, Task
 from celery.backends import cache
 from celery.backends.rpc import RPCBackend
+from celery.canvas import Signature
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 from celery.signals import before_task_publish
 from celery.utils.dispatch import Signal
@@ -221,6 +222,32 @@ def test_a_copy_that_must_wait_holds_up_no_other_message_of_a_fifo_queue(
     finally:
         before_task_publish.disconnect(keep)
     assert len({each["MessageGroupId"] for each in properties if "MessageGroupId" in each}) == groups
+
+
+def test_no_countdown_is_too_short_for_quorum_queues(task: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    countdowns, delivery = [], Delivery.read(task, delivered(PLANNED), PLANNED)
+    monkeypatch.setattr(Signature, "apply_async", lambda _, countdown, **__: countdowns.append(countdown))
+    assert all(resend.send(delivery, delivery.header, after_s) for after_s in (0, 0.5, 1.5))
+    assert countdowns == [0, 1, 1.5]
+
+
+@pytest.mark.parametrize(("takes_at_once", "answer"), [(True, Dropped), (False, Reject)])
+def test_a_changed_retry_is_not_dropped_if_the_broker_refuses_its_copy(
+    task: Any, monkeypatch: pytest.MonkeyPatch, takes_at_once: bool, answer: type[Exception]
+) -> None:
+    taken = []
+
+    def apply_async(_: Signature, countdown: float, **__: Any) -> None:
+        if countdown or not takes_at_once:
+            raise ValueError("refused")
+        taken.append(countdown)
+
+    monkeypatch.setattr(Signature, "apply_async", apply_async)
+    monkeypatch.setattr(resend, "_DELAY_MIN_S", 0.0)
+    delivery = Delivery.read(task, delivered(OWN), OWN)
+    with pytest.raises(answer):
+        resend.drop(delivery, delivery.fate(NotRun.HELD, unacknowledged=True), "held")
+    assert len(taken) == takes_at_once
 
 
 def test_a_process_that_cannot_open_its_workers_files_hands_the_run_on(
