@@ -68,9 +68,14 @@ def admin_site() -> Any:
 
 def admin_url(view: str, *args: object) -> str:
     """Return the URL of a view of that admin site, or an empty text if it has none."""
+    return url_of(f"{admin_around() or 'admin'}:{view}", *args)
+
+
+def admin_around() -> str:
+    """Return the name of the admin site below whose path our pages are, or an empty text."""
     ours, sites = url_of("jobguard:page", ""), get_resolver(get_urlconf()).app_dict.get("admin", ())
     around = {index: name for name in sites if (index := url_of(f"{name}:index")) and ours.startswith(index)}
-    return url_of(f"{around[max(around)] if around else 'admin'}:{view}", *args)
+    return str(around[max(around)]) if around else ""
 
 
 def admins_of_rows(site: Any) -> list[Any]:

@@ -15,7 +15,7 @@ from django.http import HttpRequest, HttpResponse
 from django.views.decorators.csrf import csrf_exempt
 
 from jobguard.django import project
-from jobguard.django.rights import Refused, admin_site, admin_url, admins_of_rows, role_of
+from jobguard.django.rights import Refused, admin_around, admin_site, admin_url, admins_of_rows, role_of
 from jobguard.errors import ConfigurationError
 
 log = logging.getLogger(__name__)
@@ -61,8 +61,8 @@ def for_programs(request: HttpRequest, path: str) -> HttpResponse:
 
 
 def _login_url() -> str:
-    """Prefer the project's own login, because the admin's address may be a secret."""
-    is_chosen = settings.LOGIN_URL != global_settings.LOGIN_URL
+    """Pages below an admin site use its login. Others prefer the project's: the admin's may be a secret."""
+    is_chosen = settings.LOGIN_URL != global_settings.LOGIN_URL and not admin_around()
     return str(settings.LOGIN_URL if is_chosen else admin_url("login") or settings.LOGIN_URL)
 
 

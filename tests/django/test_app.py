@@ -202,6 +202,7 @@ def test_an_impossible_port_is_no_error_of_the_site(servers: dict[str, Server]) 
 def test_the_pages_obey_the_admin_below_whose_path_they_are(site: Site) -> None:
     done = site.python("-m", "tests.django.project.two_admins")
     answers = ["a lax second site: 403", "an own first page: 403", "a strict second site: 200"]
+    answers += ["signed out: /admin/login/?next=/admin/jobguard/", "signed out: /auth/?next=/jobs/"]
     assert done.stdout.splitlines() == answers, done.stderr
 
 

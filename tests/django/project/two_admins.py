@@ -1,4 +1,4 @@
-"""Print how the pages answer an admin who lacks a second factor, in sites with an unusual admin."""
+"""Print how the pages answer an admin who lacks a second factor, and where they send a signed-out user."""
 
 import sys
 from types import ModuleType
@@ -33,3 +33,9 @@ for name, layout in LAYOUTS.items():
         browser = Client()
         browser.force_login(User.objects.get(username="admin"))
         print(f"{name}: {browser.get('/admin/jobguard/runs/').status_code}")
+
+for place in ("admin/jobguard/", "jobs/"):
+    urls = sys.modules.setdefault(place, ModuleType(place))
+    urls.urlpatterns = [path(place, include("jobguard.django.urls")), path("admin/", admin.site.urls)]
+    with override_settings(ROOT_URLCONF=place, ALLOWED_HOSTS=["*"], LOGIN_URL="/auth/"):
+        print(f"signed out: {Client().get(f'/{place}')['Location']}")
