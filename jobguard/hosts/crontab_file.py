@@ -140,7 +140,9 @@ def _seems_to_begin_with_user(
 
 def _lines(crontab: str) -> Iterable[str]:
     """Split as cron does. `splitlines` also splits at a form feed, which would end a comment early."""
-    return crontab.replace("\r\n", "\n").removesuffix("\n").split("\n") if crontab else ()
+    # A file without any newline may have been saved with bare carriage returns.
+    line_end = "\r\n" if "\n" in crontab else "\r"
+    return crontab.replace(line_end, "\n").removesuffix("\n").split("\n") if crontab else ()
 
 
 def _line(line: str) -> re.Match[str] | None:

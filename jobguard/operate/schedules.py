@@ -314,7 +314,9 @@ def _write(client: Client, job: str, revision: int, writes: list[RequestOp], aud
 
 
 def _must_fit(new: StoredSchedule, old: StoredSchedule | None = None) -> None:
-    """Raise ConfigurationError if the store would reject the change. Larger schedules may still fit."""
+    """Raise ConfigurationError if a new task's name is too long, or if the store would reject the change."""
+    if len(new.task.encode()) > NAME_BYTES_MAX and not (old and old.task == new.task):
+        raise ConfigurationError(f"a task's name may have {NAME_BYTES_MAX} bytes at most")
     audited = [_text(each) for each in (old, new) if each]
     kept = len(encode(old)) if old and old.message_bytes <= MESSAGE_BYTES_MAX else 0
     if len(encode(new)) + kept + len(msgspec.json.encode(audited)) > _REQUEST_BYTES_MAX:

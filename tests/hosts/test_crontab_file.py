@@ -162,6 +162,12 @@ def test_the_options_of_cronie_stay_with_cron() -> None:
     assert converted("-0 2 * * sat-sun root -n /usr/bin/true\n", users=True) == wanted
 
 
+@pytest.mark.parametrize("line_end", ["\r\n", "\r"])
+def test_other_line_ends_lose_no_job(line_end: str) -> None:
+    crontab = "# nightly\n0 2 * * * ./purge\n0 3 * * * ./backup\n"
+    assert converted(crontab.replace("\n", line_end)) == converted(crontab)
+
+
 @pytest.mark.parametrize("gap", ["\f", "\u2028", "\x85", "\r"])
 def test_only_a_newline_ends_a_comment(gap: str) -> None:
     comment = f"# old:{gap}0 2 * * * ./purge\n"

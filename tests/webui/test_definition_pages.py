@@ -169,6 +169,8 @@ def test_the_longest_name_fits_into_all_addresses(client: Client, pages: FlaskCl
     form = {"step": "save", "task": "t.long", "kind": "every", "every": "5m"}
     refused = pages.post("/schedules/new", data=form | {"job": f"{longest}x"}, headers=OURS)
     assert (refused.status_code, "1000 bytes at most" in refused.text) == (422, True)
+    refused = pages.post("/schedules/new", data=form | {"job": "x", "task": f"{longest}x"}, headers=OURS)
+    assert (refused.status_code, "1000 bytes at most" in refused.text) == (422, True)
     made = pages.post("/schedules/new", data=form | {"job": longest}, headers=OURS)
     links = re.findall(r'href="([^"]+)"', pages.get(made.headers["Location"]).text)
     assert 3000 < max(map(len, links)) < 4000
