@@ -67,6 +67,18 @@ def _expired_at(seen: Seen, run: Run) -> float:
     return max([run.expires, stored, *(each for each in revoked if each < run.expires + RETRY_S)]) + PROMPT_S
 
 
+def _joined_a_backlog(seen: Seen, run: Run) -> bool:
+    """Whether a worker got the run during a catch-up, or during a run that had waited for one."""
+    received = [each.at for each in run.all(What.RECEIVED)]
+    return any(
+        began <= at + 1 and at <= ended + 1 and (began - each.due > 60 or _joined_a_backlog(seen, each))
+        for each in seen.of_job(run.job)
+        if each.period < run.period
+        for began, ended in _in_progress(seen, each)
+        for at in received[:1]
+    )
+
+
 def _overlap(seen: Seen, difference: Difference) -> bool:
     run = difference.run
     if run is None:
@@ -75,7 +87,7 @@ def _overlap(seen: Seen, difference: Difference) -> bool:
     if difference.worse is Worse.NOT_DONE and run.verdict == "skipped" and not run.bodies:
         last_seen = max([run.due, *(each.at for each in run.notes if each.at < seen.day.end)])
         return any(began <= last_seen + 1 and run.due <= ended + 1 for began, ended in others)
-    if (seen.day.job(run.job).expires or 0) <= max(run.every_s, 60):
+    if (seen.day.job(run.job).expires or 0) <= max(run.every_s, 60) and not _joined_a_backlog(seen, run):
         return False
     if difference.worse is not Worse.LATER and (difference.worse is not Worse.NOT_DONE or run.verdict):
         return False
@@ -165,7 +177,7 @@ def _published_again(seen: Seen, difference: Difference) -> bool:
 def _needs_a_message(seen: Seen, run: Run, moment: float) -> bool:
     """Whether a run's last message may be lost, or is with a worker that cannot start it."""
     event = seen.day.event
-    if _met_the_end_of_another(seen, run, moment):
+    if _met_the_end_of_another(seen, run, moment) or _joined_a_backlog(seen, run):
         return True
     if event.kind is Kind.STORE:
         return 0 <= moment - event.at <= event.lasts_s + _RECOVERS_S
