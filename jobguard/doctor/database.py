@@ -129,8 +129,8 @@ def _alembic_scripts() -> Iterator[str]:
 def _check_connections(client: Client, server: Server) -> Finding:
     """Compare what the database has left with one connection for each process that may use it."""
     beat = leading_beat(observe.leaders(client).items)
-    workers = {each.worker: each for each in Reader(client).records("workers", Worker)}
-    pools = [each.concurrency * (each.pool == "prefork") for each in workers.values()]
+    workers = Reader(client).records("workers", Worker)
+    pools = [each.concurrency * (each.pool == "prefork") for each in workers]
     needed = (beat.candidates if beat else 0) + len(pools) + sum(pools) + 1
     text = f"when all workers are busy, jobguard needs {needed}, with one for a command or the web UI"
     if server.is_pooled:

@@ -37,7 +37,7 @@ from jobguard.runs.records.alarm import NOTIFY, Receipt
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Active, Done
 from jobguard.runs.records.schedule import StoredSchedule
-from jobguard.runs.records.worker import Worker
+from jobguard.runs.records.worker import Worker, by_name
 
 CONFIRM_DST = "move it out of that hour, or confirm that the default dst=once is meant"
 
@@ -421,5 +421,4 @@ def latest_verdicts(client: Client) -> Iterator[Done]:
 
 def guarding_workers(client: Client) -> dict[str, Worker]:
     """Return the records of the workers that run jobguard, by Celery's node name."""
-    listed = sorted(Reader(client).records("workers", Worker), key=lambda each: each.since)
-    return {worker.worker: worker for worker in listed}
+    return by_name(Reader(client).records("workers", Worker))

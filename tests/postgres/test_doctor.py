@@ -41,6 +41,15 @@ def add_worker(client: Client) -> None:
     client.put(Keys(client.namespace).worker("w"), encode(worker))
 
 
+def test_workers_that_share_a_name_each_need_their_connections(url: str) -> None:
+    with Client(url, timeout=60) as client:
+        add_worker(client)
+        keys = Keys(client.namespace)
+        client.put(keys.namesake("w", "another"), client.prefix(keys.prefix("workers")).kvs[0].value)
+    (found,) = findings(url, "connections")
+    assert "jobguard needs 19," in found.text
+
+
 @pytest.mark.parametrize(
     ("mistake", "check", "status", "text"),
     [

@@ -79,6 +79,15 @@ class Worker(Record, frozen=True, kw_only=True):
         return has_digest(self.tasks, task)
 
 
+def by_name(workers: Iterable[Worker]) -> dict[str, Worker]:
+    """Return one worker for each node name: the last to connect, because its namesakes may be dead.
+
+    This is for questions about a name, as remote control asks them. Whatever concerns processes, such as who
+    can take a message, goes by all entries.
+    """
+    return {each.worker: each for each in sorted(workers, key=lambda each: each.since)}
+
+
 def has_digest(digests: bytes, name: str) -> bool:
     digest = task_digests([name])
     position = digests.find(digest)

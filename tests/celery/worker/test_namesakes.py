@@ -1,5 +1,6 @@
 """Two workers on one host have the same node name, unless someone has thought of `-n`."""
 
+from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -14,7 +15,7 @@ from jobguard.celery.worker.worker_entry import WorkerEntry, advertisement
 from jobguard.observe.facts.workers import route
 from jobguard.observe.reader import Reader
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.worker import Worker, task_digests
+from jobguard.runs.records.worker import Worker, by_name, task_digests
 from tests.harness.workers import Bench
 
 NAME = "celery@app1"
@@ -49,6 +50,12 @@ def test_each_is_listed_until_it_has_gone(bench: Bench, leaving: int) -> None:
         client.revoke(lease)
         other.write(client.grant(600).id)
         assert queues(client) == ["ba"[leaving]]
+
+
+def test_the_last_to_connect_stands_for_its_name() -> None:
+    first = advertisement(NAME, "prefork", 1)
+    last = replace(first, since=first.since + timedelta(seconds=1), pool="gevent")
+    assert by_name([first, last]) == by_name([last, first]) == {NAME: last}
 
 
 def test_their_answers_count_together() -> None:

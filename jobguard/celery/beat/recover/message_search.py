@@ -37,7 +37,14 @@ from jobguard.etcd.txn import put_op
 from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.run import Open
-from jobguard.runs.records.worker import Deliveries, UnguardedWorkers, Worker, has_digest, task_digests
+from jobguard.runs.records.worker import (
+    Deliveries,
+    UnguardedWorkers,
+    Worker,
+    by_name,
+    has_digest,
+    task_digests,
+)
 from jobguard.runs.recovery import Look, Trail, Workers, follow
 from jobguard.runs.transaction_parts import Fence
 
@@ -224,13 +231,9 @@ class MessageSearch:
     def _list_guarded_workers(self) -> dict[str, Worker | None]:
         """Map each worker's name to its record. If that is unreadable it is None, but the worker guards."""
         kvs = self._client.prefix(self._keys.prefix("workers")).kvs
-        listed: dict[str, Worker | None] = {}
-        # Of the workers that share a name, the last one to connect stands for all. The others may be dead.
-        for kv in kvs:
-            each = first_readable([kv], Worker)
-            name = each.worker if each else self._keys.parts(kv.key)[1]
-            other = listed.get(name)
-            listed[name] = other if each and other and other.since > each.since else each
+        entries = {self._keys.parts(kv.key)[1]: first_readable([kv], Worker) for kv in kvs}
+        unreadable = {name: None for name, each in entries.items() if each is None}
+        listed: dict[str, Worker | None] = {**by_name(filter(None, entries.values())), **unreadable}
         # Keep the earlier workers, because their entries expire while the store is unreachable.
         self._listed |= listed
         return listed
