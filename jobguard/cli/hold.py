@@ -38,7 +38,7 @@ from jobguard.operate.holds import (
 )
 from jobguard.operate.standstill import Work
 from jobguard.postgres.installing import only_reading
-from jobguard.runs.holds import staying
+from jobguard.runs.holds import HoldPhase, staying
 from jobguard.runs.keys import Keys
 from jobguard.settings import is_switched_off
 
@@ -200,7 +200,7 @@ class _Deploy:
             try:
                 return self._use(kept, self._wait(kept, child, deadline), child)
             finally:
-                if kept.hold.renewed_until:
+                if kept.hold.phase is HoldPhase.COMMAND:
                     _release(kept)
         except JobguardError as error:
             self._refuse(error)
@@ -347,7 +347,7 @@ def _release(kept: KeptHold) -> None:
             f"the hold could not be ended, and expires {kept.ttl.seconds} s after the store is back: {error}"
         )
     else:
-        is_back = bool(kept.hold.old_workers)
+        is_back = kept.hold.phase is HoldPhase.AWAITS_RESTART
         _say("the hold of an earlier deploy still waits for a restart." if is_back else "the hold is over.")
 
 

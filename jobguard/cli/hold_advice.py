@@ -12,7 +12,7 @@ from jobguard.cli.options import SETTING
 from jobguard.observe.wording import duration
 from jobguard.operate.holds import NotHeld
 from jobguard.operate.standstill import Work
-from jobguard.runs.holds import Hold
+from jobguard.runs.holds import Hold, HoldPhase
 
 
 class GaveUp(NotHeld):
@@ -25,7 +25,7 @@ class GaveUp(NotHeld):
 
     @classmethod
     def behind(cls, timeout: timedelta, other: Hold) -> Self:
-        ending = [as_pasted("hold", "--end")] if other.is_between_steps else []
+        ending = [as_pasted("hold", "--end")] if other.phase is HoldPhase.BETWEEN_STEPS else []
         return cls(timeout, "If that deploy is over, end its hold:", ending)
 
     @classmethod

@@ -16,7 +16,7 @@ from jobguard.observe.facts.locks import contender
 from jobguard.observe.reader import KeyValues, Reader
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.standstill import PARTS, Work, unfinished_work
-from jobguard.runs.holds import MARGIN, OBEYS_HOLDS, Hold, HoldState, staying
+from jobguard.runs.holds import MARGIN, OBEYS_HOLDS, Hold, HoldPhase, HoldState, staying
 from jobguard.runs.keys import HOLD, Keys, stamp
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.worker import Worker
@@ -80,7 +80,7 @@ class KeptHold:
     def _begin(self, lasts: timedelta, ttl_s: float) -> bool:
         """Return False if another operator has changed the record meanwhile."""
         keys, state, now = self._keys, hold_state(self._client), store_time(self._client)
-        if (other := state.active(now)) and not other.old_workers:
+        if (other := state.active(now)) and other.phase is not HoldPhase.AWAITS_RESTART:
             raise AlreadyHeld(other, state.end)
         self.taken_over, lease = other, self._client.grant(ttl_s)
         self._lease, self.ttl = lease.id, timedelta(seconds=lease.ttl)
@@ -168,7 +168,7 @@ class KeptHold:
         end_hold(self._client, actor=self._actor, only=self.hold.id)
 
     def _check_ours(self, state: HoldState, now: datetime) -> None:
-        if state.latest is None or state.latest.id != self.hold.id or state.latest.ended:
+        if state.latest is None or state.latest.id != self.hold.id or state.phase is HoldPhase.ENDED:
             raise NotHeld("the hold was ended from elsewhere")
         if not state.active(now):
             why = (
@@ -184,10 +184,12 @@ def is_around_us(hold: Hold) -> bool:
 
 def waits_for_caller(client: Client, hold: Hold, actor: Actor) -> bool:
     """Whether the hold will end only by a later step of the script that has called this process."""
-    if hold.renewed_until or hold.by != actor.by:
+    if hold.phase is HoldPhase.COMMAND or hold.by != actor.by:
         return is_around_us(hold)
-    connected = {*staying(Reader(client).records("workers", Worker))}
-    return hold.is_between_steps or connected == {*hold.old_workers}
+    if hold.phase is HoldPhase.BETWEEN_STEPS:
+        return True
+    # The script restarts the workers in a later step, unless that has begun already.
+    return {*staying(Reader(client).records("workers", Worker))} == {*hold.old_workers}
 
 
 def hold_state(client: Client) -> HoldState:
@@ -204,7 +206,7 @@ def end_hold(client: Client, *, actor: Actor, only: str = "") -> HoldState:
     while True:
         state, now = hold_state(client), client.store_time()
         hold = state.active(now) if only else state.latest
-        if hold is None or hold.ended or only not in ("", hold.id):
+        if hold is None or hold.phase is HoldPhase.ENDED or only not in ("", hold.id):
             return state
         if commit(
             client, actor.audit("end hold", "all jobs"), [state.unchanged(keys)], state.ending(keys, now)

@@ -14,6 +14,7 @@ follows the beginning of a hold.
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from enum import Enum, auto
 
 from msgspec.structs import replace
 
@@ -34,6 +35,18 @@ start.
 """
 
 _LONG_AGO = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class HoldPhase(Enum):
+    """What a hold is waiting for. In each phase but the last, its time may also run out: see `HoldState`."""
+
+    # Its process renews it, while that waits for running work or runs the command.
+    COMMAND = auto()
+    # A pipeline has begun it with `--for`, and ends it in a later step.
+    BETWEEN_STEPS = auto()
+    # Its command has succeeded. The leading beat ends it when the old workers are replaced.
+    AWAITS_RESTART = auto()
+    ENDED = auto()
 
 
 class Hold(Record, frozen=True, kw_only=True):
@@ -66,9 +79,12 @@ class Hold(Record, frozen=True, kw_only=True):
         return f"user {self.by} ({self.why})" if self.why else f"user {self.by}"
 
     @property
-    def is_between_steps(self) -> bool:
-        """Whether a pipeline has begun the hold with `--for`, and has yet to end it."""
-        return self.renewed_until is None and not self.old_workers
+    def phase(self) -> HoldPhase:
+        if self.ended:
+            return HoldPhase.ENDED
+        if self.old_workers:
+            return HoldPhase.AWAITS_RESTART
+        return HoldPhase.COMMAND if self.renewed_until else HoldPhase.BETWEEN_STEPS
 
     def are_replaced(self, connected: Iterable[Worker]) -> bool:
         """Whether a worker is `connected`, and none of the old ones, apart from those that are stopping."""
@@ -98,6 +114,10 @@ class HoldState:
         )
 
     @property
+    def phase(self) -> HoldPhase:
+        return self.latest.phase if self.latest else HoldPhase.ENDED
+
+    @property
     def end(self) -> datetime:
         """When the hold ends or has ended. The process's lease carries it through an outage of the store."""
         if self.latest is None:
@@ -107,7 +127,8 @@ class HoldState:
 
     def active(self, now: datetime) -> Hold | None:
         """Return the hold, unless it is over. A hold that was ended is over by every clock."""
-        return self.latest if self.latest and not self.latest.ended and now < self.end else None
+        is_over = self.phase is HoldPhase.ENDED or now >= self.end
+        return None if is_over else self.latest
 
     def keeps_back(self, now: datetime, *, has_begun: bool) -> bool:
         """Whether a run must wait. It `has_begun` if it is at a rerun or a retry."""
@@ -115,8 +136,8 @@ class HoldState:
 
     def expired(self, now: datetime) -> Hold | None:
         """Return the hold if its time ran out or its process died, before the deploy had ended it."""
-        hold = self.latest
-        return hold if hold and not (hold.ended or hold.old_workers) and now >= self.end else None
+        is_unfinished = self.phase in (HoldPhase.COMMAND, HoldPhase.BETWEEN_STEPS)
+        return self.latest if is_unfinished and now >= self.end else None
 
     def excuses(self, now: datetime) -> bool:
         """Whether beats and workers may be stopped now without an alarm."""

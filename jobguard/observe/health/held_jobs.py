@@ -7,7 +7,7 @@ from typing import Any
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.problems import Kind
 from jobguard.observe.wording import named
-from jobguard.runs.holds import HoldState, staying
+from jobguard.runs.holds import HoldPhase, HoldState, staying
 from jobguard.runs.records.worker import Worker
 
 _MENTIONED_FOR = timedelta(days=1)
@@ -15,13 +15,14 @@ _MENTIONED_FOR = timedelta(days=1)
 
 def held_jobs(state: HoldState, now: datetime, workers: Callable[[], Iterable[Worker]]) -> Iterator[Concern]:
     end = f"{state.end.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+    awaits_restart, is_recent = state.phase is HoldPhase.AWAITS_RESTART, now - state.end < _MENTIONED_FOR
     if hold := state.active(now):
-        end = f"the workers have restarted, or {end}" if hold.old_workers else end
+        end = f"the workers have restarted, or {end}" if awaits_restart else end
         yield system_concern(Kind.HELD, since=hold.since, by=hold.by, who=hold.who, end=end)
-    elif (hold := state.expired(now)) and now - state.end < _MENTIONED_FOR:
+    elif (hold := state.expired(now)) and is_recent:
         why = "its time was up" if state.end == hold.until else "its process had died or lost the store"
         yield system_concern(Kind.HOLD_EXPIRED, hold.id, since=state.end, who=hold.who, end=end, why=why)
-    elif (hold := state.latest) and hold.old_workers and not hold.ended and now - state.end < _MENTIONED_FOR:
+    elif (hold := state.latest) and awaits_restart and is_recent:
         staying_now = staying(workers())
         if old := {staying_now[name].worker for name in hold.old_workers if name in staying_now}:
             facts: dict[str, Any] = {"who": hold.who, "end": end, "names": named(old)}

@@ -31,7 +31,7 @@ from jobguard.etcd.txn import put_op
 from jobguard.inputs.masking import error_text
 from jobguard.jobs.times import next_look
 from jobguard.runs import beat_transactions
-from jobguard.runs.holds import HoldState
+from jobguard.runs.holds import HoldPhase, HoldState
 from jobguard.runs.keys import HOLD
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.operator import Audit
@@ -135,7 +135,7 @@ class Planner:
         """End a hold that only waits for its old workers, once new ones have replaced them."""
         store, keys, state = self.store, self.store.keys, self.definitions.hold
         hold = state.active(store.clock())
-        if hold is None or not hold.old_workers:
+        if hold is None or hold.phase is not HoldPhase.AWAITS_RESTART:
             return
         if not hold.are_replaced(readable(store.client.prefix(keys.prefix("workers")).kvs, Worker)):
             return
