@@ -117,7 +117,9 @@ def _overlapped(job: JobHealth, seen: Sighting, setbacks: Sequence[Setback]) -> 
     if seen.skipped is None:
         return 0
     counted = sum(each.runs for each in setbacks if each.what in (What.PAUSED, What.HELD, What.REFUSED))
-    return max(job.ended.get(Verdict.SKIPPED, 0) - seen.skipped - counted, 0)
+    skipped = job.ended.get(Verdict.SKIPPED, 0) - seen.skipped
+    # Setbacks are added up by the hour, so they may also have runs that were skipped before the problem.
+    return skipped - counted if skipped > counted else 0
 
 
 def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:

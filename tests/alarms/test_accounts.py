@@ -69,3 +69,11 @@ def test_a_run_whose_subtasks_have_failed_has_not_worked() -> None:
         "worked": 1,
         "subtasks": 2,
     }
+
+
+@pytest.mark.parametrize("are_kept", [True, False], ids=["verdicts", "trimmed"])
+def test_failed_subtasks_of_a_run_that_has_not_ended_cost_no_other_run_its_success(are_kept: bool) -> None:
+    dones = [run(minute) for minute in (0, 60)]
+    failed = [Setback(what=What.SUBTASKS, due=at(due), at=at(due + 5)) for due in (60, 120)]
+    found = account_of("poll", reduce(add, dones, JobSummary()), failed, dones * are_kept, at(0), at(DAY))
+    assert counts(found) == {"worked": 1, "subtasks": 2}

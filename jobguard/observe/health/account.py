@@ -1,13 +1,17 @@
 """Add up a job's runs of one day: so many did their work, and the others by cause. Pure.
 
-The runs are taken from their verdicts. For the hours whose verdicts were trimmed, the job's summary has the
-counts. Subtasks have no verdicts, so their setbacks always come from their own record.
+Three records know of the runs. The boundary is the last hour that has lost a verdict to trimming.
+
+                                     up to that hour             after it
+    runs that worked or overlapped   the summary's `hours`       verdicts
+    runs with a setback              the summary's `setbacks`    verdicts
+    runs with failed subtasks        the subtasks' `setbacks`, because their verdict says only "ran"
 
 Invariant: an account depends only on the job's runs, and not on any message.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -72,21 +76,50 @@ def account_of(
     until: datetime,
 ) -> Account:
     """Add up the runs that ended from `since` on and before `until`. `verdicts` has the oldest first."""
-    hours, recorded = summary.hours or Hours(), summary.recent.setbacks if summary.recent else []
+    hours = summary.hours or Hours()
+    recorded = summary.recent.setbacks if summary.recent else []
     trimmed = _last_trimmed_hour(hours, recorded, verdicts)
     kept = [each for each in verdicts if hour_of(each.finished) > trimmed]
     ended = [each for each in kept if since <= each.finished < until]
-    last = min(trimmed, hour_of(until - until.resolution))
-    counts = [each for each in hours.each() if hour_of(since) <= each[0] <= last]
-    worked = sum(each.count for each in ended if has_worked(each)) + sum(each[1] for each in counts)
-    overlapped = sum(each.count for each in ended if is_overlapped(each)) + sum(each[2] for each in counts)
+
+    worked_by_hour, overlapped = Counter[int](), sum(each.count for each in ended if is_overlapped(each))
+    last_counted = min(trimmed, hour_of(until - until.resolution))
+    for hour, worked_then, overlapped_then in hours.each():
+        if hour_of(since) <= hour <= last_counted:
+            worked_by_hour[hour] = worked_then
+            overlapped += overlapped_then
+
     own = _undone([each for each in recorded if hour_of(each.at) <= trimmed], kept)
-    subtasks = [each for each in of_subtasks if since <= each.at < until]
-    # A run whose subtasks have failed has the verdict "ran", which may be of an earlier day.
+    subtasks = _within(of_subtasks, since, until)
     earlier = {each.nominal for each in verdicts if each.finished < since}
-    worked -= sum(each.runs - (each.due in earlier) for each in subtasks)
-    setbacks = by_kind([*(each for each in own if since <= each.at < until), *subtasks])
-    return Account(job, max(worked, 0), overlapped, setbacks)
+    worked = _worked(ended, worked_by_hour, subtasks, earlier)
+    return Account(job, worked, overlapped, by_kind([*_within(own, since, until), *subtasks]))
+
+
+def _within(setbacks: Sequence[Setback], since: datetime, until: datetime) -> list[Setback]:
+    return [each for each in setbacks if since <= each.at < until]
+
+
+def _worked(
+    ended: Sequence[Done], by_hour: Counter[int], subtasks: Sequence[Setback], earlier: Container[datetime]
+) -> int:
+    """Count the day's successes, without the runs whose `subtasks` have failed.
+
+    Such a run is among the `ended` verdicts, or in the count of an hour from its planned time on. Or this day
+    has no success of it: the run is one of the `earlier` days, has not ended yet, or has failed by itself.
+    """
+    successes, by_hour = [each for each in ended if has_worked(each)], by_hour.copy()
+    for setback in subtasks:
+        runs = setback.runs - 1 if setback.due in earlier else setback.runs
+        theirs = [each for each in successes if setback.due <= each.nominal <= setback.last_due]
+        for done in theirs[:runs]:
+            successes.remove(done)
+            runs -= 1
+        for hour in sorted(each for each in by_hour if each >= hour_of(setback.due)):
+            taken = min(runs, by_hour[hour])
+            by_hour[hour] -= taken
+            runs -= taken
+    return sum(each.count for each in successes) + by_hour.total()
 
 
 def _last_trimmed_hour(hours: Hours, recorded: Sequence[Setback], verdicts: Sequence[Done]) -> int:
