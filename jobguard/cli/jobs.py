@@ -8,6 +8,7 @@ import click
 from jobguard import observe
 from jobguard.alarms.explanation import explain
 from jobguard.cli.command import Invocation, command, one_line, page_options, print_table, utc
+from jobguard.cli.health_json import health_json
 from jobguard.jobs.policy import Unchosen, as_chosen
 from jobguard.jobs.preview import by_the_clock
 from jobguard.observe.facts.beats import schedulers
@@ -36,7 +37,7 @@ def jobs(call: Invocation, job: str | None, limit: int, cursor: str | None) -> N
         return
     found = observe.job(call.client, job, stale=call.stale)
     health = observe.health_of(call.client, job, stale=call.stale)
-    answer = {"schedule": found.schedule, "health": health, "runs": found.runs}
+    answer = {"schedule": found.schedule, "health": health_json(health), "runs": found.runs}
     call.answer(answer, lambda: _print_job(found, health, _about_alarm(call, health)))
 
 
