@@ -82,13 +82,7 @@ def attention(
     """
     sources = schedulers or Schedulers()
     beat = leading_beat(leaders)
-    # If no beat leads, or it cannot reach the broker or its database, all jobs are late for that one reason.
-    blocked: tuple[str, ...] = ()
-    if not beat:
-        blocked = Kind.NOT_PLANNED.state, Kind.NOT_PUBLISHED.state
-    elif sources.unfit and sources.unfit.obstacle in _UNFIT:
-        late = Kind.NOT_PLANNED if sources.unfit.obstacle is Obstacle.PLANNING else Kind.NOT_PUBLISHED
-        blocked = (late.state,)
+    blocked = _states_held_up(beat, sources)
     held_up = [each for each in jobs if each.state in blocked]
     found = [
         *(_beats(beat, held_up, cluster) if beat or need_beat(jobs) else ()),
@@ -99,7 +93,8 @@ def attention(
         *_held_up(outages),
         *(_not_delivered(each) for each in receivers if each.error),
         *(undone_runs(jobs, now) if now else ()),
-        *_schedule(sources, jobs, held_up),
+        *_schedulers(sources, held_up),
+        *_entries(sources, jobs),
         *job_concerns(each for each in jobs if each.state not in blocked),
         *absent,
     ]
@@ -107,6 +102,16 @@ def attention(
         found = [each for each in found if each.kind is not Kind.EMPTY]
     found = [*store_concerns(cluster), *sorted(found, key=_order)]
     return sorted(found, key=lambda each: WORST.index(each.kind) if each.kind in WORST else len(WORST))
+
+
+def _states_held_up(beat: Leader | None, sources: Schedulers) -> tuple[str, ...]:
+    """Return the states of the jobs that are late only because no beat leads, or the leader cannot work."""
+    if beat is None:
+        return Kind.NOT_PLANNED.state, Kind.NOT_PUBLISHED.state
+    obstacle = sources.unfit.obstacle if sources.unfit else None
+    if obstacle is Obstacle.PLANNING:
+        return (Kind.NOT_PLANNED.state,)
+    return (Kind.NOT_PUBLISHED.state,) if obstacle in _UNFIT else ()
 
 
 def _order(concern: Concern) -> tuple[bool, bool, bool, bool, bool, float]:
@@ -224,10 +229,7 @@ def _sent_twice(beat: OtherBeat) -> Concern:
     return system_concern(Kind.SENT_TWICE, (beat.host, beat.pid), jobs=beat.jobs, host=host, text=text)
 
 
-def _schedule(
-    found: Schedulers, jobs: Sequence[JobHealth], held_up: Sequence[JobHealth]
-) -> Iterator[Concern]:
-    unsent = found.unsent
+def _schedulers(found: Schedulers, held_up: Sequence[JobHealth]) -> Iterator[Concern]:
     # One clash is enough, because the other project's standbys report the same one.
     for clash in found.clashes[:1]:
         yield system_concern(Kind.SHARED_NAMESPACE, beat=clash.beat, objection=clash.objection)
@@ -236,8 +238,15 @@ def _schedule(
     if found.unfit and (kind := _UNFIT.get(found.unfit.obstacle)):
         names, error = [each.job for each in held_up], found.unfit.error
         yield system_concern(kind, since=_began(held_up), jobs=names, scheduler=found.leading, error=error)
-    for beat, each in () if found.unfit else found.unfit_standbys:
-        yield system_concern(Kind.UNFIT_STANDBY, beat, beat=beat, part=each.obstacle, error=each.error)
+    # If the leader is unfit, too, its problem stands for all beats.
+    if not found.unfit:
+        for beat, each in found.unfit_standbys:
+            yield system_concern(Kind.UNFIT_STANDBY, beat, beat=beat, part=each.obstacle, error=each.error)
+
+
+def _entries(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
+    unsent = found.unsent
+    is_read = bool(found.leading) and not found.unfit
     if unsent.count:
         by_reason: dict[str, list[str]] = {}
         for name, why in unsent.reasons.items():
@@ -245,7 +254,7 @@ def _schedule(
         entries = _shortened(min(unsent.reasons)) if unsent.count == 1 else f"{unsent.count} entries"
         text = " ".join(f"{named(names)}: {why}." for why, names in by_reason.items())
         yield system_concern(Kind.NOT_SENT, jobs=list(unsent.reasons), entries=entries, text=text)
-    elif found.leading and not found.unfit and all(each.job == CLEAN_UP for each in jobs):
+    elif is_read and all(each.job == CLEAN_UP for each in jobs):
         yield system_concern(Kind.EMPTY)
     for name in unsent.stale_policies:
         alike = get_close_matches(name, [each.job for each in jobs], n=1)
@@ -325,14 +334,11 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     # Prefer a job whose run is still open.
     first = min(jobs, key=lambda each: bool(each.kind and each.kind.is_verdict))
     assert first.kind
-    alone, paused = len(jobs) == 1, all(each.paused for each in jobs)
-    text = first.why
-    details = {each.route.queue if each.route else each.detail for each in jobs}
-    if not alone and (first.kind in _OWN_FIGURES or first.subtasks or len(details) > 1):
-        text = f"For example {first.job}: {text}"
-    warning = (
-        first.repeat_warning if alone else repeat_warning(None) * any(each.repeat_warning for each in jobs)
-    )
+    alone = len(jobs) == 1
+    text = f"For example {first.job}: {first.why}" if _differ(first, jobs) else first.why
+    warning = first.repeat_warning
+    if not alone:
+        warning = repeat_warning(None) if any(each.repeat_warning for each in jobs) else ""
     facts = {
         "job": _shortened(first.job),
         "jobs": f"{len(jobs)} jobs",
@@ -341,27 +347,38 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
         "subtasks": first.subtasks,
         "share": f"{first.episode.failed:,} of {first.episode.runs:,} runs" if first.episode else "",
     }
-    return Concern(
+    concern = Concern(
         cause=cause,
         kind=first.kind,
         urgent=first.urgent,
-        subject=first.job if alone else facts["jobs"],
+        subject=facts["jobs"],
         state=first.state,
         since=_began(jobs),
-        job=first.job if alone else "",
         jobs=[each.job for each in jobs],
-        run_id=first.run_id if alone else "",
-        lock_id=first.lock_id if alone else "",
         error=first.error,
         by_hosts=first.by_hosts,
         started_by=first.started_by,
         route=first.route,
         repeat_warning=warning,
-        paused_by=first.paused_by if paused else "",
-        paused_why=first.paused_why if paused else "",
-        paused_until=first.paused_until if paused else None,
         **first.kind.row.sentences(facts | _steps(first, cause, warning, alone=alone), several=not alone),
     )
+    if alone:
+        concern = replace(
+            concern, subject=first.job, job=first.job, run_id=first.run_id, lock_id=first.lock_id
+        )
+    if all(each.paused for each in jobs):
+        concern = replace(
+            concern, paused_by=first.paused_by, paused_why=first.paused_why, paused_until=first.paused_until
+        )
+    return concern
+
+
+def _differ(first: JobHealth, jobs: Sequence[JobHealth]) -> bool:
+    """Whether the text about the `first` job may be untrue of the other jobs with its cause."""
+    if len(jobs) == 1:
+        return False
+    details = {each.route.queue if each.route else each.detail for each in jobs}
+    return first.kind in _OWN_FIGURES or bool(first.subtasks) or len(details) > 1
 
 
 def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str, str]:

@@ -1,9 +1,11 @@
 """Find the problem of a job whose last runs have ended badly, were skipped, or have left subtasks undone."""
 
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
+from jobguard.observe.facts.runs import Run
 from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.health.job_health import BadEnd, FindRoute, JobFacts, JobHealth
 from jobguard.observe.health.open_run_problems import BUSY_WORKERS_S, patience_s
@@ -25,25 +27,15 @@ _BY_GROUND = {Ground.NOT_PUBLISHED: Kind.NEVER_SENT, Ground.RESTORED: Kind.RESTO
 def problem_of_ended_runs(
     job: JobHealth, facts: JobFacts, find: FindRoute, now: datetime
 ) -> JobHealth | None:
-    last, skips = facts.summary.last, facts.summary.blocked
+    last = facts.summary.last
     if last and not last.is_fine:
-        found = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
-        if _is_replaced(found, facts, now):
-            found = replace(found.having(Kind.REPLACED, found.why), state=found.state)
-        # A problem that raises no alarm must not hide failed subtasks, which may raise one.
-        is_quiet = found.kind is Kind.REPLACED or (found.has_routine_failure and not found.subtasks)
-        return _subtasks_undone(job, facts.failing) if is_quiet and facts.failing else found
-    # A run that the hosts left out has no verdict. Like a missed run, it is a problem until the next run.
-    if (due := facts.left_by_hosts) and not facts.runs and (last is None or last.trigger == "host"):
+        return _after_bad_run(job, last, facts, find, now)
+    if due := _left_by_hosts(facts):
         why = (
             f"No host started the run due at {clock(due, job.zone)}, and a beat took the job over only later."
         )
         return job.having(Kind.NO_HOST, why, since=due, nominal_time=due)
-    is_busy = job.running or any(run.retrying for run in facts.runs)
-    # The library's lock is also held by an earlier run whose message is still queued.
-    if skips and skips.last.read_reason()[0] is Ground.LOCKED:
-        is_busy = is_busy or any(run.nominal_time < skips.last.nominal for run in facts.runs)
-    if skips and _is_blocked(skips) and not job.paused and not is_busy:
+    if (skips := facts.summary.blocked) and _is_blocked(job, skips, facts.runs):
         why = f"The last {skips.count} runs were skipped. {why_ended(skips.last, job.zone)}"
         return job.having(Kind.BLOCKED, why, skips.last.occurrence, since=skips.since)
     if facts.failing:
@@ -52,6 +44,24 @@ def problem_of_ended_runs(
         why = why_ended(last, job.zone)
         return job.having(Kind.AFTER_KILL, why, last.occurrence, since=last.finished, last_succeeded=False)
     return None
+
+
+def _after_bad_run(job: JobHealth, last: Done, facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
+    found = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
+    if _is_replaced(found, facts, now):
+        found = replace(found.having(Kind.REPLACED, found.why), state=found.state)
+    # A problem that raises no alarm must not hide failed subtasks, which may raise one.
+    is_quiet = found.kind is Kind.REPLACED or (found.has_routine_failure and not found.subtasks)
+    if is_quiet and facts.failing:
+        return _subtasks_undone(job, facts.failing)
+    return found
+
+
+def _left_by_hosts(facts: JobFacts) -> datetime | None:
+    """Return a run that the hosts left out. It has no verdict, and is a problem until a beat plans a run."""
+    last = facts.summary.last
+    has_run_of_beat = bool(facts.runs) or (last is not None and last.trigger != "host")
+    return None if has_run_of_beat else facts.left_by_hosts
 
 
 def _is_replaced(job: JobHealth, facts: JobFacts, now: datetime) -> bool:
@@ -71,7 +81,14 @@ def _is_replaced(job: JobHealth, facts: JobFacts, now: datetime) -> bool:
     return (has_newer or is_due_soon) and (now - job.since).total_seconds() <= allowed_s
 
 
-def _is_blocked(skips: Blocked) -> bool:
+def _is_blocked(job: JobHealth, skips: Blocked, runs: Sequence[Run]) -> bool:
+    """Whether runs keep being skipped, although no run of the job itself is in their way."""
+    is_at_work = job.running > 0 or any(run.retrying for run in runs)
+    # A library's lock is also held by an earlier run whose message is still queued.
+    is_locked = skips.last.read_reason()[0] is Ground.LOCKED
+    holds_own_lock = is_locked and any(run.nominal_time < skips.last.nominal for run in runs)
+    if job.paused or is_at_work or holds_own_lock:
+        return False
     return skips.count >= SKIPS and skips.last.finished - skips.since >= SKIPS_FOR
 
 
@@ -100,13 +117,12 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
 
 def _with_subtasks(job: JobHealth, failing: Failing | None) -> JobHealth:
     """Add to the problem of a bad verdict what is known of that run's subtasks."""
-    own = (
-        next((each for each in runs_of(failing) if each.nominal == job.nominal_time), None)
-        if failing
-        else None
-    )
-    if not (failing and own and job.subtasks):
-        return replace(job, repeat_warning=repeat_warning(own)) if own or job.subtasks else job
+    runs = runs_of(failing) if failing else ()
+    own = next((each for each in runs if each.nominal == job.nominal_time), None)
+    if failing is None or own is None:
+        return replace(job, repeat_warning=repeat_warning(None)) if job.subtasks else job
+    if not job.subtasks:
+        return replace(job, repeat_warning=repeat_warning(own))
     # Subtasks that expired continue an earlier loss, so show the problem as a loss.
     if own.is_loss and job.kind is Kind.FAILED:
         return _subtasks_undone(job, failing)

@@ -21,8 +21,8 @@ from jobguard.observe.health.stopped import Stopped, stopped
 from jobguard.observe.problems import ADVICE, CLOSABLE, Kind
 from jobguard.observe.wording import clock
 from jobguard.runs.job_summary import usual
-from jobguard.runs.records.run import Verdict
-from jobguard.runs.records.schedule import CLEAN_UP
+from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.schedule import CLEAN_UP, Control, StoredSchedule
 from jobguard.runs.setbacks import Setback
 
 
@@ -45,53 +45,83 @@ def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
 
 def _having_stopped(job: JobHealth, found: JobHealth, stop: Stopped) -> JobHealth:
     """Keep the problem that was `found` if it makes `status` fail, and raises an alarm when one is due."""
-    row = found.kind.row if found.kind else None
-    if row and row.level is not ADVICE and (row.event or not stop.must_alarm):
+    fails_status = found.kind is not None and found.kind.row.level is not ADVICE
+    can_alarm = found.kind is not None and bool(found.kind.row.event)
+    if fails_status and (can_alarm or not stop.must_alarm):
         return replace(found, must_alarm=stop.must_alarm)
     why = f"The job has had no success since it was due at {clock(stop.since, job.zone)}. {found.why}".strip()
     return job.having(Kind.STOPPED, why, since=stop.since, must_alarm=stop.must_alarm)
 
 
 def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now: datetime) -> JobHealth:
-    summary, last, control, definition = facts.summary, facts.summary.last, facts.control, facts.definition
+    summary = facts.summary
     running = [run for run in facts.runs if run.is_at_work]
-    first = min(running, key=lambda run: run.started_at or now, default=None)
-    paused, disabled = control.pauses(now), definition is not None and definition.disabled
-    healthy = "well" if summary.succeeded_at or (last and last.is_broadcast) else "new"
-    return JobHealth(
+    longest_running = min(running, key=lambda run: run.started_at or now, default=None)
+    # A run whose subtasks have failed, or have not reported, is no success.
+    undone = facts.failing or facts.unreported
+    job = JobHealth(
         job=facts.job,
+        state="well" if summary.succeeded_at else "new",
         by_hosts=facts.by_hosts,
         started_by=facts.started_by,
-        state="disabled" if disabled else "paused" if paused else healthy,
-        disabled=disabled,
         about=about,
-        paused=paused,
-        paused_by=control.by if paused else "",
-        paused_why=control.why if paused else "",
-        paused_until=control.until if paused else None,
-        paused_since=control.since if paused else None,
-        last_run=last.nominal if last else None,
-        last_verdict=str(last.verdict) if last else "",
-        last_succeeded=last is not None and (last.verdict is Verdict.RAN or last.is_broadcast),
         running=len(running),
-        running_since=first.started_at if first else None,
+        running_since=longest_running.started_at if longest_running else None,
         behind=len(overdue),
         late_seconds=overdue[0].seconds if overdue else 0,
         skipped=summary.skipped,
-        failed_in_a_row=0 if last and last.is_fine else summary.bad,
+        failed_in_a_row=summary.bad,
         ended=summary.ended,
-        succeeded_at=undone.succeeded_at
-        if (undone := facts.failing or facts.unreported)
-        else summary.succeeded_at,
+        succeeded_at=undone.succeeded_at if undone else summary.succeeded_at,
         closed_at=facts.closed.at if facts.closed else None,
         usual_seconds=usual(summary.took),
         usual_total_seconds=usual(facts.total_durations or summary.took),
-        due_next=None if paused else facts.due_next,
-        delay_seconds=definition.delay.total_seconds() if definition else 0.0,
-        zone=definition.zone if definition and definition.has_zone else facts.usual_zone,
+        due_next=facts.due_next,
+        zone=facts.usual_zone,
         episode=_episode(facts, now),
         # Celery's clean-up job shows no setbacks, for the reason that `_idle_clean_up` gives.
         setbacks=[] if facts.job == CLEAN_UP else _setbacks(facts),
+    )
+    if summary.last:
+        job = _with_last_run(job, summary.last)
+    if facts.control.pauses(now):
+        job = _paused(job, facts.control)
+    if facts.definition:
+        job = _as_defined(job, facts.definition)
+    return job
+
+
+def _with_last_run(job: JobHealth, last: Done) -> JobHealth:
+    return replace(
+        job,
+        state="well" if last.is_broadcast else job.state,
+        last_run=last.nominal,
+        last_verdict=str(last.verdict),
+        last_succeeded=last.verdict is Verdict.RAN or last.is_broadcast,
+        failed_in_a_row=0 if last.is_fine else job.failed_in_a_row,
+    )
+
+
+def _paused(job: JobHealth, pause: Control) -> JobHealth:
+    return replace(
+        job,
+        state="paused",
+        paused=True,
+        paused_by=pause.by,
+        paused_why=pause.why,
+        paused_until=pause.until,
+        paused_since=pause.since,
+        due_next=None,
+    )
+
+
+def _as_defined(job: JobHealth, definition: StoredSchedule) -> JobHealth:
+    return replace(
+        job,
+        state="disabled" if definition.disabled else job.state,
+        disabled=definition.disabled,
+        delay_seconds=definition.delay.total_seconds(),
+        zone=definition.zone if definition.has_zone else job.zone,
     )
 
 

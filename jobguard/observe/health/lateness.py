@@ -239,10 +239,12 @@ def _ready_to_start(
         if state.open is None or state.was_claimed or state.open.record.waiting:
             continue
         record = state.open.record
-        # If its job is gone, no beat may be able to send it, and no other run of the job will show that.
+        waits_for_turn = record.overlap == "wait" and not state.begun
         is_untried = not (record.planner or record.send_error)
-        is_queued = is_untried and (record.job in sent or record.job in planned_jobs)
-        if not (record.overlap == "wait" and not state.begun and (record.job in busy or is_queued)):
+        # If its job is gone, no beat may be able to send it, and no other run of the job will show that.
+        will_be_sent = record.job in sent or record.job in planned_jobs
+        is_behind_another = record.job in busy or (is_untried and will_be_sent)
+        if not (waits_for_turn and is_behind_another):
             yield state, record
 
 

@@ -162,15 +162,10 @@ def assess(members: Sequence[Member], *, serves: bool = False) -> tuple[Health, 
     following = sum(each.state in ("leader", "follower", "unknown") for each in voters)
     size, needed = len(voters), len(voters) // 2 + 1
     counted = f"{alive} of {size} node{'s' * (size != 1)} answer{'s' * (alive == 1)}"
-    if not serves and not any(each.state == "leader" for each in members):
+    if not serves and not _has_leader(members):
         return "down", f"No leader: {counted}, {needed} must agree."
-    if _has_alarm(members, "CORRUPT"):
-        return "down", f"{counted}, but the data of one differs: every write is refused."
-    if _has_alarm(members, "NOSPACE"):
-        return "down", f"{counted}, but the store is full: reads work, writes are refused."
-    full = sum(each.disk_full and each.state in ("leader", "follower") for each in voters)
-    if full and following - full < needed:
-        return "down", f"{counted}, but too few have disk space: writes are refused."
+    if why := _why_writes_are_refused(members):
+        return "down", f"{counted}, but {why}."
     if serves and following < needed:
         return "degraded", f"{counted} from here: reads and writes work."
     if following < alive:
@@ -184,6 +179,23 @@ def assess(members: Sequence[Member], *, serves: bool = False) -> tuple[Health, 
     if size == 1:
         return "well", "The store's only node is up. If it fails, no job can start."
     return "well", f"{counted}, {left or 'no node'} may fail."
+
+
+def _why_writes_are_refused(members: Sequence[Member]) -> str:
+    if _has_alarm(members, "CORRUPT"):
+        return "the data of one differs: every write is refused"
+    if _has_alarm(members, "NOSPACE"):
+        return "the store is full: reads work, writes are refused"
+    voters = [each for each in members if not each.learner]
+    following = sum(each.state in ("leader", "follower", "unknown") for each in voters)
+    full = sum(each.disk_full and each.state in ("leader", "follower") for each in voters)
+    if full and following - full <= len(voters) // 2:
+        return "too few have disk space: writes are refused"
+    return ""
+
+
+def _has_leader(members: Sequence[Member]) -> bool:
+    return any(each.state == "leader" for each in members)
 
 
 def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
@@ -227,20 +239,11 @@ def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: boo
     if serves and _spare_voters(members) < 0:
         yield "check the CPU and the disks of the nodes, and the network from this host"
         return
-    is_full, has_leader = _has_alarm(members, "NOSPACE"), any(each.state == "leader" for each in members)
+    is_full, has_leader = _has_alarm(members, "NOSPACE"), _has_leader(members)
     # With a leader, only the lack of space stops the jobs, so this step comes first.
     if is_full and has_leader:
         yield _MAKE_ROOM
-    if silent := [each.name for each in members if each.state == "unreachable" and each.name]:
-        yield f"start {', '.join(silent)} again, or fix the network"
-    with_data = [each for each in voters if each.state != "unreachable" and not each.empty]
-    if 2 * len(with_data) <= len(voters):
-        yield (
-            "if most of them are permanently lost, or have lost their data, keep the data of the others, and "
-            "stop one of these and run on its host: jobguard store recover --force-new-cluster --data-dir DIR"
-        )
-    elif silent:
-        yield f"if its data is lost, first run: jobguard cluster member replace {silent[0]}"
+    yield from _advice_on_lost_members(members)
     yield from _advice_on_hosts(members)
     if is_full and not has_leader:
         yield _MAKE_ROOM
@@ -250,6 +253,21 @@ def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: boo
         yield f"{name} has caught up and may vote: jobguard cluster member promote {name}"
     if len(voters) < 3 and all(each.name for each in members):
         yield 'three nodes survive the loss of one: see "From one node to three" in docs/operations.md'
+
+
+def _advice_on_lost_members(members: Sequence[Member]) -> Iterator[str]:
+    voters = [each for each in members if not each.learner]
+    silent = [each.name for each in members if each.state == "unreachable" and each.name]
+    with_data = [each for each in voters if each.state != "unreachable" and not each.empty]
+    if silent:
+        yield f"start {', '.join(silent)} again, or fix the network"
+    if 2 * len(with_data) <= len(voters):
+        yield (
+            "if most of them are permanently lost, or have lost their data, keep the data of the others, and "
+            "stop one of these and run on its host: jobguard store recover --force-new-cluster --data-dir DIR"
+        )
+    elif silent:
+        yield f"if its data is lost, first run: jobguard cluster member replace {silent[0]}"
 
 
 def _advice_on_hosts(members: Sequence[Member]) -> Iterator[str]:
@@ -271,7 +289,7 @@ def _etcd_advice(found: Survey) -> Iterator[str]:
             f"start {', '.join(silent)} again, or fix the network; where it runs, add its HTTP address "
             "(--listen-client-http-urls, if it has such a flag) to jobguard_endpoints"
         )
-    if not found.serves and not any(each.state == "leader" for each in members):
+    if not found.serves and not _has_leader(members):
         yield "if most of them are permanently lost, restore etcd from a snapshot: etcdutl snapshot restore"
     yield from _advice_on_hosts(members)
     if _has_alarm(members, "NOSPACE"):
