@@ -76,8 +76,8 @@ class Config(MutableMapping[str, Any]):
     def on_change(self, callback: OnChange) -> OnChange:
         """Call `callback(name, value)` after each change by any host. The value is None if it was deleted.
 
-        One thread makes all the calls, one after the other. A forked child makes none until it first reads a
-        value. `on_change` can be used as a decorator.
+        One thread makes all the calls, one after the other. A forked child makes them, too.
+        `on_change` can be used as a decorator.
         """
 
         def changed(key: bytes, kv: KeyValue | None) -> None:

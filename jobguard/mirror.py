@@ -1,19 +1,24 @@
 """A live copy of a prefix of the store, as a read-only mapping.
 
-The first read loads the prefix and starts a thread that follows it. A forked child does the same. While
-the store cannot be reached, the mapping keeps its last state. If the store has compacted changes that were
-missed, the prefix is read again, and the callbacks are called for each key that differs.
+The first read loads the prefix and starts a thread that follows it. While the store cannot be reached, the
+mapping keeps its last state. If the store has compacted changes that were missed, the prefix is read again,
+and the callbacks are called for each key that differs.
+
+A forked child begins with its parent's copy, and catches up in the same way. It does so at its first read, or
+by itself if the program has added callbacks.
 
 Invariant: the mapping always shows one revision, never half of a transaction. Each change makes a new dict,
 so readers need no lock.
 """
 
+import _thread
 import logging
 import os
+import time
 from collections.abc import Callable, Iterator, Mapping
 from threading import Condition, Event, Thread, current_thread
 from threading import Lock as Mutex
-from weakref import finalize
+from weakref import WeakValueDictionary, finalize
 
 from jobguard.errors import Compacted, JobguardError, Unavailable
 from jobguard.etcd.client import EtcdClient
@@ -26,6 +31,10 @@ RETRY_S = 1.0
 """The pause after an error of the store."""
 _ABANDONED_S = 10.0
 """How long a thread may follow the store after its mirror was garbage-collected."""
+_CATCH_UP_S = 1.0
+"""How long the first read in a forked child waits for the store, before it uses the parent's copy."""
+_AFTER_FORK_S = 1.0
+"""How long a forked child leaves the store alone. A daemon first closes all files, and many children exit."""
 
 OnChange = Callable[[bytes, KeyValue | None], None]
 
@@ -56,12 +65,19 @@ class Mirror(Mapping[bytes, KeyValue]):
 
     def on_change(self, callback: OnChange) -> None:
         """Call `callback(key, record)` in a thread after each change. The record of a deleted key is None."""
+        _with_callbacks[id(self)] = self
+        self._while_followed(callback)
+
+    def _while_followed(self, callback: OnChange) -> None:
+        """Add a callback for which a forked child need not follow the store before it reads."""
         self._callbacks.append(callback)
         self.start()
 
     def close(self) -> None:
         """Stop following the store until the next read."""
-        follower = self._followers.pop(os.getpid(), None)
+        follower = self._followers.get(os.getpid())
+        # The copies of parent processes go, too.
+        self._followers.clear()
         if follower is not None:
             follower.close()
 
@@ -88,10 +104,35 @@ class Mirror(Mapping[bytes, KeyValue]):
     def _follower(self) -> "_Follower":
         found = self._followers.get(os.getpid())
         if found is None:
-            new = _Follower(self._client, self._prefix, self._callbacks)
+            parents = next(reversed(list(self._followers.values())), None)
+            new = _Follower(self._client, self._prefix, self._callbacks, parents)
             found = self._followers.setdefault(os.getpid(), new)
         found.start()
         return found
+
+
+# A mapping cannot be hashed, so the mirrors are kept by their ids.
+_with_callbacks: WeakValueDictionary[int, Mirror] = WeakValueDictionary()
+
+
+def _after_fork() -> None:
+    if any(each._followers for each in _with_callbacks.values()):
+        # `Thread.start` would wait for the thread, and so let gevent run other greenlets in mid-fork.
+        _thread.start_new_thread(_follow_in_child, ())
+
+
+def _follow_in_child() -> None:
+    time.sleep(_AFTER_FORK_S)
+    for mirror in list(_with_callbacks.values()):
+        try:
+            if mirror._followers:
+                mirror.start()
+        # This happens only if the parent had no copy either.
+        except JobguardError as error:
+            log.warning("mirror of %r is not followed until its next read: %s", mirror._prefix, error)
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 def _abandon(followers: dict[int, "_Follower"]) -> None:
@@ -103,12 +144,17 @@ def _abandon(followers: dict[int, "_Follower"]) -> None:
 class _Follower:
     """One process's copy of the prefix, and the thread that keeps it up to date."""
 
-    def __init__(self, client: EtcdClient, prefix: str | bytes, callbacks: list[OnChange]) -> None:
-        self.items: dict[bytes, KeyValue] = {}
+    def __init__(
+        self, client: EtcdClient, prefix: str | bytes, callbacks: list[OnChange], parents: "_Follower | None"
+    ) -> None:
+        self.items: dict[bytes, KeyValue] = parents.items if parents else {}
         self._client = client
         self._prefix = prefix
         self._callbacks = callbacks
-        self._revision = 0
+        self._revision: int = parents._revision if parents else 0
+        self._pid = os.getpid()
+        # This is set once the copy is this process's own.
+        self._has_loaded = Event()
         self._changed = Condition()
         self._starting = Mutex()
         self._thread: Thread | None = None
@@ -118,19 +164,22 @@ class _Follower:
 
     @property
     def _is_wanted(self) -> bool:
-        return not (self._closed.is_set() or self.abandoned)
+        # Under gevent, the parent's thread is a greenlet, which survives a fork.
+        return not (self._closed.is_set() or self.abandoned) and self._pid == os.getpid()
 
     def start(self) -> None:
         if self._thread is not None:
             return
-        timeout = self._client.timeout
+        timeout = self._client.timeout + _CATCH_UP_S
         if not self._starting.acquire(timeout=timeout):
             raise Unavailable(f"{self._prefix!r} was not read within {timeout:g} s")
         try:
             if self._thread is None:
-                self._load()
+                if not self._revision:
+                    self._load()
                 thread = Thread(target=self._follow, name="jobguard-mirror", daemon=True)
                 thread.start()
+                self._has_loaded.wait(_CATCH_UP_S)
                 self._thread = thread
         finally:
             self._starting.release()
@@ -150,6 +199,8 @@ class _Follower:
             return self._changed.wait_for(lambda: self._revision >= revision, timeout)
 
     def _follow(self) -> None:
+        if not self._has_loaded.is_set():
+            self._reload()
         while self._is_wanted:
             with Watch(self._client, self._prefix, start_revision=self._revision + 1) as watch:
                 self._watch = watch
@@ -165,7 +216,7 @@ class _Follower:
 
     def _read(self, watch: Watch) -> None:
         while self._is_wanted:
-            if (batch := watch.poll(_ABANDONED_S)) is not None:
+            if (batch := watch.poll(_ABANDONED_S)) is not None and self._pid == os.getpid():
                 self._apply(batch)
 
     def _reload(self) -> None:
@@ -182,6 +233,7 @@ class _Follower:
         first = self._revision == 0
         before, now = self.items, {kv.key: kv for kv in answer.kvs}
         self._publish(now, answer.revision)
+        self._has_loaded.set()
         if not first:
             gone = [(key, None) for key in before if key not in now]
             new = [(key, kv) for key, kv in now.items() if before.get(key) != kv]

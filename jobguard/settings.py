@@ -3,7 +3,7 @@
 A setting `x` is looked up as `jobguard_x` in the app's configuration, which is `CELERY_JOBGUARD_X` with
 Celery's usual namespace. Then comes `JOBGUARD_X` in the configuration, then in the environment, then the
 config folder, then the default. jobguard does not add its defaults with `app.add_defaults`, because they
-would win over what the user wrote.
+would win over what the user wrote. Only `JOBGUARD_ENABLED=0` in the environment comes before all these.
 
 This module does not import Celery, because programs that only take a lock need it too.
 """
@@ -36,6 +36,7 @@ logger = logging.getLogger("jobguard.settings")
 
 _PREFIX, _NAMESPACE, _DEFAULT = "jobguard_", "JOBGUARD_NAMESPACE", "default"
 _LOGIN = ("cacert", "cert", "key", "username", "password", "password_file")
+_ON, _OFF = ("1", "true", "yes", "on"), ("0", "false", "no", "off")
 
 _OTHER_VARIABLES = (
     *("STORE_", "WEB_", "DEMO_", "TEST_", "WORKER_DIRECTORY"),
@@ -94,9 +95,9 @@ _SIGNALS_IN_USE = frozenset({"SIGKILL", "SIGSTOP", "SIGTERM", "SIGUSR1", "SIGCHL
 
 def _switch(value: Any) -> bool:
     word = str(value).strip(AROUND).lower()
-    if word not in ("1", "true", "yes", "on", "0", "false", "no", "off", ""):
+    if word not in (*_ON, *_OFF, ""):
         raise ValueError("1 or 0 is needed")
-    return word in ("1", "true", "yes", "on")
+    return word in _ON
 
 
 def _signal(value: Any) -> str:
@@ -364,6 +365,13 @@ def is_enabled(app: Any) -> bool:
     return value is not None and bool(_checked(source, value, _switch, secret=False))
 
 
+def typo_that_left_it_off(app: Any) -> str:
+    """Say which name in the app's configuration or the environment is no setting, unless `enabled` is set."""
+    if _look_up("enabled", _from_conf(app.conf, "enabled"))[1] is not None:
+        return ""
+    return _misspelt_key(app.conf) or misspelt_variable(_PREFIX.upper(), _names(), _OTHER_VARIABLES)
+
+
 def is_switched_off(*, ask_app: bool = True) -> bool:
     """Whether the current app or the environment sets `enabled` to 0, which says more than leaving it out.
 
@@ -383,7 +391,9 @@ def has_endpoints() -> bool:
 def _look_up(name: str, configured: Any) -> tuple[str, Any]:
     """Return a setting's name as the user wrote it, and its value. The configuration comes first."""
     source = f"{_PREFIX}{name}"
-    if configured is not None:
+    # An operator can switch jobguard off without a change of the code.
+    is_vetoed = name == "enabled" and (variable(source.upper()) or "").lower() in _OFF
+    if configured is not None and not is_vetoed:
         return source, configured
     value = variable(source := source.upper())
     if value is None and name == "allowed_tasks" and source in os.environ:
@@ -497,6 +507,11 @@ def _from_conf(conf: Any, name: str) -> Any:
 
 
 def _refuse_unknown(conf: Any) -> None:
+    if wrong := _misspelt_key(conf):
+        raise ConfigurationError(wrong)
+
+
+def _misspelt_key(conf: Any) -> str:
     # This makes Celery load the configuration, which has no keys until then.
     conf.get(_PREFIX)
     namespace = (getattr(conf, "prefix", None) or "celery_").lower()
@@ -504,7 +519,8 @@ def _refuse_unknown(conf: Any) -> None:
         name = str(key).lower().removeprefix(namespace)
         short = name.removeprefix(_PREFIX)
         if short != name and (wrong := misspelt(str(key), short, _PREFIX, _names())):
-            raise ConfigurationError(wrong)
+            return wrong
+    return ""
 
 
 def _names() -> list[str]:
@@ -512,6 +528,29 @@ def _names() -> list[str]:
 
 
 def current_app() -> Any:
-    """Return the current app, or None. `celery.current_app` would create a nameless app if there is none."""
-    state = sys.modules.get("celery._state")
-    return state and (getattr(state._tls, "current_app", None) or state.default_app)
+    """Return the Celery app whose settings this process uses, or None.
+
+    Celery's current app belongs to the thread that has created it. In other threads, such as those of a web
+    server, `celery.current_app` is a nameless stand-in, unless the project has called `set_default`.
+    """
+    if (state := sys.modules.get("celery._state")) is None:
+        return None
+    current, default = getattr(state._tls, "current_app", None), state.default_app
+    is_stand_in = default is not None and default.main == "default" and not default.fixups
+    chosen = list(dict.fromkeys(filter(None, (current, None if is_stand_in else default))))
+    apps = chosen or [each for each in list(state._apps) if each.set_as_current]
+    if len(apps) < 2:
+        return apps[0] if apps else default
+    # A second app mostly sends tasks to another project, and has no settings of jobguard.
+    configured = [(app, values) for app in apps if (values := _configured(app))]
+    if not chosen and any(values != configured[0][1] for _, values in configured):
+        names = " and ".join(sorted(repr(app.main) for app, _ in configured))
+        raise ConfigurationError(
+            f"the Celery apps {names} have different settings of jobguard, and neither is this thread's: "
+            "call set_default() on the one that applies"
+        )
+    return configured[0][0] if configured else apps[0]
+
+
+def _configured(app: Any) -> dict[str, Any]:
+    return {name: value for name in _names() if (value := _from_conf(app.conf, name)) is not None}

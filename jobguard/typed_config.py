@@ -80,13 +80,14 @@ class TypedConfig(Generic[T]):
         return f"TypedConfig({self.prefix!r}, {self.kind.__name__})"
 
     def _after_fork(self) -> None:
-        self._pid = os.getpid()
         # This mutex is held while the object is replaced.
         self._taking = Mutex()
         # `_seen` has the stored values that were checked last. `_refused` says why they do not fit.
         self._seen: Mapping[bytes, KeyValue] | None = None
         self._refused = ""
         self._report = _Report(self._client, self.prefix, self.kind.__name__)
+        # This comes last, so that no other thread uses the parent's mutex.
+        self._pid = os.getpid()
 
     @property
     def value(self) -> T:
@@ -149,10 +150,13 @@ class TypedConfig(Generic[T]):
         if not self._follows:
             self._follows = True
             # Check each change at once, so that a refusal is reported even if the program does not read.
-            self._mirror.on_change(lambda key, kv: self._take())
+            self._mirror._while_followed(self._check_change)
         if self._mirror.snapshot() is not self._seen:
             self._take()
         return self._value
+
+    def _check_change(self, key: bytes, kv: KeyValue | None) -> None:
+        self._latest()
 
     def _take(self) -> None:
         """Replace the object if the stored values have changed and fit the type."""

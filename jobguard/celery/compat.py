@@ -226,7 +226,7 @@ REPLACED = {
 REPLACED_COMMANDS = ("active_queues", "ping")
 
 _READ = {
-    "celery._state": ("_tls", "default_app", "_task_stack"),
+    "celery._state": ("_tls", "default_app", "_apps", "_task_stack"),
     "celery.app.task:Task": ("_default_request",),
     "celery.beat:Scheduler": ("_ensure_connected",),
     "celery.worker.request:Request": ("_context", "_already_revoked", "_already_cancelled", "_apply_result"),

@@ -19,6 +19,7 @@ from typing import Any
 
 from celery import Celery, signals
 from celery.app import utils
+from celery.utils.log import get_logger
 
 STEPS = frozenset(("jobguard.celery.worker.boot:GuardTasks", "jobguard.celery.worker.boot:KeepLease"))
 
@@ -68,6 +69,18 @@ def _on_import_modules(sender: Celery, **_: object) -> None:
         install(sender)
         serve_beats()
         signals.worker_init.connect(_on_worker_init, weak=False, dispatch_uid=__name__)
+    else:
+        # The warning waits for these signals, because the log is not set up yet.
+        for started in (signals.worker_ready, signals.beat_init):
+            started.connect(_warn_of_typo, weak=False, dispatch_uid=f"{__name__}.typo")
+
+
+def _warn_of_typo(sender: Any, **_: object) -> None:
+    """Warn of a misspelt setting if jobguard is off, because that may be why. If it is on, it refuses one."""
+    from jobguard.settings import typo_that_left_it_off
+
+    if not sender.app.steps["worker"] >= STEPS and (wrong := typo_that_left_it_off(sender.app)):
+        get_logger(__name__).warning("jobguard is not switched on, and has found an %s", wrong)
 
 
 def _on_worker_init(sender: Any, **_: object) -> None:

@@ -98,7 +98,7 @@ def test_no_other_module_uses_a_private_name_of_celery() -> None:
     }
     assert found.pop("celery/compat.py") >= {"_context", "_orig_run", "__trace__"}
     # Settings are also read without Celery, so they cannot import compat. It checks these names, too.
-    assert found.pop("settings.py") == {"_state", "_tls"}
+    assert found.pop("settings.py") == {"_state", "_tls", "_apps"}
     assert found.pop("django/rights.py") == {"_registry"}  # of Django's admin site
     # That one is django-celery-beat's. `test_a_bad_row_is_named_and_affects_no_other` checks it.
     assert found.pop("celery/kept_scheduler/django_rows.py") == {"_disable"}

@@ -1,18 +1,20 @@
 """Settings come from the app, then the environment. Unknown names and unusable values are refused."""
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from weakref import WeakSet
 
 import pytest
-from celery import Celery
+from celery import Celery, _state
 
 from jobguard.cli.options import connect
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.variables import variable
-from jobguard.settings import Settings
+from jobguard.settings import Settings, is_enabled
 
 
 def app(**configuration: Any) -> Celery:
@@ -252,3 +254,53 @@ def test_reading_the_settings_leaves_the_apps_configuration_alone() -> None:
     before = dict(made.conf)
     Settings.from_app(made)
     assert dict(made.conf) == before
+
+
+@pytest.mark.parametrize(
+    ("configured", "written", "is_on"),
+    [(True, "0", False), (True, "off", False), (True, "", True), (False, "1", False), (None, "1", True)],
+)
+def test_either_the_environment_or_the_configuration_can_switch_jobguard_off(
+    monkeypatch: pytest.MonkeyPatch, configured: bool | None, written: str, is_on: bool
+) -> None:
+    monkeypatch.setenv("JOBGUARD_ENABLED", written)
+    made = app(jobguard_enabled=configured)
+    assert is_enabled(made) is Settings.from_app(made).enabled is is_on
+
+
+@pytest.fixture
+def no_apps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make Celery's state that of a new process."""
+    monkeypatch.setattr(_state, "_apps", WeakSet())
+    monkeypatch.setattr(_state, "default_app", None)
+    monkeypatch.setattr(_state._tls, "current_app", None)
+
+
+def namespace_in_a_thread() -> str:
+    with ThreadPoolExecutor(1) as pool:
+        # This makes Celery create its stand-in for a missing app.
+        pool.submit(_state.get_current_app).result(30)
+        return pool.submit(Settings.current).result(30).namespace
+
+
+@pytest.mark.usefixtures("no_apps")
+def test_a_thread_has_the_settings_of_the_app_that_the_main_thread_has_created() -> None:
+    with Celery("billing"), Celery("shop", changes={"jobguard_namespace": "shop"}):
+        assert namespace_in_a_thread() == Settings.current().namespace == "shop"
+
+
+@pytest.mark.usefixtures("no_apps")
+def test_a_later_app_without_settings_does_not_hide_the_default_app() -> None:
+    with Celery("shop", changes={"jobguard_namespace": "shop"}) as shop, Celery("billing"):
+        shop.set_default()
+        assert namespace_in_a_thread() == Settings.current().namespace == "shop"
+
+
+@pytest.mark.usefixtures("no_apps")
+def test_a_thread_does_not_guess_between_apps_with_different_settings() -> None:
+    one, two = (Celery(name, changes={"jobguard_namespace": name}) for name in ("one", "two"))
+    with one, two:
+        with pytest.raises(ConfigurationError, match=r"'one' and 'two' have different .* set_default"):
+            namespace_in_a_thread()
+        two.set_default()
+        assert namespace_in_a_thread() == "two"

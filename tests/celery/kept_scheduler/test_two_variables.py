@@ -173,11 +173,21 @@ def test_under_gevent_sigterm_waits_until_the_running_greenlet_yields(project: M
 
 
 def test_a_project_that_has_not_opted_in_is_untouched(project: Make) -> None:
-    shop = project("plain", JOBGUARD_ENABLED="0", JOBGUARD_NO_SUCH_SETTING="1")
+    on = {"jobguard_enabled": True}
+    shop = project("plain", JOBGUARD_ENABLED="0", JOBGUARD_NO_SUCH_SETTING="1", TEST_SETTINGS=on)
     processes = [shop.worker(), shop.beat()]
     until(lambda: shop.bodies("work"), "Celery's own beat has sent the job")
     assert not shop.client.prefix(shop.bench.keys.prefix()).kvs
     assert all("jobguard:" not in each.log for each in processes)
+
+
+@pytest.mark.slow
+def test_a_worker_and_a_beat_warn_of_a_typo_that_leaves_jobguard_off(project: Make) -> None:
+    shop = project("plain", JOBGUARD_ENABLED="", TEST_SETTINGS={"jobguard_enable": True})
+    processes = [shop.worker(), shop.beat()]
+    warning = "unknown setting jobguard_enable; did you mean jobguard_enabled?"
+    until(lambda: all(warning in each.log for each in processes), "both have warned")
+    until(lambda: shop.bodies("work"), "Celery's own beat has sent the job")
 
 
 def test_a_switch_that_is_neither_on_nor_off_stops_the_start(project: Make) -> None:
