@@ -364,9 +364,8 @@ def _print_subtasks(found: RunSubtasks) -> None:
     if found.why_not_reported:
         lines.append(f"  {found.not_reported:,} not reported: {found.why_not_reported}")
     for each in found.errors:
-        how = "lost" if each.is_lost else "failed"
         lines += (
-            f"  {each.count:,} {how} in {each.task}: {each.error}",
+            f"  {each.count:,} {each.how} in {each.task}: {each.error}",
             *(f"    {id}" for id in each.task_ids),
         )
     if found.other_failures:

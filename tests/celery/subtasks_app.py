@@ -64,6 +64,29 @@ def fan_out(*hows: str) -> None:
         step.delay(how)
 
 
+OPTIONS: dict[str, dict[str, Any]] = {
+    "capped": {"limit": [], "at_most": 1},
+    "capped loudly": {"limit": [], "at_most": 1, "on_skip": "raise"},
+    "locked": {"lock": []},
+    "locked loudly": {"lock": [], "on_skip": "raise"},
+    "only once": {"once": [], "window": 600},
+}
+
+
+def nothing() -> None:
+    pass
+
+
+for name, option in OPTIONS.items():
+    app.task(name=name, jobguard=option)(nothing)
+
+
+@app.task(name="sends")
+def sends(*tasks: str) -> None:
+    for task in tasks:
+        app.send_task(task)
+
+
 @app.task(name="in_every_way")
 def in_every_way() -> None:
     step.delay()

@@ -9,7 +9,16 @@ import pytest
 from msgspec.structs import replace
 
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.records.subtasks import Holding, Lookout, Origin, Series, Subtask, Tally, read_subtask
+from jobguard.runs.records.subtasks import (
+    Cause,
+    Holding,
+    Lookout,
+    Origin,
+    Series,
+    Subtask,
+    Tally,
+    read_subtask,
+)
 from jobguard.runs.subtasks import counting
 from jobguard.runs.subtasks.counting import Report, SubtaskEnd, added, concluded, has_too_many_failed, text
 from jobguard.runs.subtasks.patience import Sight, given_up, looked
@@ -70,6 +79,19 @@ def test_a_failure_outranks_a_success_and_counts_the_sends_before_it(errors: tup
     for error in errors:
         tally = added(tally, Report(ended=[outcome(9, error)]))
     assert (tally.sent, tally.succeeded, tally.failed) == (10, 0, 1)
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_dropped_and_skipped_subtasks_are_counted_apart_in_any_order(step: int) -> None:
+    """The pool process reports why a call did not run, and Celery reports the same call as a success."""
+    news = [outcome(0, counting.DROPPED, cause=Cause.DROPPED), outcome(1, is_skipped=True)]
+    fails_too = [outcome(2, is_skipped=True), outcome(2, "boom")]
+    tally = sent(4)
+    for each in [*news, *fails_too, *map(outcome, range(4)), *news][::step]:
+        tally = reported(tally, ended=[each])
+    assert text(tally) == "1 of 4 subtasks failed, 1 was dropped, and 1 was skipped"
+    assert counting.by_task(tally) == {"send_mail": counting.Counts(sent=4, succeeded=1, undone=2)}
+    assert tally.waiting == 0
 
 
 def test_a_tally_stops_growing_and_still_counts_failures() -> None:

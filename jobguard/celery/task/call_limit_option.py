@@ -44,6 +44,8 @@ _WINDOW = '"run", or a number of seconds above zero and 100 years at most,'
 class CallLimitOption:
     """The `jobguard` option of one task, after it was checked.
 
+    `kind` is "lock", "limit" or "once".
+
     `names` are the arguments that make the key. After a call has completed, no other call with its key runs
     for `window` seconds. With `per_run`, that rule holds within the run that has sent the call instead. A
     call waits `wait` seconds for its turn, and is then skipped. It raises Skipped if `raises` is set, and
@@ -51,6 +53,7 @@ class CallLimitOption:
     """
 
     task: str
+    kind: str
     names: tuple[str, ...]
     signature: inspect.Signature
     at_most: int = 1
@@ -101,6 +104,7 @@ def _parse(task: Task, options: Mapping[str, Any]) -> CallLimitOption:
     signature = inspect.signature(compat.own_body(task))
     common = CallLimitOption(
         task=task.name,
+        kind=kind,
         names=_names(options[kind], signature),
         signature=signature,
         raises=_choice(options.get("on_skip", "return")) == "raise",

@@ -32,7 +32,7 @@ from celery.utils.log import get_logger
 
 from jobguard.body import current
 from jobguard.celery.compat import Context, Task
-from jobguard.celery.task import body_end, resend, saved_results
+from jobguard.celery.task import body_end, resend, saved_results, subtasks
 from jobguard.celery.task.body_end import BodyEnd, ClaimStep, How, ending
 from jobguard.celery.task.call_limit_option import CallLimitOption
 from jobguard.celery.task.delivery import Dropped, notes_of
@@ -465,6 +465,8 @@ def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -
     except Skipped as skipped:
         logger.info("%s skipped: %s", call, skipped)
         notes_of(call.request).body.skipped = str(skipped)
+        if hasattr(call.request, SUBTASK):
+            subtasks.watch_for_return()
         if call.option.raises:
             raise
         return None

@@ -22,6 +22,7 @@ from jobguard.celery import compat
 from jobguard.celery.ask_workers import queue_of_message
 from jobguard.celery.compat import Context, Task
 from jobguard.celery.task import canvas
+from jobguard.celery.task.call_limit_option import CallLimitOption
 from jobguard.celery.task.delivery import Notes, noted, notes_of
 from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.errors import NotGuarded
@@ -42,7 +43,7 @@ from jobguard.runs.records.subtasks import (
     Subtask,
     read_subtask,
 )
-from jobguard.runs.subtasks.counting import NOT_PUBLISHED, SubtaskEnd, latest
+from jobguard.runs.subtasks.counting import DROPPED, NOT_PUBLISHED, SubtaskEnd, latest
 from jobguard.system.struct_types import build_decoders
 
 logger = get_logger(__name__)
@@ -64,12 +65,12 @@ class Counter(Record, frozen=True, kw_only=True):
 class News(Record, frozen=True, kw_only=True):
     """What a pool process knows of a run's subtasks, and Celery does not pass to the main process.
 
-    `failure` is set if a subtask has stored FAILURE and then returned, or was not published. `callback` is
-    the digest of a chord's callback that was sent.
+    `ended` is set if a subtask has stored FAILURE and then returned, did not get the key of its `lock` or
+    `limit`, or was not published. `callback` is the digest of a chord's callback that was sent.
     """
 
     origin: Origin
-    failure: SubtaskEnd | None = None
+    ended: SubtaskEnd | None = None
     callback: str = ""
 
 
@@ -192,7 +193,7 @@ def _on_published(headers: dict[str, Any], **_: object) -> None:
 
 def _report_unpublished(task_id: str, **_: object) -> None:
     if (failure := _unpublished.pop(task_id, None)) and (directory := WorkerDirectory.announced()):
-        directory.leave_subtask_news(encode(News(origin=failure.subtask.origin, failure=failure)))
+        directory.leave_subtask_news(encode(News(origin=failure.subtask.origin, ended=failure)))
 
 
 def _one_subtask(headers: dict[str, Any], message: dict[str, Any], behind_once: bool) -> Series:
@@ -255,23 +256,28 @@ def note_replacement(request: Context, *, is_workflow: bool) -> None:
 
 
 def watch_for_return() -> None:
-    """Listen for the end of tasks. Call this only when a subtask stores FAILURE, so other workers pay
-    nothing.
-    """
+    """Listen for the end of tasks. Call this only when there is news, so that other workers pay nothing."""
     signals.task_postrun.connect(_after_return, weak=False, dispatch_uid=__name__)
 
 
 def _after_return(task: Task, state: str, **_: object) -> None:
-    """Tell the main process of a subtask that stored FAILURE and then returned, as Superset's reports do.
+    """Tell the main process of a subtask that was skipped, or stored FAILURE and then returned.
 
     Celery reports such a task to the main process as a success. It does so after this signal, so our news is
     there first.
     """
     request, directory = task.request, WorkerDirectory.announced()
-    failure = notes.body.failure if state == SUCCESS and (notes := noted(request)) else ""
-    if failure and directory and (subtask := read_subtask(getattr(request, SUBTASK, None), request.id)):
-        ended = SubtaskEnd(subtask, task.name, datetime.now(UTC), failure[:ERROR_TEXT_MAX])
-        directory.leave_subtask_news(encode(News(origin=subtask.origin, failure=ended)))
+    notes = noted(request) or Notes()
+    option: CallLimitOption | None = getattr(task, "_jobguard_option", None)
+    skipped_by = option.kind if option and notes.asked_for_key and notes.body.skipped else ""
+    error, cause = notes.body.failure[:ERROR_TEXT_MAX] if state == SUCCESS else "", ""
+    if skipped_by == "limit":
+        error, cause = DROPPED, Cause.DROPPED
+    # A call that `once` skips is a success, because another call does the same work.
+    has_news = error or skipped_by == "lock"
+    if has_news and directory and (subtask := read_subtask(getattr(request, SUBTASK, None), request.id)):
+        ended = SubtaskEnd(subtask, task.name, datetime.now(UTC), error, cause, is_skipped=not error)
+        directory.leave_subtask_news(encode(News(origin=subtask.origin, ended=ended)))
 
 
 def explain(error: Exception, request: Context | None) -> None:

@@ -161,8 +161,8 @@ class SubtaskReports:
                 report.retrying[sender, retry.subtask.number] = retry
         # Read the news after the outcomes, because a pool process leaves its news before its task ends.
         for news in (decode(each, News) for each in directory.take_subtask_news()):
-            if news.origin.ns == namespace and news.failure:
-                noted.append((news.failure, False))
+            if news.origin.ns == namespace and news.ended:
+                noted.append((news.ended, False))
             elif news.origin.ns == namespace:
                 self._report_of(news.origin).callbacks.add(news.callback)
         for count, (ended, ends_workflow) in enumerate(noted):
@@ -237,7 +237,7 @@ class ReportsSubtask(Request):
     def note_body_end(self, error: BaseException | None) -> None:
         """Note what the pool has returned: the error of the body, or None."""
         match error:
-            # A call that its `jobguard` option skips is no failure, because another call does the work.
+            # If a call's `jobguard` option has skipped it, the pool process has left news of what that means.
             case None | Revoked() | Skipped():
                 self._note("")
             case Retry() if self._subtask:

@@ -250,7 +250,7 @@ def shown_as(verdict: str, subtasks: RunSubtasks | None) -> str:
         return "subtasks outstanding"
     if subtasks.incomplete:
         return "subtasks not counted"
-    return "ran with failures" if subtasks.succeeded < subtasks.sent else verdict
+    return "ran with failures" if subtasks.succeeded + subtasks.skipped < subtasks.sent else verdict
 
 
 # --- reading --------------------------------------------------------------------------------------

@@ -25,6 +25,9 @@ class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
     first kinds of failure and loss. If `incomplete`, some subtasks could not be counted. `text` says it in a
     few words. If not all have succeeded, `repeat_warning` says what would go wrong in a repeat of the run.
     If some are `retrying`, that field describes the one that has done so longest, a call of `retrying_task`.
+
+    Of the `failed` ones, so many were `dropped`, because they got no place under their task's `limit`. The
+    `skipped` ones did not run because another call held their `lock`. They have neither succeeded nor failed.
     """
 
     sent: int
@@ -44,6 +47,8 @@ class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
     repeat_warning: str = ""
     retrying: Retries | None = None
     retrying_task: str = ""
+    dropped: int = 0
+    skipped: int = 0
 
     @property
     def about_retries(self) -> str:
@@ -53,7 +58,9 @@ class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
     def counts(self) -> str:
         rest = (self.lost, "lost"), (self.not_reported, "not reported"), (self.outstanding, "outstanding")
         words = [f"{count:,} {word}" for count, word in rest if count] or ["0 outstanding"]
-        return ", ".join((f"{self.succeeded:,} succeeded", f"{self.failed:,} failed", *words))
+        unrun = (self.dropped, "dropped"), (self.skipped, "skipped")
+        ended = [f"{self.succeeded:,} succeeded", f"{self.failed - self.dropped:,} failed"]
+        return ", ".join((*ended, *(f"{count:,} {word}" for count, word in unrun if count), *words))
 
     @property
     def other_failures(self) -> int:
@@ -120,7 +127,9 @@ def _shown(tally: Tally, now: datetime) -> RunSubtasks:
     longest = min(tally.retrying, key=lambda each: each.retries.since, default=None)
     return RunSubtasks(
         sent=tally.sent + len(tally.unsent),
-        succeeded=tally.succeeded,
+        succeeded=tally.succeeded - tally.skipped,
+        dropped=tally.dropped,
+        skipped=tally.skipped,
         failed=tally.failed + len(tally.unsent),
         lost=tally.lost,
         outstanding=0 if is_overdue else tally.waiting,

@@ -90,9 +90,11 @@ class Cause(StrEnum):
     """Why a subtask was not done, where decisions depend on that. Later releases may add causes.
 
     NO_CALLBACK means that Celery has not sent a chord's callback. With NO_WORKER, the subtask waits in a
-    queue that no worker consumes. A VANISHED subtask was lost with its worker, or in the broker.
+    queue that no worker consumes. A VANISHED subtask was lost with its worker, or in the broker. A DROPPED
+    one got no place under its task's `limit`.
     """
 
+    DROPPED = "dropped"
     EXPIRED = "expired"
     NO_CALLBACK = "no callback"
     NO_WORKER = "no worker"
@@ -104,6 +106,9 @@ class Series(_Part, frozen=True, kw_only=True):
     """Subtasks that one worker has sent for a run, with the same task and queue, and a similar delay.
 
     The bytes are bitmaps, compressed with zlib. Subtask i has bit i % 8 of byte i // 8.
+
+    The `dropped` subtasks are among the `failed` ones. The `skipped` ones have `ended` without running,
+    because another call held their `lock`.
 
     A bit in `ended` overrides the same bit in `lost` and `unreported`. `why` says why the first subtasks were
     given up, and `cause` says it as a `Cause`. `task_ids` names the first lost subtasks that a worker was
@@ -118,6 +123,8 @@ class Series(_Part, frozen=True, kw_only=True):
     sent: int = 0
     ended: bytes = b""
     failed: bytes = b""
+    dropped: bytes = b""
+    skipped: bytes = b""
     lost: bytes = b""
     unreported: bytes = b""
     why: str = ""
@@ -159,6 +166,10 @@ class SubtaskError(msgspec.Struct, frozen=True, kw_only=True):
     cause: str = ""
     is_lost: bool = False
 
+    @property
+    def how(self) -> str:
+        return "lost" if self.is_lost else "dropped" if self.cause == Cause.DROPPED else "failed"
+
 
 class WorkflowEnd(msgspec.Struct, frozen=True, kw_only=True):
     """The step that has ended a workflow. Attempt `n` of the run had replaced itself with that workflow."""
@@ -185,6 +196,9 @@ class Tally(Record, frozen=True, kw_only=True):
     `cut`, its counts are incomplete because some subtasks have no number. `unnumbered` counts their failures
     by task.
 
+    `failed` includes the `dropped` subtasks, and `succeeded` the `skipped` ones: see `Series`. So the counts
+    still add up in a release before 0.7.0, which knows neither.
+
     `tolerated` and `timeout_s` are copied from `Origin`. While the run is still `sending`, a percentage of
     failures is not judged. `is_problem` says that the run is in the job's `Failing` record, and `failed_on`
     is the day under which it counts in `FailedDays`.
@@ -203,6 +217,8 @@ class Tally(Record, frozen=True, kw_only=True):
     sent: int = 0
     succeeded: int = 0
     failed: int = 0
+    dropped: int = 0
+    skipped: int = 0
     lost: int = 0
     lost_steps: int = 0
     unreported: int = 0
@@ -285,7 +301,7 @@ class Undone(_Part, frozen=True, kw_only=True):
 
     The last of them was noticed `at`. Before `stays_until`, the success of another run does not end the
     problem. `cause` is the `Cause` of `error`. Lost subtasks may be waiting for a worker in `dead_queue`.
-    `tasks` counts the undone subtasks by task, with "" for an unknown task.
+    `tasks` counts the undone subtasks by task, with "" for an unknown task. `failed` includes `dropped`.
 
     A repeat of the run would do `done_twice` successful subtasks again, and would not send those counted in
     `out_of_reach`. `interrupted` subtasks were running when their worker died, and may have done their work.
@@ -298,6 +314,7 @@ class Undone(_Part, frozen=True, kw_only=True):
     error: str
     sent: int
     failed: int = 0
+    dropped: int = 0
     lost: int = 0
     unreported: int = 0
     cut: bool = False

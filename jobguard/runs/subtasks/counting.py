@@ -23,6 +23,7 @@ from jobguard.runs.same_error import error_pattern
 SERIES_MAX, CHORDS_MAX = 2000, 1000
 ERRORS_MAX, FAILURES_MAX, TASKS_MAX = 10, 25, 50
 EXPIRED = "its message expired before a worker started it"
+DROPPED = 'it got no place under its "limit"; set or raise "wait" in the jobguard option of its task'
 NEVER_SENT = "Celery never sent this callback of a chord; a part has failed, or the worker's log says why"
 NOT_PUBLISHED = "Celery could not publish this callback of a chord; the worker's log says why"
 _FOLLOW_LOST = "an earlier step of their chain was lost"
@@ -35,7 +36,8 @@ class SubtaskEnd:
 
     `error` is empty after a success, and `cause` is its `Cause`. A failure `cancels` the tasks of the later
     steps of its chain. `callback` has the digest and the task of its chord's callback. `is_once` says that
-    its task has the option `"window": "run"`.
+    its task has the option `"window": "run"`. `is_skipped` says that it did not run, because another call
+    held its `lock`.
     """
 
     subtask: Subtask
@@ -46,6 +48,7 @@ class SubtaskEnd:
     cancels: tuple[str, ...] = ()
     callback: tuple[str, str] | None = None
     is_once: bool = False
+    is_skipped: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +104,10 @@ def silent(series: Series, given_up: bytes) -> int:
     return (unpacked(given_up) & ~unpacked(series.ended)).bit_count() if given_up else 0
 
 
+def _skipped(series: Series) -> int:
+    return (unpacked(series.skipped) & ~unpacked(series.failed)).bit_count() if series.skipped else 0
+
+
 def _with_bits(before: bytes, size: int, outcomes: Iterable[SubtaskEnd]) -> tuple[bytes, list[SubtaskEnd]]:
     """Set the bits of these outcomes. Also return the outcomes whose bits were not set before."""
     bits, new = bytearray(zlib.decompress(before) if before else b"").ljust((size + 7) // 8, b"\0"), []
@@ -131,8 +138,14 @@ def added(tally: Tally, report: Report) -> Tally:
         failed_bits, failed = _with_bits(
             series.failed, series.sent, [each for each in outcomes if each.error]
         )
+        dropped, _ = _with_bits(
+            series.dropped, series.sent, [e for e in outcomes if e.cause == Cause.DROPPED]
+        )
+        skipped, _ = _with_bits(series.skipped, series.sent, [e for e in outcomes if e.is_skipped])
         task = series.task or outcomes[0].task
-        senders[name] = replace(series, ended=ended_bits, failed=failed_bits, task=task)
+        senders[name] = replace(
+            series, ended=ended_bits, failed=failed_bits, dropped=dropped, skipped=skipped, task=task
+        )
         news += new
         failures += failed
     cancelled = [task for each in failures for task in each.cancels]
@@ -145,6 +158,8 @@ def added(tally: Tally, report: Report) -> Tally:
         sent=sent + len(unnumbered) + len(cancelled),
         succeeded=tally.succeeded + len(news) - len(failures),
         failed=tally.failed + len(failures) + len(cancelled),
+        dropped=sum(unpacked(each.dropped).bit_count() for each in senders.values()),
+        skipped=sum(map(_skipped, senders.values())),
         cut=tally.cut or report.cut or is_cut,
         last_ended=latest(tally.last_ended, *(each.at for each in news)),
         errors=_grouped(tally.errors, failures),
@@ -293,7 +308,8 @@ def by_task(tally: Tally) -> dict[str, Counts]:
     rows: dict[str, list[Counts]] = defaultdict(list)
     for series in tally.senders.values():
         failed, unreported = unpacked(series.failed).bit_count(), silent(series, series.unreported)
-        succeeded, undone = unpacked(series.ended).bit_count() - failed, failed + silent(series, series.lost)
+        succeeded = unpacked(series.ended).bit_count() - failed - _skipped(series)
+        undone = failed + silent(series, series.lost)
         out_of_reach = (undone + unreported) * series.behind_once
         rows[series.task].append(Counts(series.sent, succeeded, undone, unreported, out_of_reach))
     for task, count in (*tally.cancelled.items(), *tally.unnumbered.items(), *Counter(tally.unsent).items()):
@@ -339,13 +355,16 @@ def text(tally: Tally, *, is_overdue: bool = False) -> str:
     sent = tally.sent + len(tally.unsent)
     every = f"of {sent:,} subtask{'s' * (sent != 1)}"
     groups = (
-        (tally.failed + len(tally.unsent), "failed", "failed"),
+        (tally.failed - tally.dropped + len(tally.unsent), "failed", "failed"),
+        (tally.dropped, "was dropped", "were dropped"),
         (tally.lost, "was lost", "were lost"),
         (tally.unreported + tally.waiting * is_overdue, "has not reported", "have not reported"),
         (tally.waiting * (not is_overdue), "is outstanding", "are outstanding"),
     )
     found = [(count, one if count == 1 else many) for count, one, many in groups if count]
-    (count, how), *others = found or [(tally.succeeded, "succeeded")]
+    (count, how), *others = found or [(tally.succeeded - tally.skipped, "succeeded")]
+    if tally.skipped:
+        others.append((tally.skipped, "was skipped" if tally.skipped == 1 else "were skipped"))
     phrases = [f"{count:,} {every} {how}", *(f"{count:,} {how}" for count, how in others)]
     if tally.cut:
         phrases.append("the counts are incomplete")

@@ -95,6 +95,7 @@ def _described(
         error=error,
         sent=tally.sent + len(tally.unsent),
         failed=tally.failed + len(tally.unsent),
+        dropped=tally.dropped,
         lost=tally.lost,
         unreported=tally.unreported,
         cut=tally.cut,
@@ -124,7 +125,8 @@ def runs_of(failing: Failing) -> list[Undone]:
 def counts_of(run: Undone) -> str:
     """Return a run's counts as a phrase, without the subtasks that are outstanding."""
     counts: dict[str, Any] = {"failed": run.failed, "lost": run.lost, "unreported": run.unreported}
-    return text(Tally(sent=run.sent, succeeded=run.sent - sum(counts.values()), cut=run.cut, **counts))
+    succeeded = run.sent - sum(counts.values())
+    return text(Tally(sent=run.sent, succeeded=succeeded, dropped=run.dropped, cut=run.cut, **counts))
 
 
 def foremost(runs: Sequence[Undone]) -> Undone:
@@ -225,7 +227,7 @@ def recorded_success(
     """Return the job's recent record after a run's account was settled without too many failures."""
     is_left = failing and any(each.nominal == run.original.nominal for each in runs_of(failing))
     repeat = run if run != run.original else None
-    return after_success(recent, now, repeat) if tally.succeeded and not is_left else recent
+    return after_success(recent, now, repeat) if tally.succeeded > tally.skipped and not is_left else recent
 
 
 def _fewer(runs: list[Undone]) -> list[Undone]:

@@ -3,6 +3,7 @@
 import json
 import shutil
 from collections.abc import Iterator
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -12,13 +13,14 @@ from celery import Celery
 
 from jobguard import Client, observe, schedules
 from jobguard.observe.facts.subtasks import RunSubtasks
+from jobguard.operate.await_run import RunFailed, wait_for
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.subtasks.counting import NEVER_SENT
 from tests.harness.beats import BeatProcess, Beats
 from tests.harness.beats import beats as started_beats
-from tests.harness.workers import Bench, WorkerProcess, directory_of, until
+from tests.harness.workers import PATIENCE_S, Bench, WorkerProcess, directory_of, until
 
 APP = "tests.celery.subtasks_app"
 GOOD_SHAPES = (
@@ -86,6 +88,26 @@ def test_every_task_that_a_run_sends_counts_once(bench: Bench, pool: str) -> Non
     assert shown(bench, ignored).subtasks is None
     failing = bench.client.prefix(bench.keys.prefix("failed-subtasks")).kvs
     assert [kv.key for kv in failing] == [bench.keys.failed_subtasks("bad")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_subtask_that_did_not_get_its_key_is_no_success(bench: Bench, pool: str) -> None:
+    bench.worker("-P", pool, "-c", "2", app=APP)
+    with Client([bench.store.url], namespace=bench.namespace, timeout=30) as client, ExitStack() as held:
+        for task in ("capped", "capped loudly", "locked", "locked loudly", "only once"):
+            held.enter_context(client.lock(f"{task}()", ttl=600))
+        crawl = start(bench, "crawl", "sends", "step", "capped", "capped loudly")
+        bills = start(bench, "bills", "sends", "only once", "locked", "locked loudly")
+        dropped, skipped = counted(bench, crawl, succeeded=1, failed=2), counted(bench, bills, succeeded=1)
+        assert dropped.text == "2 of 3 subtasks were dropped"
+        assert dropped.counts == "1 succeeded, 0 failed, 2 dropped, 0 outstanding"
+        assert skipped.text == "1 of 3 subtasks succeeded, and 2 were skipped"
+        assert wait_for(client, bills, timeout=PATIENCE_S).shown_as == "ran"
+        with pytest.raises(RunFailed, match=r'2 of 3 subtasks were dropped.* "wait"'):
+            wait_for(client, crawl, timeout=PATIENCE_S)
+    failing = bench.client.prefix(bench.keys.prefix("failed-subtasks")).kvs
+    assert [kv.key for kv in failing] == [bench.keys.failed_subtasks("crawl")]
 
 
 def test_subtasks_that_never_return_have_failed_unless_they_come_again(bench: Bench) -> None:
