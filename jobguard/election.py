@@ -1,20 +1,21 @@
 """Leader election: candidates queue as for a lock, and any program can ask who leads."""
 
-import math
 import os
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from threading import Lock as Mutex
+from types import FrameType
 
 from jobguard.errors import Compacted, NotHolder
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Compare
-from jobguard.lock import Seat, enter_block, leave_block, refuse_endless_wait, root
+from jobguard.lock import Seat
 from jobguard.locking.blocks import Block, Wait, check_arguments
-from jobguard.locking.lock_queue import Contender, Place
-from jobguard.session import Session, State
+from jobguard.locking.holds import Hold, refuse_endless_wait
+from jobguard.locking.lock_queue import Contender, Place, root
+from jobguard.locking.waiting import take_turn
+from jobguard.session import Session
 from jobguard.watch import Watch
 
 
@@ -38,21 +39,31 @@ class Election(Block):
         self._root = root(client, "election", name)
         self._pid = os.getpid()
         self._campaigning = Mutex()
-        # This is no Event, because an Event's lock could block a signal handler that resigns.
-        self._resigned = False
-        # The candidate's place in the queue is `_waiting` during a campaign, and `_elected` once it leads.
-        self._waiting: Place | None = None
+        # `_waiting` is set during a campaign, and `_elected` once the candidate leads.
+        self._waiting: Wait | None = None
         self._elected: Place | None = None
+        self._block: Hold | None = None
         # The candidate's earlier keys may still be in the queue.
         self._earlier_keys: list[str] = []
 
-    def _enter(self, wait: Wait) -> None:
+    def _before_block(self) -> None:
+        if not self.is_leader():
+            refuse_endless_wait(self._client, "election", self.name)
+
+    def _enter(self, wait: Wait, frame: FrameType) -> Hold:
         if not self._campaign("", None, wait) or (place := self._elected) is None:
             raise NotHolder(f"not the leader of {self.name!r}: resign() was called during the campaign")
-        enter_block(place, wait.owner)
+        self._end_block()
+        self._block = block = Hold(place, frame)
+        return block
 
-    def _leave(self, failed: bool) -> None:
+    def _leave(self, failed: bool, frame: FrameType) -> None:
+        self._end_block()
         self.resign()
+
+    def _end_block(self) -> None:
+        if block := self._block:
+            block.end()
 
     def _sessions(self) -> Iterable[Session]:
         place = self._elected
@@ -63,10 +74,15 @@ class Election(Block):
 
         Other programs can read the leader's `value`.
 
-        Raises Unavailable or OutcomeUnknown if the store does not answer at the start. Raises LeaseExpired if
-        the lease ended during the wait; then campaign again. Raises RuntimeError if the call would never
-        return, because a `with` block of this thread holds the same leadership through another Election.
+        Without a timeout, the wait outlasts any outage of the store. Only this object's first campaign raises
+        Unavailable or OutcomeUnknown, if the store does not answer at the start. With a timeout, every
+        campaign does, and raises LeaseExpired if its lease ends during the wait.
+
+        Raises RuntimeError if the call would never return, because a `with` block around it holds the same
+        leadership through another Election.
         """
+        if timeout is None:
+            self._before_block()
         return self._campaign(value, timeout, Wait())
 
     def _campaign(self, value: str, timeout: float | None, wait: Wait) -> bool:
@@ -79,28 +95,22 @@ class Election(Block):
             self._campaigning.release()
 
     def _wait_for_turn(self, value: str, timeout: float | None, wait: Wait) -> bool:
-        if timeout is None:
-            refuse_endless_wait(self._client, "election", self.name, owner=wait.owner)
-        self._resigned = False
-        deadline = math.inf if timeout is None else time.monotonic() + timeout
         # Any earlier leadership has ended.
-        leave_block(self._elected)
-        self._elected = None
-        contender = Contender.ours("election", self.name, value)
-        place = Place.enter(self._client, self._root, contender, self.ttl, former=self._earlier_keys)
-        assert place is not None
-        self._waiting = place
+        self._waiting, self._elected = wait, None
+        contender, place = Contender.ours("election", self.name, value), None
         try:
-            wait.stop_with(place.cancel)
-            if not self._resigned and place.wait(deadline):
-                self._elected = place
-                if not self._resigned:
-                    self._watch_over(place.session)
-                    return True
-                # resign() was called in between, perhaps before it could see the place.
-                self._elected = None
+            place = take_turn(self._client, contender, self.ttl, timeout, wait, self._earlier_keys)
+            if place is None:
+                return False
+            self._elected = place
+            if not wait.cancelled:
+                self._watch_over(place.session)
+                return True
+            # resign() was called in between, perhaps before it could see the place.
+            self._elected = None
         except BaseException:
-            place.discard()
+            if place is not None:
+                place.discard()
             raise
         finally:
             self._waiting = None
@@ -114,19 +124,17 @@ class Election(Block):
         within the TTL.
         """
         self._after_fork()
-        self._resigned = True
-        waiting, place = self._waiting, self._elected
-        self._elected = None
-        leave_block(place)
-        if waiting is not None and waiting is not place:
+        # Cancel first, because a campaign sets `_elected` and then looks whether it was cancelled.
+        if (waiting := self._waiting) is not None:
             waiting.cancel()
+        place, self._elected = self._elected, None
         if place is not None:
             place.leave(timeout)
 
     def is_leader(self) -> bool:
-        """Whether this candidate leads, by this host's clock. Does not ask the store."""
+        """Whether this candidate leads, as of the last renewal. Does not ask the store."""
         place = self._elected
-        return place is not None and self._pid == os.getpid() and place.session.state is not State.LOST
+        return place is not None and self._pid == os.getpid() and not place.is_lost
 
     def check(self) -> None:
         """Raise NotHolder unless this candidate leads. Does not ask the store."""

@@ -24,6 +24,8 @@ from weakref import WeakKeyDictionary
 
 from jobguard.errors import JobguardError, LeaseExpired
 from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.wire import Compare
+from jobguard.postgres.repeats import one_look
 from jobguard.system.clock import boottime
 from jobguard.system.threads import green, native_thread, write_log
 
@@ -32,6 +34,7 @@ log = logging.getLogger("jobguard.session")
 Callback = Callable[[], None]
 
 REPLACED = "the store has been replaced"
+RELEASED = "an operator has released it"
 
 
 class State(Enum):
@@ -72,6 +75,8 @@ class Session:
         self._recovery_s = 0.0
         self._next_renewal = sent + grant.ttl / 3
         self._spare_until = math.inf
+        # While this compare is set, the session is lost as soon as a renewal finds it false.
+        self._holders_key: Compare | None = None
         self._closed = False
         self._seen_lost = False
         self.why_lost = ""
@@ -205,9 +210,14 @@ class Session:
                 break
             if self._spare_until < boottime() and _withdraw(self):
                 self.close()
-            elif not self._renew():
+            elif not self._renew_and_look():
                 return False
         return True
+
+    def _renew_and_look(self) -> bool:
+        # On an idle PostgreSQL store, the renewal's answer also says that the key is still there.
+        with one_look():
+            return self._renew() and self._look_for_key()
 
     def _renew(self) -> bool:
         """Renew the lease once. Returns False if the lease is lost, but True if only no node answered."""
@@ -241,6 +251,24 @@ class Session:
             return False
         self._next_renewal = sent + ttl / 3
         return True
+
+    def _look_for_key(self) -> bool:
+        """Return False if the holder's key is gone. A release by hand deletes it, and leaves the lease."""
+        key, left_s = self._holders_key, self._next_renewal - boottime()
+        if key is None or self.state is not State.HELD or left_s <= 0:
+            return True
+        try:
+            is_there = self._renewing_client.txn((key,), timeout=left_s).succeeded
+        except JobguardError as error:
+            write_log(
+                log.info, "lease %x: its key is looked for at the next renewal: %s", self.lease_id, error
+            )
+            return True
+        # The holder may have deleted the key itself meanwhile.
+        if is_there or self._holders_key is not key:
+            return True
+        self._lose(RELEASED)
+        return False
 
     def _lose(self, why: str) -> None:
         if not self._closed:
@@ -281,6 +309,11 @@ class Session:
                 self._on_lost, self._watcher = [], None
         for callback in callbacks:
             Thread(target=callback, name=f"jobguard-{state.value}", daemon=True).start()
+
+
+def hold_by(session: Session, key: Compare | None) -> None:
+    """Have each renewal look for the key of the session's only holder. Pass None before deleting the key."""
+    session._holders_key = key
 
 
 # --- spare leases -------------------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ Invariant: no tick of the scheduler and no request waits for this. It has its ow
 """
 
 import logging
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -112,8 +113,11 @@ class Sender:
         """Return the proof that this process is the one to send, or None if it is not."""
         return self._fence if self._election.is_leader() else None
 
-    def round(self, timeout: float | None = None) -> None:
-        """Campaign, and if elected write the news to the outboxes. A standby waits for `timeout` seconds."""
+    def round(self, timeout: float = math.inf) -> None:
+        """Campaign, and if elected write the news to the outboxes. A standby waits for `timeout` seconds.
+
+        Unlike a wait without a timeout, an endless one ends with its lease. So a standby notices an outage.
+        """
         try:
             # Check for an emptied store here, because there may be no beat to notice it.
             self._emptied.check()
@@ -129,7 +133,7 @@ class Sender:
                 self.channel.report_store("")
             self._failing_since, self._has_reported_outage = None, False
 
-    def _is_elected(self, timeout: float | None) -> bool:
+    def _is_elected(self, timeout: float) -> bool:
         if not self._election.is_leader():
             self._fence = None
             # A standby's wait may never end. So first campaign without waiting, to find out whether another

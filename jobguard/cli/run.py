@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -355,7 +355,8 @@ def _run_with_lock(
     """Run the command. `without_store` says to run it without the lock if the store does not answer."""
     lock = client.lock(name, ttl)
     try:
-        if not lock.acquire(wait):
+        # An endless wait outlasts an outage, unless the command is to run without the store.
+        if not lock.acquire(None if wait == math.inf and not without_store else wait):
             raise NotAcquired(f"lock {name!r} is not free{_holder(client, name)}")
     except (Unavailable, OutcomeUnknown, LeaseExpired) as error:
         if not without_store:
@@ -363,41 +364,15 @@ def _run_with_lock(
         say(f"the command runs without lock {name!r}, as --if-unavailable says: {why(error)}")
         return foreground.run(command, environment(JOBGUARD_LOCK=name), until=lambda: math.inf, ttl=ttl)
     env = environment(lock, JOBGUARD_LOCK=name)
-    with _looking_after(client, lock) as taken:
-
-        def until() -> float:
-            return 0.0 if taken.is_set() else boottime() + lock.seconds_left()
-
-        ended = foreground.run(command, env, until=until, ttl=ttl)
+    ended = foreground.run(command, env, until=lambda: boottime() + lock.seconds_left(), ttl=ttl)
+    is_released = lock._is_released()
     if ended.stopped:
         client.timeout = min(client.timeout, _LAST_TIMEOUT_S)
     _release(lock, report_loss=not ended.stopped)
     if ended.stopped:
-        cause = f"an operator has taken its lock {name!r}" if taken.is_set() else ended.stopped
+        cause = f"an operator has taken its lock {name!r}" if is_released else ended.stopped
         raise LockLost(f"the command was stopped: {cause}")
     return ended
-
-
-@contextmanager
-def _looking_after(client: Client, lock: Lock) -> Iterator[threading.Event]:
-    """Ask the store after each third of the TTL for the lock's key. The event says that the key is gone.
-
-    An operator may delete the key. The lease lives on then, so its renewals would not show that.
-    """
-    taken, over, guard = threading.Event(), threading.Event(), lock.guard
-
-    def look() -> None:
-        while not taken.is_set() and not over.wait(lock.ttl / 3):
-            # Without an answer, the lease decides when the command stops.
-            with suppress(JobguardError):
-                if not client.txn((guard,)).succeeded and lock.is_valid():
-                    taken.set()
-
-    threading.Thread(target=look, name="jobguard-lock", daemon=True).start()
-    try:
-        yield taken
-    finally:
-        over.set()
 
 
 def _holder(client: Client, name: str) -> str:

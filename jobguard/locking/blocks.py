@@ -6,14 +6,18 @@ Each of them says only how a thread enters and leaves. For asyncio a thread of i
 import inspect
 import math
 import numbers
+import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial, wraps
+from types import FrameType
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
 from jobguard.errors import ConfigurationError
+from jobguard.locking.holds import Hold
 from jobguard.session import Callback, Session
 
 P = ParamSpec("P")
@@ -21,10 +25,9 @@ R = TypeVar("R")
 
 
 class Wait:
-    """A wait for a turn, which another thread may cancel. Its `owner` is a thread or an asyncio task."""
+    """A wait for a turn, which another thread or a signal handler may cancel."""
 
-    def __init__(self, owner: object = None) -> None:
-        self.owner = owner or threading.current_thread()
+    def __init__(self) -> None:
         self.cancelled = False
         self._stop: Callable[[], object] = lambda: None
 
@@ -112,12 +115,15 @@ class Block(ABC):
         self._on_suspect: list[Callback] = []
         self._on_lost: list[Callback] = []
 
-    @abstractmethod
-    def _enter(self, wait: Wait) -> None:
-        """Wait until this is held. Raises an exception if it is not."""
+    def _before_block(self) -> None:  # noqa: B027 - a semaphore has nothing to check
+        """Raise an exception if the caller must not wait. This runs in the caller's own thread."""
 
     @abstractmethod
-    def _leave(self, failed: bool) -> None:
+    def _enter(self, wait: Wait, frame: FrameType) -> Hold:
+        """Wait until this is held for the block that `frame` runs. Raises an exception if it is not."""
+
+    @abstractmethod
+    def _leave(self, failed: bool, frame: FrameType) -> None:
         """Give it up. `failed` says that the body of the block raised an exception."""
 
     @abstractmethod
@@ -125,21 +131,23 @@ class Block(ABC):
         """Return the sessions of what is held now."""
 
     def __enter__(self) -> Self:
-        self._enter(Wait())
+        self._before_block()
+        self._enter(Wait(), sys._getframe(1)).give_to_caller()
         return self
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
-        self._leave(failure is not None)
+        self._leave(failure is not None, sys._getframe(1))
 
     async def __aenter__(self) -> Self:
-        import asyncio
-
-        wait = Wait(asyncio.current_task())
-        await in_own_thread(partial(self._enter, wait), wait, undo=lambda _: self._leave(failed=True))
+        self._before_block()
+        wait, frame = Wait(), sys._getframe(1)
+        enter = partial(self._enter, wait, frame)
+        hold = await in_own_thread(enter, wait, undo=lambda _: self._leave(True, frame))
+        hold.give_to_caller()
         return self
 
     async def __aexit__(self, failure: type[BaseException] | None, *_: object) -> None:
-        await in_own_thread(lambda: self._leave(failure is not None))
+        await in_own_thread(partial(copy_context().run, self._leave, failure is not None, sys._getframe(1)))
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorate a function, also an `async def`, so that each of its calls is such a block."""
@@ -177,10 +185,10 @@ class Block(ABC):
         return callback
 
     def on_lost(self, callback: Callback) -> Callback:
-        """Call `callback` in a new thread if the lease is lost before the block ends.
+        """Call `callback` in a new thread if the lease ends, or an operator releases it, during the block.
 
-        Use it to stop the work that relies on the lease. The callback also applies to later `with` blocks of
-        this object. In asyncio, notify the event loop: `loop.call_soon_threadsafe(task.cancel)`.
+        Use it to stop the work that relies on the lease. The callback applies to all blocks of this object,
+        also to later ones. In asyncio, notify the event loop: `loop.call_soon_threadsafe(task.cancel)`.
 
         >>> with client.lock("reports") as lock:
         ...     stop = threading.Event()

@@ -13,6 +13,7 @@ Each step takes so many round trips to the store:
                      one before it, because the predecessor may have left out of turn, and this contender's
                      own key may have gone with its lease. After a long wait, one more round trip writes since
                      when it holds.
+    hold        ..   Look for the key after each renewal of the lease, because an operator may delete it.
     leave       1    Delete the key if its create_revision is still the token.
 
 For a semaphore, the `most` keys before this one are read instead of one. Its turn cannot come while all of
@@ -56,12 +57,14 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
-from jobguard.session import Session, State, borrow, give_back
+from jobguard.session import RELEASED, Session, State, borrow, give_back, hold_by
 from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.lock")
 
 Kind = Literal["lock", "election"]
+
+_ROOT: dict[Kind, str] = {"lock": "locks", "election": "elections"}
 
 _WATCH_MAX_S = 30.0
 """How long a waiter trusts its watch alone. Then it reads the queue, because etcd before 3.4.31 and 3.5.13
@@ -75,6 +78,11 @@ RECORD_TURN_S = 1.0
 
 _FORMER_MAX = 10
 """How many earlier keys of a contender may still be in the queue. The leases of older ones have expired."""
+
+
+def root(client: EtcdClient, kind: Kind, name: str) -> str:
+    """Return the path below which the contenders for `name` have their keys."""
+    return client.key(_ROOT[kind], name)
 
 
 class Contender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -147,9 +155,17 @@ class Place:
         return len(self._before) < self._most
 
     @property
+    def is_lost(self) -> bool:
+        return self.session.state is State.LOST
+
+    @property
+    def why_lost(self) -> str:
+        return RELEASED if self.session.why_lost == RELEASED else "its lease ended"
+
+    @property
     def is_in_queue(self) -> bool:
         """Whether this place is still in the queue, as far as this process knows."""
-        return not self._leaving.locked() and self.session.state is not State.LOST
+        return not self._leaving.locked() and not self.is_lost
 
     # --- entering ---
 
@@ -255,6 +271,7 @@ class Place:
             self._record_turn()
         # The lease may have ended before the answer was read.
         self.session.check()
+        hold_by(self.session, self.guard)
         return True
 
     def _record_turn(self) -> None:
@@ -329,7 +346,8 @@ class Place:
         """
         if not self._leaving.acquire(blocking=False):
             return True
-        held, over = self.session.state is not State.LOST, not self.session.may_recover()
+        hold_by(self.session, None)
+        held, over = not self.is_lost, not self.session.may_recover()
         try:
             answer = self.client.txn_known((self.guard,), (delete_op(self.key),), timeout=timeout)
         except (Unavailable, OutcomeUnknown):
@@ -340,7 +358,11 @@ class Place:
         except BaseException:
             self.session.discard()
             raise
-        self._return_lease()
+        if answer.response.succeeded:
+            self._return_lease()
+        else:
+            # The renewing thread may be about to find the key gone. That must not hit the next lock.
+            self.session.discard()
         # If the deletion was sent twice and the key was gone, the first sending deleted it. That is certain
         # only if the lease was alive before: otherwise the key may have gone with the lease.
         return answer.response.succeeded or (answer.repeated and held)

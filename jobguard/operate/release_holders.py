@@ -2,6 +2,7 @@
 
 A release deletes the key of the lock or run. It does not revoke the holder's lease, because the same process
 may have other locks and runs on it. Only a run that a host has started itself has a lease of its own.
+Each holder looks for its key when it renews its lease.
 """
 
 import secrets
@@ -16,7 +17,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_created, delete_op
 from jobguard.etcd.wire import RequestOp
-from jobguard.observe.facts.locks import queue_key
+from jobguard.observe.facts.locks import held_locks, queue_key
 from jobguard.observe.facts.runs import unended
 from jobguard.observe.ids import occurrence_of
 from jobguard.observe.reader import Reader
@@ -24,8 +25,9 @@ from jobguard.operate.audited import COMMIT_TIMEOUT_S, Actor, commit, store_time
 from jobguard.runs import claim_endings, host_runs
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.keys import Keys, Occurrence, cluster_name, stamp
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict, released_by
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Outcome, Verdict, released_by
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.runs.transaction_parts import Seen, see
 
@@ -89,8 +91,9 @@ def release(client: Client, id: str, *, revision: int, actor: Actor, then: Then 
     """Take a lock or a run from the process that holds it.
 
     `revision` is that of the lock when the operator saw it, and `then` says what happens to a run afterwards.
-    From now on, the holder's token is rejected wherever tokens are checked. `effect_on_process` says whether
-    its process is stopped.
+    The holder learns of it within a third of its TTL, and `effect_on_process` says whether its process is
+    stopped. `fence` rejects its token once the next holder has fenced. If a scheduled run holds the lock by
+    its task's option, that run is released, too.
 
     Raises NotFound if the lock is free, HolderChanged if another process has it, and ConfigurationError if
     `actor` gives no reason.
@@ -111,7 +114,7 @@ def release(client: Client, id: str, *, revision: int, actor: Actor, then: Then 
         taken = _take_run(client, lock, audit, then)
     else:
         audit = actor.audit("release", _title(lock), before=held_by)
-        taken = _take_lock(client, lock, audit)
+        taken = _take_lock(client, lock, audit, then)
     if not taken:
         raise HolderChanged(observe.lock(client, id))
     return ReleasedLock(lock, audit)
@@ -122,13 +125,24 @@ def _title(lock: observe.Lock) -> str:
     return f"{lock.kind} {lock.name}{due}"
 
 
-def _take_lock(client: Client, lock: observe.Lock, audit: Audit) -> bool:
+def _take_lock(client: Client, lock: observe.Lock, audit: Audit, then: Then) -> bool:
     queue = client.prefix(queue_key(Keys(client.namespace), lock.id) + b"/").kvs
     holder = next((kv.key for kv in queue if kv.create_revision == lock.revision), None)
+    if holder is None:
+        return False
+    # A worker watches only the claim of a scheduled run, and the release of the run frees its lock.
+    if run := _run_holding(client, holder):
+        return _take_run(client, run, msgspec.structs.replace(audit, at=store_time(client)), then)
     # Without this key, the process that has waited longest has the lock.
-    return holder is not None and commit(
-        client, audit, [compare_created(holder, lock.revision)], [delete_op(holder)]
-    )
+    return commit(client, audit, [compare_created(holder, lock.revision)], [delete_op(holder)])
+
+
+def _run_holding(client: Client, place: bytes) -> observe.Lock | None:
+    """Return the scheduled run whose task has this place in the queue of a lock, if there is one."""
+    keys, nonce = Keys(client.namespace), place.rpartition(b"/")[2].decode(errors="replace")
+    claims = client.prefix(keys.prefix("active")).kvs if nonce.endswith(KEY_OF_RUN) else ()
+    own = [kv for kv in claims for each in readable([kv], Active) if each.nonce + KEY_OF_RUN == nonce]
+    return next(iter(held_locks(keys, active=own)), None)
 
 
 def _take_run(client: Client, lock: observe.Lock, audit: Audit, then: Then) -> bool:

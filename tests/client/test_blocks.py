@@ -3,14 +3,18 @@
 import asyncio
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from typing import Any
 
 import pytest
 
 from jobguard.client import Client
-from jobguard.errors import NotAcquired, NotHolder
+from jobguard.errors import LeaseExpired, LockLost, NotAcquired, NotHolder, OutcomeUnknown, Unavailable
 from jobguard.lock import holders
 from jobguard.locking.blocks import Block
+from jobguard.locking.lock_queue import Place
+from jobguard.locking.places import Places
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
 
@@ -235,6 +239,147 @@ def test_a_campaign_that_was_ended_does_not_let_the_block_run(client: Client, ot
         pytest.fail("another leads")
     thread.join()
     leader.resign()
+
+
+def lose(block: Places, number: int, operator: Client) -> None:
+    """Release one of a shared object's places by hand, and let its next renewal come."""
+    place = block._holds[number].place
+    operator.delete(place.key)
+    place.session._wake.set()
+    eventually(lambda: place.is_lost)
+
+
+@pytest.mark.parametrize("what", ["lock", "semaphore"])
+def test_of_threads_that_share_it_only_the_released_one_has_lost_its_place(
+    client: Client, other: Client, what: str
+) -> None:
+    shared = client.lock("x", 600) if what == "lock" else client.semaphore("x", 2, 600)
+    go_on, lost = {name: threading.Event() for name in ("stuck", "healthy")}, threading.Event()
+    shared.on_lost(lost.set)
+
+    @shared
+    def work(name: str) -> None:
+        assert go_on[name].wait(60)
+        if name == "stuck":
+            with pytest.raises(LockLost, match="an operator has released it"):
+                shared.check()
+        else:
+            shared.check()
+
+    with ThreadPoolExecutor(2) as pool:
+        stuck = pool.submit(work, "stuck")
+        eventually(lambda: shared._holds)
+        healthy = pool.submit(work, "healthy")
+        eventually(lambda: held(other) + waiting(other) == 2, what="both are listed")
+        lose(shared, 0, other)
+        eventually(lambda: len(shared._holds) == 2)
+        assert lost.wait(30)
+        # This thread has no place, and may work for either.
+        assert not shared.is_valid()
+        go_on["stuck"].set()
+        assert "was lost before its release" in str(stuck.exception(30))
+        assert held(other) == 1
+        go_on["healthy"].set()
+        healthy.result(30)
+
+
+async def test_a_task_and_its_helper_threads_have_the_tasks_own_token(client: Client, other: Client) -> None:
+    lock = client.lock("x", 600)
+
+    async def tokens() -> tuple[int, int]:
+        async with lock:
+            return lock.fencing_token, await asyncio.to_thread(lambda: lock.fencing_token)
+
+    async def stuck() -> None:
+        async with lock:
+            own = lock.fencing_token
+            lose(lock, 0, other)
+            successor, its_helper = await asyncio.create_task(tokens())
+            assert lock.fencing_token == own < successor == its_helper
+
+    with pytest.raises(LockLost, match="before its release"):
+        await stuck()
+
+
+def test_a_pool_thread_may_wait_for_a_block_that_it_began_in_a_generator(client: Client) -> None:
+    """FastAPI runs each half of a dependency in any thread of its pool."""
+
+    def dependency() -> Iterator[None]:
+        with client.lock("x"):
+            yield
+
+    first, second = dependency(), dependency()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(next, first).result(30)
+        entering = pool.submit(next, second)
+        eventually(lambda: entering.done() or waiting(client))
+        next(first, None)
+        entering.result(30)
+    next(second, None)
+    assert held(client) == 0
+
+
+def test_a_block_that_ends_in_another_thread_gives_back_its_own_place(client: Client) -> None:
+    shared = client.semaphore("x", 3)
+
+    def dependency() -> Iterator[None]:
+        with shared:
+            yield
+
+    blocks = [dependency() for _ in range(3)]
+    with ThreadPoolExecutor(1) as pool:
+        for block in blocks:
+            pool.submit(next, block).result(30)
+    first, _, last = (each.holder.token for each in holders(client))
+    next(blocks[1], None)
+    assert [each.holder.token for each in holders(client)] == [first, last]
+    for block in blocks:
+        block.close()
+
+
+def test_a_waiter_whose_lease_has_ended_queues_again(
+    client: Client, other: Client, make: Callable[[Client], Block], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The store is still unreachable when the waiter first tries that."""
+    monkeypatch.setattr("jobguard.locking.waiting._PAUSE_S", 0)
+    enter, errors = Place.enter, [Unavailable("no node answers"), OutcomeUnknown("no answer")]
+
+    def in_an_outage(*args: Any, **options: Any) -> Place | None:
+        if errors:
+            raise errors.pop()
+        return enter(*args, **options)
+
+    with ThreadPoolExecutor(1) as pool:
+        with make(client):
+            waiter = pool.submit(make(other)(lambda: held(other)))
+            eventually(lambda: waiting(client) == 1)
+            (queue,) = (*holders(client), *holders(client, kind="election"))
+            monkeypatch.setattr(Place, "enter", in_an_outage)
+            client.revoke(queue.waiters[0].lease)
+        assert waiter.result(30) == 1
+    assert errors == []
+
+
+async def test_a_waiter_can_be_cancelled_during_an_outage(
+    client: Client, make: Callable[[Client], Block], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.locking.waiting._PAUSE_S", 0.01)
+    is_down = threading.Event()
+
+    def down(*_: object, **__: object) -> None:
+        is_down.set()
+        raise Unavailable("no node answers")
+
+    def expire(*_: object) -> None:
+        monkeypatch.setattr(Place, "enter", down)
+        raise LeaseExpired("no renewal succeeded in time")
+
+    monkeypatch.setattr(Place, "wait", expire)
+    task = asyncio.create_task(make(client).__aenter__())
+    assert await asyncio.to_thread(is_down.wait, 30)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
 
 
 def test_callbacks_say_when_a_lease_is_in_doubt_and_when_it_is_lost(store: Cluster, namespace: str) -> None:

@@ -13,9 +13,10 @@ import pytest
 
 from jobguard.client import Client, put_op
 from jobguard.election import Election
-from jobguard.errors import NotHolder, OutcomeUnknown
+from jobguard.errors import NotHolder, OutcomeUnknown, Unavailable
 from jobguard.lock import Seat, holders
 from jobguard.locking import lock_queue
+from jobguard.locking.blocks import Wait
 from jobguard.locking.lock_queue import Place
 from jobguard.session import Session, spare_sessions
 from jobguard.watch import Batch, Watch
@@ -129,8 +130,31 @@ def test_a_candidate_does_not_wait_for_its_entry_whose_answer_was_lost(
     candidate.resign()
 
 
+def test_only_the_first_campaign_fails_if_the_store_is_down(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So a loop around an election's block outlasts the outage that has ended its leadership."""
+    monkeypatch.setattr("jobguard.locking.waiting._PAUSE_S", 0)
+    election, enter, errors = client.election("beat"), Place.enter, [Unavailable("no node answers")]
+
+    def in_an_outage(*args: Any, **options: Any) -> Place | None:
+        if errors:
+            raise errors.pop()
+        return enter(*args, **options)
+
+    monkeypatch.setattr(Place, "enter", in_an_outage)
+    with pytest.raises(Unavailable):
+        election.campaign()
+    for _ in range(2):
+        with election:
+            assert election.is_leader()
+            errors.append(Unavailable("no node answers"))
+    with pytest.raises(Unavailable):
+        election.campaign(timeout=600)
+
+
 def test_what_a_leader_writes_is_fenced_by_its_key(client: Client, other: Client) -> None:
-    old, new = client.election("beat"), other.election("beat")
+    old, new = client.election("beat", ttl=600), other.election("beat")
     old.campaign()
     guard = old.guard
     assert client.txn([guard], [put_op(client.key("plan"), "old")]).succeeded
@@ -249,7 +273,9 @@ def test_a_signal_may_strike_anywhere_in_a_resignation() -> None:
     def strike(at: int) -> bool:
         """Resign once more before line number `at`. Returns False if there are fewer lines."""
         election, lines = client.election("beat"), itertools.count()
-        election._waiting = place = Place(client, None, "root", "key")  # type: ignore[arg-type]
+        place = Place(client, None, "root", "key")  # type: ignore[arg-type]
+        election._waiting = Wait()
+        election._waiting.stop_with(place.cancel)
         place._watch = client.watch("key", start_revision=1)
 
         def trace(frame: FrameType, event: str, arg: object) -> Any:

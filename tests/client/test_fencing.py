@@ -148,7 +148,7 @@ def test_a_real_lock_fences_the_one_before_it(client: Client, other: Client, eng
     late, newcomer = client.lock("digest"), other.lock("digest")
     late.acquire()
     send(engine, late, "a")  # type: ignore[arg-type]
-    other.delete(late._held_place().key)  # released by hand; the holder does not know
+    other.delete(late._holds[0].place.key)  # released by hand; the holder does not know
     with newcomer:
         send(engine, newcomer, "b")  # type: ignore[arg-type]
         with pytest.raises(Fenced):

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import msgspec
 import pytest
 
 import jobguard
@@ -20,6 +21,7 @@ from jobguard.etcd.http import _open
 from jobguard.runs.keys import Keys
 from jobguard.session import State, spare_sessions
 from jobguard.system.forks import allow_forks_beside_threads, no_fork
+from tests.harness.stores import Cluster, eventually
 
 
 def in_child(work: Callable[[], None]) -> None:
@@ -140,8 +142,7 @@ def test_a_spare_lease_is_not_inherited(client: Client) -> None:
     def work() -> None:
         other = client.lock("l")
         with other:
-            assert other._place is not None
-            assert other._place.session.lease_id != spare.lease_id
+            assert other._holds[0].place.session.lease_id != spare.lease_id
 
     in_child(work)
 
@@ -175,6 +176,62 @@ def test_configuration_is_followed_in_the_child_too(client: Client) -> None:
     with config._live()._follower()._changed:
         config._live()._follower()._changed.wait_for(lambda: config["a"] == 2, 30)
     assert config["a"] == 2
+    config.close()
+
+
+class Database(msgspec.Struct, frozen=True):
+    host: str
+
+
+@pytest.mark.slow
+def test_a_child_that_begins_in_an_outage_has_its_parents_configuration(own_store: Cluster) -> None:
+    with Client(own_store.endpoints, timeout=30) as client:
+        plain, typed = jobguard.Config("db", client), client.config("db", Database)
+        plain["host"] = "db1"
+        assert typed.value.host == "db1"
+        own_store.crash()
+
+        def work() -> None:
+            assert (plain["host"], typed.value.host) == ("db1", "db1")
+
+        in_child(work)
+        plain.close()
+
+
+def test_the_first_read_of_a_child_has_what_has_changed_since_the_fork(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.mirror._CATCH_UP_S", 30.0)
+    config = jobguard.Config("db", client)
+    config["host"] = "db1"
+
+    def work() -> None:
+        client.put(config.key("host"), '"db2"')
+        assert config["host"] == "db2"
+
+    in_child(work)
+    config.close()
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_a_child_that_never_reads_gets_the_callbacks(
+    client: Client, monkeypatch: pytest.MonkeyPatch, is_typed: bool
+) -> None:
+    monkeypatch.setattr("jobguard.mirror._AFTER_FORK_S", 0.0)
+    config, hosts = jobguard.Config("db", client), list[str]()
+    config["host"] = "db1"
+    if is_typed:
+        client.config("db", Database).on_change(lambda value: hosts.append(value.host))
+    else:
+        config.on_change(lambda name, value: hosts.append(value))
+
+    def work() -> None:
+        client.put(config.key("host"), '"db2"')
+        eventually(lambda: hosts == ["db2"])
+        client.put(config.key("host"), '"db3"')
+        eventually(lambda: hosts == ["db2", "db3"])
+
+    in_child(work)
     config.close()
 
 

@@ -48,15 +48,17 @@ def test_each_greenlet_has_with_blocks_of_its_own() -> None:
     program = """
         from gevent import monkey
         monkey.patch_all()
+        import sys
         from types import SimpleNamespace
         import gevent
         from jobguard.client import Client
-        from jobguard.lock import enter_block, refuse_endless_wait, root
-        from jobguard.locking.lock_queue import Place
+        from jobguard.locking.holds import Hold, refuse_endless_wait
+        from jobguard.locking.lock_queue import Place, root
 
         client = Client()
         line = root(client, "lock", "l")
-        enter_block(Place(client, SimpleNamespace(state="held"), line, f"{line}/1/a"))
+        place = Place(client, SimpleNamespace(state="held"), line, f"{line}/1/a")
+        Hold(place, sys._getframe()).give_to_caller()
         gevent.spawn(refuse_endless_wait, client, "lock", "l").get()
         try:
             refuse_endless_wait(client, "lock", "l")

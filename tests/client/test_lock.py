@@ -10,9 +10,9 @@ import pytest
 
 from jobguard.client import Client, put_op
 from jobguard.errors import LeaseExpired, LockLost, NotAcquired, NotHolder, Unavailable
-from jobguard.lock import holders, root
+from jobguard.lock import holders
 from jobguard.locking import lock_queue
-from jobguard.locking.lock_queue import Contender, Place
+from jobguard.locking.lock_queue import Contender, Place, root
 from jobguard.session import spare_sessions
 from jobguard.system.clock import boottime
 from jobguard.watch import Watch
@@ -294,7 +294,7 @@ def test_a_waiter_whose_lease_is_revoked_does_not_get_the_lock(client: Client, o
 
     def wait() -> None:
         try:
-            client.lock("l").acquire()
+            client.lock("l").acquire(timeout=600)
         except LeaseExpired as error:
             failures.append(error)
 
@@ -463,7 +463,7 @@ def test_a_key_that_goes_at_the_end_of_the_wait_gives_no_lock(
     first.acquire()
     monkeypatch.setattr(lock_queue.Place, "update", release_it_first)
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(second.acquire)
+        waiting = pool.submit(second.acquire, 600)
         eventually(lambda: waiters(client) == 1)
         first.release()
         with pytest.raises(LeaseExpired, match="is gone"):

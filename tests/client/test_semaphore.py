@@ -101,7 +101,7 @@ def test_a_lost_place_is_reported_and_a_child_has_none(client: Client, other: Cl
 
     in_child(work)
     semaphore.check()
-    place = semaphore._places[0]
+    place = semaphore._holds[0].place
     other.revoke(place.session.lease_id)
     place.session._next_renewal = 0
     place.session._wake.set()

@@ -17,8 +17,8 @@ from jobguard.errors import LeaseExists, LeaseExpired, LockLost
 from jobguard.etcd.endpoints import Node
 from jobguard.etcd.http import AnswerLost, Connection, NotConnected
 from jobguard.etcd.wire import KeyValue
-from jobguard.lock import holders, root
-from jobguard.locking.lock_queue import Kind, Place
+from jobguard.lock import holders
+from jobguard.locking.lock_queue import Kind, Place, root
 from jobguard.session import Session, State
 from jobguard.system.clock import boottime
 from tests.client.test_transport import answering
@@ -145,8 +145,7 @@ def test_a_lock_that_was_lost_before_its_release_is_lost_though_that_was_sent_tw
 
     lock = client.lock("l")
     assert lock.acquire()
-    place = lock._place
-    assert place is not None
+    place = lock._holds[0].place
     other.revoke(place.session.lease_id)
     place.session._deadline = boottime() - 1
     monkeypatch.setattr(Client, "txn_known", again)
@@ -190,7 +189,7 @@ def test_a_turn_that_comes_after_the_lease_has_ended_does_not_count(
         other.put(before, "")
     monkeypatch.setattr(Place, "_set_position", stand_still)
     with pytest.raises(LeaseExpired):
-        client.lock("x", 600).acquire() if queue == "lock" else client.election("x", 600).campaign()
+        client.lock("x", 600).acquire(600) if queue == "lock" else client.election("x", 600).campaign("", 600)
     eventually(lambda: holders(other, kind=queue) == [], what="the end of its place")
 
 

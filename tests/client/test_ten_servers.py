@@ -6,26 +6,35 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 from jobguard import Config
-from jobguard.client import Client
+from jobguard.client import Client, delete_op
 from jobguard.lock import holders
-from tests.harness.stores import eventually
+from jobguard.system.clock import boottime
+from tests.harness.stores import Cluster, eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "locks.md").read_text().partition("\n## Ten servers\n")[2].partition("\n## ")[0]
 PROGRAMS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 LEAD, ASK, CONNECT, REPORT, BACKUP = PROGRAMS
+# The programs use the default.
+TTL = 15
 
 Start = Callable[[str], "subprocess.Popen[str]"]
 
 
 @pytest.fixture
 def start(client: Client) -> Iterator[Start]:
+    with servers_of(client) as run:
+        yield run
+
+
+@contextmanager
+def servers_of(client: Client) -> Iterator[Start]:
     """Start a program as on another server, with the settings that the page names."""
     environment = {
         **os.environ,
@@ -84,3 +93,27 @@ def test_servers_make_reports_one_at_a_time(client: Client, start: Start) -> Non
 
 def test_one_server_makes_the_backup(start: Start) -> None:
     assert sorted(map(said, [start(BACKUP), start(BACKUP)])) == ["", "backing up"]
+
+
+@pytest.mark.slow
+def test_the_servers_outlast_an_outage_that_ends_their_leases(own_store: Cluster) -> None:
+    with Client(own_store.endpoints, timeout=30) as client, servers_of(client) as start:
+        client.put(client.key("locks", "reports", "other"), "")
+        candidates, reporter = [start(LEAD), start(LEAD)], start(REPORT)
+        eventually(lambda: any(each.waiters for each in holders(client, kind="election")), within=100)
+        eventually(lambda: holders(client)[0].waiters, within=100)
+        before = client.put(client.key("mark"), "").revision
+        own_store.crash()
+        over = boottime() + TTL + 1
+        eventually(lambda: boottime() > over, within=100)
+        own_store.nodes[0].start()
+        own_store.wait_healthy()
+        client.txn_until_known((), (delete_op(client.key("locks", "reports", "other")),))
+        assert (said(reporter), reporter.returncode) == ("making reports", 0)
+
+        def has_new_leader() -> bool:
+            queues = holders(client, kind="election")
+            return any(each.holder.token > before and each.waiters for each in queues)
+
+        eventually(has_new_leader, within=100)
+        assert [each.poll() for each in candidates] == [None, None]

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from jobguard import Client
-from jobguard.errors import Compacted, Unavailable
+from jobguard.errors import Compacted, LockLost, Unavailable
 from jobguard.etcd import wire
 from jobguard.etcd.probe import probe_store
 from jobguard.etcd.txn import compare_absent, get_op, put_op
@@ -81,6 +81,22 @@ def test_a_poll_renews_only_a_lease_that_exists(client: Client, admin: Admin, se
     assert client.time_to_live(lease).TTL > 3000
     client.revoke(lease)
     assert client.keepalive(lease) == 0
+
+
+def test_an_idle_holder_looks_for_its_key_without_a_statement(
+    client: Client, other: Client, sent: list[str]
+) -> None:
+    lock = client.lock("l", ttl=3600)
+    lock.acquire()
+    place = lock._holds[0].place
+    place.session._renew_and_look()
+    sent.clear()
+    assert place.session._renew_and_look()
+    assert sent == ["poll"]
+    other.delete(place.key)
+    assert not place.session._renew_and_look()
+    with pytest.raises(LockLost):
+        lock.release()
 
 
 def test_a_renewal_in_a_busy_store_does_not_wait_for_the_writers_twice(

@@ -345,15 +345,23 @@ def test_the_command_that_stops_a_run_speaks_of_no_lock(client: Client, then: st
     assert (result.exit_code, said in result.output, OF_LOCKS.findall(result.output)) == (0, True, [])
 
 
-def test_a_run_goes_on_if_only_the_lock_of_its_task_is_released(client: Client, pages: FlaskClient) -> None:
+def test_releasing_the_lock_of_a_runs_task_releases_that_run(client: Client, pages: FlaskClient) -> None:
+    """Otherwise the run would continue alongside the lock's next holder, and not know it."""
     lease, keys = client.grant(600).id, Keys(client.namespace)
     worker(client, "prefork", lease=lease)
-    turn = Turn(name="shop", host="worker-1", pid=4242, nonce="x", since=NOW, worker="celery@w1")
-    key = keys.turn("shop", lease, turn.nonce)
-    put(client, key, turn, lease)
-    assert "The worker stops the task" in pages.get(f"/locks/{only_lock(client).id}").text
-    put(client, key, msgspec.structs.replace(turn, nonce=f"x{KEY_OF_RUN}"), lease)
-    assert "The process is not stopped" in pages.get(f"/locks/{only_lock(client).id}").text
+    run, other = run_of(client, "digest", lease=lease), run_of(client, "report", lease=lease)
+    attempt = client.get(keys.attempt(run, 1))
+    assert attempt is not None
+    nonce = decode(attempt.value, Attempt).nonce + KEY_OF_RUN
+    turn = Turn(name="shop", host="worker-1", pid=4242, nonce=nonce, since=NOW, worker="celery@w1")
+    put(client, keys.turn("shop", lease, nonce), turn, lease)
+    (lock,) = observe.locks(client, name="shop").items
+    assert "The worker stops the task" in pages.get(f"/locks/{lock.id}").text
+    actor = Actor(by="ada", via="test", reason="hangs")
+    release_holders.release(client, lock.id, revision=lock.revision, actor=actor)
+    assert [each.name for each in observe.locks(client).items] == [other.job]
+    assert observe.run(client, observe.run_id(run)).verdict == "released"
+    assert [entry.target for _, entry in audits(client)] == ["lock shop"]
 
 
 def test_the_page_needs_no_script(client: Client) -> None:

@@ -11,6 +11,7 @@ Invariant: the election and the loop have separate clients. A signal may interru
 client's lock, and beat's signal handler must still be able to resign.
 """
 
+import math
 import os
 import socket
 import time
@@ -31,6 +32,7 @@ from jobguard.client import Client
 from jobguard.errors import START_OR_ASK, JobguardError, NotHolder, OutcomeUnknown, Unavailable, WrongCluster
 from jobguard.etcd.probe import probe_store
 from jobguard.runs.transaction_parts import Fence
+from jobguard.session import hold_by
 from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")
@@ -237,10 +239,14 @@ class BeatElection:
         """Wait in the queue until this beat leads or resigns. Return the error that ended the wait."""
         try:
             self._election.ttl = self._ttl()
-            if not self._closed and self._election.campaign(self._source):
+            # With a timeout, the campaign ends with its lease, so that a check comes before the next one.
+            if not self._closed and self._election.campaign(self._source, math.inf):
                 # The beat may have resigned meanwhile.
                 with suppress(NotHolder):
-                    self._election.session.recover_after_elections()
+                    session = self._election.session
+                    session.recover_after_elections()
+                    # Each write of the beat compares its key, so its frequent renewals need not look for it.
+                    hold_by(session, None)
         except Exception as error:  # noqa: BLE001 - the loop reports it
             return error
         if self._closed:

@@ -20,7 +20,6 @@ from jobguard.locking.lock_queue import Contender
 from jobguard.observe.ids import NotFound, opaque, run_id, transparent
 from jobguard.observe.paging import Page, cut
 from jobguard.observe.reader import KeyOrRange, Reader, under
-from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.host_runs import OnceHolder
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import first_readable, readable
@@ -276,8 +275,7 @@ def _named_locks(keys: Keys, key: bytes, queue: Sequence[KeyValue], pools: Mappi
             holders=min(len(queue), most),
             waiters=len(waiting),
             waiting=waiting,
-            # A worker does not stop a scheduled run that has lost only its task's lock.
-            pool="" if contender(kv).nonce.endswith(KEY_OF_RUN) else pools.get(held.worker, ""),
+            pool=pools.get(held.worker, ""),
         )
         for kv, held in ((kv, holder(kv)) for kv in queue[:most])
     ]

@@ -61,8 +61,8 @@ def show(id: Id) -> observe.Lock:
 def release(id: Id, revision: Annotated[int, IfMatch("holder")], asked: Release) -> Released:
     """Take the lock from the holder that `If-Match` names.
 
-    From now on, the holder's fencing token is rejected where tokens are checked. If the lock's `pool` is
-    "prefork", the worker also stops the task. Otherwise the process keeps running.
+    The holder's `check()` raises within a third of its TTL. If the lock's `pool` is "prefork", the worker
+    also stops the task. Otherwise the process keeps running.
     """
     released = release_holders.release(
         store().client, id, revision=revision, actor=by_api(asked.reason), then=asked.then

@@ -1,0 +1,126 @@
+"""What a lock and a semaphore share: each block and each `acquire` takes its own place in the queue."""
+
+import logging
+import os
+from abc import abstractmethod
+from collections.abc import Iterable
+from types import FrameType
+from typing import ClassVar
+
+from jobguard.errors import LockLost, NotAcquired, NotHolder, OutcomeUnknown, Unavailable
+from jobguard.etcd.client import EtcdClient
+from jobguard.locking.blocks import Block, Wait, check_arguments
+from jobguard.locking.holds import Hold, callers_holds
+from jobguard.locking.lock_queue import Contender
+from jobguard.locking.waiting import take_turn
+from jobguard.session import Session
+
+log = logging.getLogger("jobguard.lock")
+
+
+class Places(Block):
+    """The places that one object has in the queue `name`. Its methods mean those of the caller.
+
+    A caller that has taken none, such as a helper thread, means them all. A lost place then comes first, so
+    that code which works for a former holder never gets the token of its successor.
+    """
+
+    _WHAT: ClassVar[str]
+    _BUSY: ClassVar[str]
+
+    def __init__(self, client: EtcdClient, name: str, ttl: float, timeout: float | None) -> None:
+        check_arguments(self._WHAT, name, ttl, timeout)
+        super().__init__()
+        self.name = name
+        self.ttl = ttl
+        self._client = client
+        self._timeout = timeout
+        # The holds are kept by pid, oldest first, because a forked child holds nothing.
+        self._holds_by_pid: dict[int, list[Hold]] = {}
+
+    @abstractmethod
+    def _contender(self) -> Contender:
+        """Describe a new entry of the queue."""
+
+    @property
+    def _title(self) -> str:
+        return f"{self._WHAT} {self.name!r}"
+
+    @property
+    def _holds(self) -> list[Hold]:
+        return self._holds_by_pid.setdefault(os.getpid(), [])
+
+    def _meant(self) -> list[Hold]:
+        """Return the holds that the caller means, the likeliest first."""
+        holds = self._holds.copy()
+        own = [each for each in callers_holds() if each in holds]
+        return own or sorted(holds, key=lambda each: not each.place.is_lost)
+
+    def _held(self) -> list[Hold]:
+        if holds := self._meant():
+            return holds
+        raise NotHolder(f"{self._title} is not held by this object")
+
+    def _sessions(self) -> Iterable[Session]:
+        return [each.place.session for each in self._holds.copy()]
+
+    # --- taking ---
+
+    def _enter(self, wait: Wait, frame: FrameType) -> Hold:
+        if hold := self._take(self._timeout, wait, frame):
+            return hold
+        raise NotAcquired(f"{self._title} {self._BUSY} within {self._timeout} s")
+
+    def _acquire(self, timeout: float | None) -> bool:
+        if hold := self._take(self._timeout if timeout is None else timeout, Wait()):
+            hold.give_to_caller()
+        return hold is not None
+
+    def _take(self, timeout: float | None, wait: Wait, frame: FrameType | None = None) -> Hold | None:
+        place = take_turn(self._client, self._contender(), self.ttl, timeout, wait)
+        if place is None:
+            return None
+        self._holds.append(hold := Hold(place, frame))
+        self._watch_over(place.session)
+        return hold
+
+    # --- giving back ---
+
+    def _leave(self, failed: bool, frame: FrameType) -> None:
+        # The frames differ if the block is in an ExitStack, or if it has released and acquired again.
+        own = [each for each in self._holds[::-1] if each.frame is frame]
+        try:
+            self._give_back(own or self._held())
+        except (Unavailable, OutcomeUnknown) as error:
+            log.warning("%s was not released, and expires within %d s: %s", self._title, self.ttl, error)
+        except LockLost as error:
+            if not failed:
+                raise
+            # Only log the loss, because the body's exception is more useful to the caller.
+            log.warning("%s", error)
+
+    def _release(self) -> None:
+        # A block gives its place back itself, so a place from `acquire` comes first.
+        self._give_back(sorted(self._held(), key=lambda each: each.frame is not None))
+
+    def _give_back(self, holds: list[Hold]) -> None:
+        """Give back the first of these holds that no other thread has given back meanwhile."""
+        hold = next(filter(self._remove, holds), None)
+        if hold is None:
+            raise NotHolder(f"{self._title} is not held by this object")
+        try:
+            hold.end()
+            left = hold.place.leave()
+        except BaseException:
+            # After any exception, even a signal handler's, give up the lease, or it would be renewed forever.
+            hold.place.discard()
+            raise
+        if not left:
+            raise LockLost(f"{self._title} was lost before its release; another process may have held it")
+
+    def _remove(self, hold: Hold) -> bool:
+        try:
+            self._holds.remove(hold)
+        except ValueError:
+            return False
+        return True
