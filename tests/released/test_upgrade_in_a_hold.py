@@ -1,4 +1,4 @@
-"""An upgrade from 0.5.0 and a roll-back, each in a hold, with an open alarm and a report that is due."""
+"""An upgrade from a release and a roll-back, each in a hold, with an open alarm and a report that is due."""
 
 import subprocess
 import sys
@@ -52,11 +52,12 @@ def is_work_accounted_for(project: Project, store: Client) -> bool:
 
 
 @pytest.mark.timeout(900)
-def test_no_run_alarm_or_report_is_lost_or_repeated(tmp_path: Path, url: str) -> None:
+@pytest.mark.parametrize("release", ["e7558f93", "e18096a8"])
+def test_no_run_alarm_or_report_is_lost_or_repeated(tmp_path: Path, url: str, release: str) -> None:
     def reports() -> list[str]:
         return [each for each in chat_texts(service) if "Daily report" in each]
 
-    released = releases.build("e7558f93")
+    released = releases.build(release)
     with receiver() as service, Client(url, timeout=60) as store, project_on(tmp_path, url) as project:
         project.environment |= {
             "JOBGUARD_NOTIFY": chat_url(service),
