@@ -25,6 +25,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Active
 from jobguard.runs.records.schedule import HOSTS
+from jobguard.runs.records.worker import Worker, by_name
 
 Liveness = Literal["alive", "suspect", "gone", "waiting", "unknown"]
 
@@ -204,13 +205,6 @@ def queue_key(keys: Keys, id: str) -> bytes:
 # --- locks, from their keys -----------------------------------------------------------------------
 
 
-class _Worker(msgspec.Struct, frozen=True):
-    """The fields of a worker's entry that matter here."""
-
-    worker: str = ""
-    pool: str = ""
-
-
 def held_locks(
     keys: Keys,
     contended: Iterable[KeyValue] = (),
@@ -226,7 +220,7 @@ def held_locks(
     start until it ends, and one in `active` while a worker has it. `hosts` has the keys of hosts that have
     or want a run that they start themselves. The entries in `workers` say which pool each worker has.
     """
-    pools = {each.worker: each.pool for each in readable(workers, _Worker)}
+    pools = {name: each.pool for name, each in by_name(readable(workers, Worker)).items()}
     queues = _contenders_by_key(contended).items()
     named = [lock for key, queue in queues for lock in _named_locks(keys, key, queue, pools)]
     held = {keys.occurrence(kv.key): kv for kv in active}
