@@ -6,6 +6,8 @@ import pytest
 
 from jobguard import schedules
 from jobguard.celery.beat.leader_store import Stale
+from jobguard.runs import claims
+from jobguard.runs.backlog import Backlog, joined_behind
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Ground, Verdict
 from jobguard.runs.records.schedule import Control
@@ -48,6 +50,36 @@ def test_caught_up_runs_run_one_after_the_other(stage: Stage) -> None:
     finish(stage, claimed)
     stage.recover(leader)
     assert stage.sent == [("02:01:00", 1, 0), ("02:02:00", 1, 0)]
+
+
+def test_a_run_that_has_joined_a_backlog_is_sent_in_its_turn_and_is_no_problem(stage: Stage) -> None:
+    hourly = job(every_s=3600, catch_up={"all": 2})
+    stage.term(hourly)
+    stage.at(60 * 170)
+    leader = stage.term(hourly)
+    leader.plan_due()
+    stage.recover(leader)
+    claimed = stage.claim(60)
+    stage.at(60 * 180)
+    leader.plan_due()
+    refused = stage.reject(180)
+    assert refused.other
+    assert refused.holder
+    assert refused.waiting
+    backlog = joined_behind(stage.keys, refused.other, refused.holder, stage.now).send(stage.client)
+    assert backlog == Backlog(open_runs=3)
+    joined = backlog.joined(refused.waiting.record, stage.now)
+    claims.wait(stage.keys, refused.waiting, joined).send(stage.client)
+    for minute, following in ((205, 120), (238, 180)):
+        stage.at(60 * minute)
+        stage.recover(leader)
+        finish(stage, claimed)
+        stage.recover(leader)
+        assert problems_of_jobs(stage) == []
+        claimed = stage.claim(following)
+    finish(stage, claimed)
+    assert [time[:2] for time, _, _ in stage.sent] == ["03", "05", "04", "05"]
+    assert ([each.verdict for each in stage.done()], problems_of_jobs(stage)) == ([Verdict.RAN] * 3, [])
 
 
 @pytest.mark.covers("overlap", "P10")
