@@ -49,8 +49,11 @@ def test_an_upgrade_and_a_roll_back_lose_and_repeat_no_run(
         assert observe.cluster(store).notices == []
 
 
-def test_an_upgrade_from_0_5_and_a_roll_back_lose_and_repeat_no_run(tmp_path: Path, server: Postgres) -> None:
+@pytest.mark.parametrize("release", releases.SINCE_0_5)
+def test_an_upgrade_within_an_edition_and_a_roll_back_lose_and_repeat_no_run(
+    tmp_path: Path, server: Postgres, release: str
+) -> None:
     url = server.url_of("app", "app")
     with server.admin() as admin, Client(url, timeout=60) as store, project_on(tmp_path, url) as project:
-        upgrade_and_roll_back(project, releases.build("e7558f93"), store)
+        upgrade_and_roll_back(project, releases.build(release), store)
         assert edition(admin) == EDITION

@@ -36,7 +36,7 @@ from jobguard.runs.records.subtasks import (
     read_subtask,
 )
 from tests.harness.postgres import Postgres
-from tests.harness.releases import RELEASES, SINCE_0_2, SINCE_0_3, SINCE_0_4, SINCE_0_5
+from tests.harness.releases import RELEASES, SINCE_0_2, SINCE_0_3, SINCE_0_4, SINCE_0_5, SINCE_0_6
 from tests.harness.stores import Cluster, Kind, make
 from tests.released.readings import FLAGS, keys_of, readings
 
@@ -141,6 +141,14 @@ def test_holds_silences_and_setbacks_are_read_whole(client: Client) -> None:
     assert hold
     assert stored
     assert json.loads(encode(hold)) == json.loads(stored.value)
+
+
+@pytest.mark.parametrize("recorded", SINCE_0_6, indirect=True)
+def test_a_hold_until_a_restart_still_waits_for_its_old_worker(client: Client) -> None:
+    with Client(client.urls, namespace="night", timeout=30) as night:
+        hold = hold_state(night).active(night.store_time())
+    assert hold
+    assert (len(hold.old_workers), hold.stops_begun_runs) == (1, True)
 
 
 @pytest.mark.parametrize("recorded", SINCE_0_5, indirect=True)

@@ -3,8 +3,8 @@
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py jobguard   # a node's file, and a backup
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py postgres   # a dump, in FOLDER/postgres
 
-FOLDER is where this file is.
-CHECKOUT is one of e7558f93, so the imports below are those of that commit. Its beat, worker and library write
+FOLDER is where this file is. The records name the path of CHECKOUT, so put that in /tmp.
+CHECKOUT is one of e18096a8, so the imports below are those of that commit. Its beat, worker and library write
 the records; only verdicts that take a disaster are written here, with the library's record types.
 For the next release, move this file into its folder, and add what that release stores.
 """
@@ -35,6 +35,7 @@ from jobguard.operate import people  # noqa: E402
 from jobguard.operate.acknowledge import acknowledge, close  # noqa: E402
 from jobguard.operate.config import put_config  # noqa: E402
 from jobguard.operate.holds import KeptHold  # noqa: E402
+from jobguard.runs.holds import staying  # noqa: E402
 from jobguard.runs.keys import Keys, Occurrence  # noqa: E402
 from jobguard.runs.records.alarm import Alarm  # noqa: E402
 from jobguard.runs.records.encoding import decode, encode  # noqa: E402
@@ -300,7 +301,7 @@ def with_subtasks(client: Client, folder: Path) -> None:
 
 
 def with_a_bad_night(client: Client, folder: Path, journal_to: Path | None) -> None:
-    """Setbacks and the record of their report, a silence, a job that is gone, a hold, and a claim journal."""
+    """Setbacks and their report, a silence, a job that is gone, a hold until a restart, a claim journal."""
     (folder / "night.py").write_text(NIGHT)
     keys = Keys(client.namespace)
     with receiver() as chat:
@@ -324,7 +325,9 @@ def with_a_bad_night(client: Client, folder: Path, journal_to: Path | None) -> N
             acknowledge(client, "broken", actor=ANN, until=datetime(2199, 1, 1, tzinfo=UTC))
             kept = KeptHold(client, ANN, lasts=timedelta(hours=1), ttl_s=10)
             eventually(lambda: kept.standstill().is_obeyed, 60, "the beat's confirmation")
-            kept.renew(lasts=timedelta(days=60_000), detach=True)
+            old_workers = tuple(staying(kept.standstill().workers))
+            assert old_workers
+            kept.detach(timedelta(days=60_000), old_workers=old_workers)
 
 
 def copy_journal(planned: datetime, target: Path) -> None:
