@@ -80,7 +80,7 @@ class Observer:
         overdue = {each.job for each in jobs if each.behind}
         allowed = {run.id for run in report.runs if run.sent_at and run.job not in overdue}
         unended = {run.id for run in report.runs}
-        for event in news(jobs, self._open, self._reader.store_time(), unended=unended):
+        for event in list(news(jobs, self._open, self._reader.store_time(), unended=unended)):
             self._check_event(event, is_planned=event.job in planned)
         for job, (run, what) in problems.items():
             may_wait = (
