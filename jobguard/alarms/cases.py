@@ -18,7 +18,7 @@ class Quiet(Enum):
     # The first table has found that the problem is worth no alarm.
     SILENCED = "No alarm, because the job is silenced."
     CAN_WAIT = "No alarm, because the problem can wait."
-    STOPPED_LATELY = "No alarm yet, because the job has stopped for less than three hours."
+    STOPPED_LATELY = "No alarm yet, because the job has had no success for less than three hours."
     ALERT_AFTER = "No alarm, because alert_after tolerates these bad runs."
     REPLACED = "No alarm, because a newer run follows."
     ROUTINE = "No alarm, because the job has recovered from such failures before."

@@ -50,21 +50,28 @@ def pasteable(fix: str) -> str:
             return found[0]
         return f"$'{_NOT_LITERAL.sub(escaped, shlex.split(found[0])[0])}'"
 
-    line = _SHELL_WORD.sub(word, fix)
+    lines = _SHELL_WORD.sub(word, fix).split("\n")
     # Never cut a long command, because it could then select other runs.
-    return plain(line, LONG_LINE_MAX) if len(line) <= LONG_LINE_MAX else "see jobguard status"
+    if sum(map(len, lines)) > LONG_LINE_MAX:
+        return "see the steps:\n  jobguard status"
+    return "\n".join("  " * each.startswith(" ") + plain(each, LONG_LINE_MAX) for each in lines)
 
 
 def fitted(text: str, room: int) -> str:
-    """Fit a text into `room` characters. Only its first line is cut, so no link or command is broken."""
-    first, *rest = text.split("\n")
+    """Fit a text into `room` characters. Only its first line is cut, so no link or command is broken.
+
+    An indented command is kept or left out together with the line above it, which may have a warning.
+    """
+    first, *rest = re.split(r"\n(?! )", text)
     if len(text) <= room or not rest:
         return _cut(text, room)
-    kept = ""
+    kept, left_out = "", False
     for line in rest:
         if min(len(first), room // 2) + len(f"{kept}\n{line}\n…") <= room:
             kept += f"\n{line}"
-    kept += "\n…" if kept.count("\n") < len(rest) else ""
+        else:
+            left_out = True
+    kept += "\n…" * left_out
     return _cut(first, room - len(kept)) + kept
 
 

@@ -1,4 +1,4 @@
-"""Word undone work: the lines of a report, and the line with which an alarm ends. See `message_text`."""
+"""Word undone work: the lines of a report, and the lines with which an alarm ends. See `message_text`."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, tzinfo
@@ -84,7 +84,7 @@ def _short(moment: datetime, zone: tzinfo) -> str:
 
 
 def what_stays_undone(alarm: Alarm, jobs: Jobs) -> str:
-    """Say in one line which runs of an alarm that ends have not been made up for; empty if none."""
+    """Say which runs of an alarm that ends have not been made up for; empty if none."""
     began = {name: min(seen.since or seen.at, seen.at) for name, seen in alarm.jobs.items() if name in jobs}
     if not alarm.jobs and alarm.subject in (BEATS, SCHEDULE):
         began = dict.fromkeys(jobs, alarm.began)
@@ -124,7 +124,10 @@ def _overlapped(job: JobHealth, seen: Sighting, setbacks: Sequence[Setback]) -> 
 
 def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:
     left = [(job, each) for job in undone if job in jobs for each in undone[job] if each.what != What.RERUN]
-    if not left:
+    repeating = [(job, each) for job, each in left if each.is_one and jobs[job].is_repeating(each.due)]
+    if repeating:
+        yield "A repeat has been requested, and has not ended yet."
+    if not (left := [each for each in left if each not in repeating]):
         return
     (job, first), *others = left
     name, due = as_argument(job), stamp(first.due)
@@ -133,11 +136,11 @@ def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:
         steps = "start the work again on a host, a command with --again"
     elif others or not first.is_one:
         name = name if len(undone) == 1 else "JOB"
-        steps = f"jobguard runs list --job {name.removeprefix('-- ')} has the runs, and "
-        steps += f"jobguard runs again {name} DUE repeats one"
+        steps = f"find the runs, and repeat each:\n  jobguard runs list --job {name.removeprefix('-- ')}\n"
+        steps += f"  jobguard runs again {name} DUE"
     # Do not advise a repeat of these runs, because it could do some work twice.
     elif first.what in (What.SUBTASKS, What.UNKNOWN):
-        steps = f"jobguard runs show {name} {due} has the details"
+        steps = f"see the details:\n  jobguard runs show {name} {due}"
     else:
-        steps = f"jobguard runs again {name} {due}"
-    yield f"If later runs do not make up for it: {pasteable(steps)}"
+        steps = f"start it again:\n  jobguard runs again {name} {due}"
+    yield f"If later runs do not make up for it, {pasteable(steps)}"

@@ -222,6 +222,12 @@ def one_line(text: str) -> str:
     return "".join(each if each.isprintable() else " " for each in text)
 
 
+def print_fix(fix: str, *, indent: int) -> None:
+    """Print what to do. Each command keeps its own line, so that it can be pasted."""
+    for number, line in enumerate(fix.split("\n")):
+        click.echo(f"{'':{indent}}{'' if number else 'fix:':5}{one_line(line)}")
+
+
 def utc(moment: datetime | None) -> str:
     return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}" if moment else ""
 

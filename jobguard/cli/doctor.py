@@ -6,7 +6,7 @@ from threading import Timer
 
 import click
 
-from jobguard.cli.command import OUTPUT, one_line, print_json
+from jobguard.cli.command import OUTPUT, one_line, print_fix, print_json
 from jobguard.cli.options import NAME_THE_STORE, no_store_is_set, read_settings, store_options
 from jobguard.client import Client
 from jobguard.doctor.findings import Diagnosis, Finding, diagnosis, failed, warned
@@ -72,7 +72,7 @@ def _print_findings(seen: Diagnosis) -> None:
     for each in seen.findings:
         click.echo(f"{each.status}  {each.check.ljust(width)}  {one_line(each.text)}")
         if each.fix:
-            click.echo(f"{'':6}{'':{width}}  fix: {one_line(each.fix)}")
+            print_fix(each.fix, indent=width + 8)
     fails, warnings = (sum(each.status == status for each in seen.findings) for status in ("fail", "warn"))
     click.echo(f"{len(seen.findings)} findings: {fails} failed, {warnings} warned.", err=True)
 

@@ -17,6 +17,7 @@ from jobguard.observe.facts.schedules import about_facts
 from jobguard.observe.facts.subtasks import subtasks_of
 from jobguard.observe.health.check import job_health
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.problems import word_for
 from jobguard.observe.reader import Reader
 from jobguard.observe.views.overview import ProblemsOnly
 from jobguard.observe.wording import duration, some_of
@@ -125,7 +126,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth, about_alarm: str) ->
 def _state(job: JobHealth) -> str:
     if job.running and job.state in ("well", "new"):
         return "running"
-    return "healthy" if job.state == "well" else job.state
+    return word_for(job.state)
 
 
 def _last_runs(call: Invocation, jobs: list[JobHealth]) -> dict[str, str]:

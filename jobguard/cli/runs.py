@@ -243,6 +243,10 @@ def again(
         call.answer(_as_json(started), text)
         if hold := hold_state(call.client).active(call.client.store_time()):
             click.echo(f"Warning: {one_line(hold.who)} holds all jobs, so the run waits.", err=True)
+        elif now.policy.get("overlap") != "allow" and (other := _in_the_way(call, started)):
+            click.echo(
+                f"The repeat waits until the run due at {utc(other.nominal_time)} has ended.", err=True
+            )
     elif confirm:
         runs = run_all_again(call.client, wanted, count=confirm, actor=by_cli(reason), start_over=start_over)
         text = f"{len(runs)} runs start again now, with their jobs' current arguments."
@@ -263,6 +267,11 @@ def again(
 
 def _as_json(run: Occurrence) -> dict[str, object]:
     return {"job": run.job, "nominal_time": run.nominal, "run_id": run_id(run)}
+
+
+def _in_the_way(call: Invocation, repeat: Occurrence) -> observe.Run | None:
+    in_progress = observe.job(call.client, repeat.job).in_progress
+    return next((run for run in in_progress if run.occurrence != repeat), None)
 
 
 def _latest_bad_run(call: Invocation, job: str) -> str:

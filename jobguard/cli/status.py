@@ -5,7 +5,8 @@ import sys
 import click
 
 from jobguard import observe
-from jobguard.cli.command import Invocation, command, one_line, print_table, utc
+from jobguard.cli.command import Invocation, command, one_line, print_fix, print_table, utc
+from jobguard.observe.problems import Kind, word_for
 from jobguard.observe.wording import named
 
 _EXIT_CODES = {"well": 0, "trouble": 1, "down": 6}
@@ -31,14 +32,14 @@ def _print_status(found: observe.Status) -> None:
         click.echo(f"{found.new:,} of {found.jobs:,} jobs {'has' if found.new == 1 else 'have'} not run yet.")
     for each in found.attention:
         since = f" since {utc(each.since)}" if each.since else ""
-        click.echo(f"\n{one_line(each.subject)}: {each.state}{since}\n  {one_line(each.text)}")
-        if len(each.jobs) > 1:
+        click.echo(f"\n{one_line(each.subject)}: {word_for(each.state)}{since}\n  {one_line(each.text)}")
+        if len(each.jobs) > 1 or (each.jobs and each.kind in (Kind.PAUSED, Kind.SILENCED)):
             click.echo(f"  jobs: {one_line(named(each.jobs, 10))}")
         if seen := each.acknowledged:
             note = f": {seen.note}" if seen.note else ""
             click.echo(one_line(f"  acknowledged by {seen.by} at {utc(seen.at)}{note}"))
         if each.fix:
-            click.echo(f"  fix: {one_line(each.fix)}")
+            print_fix(each.fix, indent=2)
 
 
 @command(epilog="Example: jobguard workers -o json")

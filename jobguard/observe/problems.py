@@ -7,6 +7,7 @@ docs/when-an-alarm-comes.md. Then find it in `health.judge` if it is a job's own
 `health.store_health` if it is the store's, or else in `health.attention`.
 
 Invariant: decisions go by a problem's kind and its facts. Sentences are made last, and are never read again.
+Invariant: in a `fix`, a command stands alone on an indented line, below the line that says what it is for.
 """
 
 from collections.abc import Mapping
@@ -20,8 +21,8 @@ _VERDICTS = frozenset(Verdict)
 ANY_APP = "celery -A proj "
 """Begins a command that needs the project's app. An alarm from a beat names the real app instead."""
 RENEW = (
-    "renew the certificate, and replace its file. If init made it, run on the machine with the folder admin: "
-    "jobguard cluster renew --out DIR"
+    "renew the certificate, and replace its file. If init made it, run on the machine with the folder admin:"
+    "\n  jobguard cluster renew --out DIR"
 )
 STORE_FIRST = "fix the store first: no beat can be elected until the store accepts writes"
 RESTORE_FIRST = (
@@ -29,15 +30,15 @@ RESTORE_FIRST = (
     "done. Otherwise start a beat with JOBGUARD_ENABLED=1"
 )
 # The placeholders stay, so that pasting this command starts nothing.
-_ONLY_IF_NOT = "only if it did not: jobguard runs again JOB DUE"
+_ONLY_IF_NOT = "only if it did not:\n  jobguard runs again JOB DUE"
 _OR_CLOSE = (
-    "A later run also ends this problem, if the same task succeeds in it. If nothing is left to do, close "
-    "it now: jobguard acknowledge --close {name}"
+    "a later run also ends this problem, if the same task succeeds in it. If nothing is left to do, close "
+    "it now:\n  jobguard acknowledge --close {name}"
 )
 _CHECK_THE_BROKER = (
-    "the leading beat's log has the error, and celery -A proj jobguard doctor checks the broker and the "
-    "queues"
+    "the leading beat's log has the error. Check the broker and the queues:\n  celery -A proj jobguard doctor"
 )
+_STOP = "\n  jobguard runs stop {name}"
 
 
 class Part(StrEnum):
@@ -146,13 +147,13 @@ class Kind(StrEnum):
     # --- a run has not ended
     HANGING = _job(
         "hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging",
-        fix="{where}; to stop it: jobguard runs stop {name}; to end such runs automatically, set {limit}"
-        "; if they are normal, set the policy alert_if_running",
+        fix=f"see where it hangs:\n  {{where}}\nto stop it:{_STOP}\nto end such runs automatically, set "
+        "{limit}; if they are normal, set the policy alert_if_running",
     )
     SUBTASKS_HANGING = _job(
         "subtasks hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging",
-        fix="{show}, with the outstanding subtasks; check their queue's workers; to stop waiting for them: "
-        "jobguard runs stop {name}",
+        fix="see the outstanding subtasks, and check their queue's workers:\n  {show}\n"
+        f"to stop waiting for them:{_STOP}",
         state="hanging",
     )
     RETRYING = _job(
@@ -161,23 +162,24 @@ class Kind(StrEnum):
     )
     KEEPS_RETRYING = _job(
         "keeps retrying", URGENT, "hanging", "{job} keeps retrying", "{jobs} keep retrying",
-        fix="fix the cause, and the next retry does the work; {show} lists the retries; to abandon the run: "
-        "jobguard runs stop {name}",
+        fix="fix the cause, and the next retry does the work. See the retries:\n  {show}\n"
+        f"to abandon the run:{_STOP}",
     )
     SUBTASKS_KEEP_RETRYING = _job(
         "subtasks keep retrying", URGENT, "hanging", "Subtasks of {job} keep retrying",
         several="Subtasks of {jobs} keep retrying",
-        fix="fix the cause, and their next retries do the work; {show} counts the subtasks. If such retries "
-        "are normal, raise the policy subtasks_timeout",
+        fix="fix the cause, and their next retries do the work. See the subtasks:\n  {show}\n"
+        "if such retries are normal, raise the policy subtasks_timeout",
         state="keeps retrying",
     )
     CRASHING = _job(
         "crashing", URGENT, "lost", "A run of {job} keeps crashing", "Runs of {jobs} keep crashing",
-        fix="{show}; look for a memory limit or restarts of hosts; to stop it: jobguard runs stop {name}",
+        fix="look for a memory limit or restarts of hosts. See the attempts:\n  {show}\n"
+        f"to stop it:{_STOP}",
     )
     NOT_PLANNED = _job(
         "not planned", URGENT, "late", "{job} is late", "{jobs} are due and not planned",
-        fix="jobguard leaders shows which beat leads; look for the cause in that beat's log",
+        fix="look for the cause in the leading beat's log. See which beat leads:\n  jobguard leaders",
     )
     NOT_PUBLISHED = _job(
         "not published", URGENT, "late", "{job} is late", "{jobs} are due, and the beat cannot send them",
@@ -185,13 +187,13 @@ class Kind(StrEnum):
     )
     UNCONFIRMED = _job(
         "unconfirmed", URGENT, "late", "{job} is late", "{jobs} are due, and may not have been sent",
-        fix="see the leading beat's log, and check the broker with celery -A proj jobguard doctor; after a "
-        "takeover, just wait, because the beat resends them once the queue is empty",
+        fix="after a takeover, just wait, because the beat resends them once the queue is empty. Otherwise "
+        "see the leading beat's log, and check the broker:\n  celery -A proj jobguard doctor",
         state="not published",
     )
     NOT_STARTED = _job(
         "not started", URGENT, "late", "{job} is late", "{jobs} are due, and no worker starts them",
-        fix="{route}; to abandon the run: jobguard runs stop {name}",
+        fix=f"{{route}}\nto abandon the run:{_STOP}",
     )
     WAITING = _job(
         "waiting", ADVICE, "", "{job} waits for a worker", "{jobs} wait for a worker",
@@ -199,8 +201,8 @@ class Kind(StrEnum):
     )
     STRANDED = _job(
         "stranded", URGENT, "late", "{job} is late", "{jobs} have lost the message of a retry",
-        fix="wait for the broker to deliver it again, or abandon the run: jobguard runs stop {name}; "
-        "celery -A proj jobguard doctor says whether beats can resend messages",
+        fix=f"wait for the broker to deliver it again, or abandon the run:{_STOP}\n"
+        "see whether beats can resend messages:\n  celery -A proj jobguard doctor",
         state="not started",
     )
     NO_HOST = _job(
@@ -210,7 +212,7 @@ class Kind(StrEnum):
     )
     ABANDONED = _job(
         "abandoned", URGENT, "lost", "A run of {job} was lost", "Runs of {jobs} were lost for one reason",
-        fix="{again}; to abandon the run instead: jobguard runs stop {name}",
+        fix=f"{{again}}\nto abandon the run instead:{_STOP}",
         state="lost",
     )
 
@@ -218,17 +220,17 @@ class Kind(StrEnum):
     FAILED = _job("failed", URGENT, "failed", "{job} failed{in_a_row}", "{jobs} failed for one reason")
     SUBTASKS_FAILED = _job(
         "subtasks failed", URGENT, "failed", "{job}: {subtasks}", "Subtasks of {jobs} failed for one reason",
-        fix=f"{{repeat}}. {_OR_CLOSE}",
+        fix=f"{{repeat}}\n{_OR_CLOSE}",
     )
     SUBTASKS_LOST = _job(
         "subtasks lost", URGENT, "lost", "{job}: {subtasks}", "Subtasks of {jobs} were lost for one reason",
-        fix=f"{{repeat}}. {_OR_CLOSE}",
+        fix=f"{{repeat}}\n{_OR_CLOSE}",
     )
     SUBTASKS_NOT_REPORTED = _job(
         "subtasks not reported", UNDONE, "", "It is unknown whether all subtasks of {job} ran",
         several="It is unknown whether all subtasks of {jobs} ran",
-        fix="look in the workers' logs. If they ran, close this problem: jobguard acknowledge --close "
-        '{name}. If they always run on workers without jobguard, set the policy "subtasks": "ignore"',
+        fix="look in the workers' logs. If they ran, close this problem:\n  jobguard acknowledge --close "
+        '{name}\nif they always run on workers without jobguard, set the policy "subtasks": "ignore"',
     )
     SUBTASKS_OUTSTANDING = _job(
         "subtasks outstanding", ADVICE, "", "Subtasks of {job} are outstanding",
@@ -245,14 +247,14 @@ class Kind(StrEnum):
     )
     NEVER_SENT = _job(
         "never sent", URGENT, "late", "{job} did not run", "{jobs} did not run",
-        fix=f"{_CHECK_THE_BROKER}; then {{again}}",
+        fix=f"{_CHECK_THE_BROKER}\nthen {{again}}",
         state="late",
     )
     MISSED = _job("missed", UNDONE, "missed", "{job} missed a run", "{jobs} were missed for one reason")
     RESTORED = _job(
         "restored", URGENT, "missed", "The store was restored, and it is unknown whether {job} ran",
         several="The store was restored, and it is unknown whether {jobs} ran",
-        fix="jobguard runs list --verdict missed shows the runs in doubt; look in your own logs or data "
+        fix="see the runs in doubt:\n  jobguard runs list --verdict missed\nlook in your own logs or data "
         f"whether a run took place; {_ONLY_IF_NOT}",
         state="missed",
     )
@@ -264,31 +266,33 @@ class Kind(StrEnum):
     UNRECORDED = _job(
         "unrecorded", UNDONE, "lost", "{job} finished after it had lost its claim",
         several="{jobs} finished after they had lost their claims",
-        fix="{show}; the work was done, so do not start it again",
+        fix="the work was done, so do not start it again. See the run:\n  {show}",
     )
     AFTER_KILL = _job(
         "ran after a kill", UNDONE, "lost", "{job} was killed, and its rerun may have done nothing",
         several="{jobs} were killed, and their reruns may have done nothing",
-        fix="{show}; if the task takes a lock of its own, free it and check that the work was done",
+        fix="if the task takes a lock of its own, free it and check that the work was done. See the run:"
+        "\n  {show}",
     )
     BLOCKED = _job(
         "blocked", URGENT, "missed", "All runs of {job} are skipped", "All runs of {jobs} are skipped",
-        fix="{show}; jobguard locks list shows what is in its way. If it should not run, pause it",
+        fix="see the last run, and what is in its way:\n  {show}\n  jobguard locks list\n"
+        "if it should not run, pause it",
     )
     STOPPED = _job(
-        "stopped", URGENT, "missed", "{job} has stopped working", "{jobs} have stopped working",
-        fix="jobguard jobs {name} shows what has become of its runs. If it should not run, pause it",
+        "stopped", URGENT, "missed", "{job} no longer succeeds", "{jobs} no longer succeed",
+        fix="see what has become of its runs:\n  jobguard jobs {name}\nif it should not run, pause it",
     )
     CLEAN_UP_IDLE = _job(
         "clean-up idle", ADVICE, "", "No worker runs Celery's clean-up job", "",
         fix="if your task results are in a database or in files, let a worker consume its queue. Otherwise "
-        "it has nothing to do: jobguard pause {name} --reason unneeded",
+        "it has nothing to do:\n  jobguard pause {name} --reason unneeded",
         state="idle",
     )
     FAILS_OFTEN = KindRow(
         "fails often", JOB, ADVICE, "{job} fails often: {share}", "{jobs} fail often for one reason",
-        fix="jobguard runs list --job {name} shows them. More such failures go to the daily report. You get "
-        "another alarm for a new error, or if the job stops succeeding",
+        fix="see the runs:\n  jobguard runs list --job {option}\nmore such failures go to the daily report. "
+        "You get another alarm for a new error, or if the job stops succeeding",
         told_by=ALARM,
     )
     OVERLAPPING = _job(
@@ -394,14 +398,14 @@ class Kind(StrEnum):
         "without job", SCHEDULE, URGENT, "Waiting although the job is gone: {runs}",
         text="{jobs_named}{job} was removed, renamed or disabled while its run of {due} was open: {why}.",
         fix="check that a worker reads its queue; or bring the job back, if its arguments are not plain "
-        "JSON; or end the run with: jobguard runs stop {quoted}",
+        "JSON; or end the run with:\n  jobguard runs stop {quoted}",
         check="entries",
     )
     ENDED_WITHOUT_JOB = KindRow(
         "ended without job", SCHEDULE, UNDONE, "Ended badly after the job was removed or disabled: {runs}",
         text="{jobs_named}The run of {job} was due at {due}. {why}",
-        fix="jobguard runs show {quoted} {due} has the details. If the work is still needed, do it by hand. "
-        "To end this problem now, and not after a day: jobguard acknowledge {cause}",
+        fix="if the work is still needed, do it by hand. See the run:\n  jobguard runs show {quoted} {due}\n"
+        "to end this problem now, and not after a day:\n  jobguard acknowledge {cause}",
         check="entries",
     )
     HELD_UP = KindRow(
@@ -413,8 +417,8 @@ class Kind(StrEnum):
     )
     UNDONE_RUNS = KindRow(
         "undone runs", SCHEDULE, ADVICE, "Some runs have gone wrong in the last day",
-        fix="nothing, if later runs do the same work. Otherwise find each run with jobguard runs list --job "
-        "JOB, and repeat it with jobguard runs again JOB DUE",
+        fix="nothing, if later runs do the same work. Otherwise find each run, and repeat it:\n"
+        "  jobguard runs list --job JOB\n  jobguard runs again JOB DUE",
         told_by=REPORT,
     )
     EMPTY = KindRow(
@@ -428,32 +432,32 @@ class Kind(StrEnum):
         text="After a deploy or an edit, the beat on {host} found its schedule empty. It no longer plans "
         "{them}.",
         fix="check the beats' app, settings and scheduler, or roll the deploy back. If you meant to remove "
-        'all jobs: jobguard acknowledge "all gone"',
+        'all jobs:\n  jobguard acknowledge "all gone"',
         check="entries",
     )
     GONE = KindRow(
         "gone", SCHEDULE, ADVICE, "{jobs_are} gone from the schedule",
         text="Removed or renamed within the last day: {them}.",
-        fix="if that was a mistake, undo it. This ends after a day, or with: jobguard acknowledge gone",
+        fix="if that was a mistake, undo it. This ends after a day, or with:\n  jobguard acknowledge gone",
         check="entries",
         told_by=REPORT,
     )
     PAUSED = KindRow(
         "paused", SCHEDULE, ADVICE, "{jobs_are} paused",
-        fix="when the pause is no longer needed: jobguard resume {name}",
+        fix="when the pause is no longer needed:\n  jobguard resume {name}",
         told_by=REPORT,
     )
     HELD = KindRow(
         "held", SCHEDULE, ADVICE, "All jobs are held by user {by}",
         text="The {who} holds all jobs, until {end} at the latest. No new run starts, and beats and workers "
         "may restart. Afterwards, each job catches up by its catch_up policy.",
-        fix="nothing, if a deploy is in progress. To end the hold now: jobguard hold --end",
+        fix="nothing, if a deploy is in progress. To end the hold now:\n  jobguard hold --end",
     )
     HOLD_EXPIRED = KindRow(
         "hold expired", SCHEDULE, UNDONE, "A hold has expired before its deploy ended it",
         text="The hold by {who} ended at {end}, because {why}. Jobs have been starting again since then.",
-        fix="check whether the deploy has finished; jobguard runs list shows the runs that may have met its "
-        "migration. This problem ends after a day, or with: jobguard hold --end",
+        fix="check whether the deploy has finished. See the runs that may have met its migration:\n"
+        "  jobguard runs list\nthis problem ends after a day, or with:\n  jobguard hold --end",
     )
     NOT_RESTARTED = KindRow(
         "not restarted", SCHEDULE, ADVICE, "Workers were not restarted after a migration",
@@ -463,7 +467,7 @@ class Kind(StrEnum):
     )
     SILENCED = KindRow(
         "silenced", SCHEDULE, ADVICE, "{jobs_are} silenced",
-        fix="to get alarms again before then: jobguard acknowledge --undo {name}",
+        fix="to get alarms again before then:\n  jobguard acknowledge --undo {name}",
         told_by=REPORT,
     )
     TOO_LARGE = KindRow("too large", SCHEDULE, ADVICE, "The schedule has {count:,} jobs", check="size")
@@ -477,8 +481,8 @@ class Kind(StrEnum):
     UNREADABLE_RECORDS = KindRow(
         "unreadable records", SCHEDULE, URGENT, "Some records cannot be read",
         text="The state of {names} is unknown: a record is damaged, or from a newer version.",
-        fix="upgrade jobguard here; if that does not help, see the leading beat's log; jobguard schedules "
-        "remove JOB deletes a damaged schedule",
+        fix="upgrade jobguard here; if that does not help, see the leading beat's log; to delete a damaged "
+        "schedule:\n  jobguard schedules remove JOB",
     )
     UNKNOWN_TIMES = KindRow(
         "unknown times", SCHEDULE, ADVICE, "The times of some jobs cannot be read",
@@ -489,7 +493,7 @@ class Kind(StrEnum):
         "shared name", SCHEDULE, UNDONE, "Hosts refuse a job, because a beat has one of the same name",
         text="Hosts used to start {names}, and no longer can.",
         fix="rename one of the two, unless the job has moved to the beat; then remove the hosts' record, "
-        "which leaves the beat's job alone: jobguard schedules remove {quoted}",
+        "which leaves the beat's job alone:\n  jobguard schedules remove {quoted}",
     )
 
     # --- the alarms
@@ -497,7 +501,7 @@ class Kind(StrEnum):
         "not delivered", ALARMS, ADVICE, "{receiver} is not accepting alarms",
         text="{sender} cannot deliver to {receiver}: {error}. It tries each message for a day.",
         fix="check that the recipient is up, and that its URL in {setting} is right; then try it on that "
-        "host with jobguard notify test",
+        "host:\n  jobguard notify test",
         check="notify",
     )
 
@@ -534,8 +538,8 @@ class Kind(StrEnum):
         text="It came back empty on {at:%Y-%m-%d %H:%M} UTC, as cluster {cluster} instead of {former}. "
         "Run-time schedules, pauses, config values and history are gone, and fencing rejects the new tokens.",
         fix='start the store with its old data, or restore a backup: see "The store is suddenly empty" in '
-        "docs/operations.md. To keep the new store, call `move` on each fencing guard, and run: jobguard "
-        "acknowledge emptied",
+        "docs/operations.md. To keep the new store, call `move` on each fencing guard, and run:\n"
+        "  jobguard acknowledge emptied",
         check="data",
     )
     LOST_WRITES = KindRow(
@@ -543,8 +547,8 @@ class Kind(StrEnum):
         text="Since {at:%Y-%m-%d %H:%M} UTC it is cluster {cluster} instead of {former}, as after a failover "
         "to a standby that lagged, a restore or a copy. Runs that are in doubt end as missed, locks are "
         "lost, the last changes to schedules and pauses may be undone, and fencing rejects the new tokens.",
-        fix="check your schedules and pauses, call `move` on each fencing guard, and run: jobguard "
-        'acknowledge "lost writes". A synchronous standby loses nothing',
+        fix="check your schedules and pauses, call `move` on each fencing guard, and run:\n"
+        '  jobguard acknowledge "lost writes"\na synchronous standby loses nothing',
         check="data",
     )
 
@@ -596,6 +600,14 @@ NEVER_RECOVER = (
     Kind.HOLD_EXPIRED,
 )
 """The problems about runs that also disappear if the work was not done."""
+
+_WORDS = {"well": "healthy", "late": "dropped", "stopped": "no success"}
+
+
+def word_for(state: str) -> str:
+    """Return a job's state as people read it. For them, a late run still waits, and an operator stops one."""
+    return _WORDS.get(state, state)
+
 
 KINDS = {kind.row.name: kind for kind in Kind}
 """Each kind by its name. Every `state` that a released build has stored is such a name."""

@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
+from shlex import quote
 
 import msgspec
 
@@ -79,6 +80,16 @@ def in_zone(text: str, zone: str, written_in: Iterable[str] = (), *, keep: str =
 
 def sentence(text: str) -> str:
     return f"{text[0].upper()}{text[1:]}."
+
+
+def shell_word(text: str) -> str:
+    """Quote a text as one word of a command. It stays on one line, whatever the text contains."""
+    if text.isprintable():
+        return quote(text)
+    escaped = (
+        chr(byte) if bytes([byte]).isalnum() else f"\\x{byte:02x}" for byte in text.encode(errors="replace")
+    )
+    return f"$'{''.join(escaped)}'"
 
 
 def what_outage_did(outage: Outage) -> str:
@@ -171,6 +182,25 @@ def why_ended(done: Done, zone: str = "UTC") -> str:
             return f"Published, and never claimed{because or ': an unguarded worker may have run it'}."
         case Verdict.UNRECORDED:
             return f"The body finished{at}, but its claim was gone by then{because}."
+
+
+def the_run(due: datetime, zone: str) -> str:
+    """Name a run by its planned time, without seconds if it has none."""
+    return f"the run due at {clock(due, zone).replace(':00 ', ' ')}"
+
+
+def why_dropped(late: Done, obstacle: str, zone: str) -> str:
+    """Say why no worker has started a run, with the cause first. `why_ended` has the evidence.
+
+    `obstacle` is a sentence that says why no worker could start it even now. It is empty if one could.
+    """
+    after = f" after {duration((late.deadline - late.nominal).total_seconds())}" if late.deadline else ""
+    run = the_run(late.nominal, zone)
+    # If workers were there and busy, the obstacle came later, and is not why this run was dropped.
+    if obstacle and "busy" not in late.workers:
+        return f"{obstacle.removesuffix('.')}, so {run} was dropped{after}."
+    workers = f" At that time, {late.workers}." if late.workers else ""
+    return f"No worker started {run} in time, so it was dropped{after}.{workers} {obstacle}".rstrip()
 
 
 def _about_deadline(late: Done, zone: str) -> str:

@@ -22,10 +22,11 @@ class Neighbours(msgspec.Struct, frozen=True, kw_only=True):
         roles = ", ".join(self.readers)
         return {
             "text": f"A full pg_dump by the role {roles} fails unless it has rights on the schema jobguard.",
-            "fix": f"if your backups use such a role, run: GRANT USAGE ON SCHEMA jobguard TO {roles}; "
+            "fix": "if your backups use such a role, run in psql:\n"
+            f"  GRANT USAGE ON SCHEMA jobguard TO {roles}; "
             f"GRANT SELECT ON ALL TABLES IN SCHEMA jobguard TO {roles}; "
-            f"GRANT SELECT ON ALL SEQUENCES IN SCHEMA jobguard TO {roles}. "
-            'If not, run: jobguard acknowledge "backup role"',
+            f"GRANT SELECT ON ALL SEQUENCES IN SCHEMA jobguard TO {roles};\n"
+            'if not, run:\n  jobguard acknowledge "backup role"',
         }
 
     def about_replicas(self) -> dict[str, str]:
@@ -33,9 +34,10 @@ class Neighbours(msgspec.Struct, frozen=True, kw_only=True):
         return {
             "text": f"jobguard's tables are part of the publication {', '.join(self.publications)}. "
             "A subscriber that lacks them stops, and gets none of the application's rows either.",
-            "fix": 'run jobguard cluster sql | psql -v ON_ERROR_STOP=1 "$SUBSCRIBER_URL" for each '
-            "subscriber, and there: ALTER SUBSCRIPTION name REFRESH PUBLICATION. Then run: jobguard "
-            "acknowledge publication",
+            "fix": "for each subscriber, run:\n"
+            '  jobguard cluster sql | psql -v ON_ERROR_STOP=1 "$SUBSCRIBER_URL"\n'
+            "and there, in psql:\n  ALTER SUBSCRIPTION name REFRESH PUBLICATION;\n"
+            "then run:\n  jobguard acknowledge publication",
         }
 
     def warnings(self) -> list[dict[str, str]]:

@@ -60,8 +60,8 @@ def test_a_hanging_job_is_hanging_in_each_command_until_it_is_stopped(client: Cl
     assert json.loads(run("jobs", "digest", "-o", "json").stdout)["health"]["state"] == "hanging"
     assert run("runs", "show", "digest").stdout.startswith(f"digest of {hanging.stamp}: running")
     assert "digest is hanging" in run("doctor").stdout
-    assert "fix: jobguard runs stack digest shows where; " in run("status").stdout
-    assert "to stop it: jobguard runs stop digest; " in run("status").stdout
+    lines = [each.strip() for each in run("status").stdout.splitlines()]
+    assert {"jobguard runs stack digest", "jobguard runs stop digest"} <= {*lines}
     assert run("runs", "stop", "digest", "--reason", "stuck").exit_code == 2, "it needs --yes"
     assert run("runs", "stop", "digest", "--reason", "stuck", "--yes").exit_code == 0
     assert observe.run(client, observe.run_id(hanging)).verdict == "released"
@@ -132,7 +132,7 @@ def test_nobody_is_advised_to_start_a_job_that_is_running_again(client: Client, 
     client.put(keys.active(again), encode(claim), lease)
     put(client, keys.running(again), claim)
     (fix,) = (each.fix for each in observe.status(client).attention if each.state == "failed")
-    assert fix.endswith("; another run is in progress now")
+    assert fix.endswith("\nanother run is in progress now")
     assert "another run of digest is running or about to start" in run("runs", "again", "digest").stderr
 
 

@@ -49,15 +49,16 @@ def test_a_failed_job_is_named_with_the_reason_and_what_to_do(client: Client, ru
     ended(client, failed, done("report", 50, Verdict.MISSED))
     told = run("status")
     assert told.exit_code == 1
-    first, _, head, why, fix = told.stdout.splitlines()[:5]
+    first, _, head, why, *fix = told.stdout.splitlines()[:8]
     assert first == "the digest failed. 2 problems need attention."
     assert head.startswith("the digest: failed since 20")
     assert why == "  Failed on worker-1 pid 4242 as attempt 1: no such host  [2J."
-    shown = f"jobguard runs show 'the digest' {failed.occurrence.stamp}"
-    assert (
-        fix
-        == f"  fix: {shown}; then start it again: jobguard runs again 'the digest' {failed.occurrence.stamp}"
-    )
+    assert fix == [
+        "  fix: see the run:",
+        f"         jobguard runs show 'the digest' {failed.occurrence.stamp}",
+        "       then start it again:",
+        f"         jobguard runs again 'the digest' {failed.occurrence.stamp}",
+    ]
 
 
 def test_jobs_that_failed_for_one_reason_stand_together(client: Client, run: Run) -> None:
@@ -69,7 +70,10 @@ def test_jobs_that_failed_for_one_reason_stand_together(client: Client, run: Run
     assert told[4].startswith("  jobs: import 00, import 01, ")
     assert told[4].endswith(", import 09 and 2 more")
     cause = observe.status(client).attention[0].cause
-    assert told[5] == f"  fix: see them, and start them again: jobguard runs again --problem {cause}"
+    assert told[5:7] == [
+        "  fix: see them, and start them again:",
+        f"         jobguard runs again --problem {cause}",
+    ]
 
 
 def test_a_missed_run_is_not_urgent_but_no_success(client: Client, run: Run) -> None:

@@ -50,7 +50,7 @@ def test_a_backup_that_would_fail_is_named_until_it_works(
     said = run(url, "status").output
     assert warning in said
 
-    admin.execute(said.partition("such a role, run: ")[2].partition(". If not")[0])
+    admin.execute(said.partition("such a role, run in psql:\n")[2].splitlines()[0])
     assert dump_works()
     assert problems(client) == set()
 

@@ -13,6 +13,7 @@ from jobguard.observe import Cluster
 from jobguard.observe.facts.workers import route
 from jobguard.observe.health.attention import attention
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.lateness import Lateness
 from jobguard.operate.audited import Actor
 from jobguard.operate.manual_runs import Wanted, bad_runs
 from jobguard.runs.keys import Keys
@@ -221,15 +222,19 @@ def trouble(client: Client) -> observe.Trouble:
 @pytest.mark.usefixtures("led", "clock_is_frozen")
 def test_status_says_why_no_worker_starts_a_run(client: Client) -> None:
     waits(client)
-    assert trouble(client).text.endswith("No worker with jobguard is connected to consume queue 'reports'.")
+    assert trouble(client).text.startswith(
+        "No worker with jobguard is connected to consume queue 'reports', so "
+    )
     assert len(observe.status(client).attention) == 1, "no second concern says the same"
     worker(client, "w1", ("celery",), "t")
-    assert trouble(client).text.endswith("No worker consumes queue 'reports'.")
+    assert trouble(client).text.startswith("No worker consumes queue 'reports', so ")
     assert "-Q reports" in trouble(client).fix
     worker(client, "w2", ("reports",), "other")
-    assert trouble(client).text.endswith("The task 't' is unknown to each worker of queue 'reports': w2.")
+    assert trouble(client).text.startswith(
+        "The task 't' is unknown to each worker of queue 'reports': w2, so "
+    )
     worker(client, "w1", ("celery",), "other")
-    assert trouble(client).text.endswith("No worker knows task 't'.")
+    assert trouble(client).text.startswith("No worker knows task 't', so ")
     assert "task name" in trouble(client).fix
     worker(client, "old", None)
     assert "It is unknown whether" in trouble(client).text
@@ -261,7 +266,7 @@ def test_a_dropped_run_keeps_its_cause_and_stays_urgent(client: Client) -> None:
     )
     after = trouble(client)
     assert (after.cause, after.urgent, after.headline) == (before.cause, True, "digest did not run")
-    assert after.text.endswith("No worker consumes queue 'reports'.")
+    assert after.text.startswith("No worker consumes queue 'reports', so ")
     waits(client, nominal=NOW - timedelta(seconds=100))
     assert (trouble(client).cause, trouble(client).state) == (before.cause, "not started")
 
@@ -303,7 +308,8 @@ def test_a_rerun_that_no_worker_starts_is_late(client: Client) -> None:
     record = waits(client, n=2, lost=1, not_before=NOW - timedelta(minutes=2))
     claim = Active(n=1, r=0, host="h", pid=1, nonce="x", since=record.nominal)
     put(client, Keys(client.namespace).running(record.occurrence), claim)
-    assert trouble(client).text.startswith("No worker has started attempt 2.")
+    assert (trouble(client).state, trouble(client).text.endswith(" waits.")) == ("not started", True)
+    assert [each.why for each in Lateness(client).look().items] == ["no worker has started attempt 2"]
 
 
 def test_the_broker_is_not_blamed_for_the_database_of_a_scheduler(client: Client, led: int) -> None:

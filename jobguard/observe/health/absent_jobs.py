@@ -115,6 +115,9 @@ def _orders(jobs: Iterable[JobHealth], order: Callable[[JobHealth], str]) -> str
     together: dict[str, list[str]] = {}
     for each in jobs:
         together.setdefault(order(each), []).append(each.job)
+    # The headline names a single job.
+    if sum(map(len, together.values())) == 1:
+        return f"{next(iter(together))}."
     first = [f"{text}: {named(names)}." for text, names in together.items()][:_ORDERS_NAMED]
     others = [name for names in [*together.values()][_ORDERS_NAMED:] for name in names]
     return " ".join(first) + (f" Also: {named(others)}." if others else "")

@@ -7,7 +7,6 @@ gone. This module decides from the facts that it is given, and reads nothing.
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from difflib import get_close_matches
-from shlex import quote
 from typing import Any
 
 from msgspec.structs import replace
@@ -24,7 +23,7 @@ from jobguard.observe.health.lesser_problems import failing_often
 from jobguard.observe.health.store_health import Cluster, store_concerns
 from jobguard.observe.health.undone import undone_runs
 from jobguard.observe.problems import ABSENT, BEATS, RESTORE_FIRST, STORE_FIRST, WORST, Kind
-from jobguard.observe.wording import named, sentence, what_outage_did
+from jobguard.observe.wording import named, sentence, shell_word, what_outage_did
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.alarm import WEBHOOK
 from jobguard.runs.records.schedule import (
@@ -378,7 +377,9 @@ def _differ(first: JobHealth, jobs: Sequence[JobHealth]) -> bool:
     if len(jobs) == 1:
         return False
     details = {each.route.queue if each.route else each.detail for each in jobs}
-    return first.kind in _OWN_FIGURES or bool(first.subtasks) or len(details) > 1
+    # The text about a run that no worker starts says when that run was due.
+    names_a_run = bool(first.route) and len({each.nominal_time for each in jobs}) > 1
+    return first.kind in _OWN_FIGURES or names_a_run or bool(first.subtasks) or len(details) > 1
 
 
 def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str, str]:
@@ -390,39 +391,44 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
     """
     name = as_argument(job.job) if alone else "JOB"
     run = f"{name} {stamp(job.nominal_time) if alone and job.nominal_time else 'DUE'}"
-    show = f"jobguard runs show {run}" if alone else "for each job, jobguard runs show JOB"
+    show = f"jobguard runs show {run if alone else name}"
+    is_repeating = alone and job.nominal_time is not None and job.is_repeating(job.nominal_time)
     if job.by_hosts:
         again = _AGAIN_ON_A_HOST.get(job.started_by, "start it again on a host, a command with --again")
         again = again if alone else f"for each job, {again}"
+    elif is_repeating:
+        again = "wait for its repeat, which an operator has requested"
     elif alone:
-        again = f"start it again: jobguard runs again {run}"
+        again = f"start it again:\n  jobguard runs again {run}"
     else:
-        again = f"see them, and start them again: jobguard runs again --problem {cause}"
+        again = f"see them, and start them again:\n  jobguard runs again --problem {cause}"
     route = _fix_route(job.route, of_one_job=alone, is_urgent=job.urgent) if job.route else ""
+    details = f"see the {'run' if alone else 'run of each job'}:\n  {show}"
     if job.route and job.route.problem:
-        repeat = f"{route}; then {again}"
+        repeat = f"{route}\nthen {again}"
     elif alone:
-        repeat = f"{show}; another run is in progress now" if job.running else f"{show}; then {again}"
+        repeat = f"{details}\nanother run is in progress now" if job.running else f"{details}\nthen {again}"
     else:
-        repeat = f"{show}; {again}" if job.by_hosts else again
+        repeat = f"{details}\n{again}" if job.by_hosts else again
     if job.dead_queue:
-        repeat = f"start a worker with -Q {quote(job.dead_queue)}; "
+        repeat = f"start a worker with -Q {shell_word(job.dead_queue)}; "
         repeat += "waiting subtasks then run, unless they have expired"
-    elif warning:
-        repeat = f"{show} has the details. {warning} Only if that is harmless, {again}"
+    elif warning and not is_repeating:
+        repeat = f"{details}\n{warning} Only if that is harmless, {again}"
     if job.by_hosts:
-        no_host = "check that cron or its scheduler runs on its hosts; if they no longer start it: "
-        no_host += f"jobguard schedules remove {name}"
+        no_host = "check that cron or its scheduler runs on its hosts; if they no longer start it:\n"
+        no_host += f"  jobguard schedules remove {name}"
     else:
-        no_host = f"wait for its next run, or start one now: jobguard trigger {name}"
+        no_host = f"wait for its next run, or start one now:\n  jobguard trigger {name}"
     return {
         "name": name,
+        "option": name.removeprefix("-- "),
         "no_host": no_host,
         "show": show,
         "again": again,
         "repeat": repeat,
         "route": route,
-        "where": show if job.started_by == "command" else f"jobguard runs stack {name} shows where",
+        "where": show if job.started_by == "command" else f"jobguard runs stack {name}",
         "limit": "a timeout" if job.by_hosts else "Celery's time_limit on the task",
     }
 
@@ -432,19 +438,21 @@ def _fix_route(route: Route, *, of_one_job: bool, is_urgent: bool) -> str:
         return "correct the job's task name, or import the task's module in the workers and restart them"
     if route.problem:
         is_one_queue = route.queue and (of_one_job or route.problem == "no consumer")
-        option = f" with -Q {quote(route.queue)}" if is_one_queue else ""
+        option = f" with -Q {shell_word(route.queue)}" if is_one_queue else ""
         on_demand = " (or set the policy alert_if_waiting if workers start on demand)" if is_urgent else ""
         check = "if one is running, check that it can reach the store and the broker"
         return f"start a worker{option}{on_demand}; {check}"
     if route.awaits_successor:
-        return "jobguard workers shows which tasks keep the old worker from stopping; or add a worker"
+        return "add a worker, or see which tasks keep the old worker from stopping:\n  jobguard workers"
     if route.is_served:
-        return "jobguard workers shows whether they are busy; add workers, or check that the broker delivers"
-    return "celery -A proj jobguard doctor asks the workers for their queues and tasks"
+        return (
+            "add workers, or check that the broker delivers. See whether they are busy:\n  jobguard workers"
+        )
+    return "ask the workers for their queues and tasks:\n  celery -A proj jobguard doctor"
 
 
 def as_argument(job: str) -> str:
-    return "-- " * job.startswith("-") + quote(job)
+    return "-- " * job.startswith("-") + shell_word(job)
 
 
 def _shortened(name: str) -> str:

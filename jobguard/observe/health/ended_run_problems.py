@@ -10,7 +10,7 @@ from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.health.job_health import BadEnd, FindRoute, JobFacts, JobHealth
 from jobguard.observe.health.open_run_problems import BUSY_WORKERS_S, patience_s
 from jobguard.observe.problems import KINDS, Kind
-from jobguard.observe.wording import clock, why_ended
+from jobguard.observe.wording import clock, why_dropped, why_ended
 from jobguard.runs.job_summary import Blocked
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Done, Ground, Verdict
@@ -99,11 +99,11 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
         # Unrelated commands end with the same exit code, so only their output can show a common cause.
         detail = printed and f"{detail}: {printed}"
     found = find(last.task, last.queue) if ground is Ground.NO_WORKER else None
-    why = why_ended(last, job.zone)
+    # What the workers do now says nothing about this run, unless they still could not start it.
+    obstacle = found.text if found and found.problem else ""
     return job.having(
         _BY_GROUND.get(ground, KINDS[last.verdict]),
-        # What the workers do now says nothing about this run, unless they still could not start it.
-        f"{why} {found.text}" if found and found.problem else why,
+        why_dropped(last, obstacle, job.zone) if found else why_ended(last, job.zone),
         last.occurrence,
         since=since,
         host=last.host,

@@ -21,7 +21,7 @@ from jobguard.observe.health.stopped import Stopped, stopped
 from jobguard.observe.problems import ADVICE, CLOSABLE, Kind
 from jobguard.observe.wording import clock
 from jobguard.runs.job_summary import usual
-from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.run import BY_HAND, Done, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, Control, StoredSchedule
 from jobguard.runs.setbacks import Setback
 
@@ -81,6 +81,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         episode=_episode(facts, now),
         # Celery's clean-up job shows no setbacks, for the reason that `_idle_clean_up` gives.
         setbacks=[] if facts.job == CLEAN_UP else _setbacks(facts),
+        started_by_hand=[run.nominal_time for run in facts.runs if run.trigger in BY_HAND],
     )
     if summary.last:
         job = _with_last_run(job, summary.last)

@@ -13,7 +13,7 @@ from jobguard.observe.health.job_health import FindRoute, JobFacts, JobHealth
 from jobguard.observe.health.lateness import Late
 from jobguard.observe.health.retrying import held_up_until
 from jobguard.observe.problems import Kind
-from jobguard.observe.wording import duration, sentence
+from jobguard.observe.wording import duration, sentence, the_run
 from jobguard.runs.job_summary import JobSummary, usual
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
@@ -101,4 +101,8 @@ def with_late_run(job: JobHealth, late: Late, kind: Kind, find: FindRoute) -> Jo
         return job.having(kind, why, since=late.nominal_time, nominal_time=late.nominal_time)
     found = find(late.task, late.queue) if late.kind is Kind.NOT_STARTED else None
     cause = Occurrence(late.job, late.nominal_time)
-    return job.having(kind, f"{why} {found.text}" if found else why, cause, route=found, detail=late.error)
+    if found and found.problem:
+        why = f"{found.text.removesuffix('.')}, so {the_run(late.nominal_time, job.zone)} waits."
+    elif found:
+        why = f"{why} {found.text}"
+    return job.having(kind, why, cause, route=found, detail=late.error)

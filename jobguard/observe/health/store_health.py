@@ -30,8 +30,9 @@ WARN_BEFORE = timedelta(days=30)
 URGENT_BEFORE = timedelta(days=7)
 EMPTIED_FOR = timedelta(days=1)
 _MAKE_ROOM = (
-    "make room, because nothing is written until then: jobguard cluster make-room deletes old "
-    "history. Or free the disk, or raise --quota-backend-bytes; the alarm clears by itself"
+    "make room, because nothing is written until then. Delete old history:\n"
+    "  jobguard cluster make-room\n"
+    "or free the disk, or raise --quota-backend-bytes; the alarm clears by itself"
 )
 
 Health = Literal["well", "degraded", "down"]
@@ -248,9 +249,9 @@ def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: boo
     if is_full and not has_leader:
         yield _MAKE_ROOM
     if _has_alarm(members, "CORRUPT"):
-        yield "the data of one member differs: jobguard cluster member replace NAME, for the one in the alarm"
+        yield "replace the member in the alarm, whose data differs:\n  jobguard cluster member replace NAME"
     for name in [each.called for each in members if each.state == "learner" and each.lag == 0]:
-        yield f"{name} has caught up and may vote: jobguard cluster member promote {name}"
+        yield f"{name} has caught up and may vote:\n  jobguard cluster member promote {name}"
     if len(voters) < 3 and all(each.name for each in members):
         yield 'three nodes survive the loss of one: see "From one node to three" in docs/operations.md'
 
@@ -264,10 +265,11 @@ def _advice_on_lost_members(members: Sequence[Member]) -> Iterator[str]:
     if 2 * len(with_data) <= len(voters):
         yield (
             "if most of them are permanently lost, or have lost their data, keep the data of the others, and "
-            "stop one of these and run on its host: jobguard store recover --force-new-cluster --data-dir DIR"
+            "stop one of these and run on its host:\n"
+            "  jobguard store recover --force-new-cluster --data-dir DIR"
         )
     elif silent:
-        yield f"if its data is lost, first run: jobguard cluster member replace {silent[0]}"
+        yield f"if its data is lost, first run:\n  jobguard cluster member replace {silent[0]}"
 
 
 def _advice_on_hosts(members: Sequence[Member]) -> Iterator[str]:
@@ -294,8 +296,8 @@ def _etcd_advice(found: Survey) -> Iterator[str]:
     yield from _advice_on_hosts(members)
     if _has_alarm(members, "NOSPACE"):
         yield (
-            "make room, because nothing is written until then: jobguard cluster make-room. If jobguard's "
-            f"history is not the cause: {etcd_room_commands(found.revision)}"
+            "make room, because nothing is written until then:\n  jobguard cluster make-room\n"
+            f"if jobguard's history is not the cause: {etcd_room_commands(found.revision)}"
         )
     if _has_alarm(members, "CORRUPT"):
         yield "the data of one member differs: remove the member that the alarm names, and add it again empty"
@@ -383,7 +385,7 @@ def store_concerns(store: Cluster) -> Iterator[Concern]:
         names = sorted(each.called for each in members)
         no_spare = kind is Kind.TWO_VOTERS or _spare_voters(store.members) == 0
         urgent = no_spare or any(each.clock_error_s for each in store.members)
-        fix = "; ".join(store.advice)
+        fix = "\n".join(store.advice)
         yield system_concern(
             kind, names, urgent=urgent, nodes=" and ".join(names), text=store.summary, fix=fix
         )

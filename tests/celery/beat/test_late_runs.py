@@ -4,11 +4,12 @@ from typing import Any
 
 import pytest
 
+from jobguard import observe
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Ground, Open
 from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.recovery import Workers, what_workers_did
-from tests.celery.stage import START, Stage, job, status_of
+from tests.celery.stage import START, Stage, job, operators, status_of
 
 RUN = Open(n=1, r=0, job="work", nominal=START, task="t", queue="celery", published=1)
 
@@ -30,7 +31,14 @@ def test_a_late_run_names_its_deadline_and_what_kept_the_workers_busy(stage: Sta
     stage.client.delete(stage.keys.worker("w1@h1"))  # the verdict keeps what was true then
     assert [each.read_reason()[0] for each in stage.done()] == [Ground.NO_WORKER]
     (late,) = [each for each in status_of(stage).attention if each.state == "late"]
-    assert late.text.startswith(
+    assert late.text == (
+        "No worker started the run due at 2026-11-24 02:01 UTC in time, so it was dropped after 30 s. At "
+        "that time, a worker had its message, and w1@h1 was busy with import. No worker with jobguard is "
+        "connected to consume its queue."
+    )
+    with operators(stage) as client:
+        run = observe.run(client, late.run_id)
+    assert run.why.startswith(
         "Not started: no worker started it before its start_deadline. Its deadline was 2026-11-24 02:01:30 "
         "UTC, 30 s after it was due. When it was dropped, a worker had its message, and w1@h1 was busy with "
         "import."
