@@ -193,23 +193,48 @@ def test_what_is_due_next_comes_from_all_jobs(client: Client, pages: FlaskClient
     assert following.index(">often</a>") < following.index(">seldom</a>")
 
 
-def test_the_last_hours_show_runs_of_troubled_jobs_and_what_changed(
-    client: Client, pages: FlaskClient
-) -> None:
+def test_the_last_hours_show_problems_first_and_what_changed(client: Client, pages: FlaskClient) -> None:
     for job in ("a", "b", "c"):
         schedules.add(client, job, YEARLY, actor=ANN)
     schedules.pause(client, "c", actor=Actor(by="bob", via="web", reason="<b>moves</b>"))
     old, recent = done("a", 86400), done("a", 3600)
     ended(client, old, recent, failed("a", 60, "no route"), done("b", 3600))
     past = observe.overview(client).past
-    (lane,) = past.lanes
+    lane, healthy = past.lanes
+    assert (healthy.jobs, healthy.concern, len(healthy.runs)) == (["b"], None, 1)
     assert [(run.job, run.verdict) for run in lane.runs] == [("a", "failed"), ("a", "ran")]
-    assert 0 < past.x(recent.nominal) < past.x(past.now) < 1000
+    assert past.x(recent.nominal) < 200 < 900 < past.x(past.now) < 1000, "the scale fits the runs"
     assert [(each[0].by, each[0].action, len(each)) for each in past.changes] == [
         ("bob", "pause", 1),
         ("ann", "add", 3),
     ]
     assert "&lt;b&gt;moves" in pages.get("/").text
+
+
+def test_the_timeline_says_what_it_leaves_out(client: Client, pages: FlaskClient) -> None:
+    for job in (f"job-{number:02}" for number in range(16)):
+        schedules.add(client, job, YEARLY, actor=ANN)
+        ended(client, done(job, 3600))
+    ended(client, *(done("job-00", 100 + each) for each in range(70)))
+    past = observe.overview(client).past
+    assert (len(past.lanes), past.left_out) == (14, 2)
+    assert [(len(each.runs), bool(each.drawn_from)) for each in past.lanes[:2]] == [(60, True), (1, False)]
+    assert "2 more jobs have run in this time." in pages.get("/").text
+
+
+def test_a_frequent_job_takes_one_row_of_the_runs_unless_it_fails(client: Client, pages: FlaskClient) -> None:
+    ended(client, done("nightly", 9000), failed("poll", 8000, "no route"))
+    ended(client, *(done("poll", 60 * each) for each in range(60, 0, -1)))
+    page = pages.get("/runs/").text
+    assert (page.count('<th scope="row">'), "and 59 earlier runs" in page) == (3, True)
+    assert pages.get("/runs/?job=poll").text.count('<th scope="row">') == 50
+
+
+def test_the_list_of_jobs_shows_the_error_of_a_failed_one(client: Client, pages: FlaskClient) -> None:
+    schedules.add(client, "shop.send_all", YEARLY, actor=ANN)
+    ended(client, failed("shop.send_all", 60, "no <route>"))
+    page = pages.get("/schedules/").text
+    assert ("no &lt;route&gt;" in page, "shop.<wbr>send_<wbr>all" in page) == (True, True)
 
 
 def test_changes_are_folded_only_if_they_have_one_reason(client: Client, pages: FlaskClient) -> None:

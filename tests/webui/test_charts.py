@@ -63,6 +63,8 @@ def test_a_run_that_started_days_late_leaves_room_for_its_work(client: Client) -
     assert (found.x(record.nominal), found.x(started)) == (0, 600)
 
 
-@pytest.mark.parametrize(("longest", "words"), [(0, "0.2 s"), (7, "10 s"), (100, "2 min"), (9e9, "104166 d")])
+@pytest.mark.parametrize(
+    ("longest", "words"), [(0, "200 ms"), (7, "10 s"), (100, "2 min"), (9e9, "104166 d")]
+)
 def test_a_scale_ends_with_a_round_number(longest: float, words: str) -> None:
     assert tick(top(longest)).startswith(words)

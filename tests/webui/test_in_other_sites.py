@@ -114,6 +114,15 @@ def test_the_site_may_send_a_visitor_to_its_login(client: Client) -> None:
     assert browser.get("/runs/").location == "/login"
 
 
+@pytest.mark.parametrize("login", ["/login?", "/login?as=staff&"])
+def test_a_signed_out_visitor_goes_to_the_login_url_and_comes_back(client: Client, login: str) -> None:
+    browser = create_app(client, token=TOKEN, user=lambda _: None, login_url=login[:-1]).test_client()
+    answer = browser.get("/runs/?job=a", base_url="http://localhost/jobs")
+    assert (answer.status_code, answer.location) == (303, f"{login}next=%2Fjobs%2Fruns%2F%3Fjob%3Da")
+    assert browser.post("/problems/x/close", headers=OURS).status_code == 403
+    assert browser.get("/api/v1/status").status_code == 401
+
+
 def test_a_coroutine_is_refused_in_words(client: Client) -> None:
     async def who(_: object) -> None:
         return None

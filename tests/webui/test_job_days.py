@@ -31,7 +31,7 @@ def test_the_last_week_is_compared_with_the_month_before() -> None:
 def test_the_page_says_that_a_job_has_become_slower(client: Client, pages: FlaskClient) -> None:
     schedules.add(client, "digest", schedules.Definition(task="t", cron="30 2 * * *"), actor=ANN)
     url = f"/schedules/{observe.job_id('digest')}"
-    assert "The last 90 days" not in pages.get(url).text
+    assert 'id="h-days"' not in pages.get(url).text
     today = datetime.now(UTC).date()
     days = [day(ago, 480 if ago > 7 else 960, bad=int(ago == 9), today=today) for ago in range(60, 0, -1)]
     put(client, Keys(client.namespace).days("digest"), JobDays(days=days))

@@ -24,6 +24,7 @@ def create_app(
     *,
     token: str | None = None,
     user: "Callable[[Request], tuple[str, str] | None] | None" = None,
+    login_url: str | None = None,
 ) -> "Flask":
     """Return the WSGI application.
 
@@ -32,6 +33,7 @@ def create_app(
 
     With `user`, your site's login opens the pages, and tokens open only the REST API and the metrics. That
     function gets Flask's request. It returns None, or a name and a role: "viewer", "operator" or "admin".
+    After None, the visitor gets a 403, or is sent to `login_url` with the wanted page in `next`.
 
     With JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK, this process sends the alarms while no beat does. In a site,
     that begins with the first request for these pages. With JOBGUARD_ENABLED=0, it sends none.
@@ -50,7 +52,7 @@ def create_app(
     is_own_server = any("jobguard_webui:create_app" in word for word in sys.argv)
     try:
         is_off = is_switched_off(ask_app=False)
-        app = build(client, token, site=site_login(user) if user else None)
+        app = build(client, token, site=site_login(user, login_url) if user else None)
         senders = [] if is_off else alarm_senders(Settings.from_environment(), client)
     except ConfigurationError as error:
         if is_own_server:

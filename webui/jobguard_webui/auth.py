@@ -18,9 +18,9 @@ from hashlib import sha256
 from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from threading import Lock
 from typing import Literal
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
-from flask import Flask, Request, current_app, g, redirect, request, session, url_for
+from flask import Flask, Request, abort, current_app, g, redirect, request, session, url_for
 from flask.sessions import SecureCookieSessionInterface
 from flask.typing import ResponseReturnValue
 from werkzeug.datastructures import WWWAuthenticate
@@ -229,11 +229,14 @@ class ProxySignOn:
         return any(address in network for network in self.networks)
 
 
-def site_login(who: Who) -> SiteLogin:
-    """Adapt the function that a site gives to `create_app`."""
+def site_login(who: Who, login_url: str | None = None) -> SiteLogin:
+    """Adapt the function that a site gives to `create_app`. A visitor whom it rejects goes to `login_url`."""
 
     def user_of(asked: Request) -> SiteUser | None:
         match who(asked):
+            case None if login_url and asked.method in SAFE:
+                back = urlencode({"next": asked.script_root + asked.full_path.rstrip("?")})
+                abort(redirect(f"{login_url}{'&' if '?' in login_url else '?'}{back}", code=303))
             case None:
                 return None
             case (str(name), "viewer" | "operator" | "admin" as role) if name.strip():

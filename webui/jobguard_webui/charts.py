@@ -11,6 +11,7 @@ from flask import Flask
 
 from jobguard import observe
 from jobguard.observe.facts.runs import RunAttempt
+from jobguard.observe.views.jobs import LastDays
 from jobguard.observe.wording import duration
 from jobguard.runs.records.run import Outcome
 
@@ -27,7 +28,7 @@ It is more than half, so a wait that is cut still looks longer than the work.
 
 
 def install(app: Flask) -> None:
-    for each in (top, tick, day):
+    for each in (top, tick, day, days_shown):
         app.add_template_filter(each)
 
 
@@ -37,12 +38,19 @@ def top(longest: float | None) -> float:
 
 
 def tick(seconds: float) -> str:
+    if seconds < 1:
+        return f"{1000 * seconds:g} ms"
     return f"{seconds:g} s" if seconds < 60 else duration(seconds)
 
 
 def day(begins: date) -> str:
     """Format a day of a job's history, which is a day in UTC, as Thu 24 Dec."""
     return f"{begins:%a} {begins.day} {begins:%b}"
+
+
+def days_shown(history: LastDays) -> int:
+    """Return how many days a job's chart covers: those since its first run, and at least a week."""
+    return max((history.today - history.days[0].date).days + 1, 7)
 
 
 @dataclass(frozen=True, slots=True)

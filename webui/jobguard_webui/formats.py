@@ -1,9 +1,11 @@
 """Format times, durations and sizes for the pages. Times are in the viewer's time zone."""
 
+import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta, tzinfo
 
 from flask import Flask, g, request
+from markupsafe import Markup
 from msgspec.structs import replace
 from werkzeug.wrappers import Response
 
@@ -16,8 +18,9 @@ from jobguard.observe import Concern, ConfigEntry, Overview, Run, Schedule, job_
 from jobguard.observe.facts.schedules import about_facts
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.lateness import LATE
+from jobguard.observe.problems import word_for
 from jobguard.observe.wording import clock as utc_clock
-from jobguard.observe.wording import duration
+from jobguard.observe.wording import duration as long_duration
 from jobguard.observe.wording import in_zone as text_in_zone
 from jobguard_webui.durations import has_more_to_do, seconds_taken, usual_seconds
 from jobguard_webui.hidden_fields import form_key
@@ -43,6 +46,7 @@ def install(app: Flask) -> None:
         roughly,
         countdown,
         state_name,
+        breakable,
         seconds_run,
         seconds_taken,
         usual_seconds,
@@ -181,8 +185,15 @@ def lasting(moment: datetime) -> str:
     return _whole(max((now() - moment).total_seconds(), 0))
 
 
+def duration(seconds: float | None) -> str:
+    """Format a duration, in milliseconds if it is below a second."""
+    if seconds is not None and 0 <= round(1000 * seconds) < 1000:
+        return f"{round(1000 * seconds)} ms"
+    return long_duration(seconds)
+
+
 def roughly(seconds: float) -> str:
-    """Format a duration for a glance: 0.3 s, 32 s, 6 min, 2 h 5 min."""
+    """Format a duration for a glance: 300 ms, 32 s, 6 min, 2 h 5 min."""
     return f"{round(seconds / 60)} min" if 90 <= seconds < 3570 else duration(seconds)
 
 
@@ -192,7 +203,12 @@ def countdown(seconds: float) -> str:
 
 def state_name(state: str) -> str:
     """Return the word that the pages use for a state. A card's text says why a run is late."""
-    return "late" if state in LATE else "healthy" if state == "well" else state
+    return "late" if state in LATE and word_for(state) == state else word_for(state)
+
+
+def breakable(name: str) -> Markup:
+    """Let a name that is too long for its line break after its dots and underscores."""
+    return Markup("<wbr>").join(re.split(r"(?<=[._])(?=[^._])", name))
 
 
 def seconds_run(run: Run) -> float:

@@ -62,7 +62,7 @@ def failing_often(job: JobHealth) -> JobHealth:
     why = f"{runs} {'had subtasks that failed' if episode.of_subtasks else 'failed'}: {episode.error}"
     of_run = ("run_id", "lock_id", "host", "error", "printed", "subtasks", "repeat_warning", "dead_queue")
     plain = replace(job, **dict.fromkeys(of_run, ""), nominal_time=None, route=None)
-    return plain.having(Kind.FAILS_OFTEN, f"{why.rstrip('.')}.", since=episode.since, detail=episode.error)
+    return plain.having(Kind.FAILS_OFTEN, f"{why.rstrip(':. ')}.", since=episode.since, detail=episode.error)
 
 
 def _quiet_subtasks(job: JobHealth, facts: JobFacts, now: datetime) -> JobHealth | None:

@@ -32,15 +32,13 @@ def planned(client: Client, job: str) -> None:
 
 
 @pytest.mark.parametrize("scripts", [True, False], ids=["with JavaScript", "without"])
-def test_a_pause_of_two_hours_takes_four_clicks(
+def test_a_pause_of_two_hours_takes_three_clicks(
     client: Client, app: Flask, browser: Browser, scripts: bool
 ) -> None:
     planned(client, "digest")
     with signed_in(app, browser, java_script_enabled=scripts) as tab:
         tab.get_by_role("link", name="Jobs", exact=True).click()
         tab.get_by_role("rowheader").get_by_role("link", name="digest").click()
-        expect(tab.get_by_label("Reason to pause")).to_be_hidden()
-        tab.get_by_text("Pause the job").click()
         tab.get_by_label("Reason to pause").fill("mail server moves")
         tab.get_by_role("button", name="Pause for 2 hours").click()
         expect(tab.get_by_text("digest is paused until")).to_be_visible()
@@ -55,7 +53,6 @@ def test_until_eight_means_eight_where_the_viewer_is(client: Client, app: Flask,
     with signed_in(app, browser, timezone_id="Pacific/Auckland") as tab:
         tab.get_by_role("link", name="Jobs", exact=True).click()
         tab.get_by_role("rowheader").get_by_role("link", name="digest").click()
-        tab.get_by_text("Pause the job").click()
         tab.get_by_label("Reason to pause").fill("mail server moves")
         tab.get_by_role("button", name="Until 08:00").click()
         expect(tab.get_by_text("08:00. A run that has started continues")).to_be_visible()
@@ -68,7 +65,7 @@ def test_until_eight_means_eight_where_the_viewer_is(client: Client, app: Flask,
 def test_a_pause_works_by_keyboard_alone(client: Client, tab: Page) -> None:
     planned(client, "digest")
     tab.goto(f"/schedules/{observe.job_id('digest')}")
-    tab.get_by_text("Pause the job").press("Enter")
+    tab.get_by_text("Pause the job").focus()
     tab.keyboard.press("Tab")
     tab.keyboard.type("mail server moves")
     for _ in range(3):  # to the third button
@@ -82,7 +79,6 @@ def test_a_run_that_begins_meanwhile_is_named_before_the_job_is_started(client: 
     planned(client, "digest")
     tab.goto(f"/schedules/{observe.job_id('digest')}")
     expect(tab.get_by_role("heading", name="Running")).to_be_hidden()
-    tab.get_by_text("Start a run").click()
     run_of(client, "digest", lease=client.grant(600).id)
     expect(tab.get_by_text("by the job's policy a new one is skipped")).to_be_visible()
     expect(tab.get_by_role("heading", name="Running")).to_be_visible()

@@ -52,7 +52,7 @@ def test_sixty_failed_jobs_run_again_with_two_clicks(client: Client, tab: Page, 
     assert len({decode(kv.value, Open).job for kv in opened}) == 60
 
 
-def test_a_hanging_job_is_one_click_from_its_release(client: Client, tab: Page) -> None:
+def test_the_menu_of_a_hanging_job_leads_to_its_release(client: Client, tab: Page) -> None:
     hang(client, "digest")
     tab.reload()
     expect(tab.get_by_role("heading", level=1)).to_have_text(
@@ -61,7 +61,13 @@ def test_a_hanging_job_is_one_click_from_its_release(client: Client, tab: Page) 
     card = tab.get_by_role("article", name="digest")
     expect(card).to_contain_text("One later run was skipped.")
     expect(card).to_contain_text("It usually takes 2.0 s.")
-    card.get_by_role("link", name="Stop…").focus()
+    stop, menu = card.get_by_role("link", name="Stop…"), card.get_by_label("More actions for digest")
+    menu.click()
+    assert (overflow(tab), violations(tab)) == ([], [])
+    tab.keyboard.press("Escape")
+    expect(stop).to_be_hidden()
+    menu.press("Enter")
+    stop.focus()
     tab.keyboard.press("Enter")
     expect(tab.get_by_role("button", name="Stop digest")).to_be_visible()
 

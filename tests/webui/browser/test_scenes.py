@@ -160,7 +160,7 @@ def run_all_again_that_failed_for_one_reason(operator: Operator, client: Client)
 
 
 def pause_for_two_hours(operator: Operator, client: Client) -> int:
-    operator.press(operator.link("Pause…"))
+    operator.press(operator.link("digest"))
     operator.write("Reason to pause", "mail moves")
     operator.press(operator.button("Pause for 2 hours"))
     operator.sees("is paused until")

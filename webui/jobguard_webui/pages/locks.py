@@ -29,8 +29,15 @@ def index() -> ResponseReturnValue:
         for each in read(observe.leaders).items
         if each.election != "beat" and name.casefold() in each.election.casefold()
     ]
+    waiting = {run.id: run for run in read(first_page).open_runs if run.verdict != "running"}
     return render_template(
-        "locks/index.html", page=page, elections=elections, hanging=_hanging(), filter=name, cursor=cursor
+        "locks/index.html",
+        page=page,
+        waiting=waiting,
+        elections=elections,
+        hanging=_hanging(),
+        filter=name,
+        cursor=cursor,
     )
 
 

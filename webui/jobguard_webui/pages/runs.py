@@ -1,6 +1,6 @@
 """The pages of the runs: which are running, and how and why the others ended."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from string import Formatter
@@ -29,6 +29,8 @@ bp = Blueprint("runs", __name__, url_prefix="/runs")
 SUGGESTED_MAX = 1000
 # The summary by cause reads at most this many pages of 500 runs.
 SUMMED_PAGES = 10
+# So many successes of a job on one page become one row. If few rows remain, `FOLDED_READ` runs are read.
+FOLDED_MIN, FOLDED_READ = 4, 200
 DAY = timedelta(days=1)
 WRONG = (*observe.WENT_WRONG, observe.SUBTASKS_FAILED)
 
@@ -50,9 +52,15 @@ def index() -> ResponseReturnValue:
     wanted = {"job": asked["job"] or None, "containing": asked["name"] or None, "verdict": verdicts}
     find = partial(read, observe.runs, since=since, until=until, **wanted)
     page = find(cursor=cursor)
+    is_filtered = bool(verdicts or since or until or asked["job"] or asked["name"])
+    rows = [(run, 0) for run in page.items] if is_filtered else _folded(page.items)
+    if page.next_cursor and 2 * len(rows) < len(page.items):
+        page = find(cursor=cursor, limit=FOLDED_READ)
+        rows = _folded(page.items)
     return render_template(
         "runs/index.html",
         page=page,
+        rows=rows,
         summary=_by_cause(find) if "summary" in request.args else None,
         cursor=cursor,
         asked={name: text for name, text in asked.items() if text}
@@ -64,6 +72,17 @@ def index() -> ResponseReturnValue:
         jobs=read(observe.job_names, limit=SUGGESTED_MAX),
         verdicts=observe.FILTERS,
     )
+
+
+def _folded(runs: Sequence[observe.Run]) -> list[tuple[observe.Run, int]]:
+    """Let a frequent job's latest success stand for the earlier ones. Return each run with their number."""
+    successes: dict[str, list[str]] = {}
+    for run in runs:
+        if run.shown_as == "ran" and run.trigger in ("schedule", "host") and not (run.lost or run.retries):
+            successes.setdefault(run.job, []).append(run.id)
+    earlier = {ids[0]: ids[1:] for ids in successes.values() if len(ids) >= FOLDED_MIN}
+    hidden = {id for ids in earlier.values() for id in ids}
+    return [(run, len(earlier.get(run.id, ()))) for run in runs if run.id not in hidden]
 
 
 def _by_cause(find: Callable[..., observe.Page[observe.Run]]) -> tuple[list[list[observe.Run]], bool]:

@@ -143,6 +143,13 @@ function unfold(hash) {
 unfold(location.hash);
 addEventListener("click", ({ target }) => target.matches("a[href^='#']") && unfold(target.hash));
 
+// An open menu keeps its card from being updated, so it closes as soon as the viewer turns away from it.
+function closeMenus(except) {
+  for (const menu of document.querySelectorAll(".menu[open]")) menu.open = menu.contains(except);
+}
+for (const event of ["click", "focusin"]) addEventListener(event, ({ target }) => closeMenus(target));
+addEventListener("keydown", ({ key }) => key === "Escape" && closeMenus(null));
+
 const search = document.querySelector(".search input");
 if (search) {
   search.placeholder = "Search with /";
