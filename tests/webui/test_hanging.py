@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from jobguard import Client, observe, schedules
 from jobguard.cli import main
 from jobguard.runs.job_summary import JobSummary, summed_up
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
-from jobguard.runs.records.run import Active
+from jobguard.runs.records.run import Active, Open
 from tests.harness.sample_records import NOT_SOON, ended, put, run_of
 from tests.webui.test_job_health import ANN, one, took
 
@@ -61,6 +61,21 @@ def test_a_run_within_its_time_limit_does_not_hang(client: Client, usual_s: int,
     ended(client, *(took(usual_s, day * DAY_S) for day in (3, 2, 1)))
     found = [is_hanging(client, hangs_after_s * part, time_limit_s=600.0) for part in (0.7, 1.1)]
     assert found == [False, True]
+
+
+@pytest.mark.parametrize(("took_s", "hangs"), [(600, False), (3700, True)])
+def test_a_late_run_of_a_new_job_gets_a_period_from_its_start(
+    client: Client, took_s: int, hangs: bool
+) -> None:
+    schedules.add(client, "digest", schedules.Definition(task="t", cron="0 * * * *"), actor=ANN)
+    keys, started = Keys(client.namespace), datetime.now(UTC) - timedelta(seconds=took_s)
+    run = Occurrence("digest", started.replace(minute=0, second=0, microsecond=0) - timedelta(days=1))
+    claim = Active(n=1, r=0, host="worker-1", pid=4242, nonce="x", since=started)
+    put(client, keys.open(run), Open(n=1, r=0, job="digest", nominal=run.nominal, task="t", published=1))
+    put(client, keys.active(run), claim, client.grant(600).id)
+    put(client, keys.running(run), claim)
+    assert ("hanging" in {each.state for each in observe.status(client).attention}) is hangs
+    assert (one(client).state == "hanging") is hangs
 
 
 @pytest.mark.covers("alert_if_running")

@@ -1,8 +1,9 @@
 """Judge a job's trouble as an episode, and decide whether the job's next run is likely to end it.
 
 An episode begins with a failed or lost run, and ends when the job has had none for a day. Its first failure
-is news. So is a later one with a new cause, or a streak that the job's usual failures do not explain. All
-other failures are *routine*: they raise no alarm, and the daily report counts them. The same rules hold for
+is news. So is a later one with a new cause, or a streak that the job's usual failures do not explain. The
+other failures are *routine* if the job is frequent, which means that it had succeeded in the three hours
+before the streak. Routine failures raise no alarm, and the daily report counts them. The same rules hold for
 runs whose subtasks have failed.
 """
 

@@ -8,7 +8,7 @@ from jobguard.runs.job_summary import JobSummary, usual
 from jobguard.runs.records.schedule import StoredSchedule
 
 KNOWN_MIN = 3
-"""This many durations show what is usual. With fewer, a run hangs once the job's next run is due."""
+"""This many durations show what is usual. With fewer, a run hangs after one period of its job."""
 FAR_LONGER, SHORTEST_HANG = 3, timedelta(minutes=1)
 """A run hangs after FAR_LONGER times the longest recent duration, but no sooner than SHORTEST_HANG."""
 
@@ -61,5 +61,5 @@ def _unusual_from(
     following = next(times.after(run.nominal_time), None) if times else None
     if following is None:
         return _NEVER
-    period = following - run.nominal_time if run.progress else timedelta()
-    return max(following, moved + max(period, SHORTEST_HANG))
+    # The period counts from the start, because a repeat or a late run may begin when the next run is due.
+    return max(following, moved + max(following - run.nominal_time, SHORTEST_HANG))
