@@ -1,4 +1,4 @@
-# Every target installs what it needs: Python 3.11 or newer and make are enough.
+# Every target installs what it needs: Python 3.11 or newer and make are enough. CONTRIBUTING.md has all targets.
 
 # The system's own Python, if it has the version of python3. One that pyenv has built takes a quarter longer.
 SYSTEM  = /usr/bin/python$(shell python3 -c 'import sysconfig; print(sysconfig.get_python_version())')
@@ -7,15 +7,18 @@ PYTHON ?= $(shell $(SYSTEM) -c 'import ensurepip' 2>/dev/null && echo $(SYSTEM) 
 ON     :=
 VENV   := .venv$(if $(ON),/$(ON))
 BIN    := $(VENV)/bin
-READY  := $(VENV)/.ready
+# Each of these files says that an extra of pyproject.toml is installed.
+DEMO   := $(VENV)/.demo
+TEST   := $(VENV)/.test
+READY  := $(VENV)/.dev
 PACK   := $(VENV)/.release
-PYTEST := $(BIN)/python -m tests.harness.process_tree $(BIN)/python -m pytest
-SIDE_BY_SIDE := --numprocesses 8 --dist loadfile --no-loadscope-reorder
-# The tests whose subject is the code in store/ and alembic/.
-OF_THE_STORE := api cluster grpc machine node raft serving snapshots storage tls simulation/whole simulation/test_*.py \
-	$(addprefix fuzz/test_,commands.py frames.py http.py json.py rows.py) \
-	$(addprefix parity/test_,auth.py concurrent.py etcd3gw*.py etcdctl.py generated.py probes.py streams.py) \
-	$(addprefix processes/test_,a_*.py auth.py catching_up.py drills.py fsync.py isolation.py the_store_survives.py tls.py)
+SCRIPT := $(BIN)/python -m tests.harness.process_tree $(BIN)/python
+PYTEST := $(SCRIPT) -m pytest
+# More would starve the real leases and timeouts of a machine with two cores.
+WORKERS ?= 4
+SIDE_BY_SIDE := --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
+# CI and make release fail a test that lacks something, instead of skipping it.
+REQUIRE ?=
 ARGS   ?=
 SECONDS ?= 60
 TIMES  ?= 20
@@ -24,120 +27,84 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo quick programs test test-plugin test-long test-postgres systemd setups bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots up bench failover isolation scale viewers subtasks footprint rows schedules database release clean help
+.PHONY: help demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots bench failover isolation scale viewers subtasks footprint rows schedules database release clean
 
 help:
 	@echo "Try it"
-	@echo "  make demo          start a store, beats, workers and the web UI, to watch jobs run once while you kill processes"
-	@echo "                     (ARGS=--exit kills them by itself, and says whether every job ran once)"
-	@echo "  make up            start the processes of the Procfile on this machine"
+	@echo "  make demo          start a store, beats, workers and the web UI, and kill them as you like"
+	@echo "  make up            start the processes of the Procfile"
 	@echo ""
 	@echo "Change it"
+	@echo "  make test          test the whole product, after each change (ARGS=tests/raft for a part)"
 	@echo "  make check         check formatting, lint and types"
-	@echo "  make docs          write docs/api.md from the docstrings, and build the manual as a site in build/site"
-	@echo "  make screenshots   take the pictures in docs/images from the demo"
-	@echo "  make quick         run the tests that need no Debian package and no broker, within a minute"
-	@echo "  make test          test every feature on our own store (ARGS=tests/raft for a part)"
-	@echo "                     (ARGS=\"--numprocesses 0 -s\" shows their output, ARGS=\"-p tests.harness.costs\" each file's CPU time)"
-	@echo "  make test-plugin   the same without the tests of the store's own code"
-	@echo "  make test-long     run the other tests: repetitions on real etcd, endurance tests, and upgrades from each release"
-	@echo "  make test-postgres run the tests of parity, the plugin and the locks on PostgreSQL, directly and through PgBouncer"
-	@echo "                     (JOBGUARD_TEST_POSTGRES=DIR takes the server's programs from there, for all targets)"
-	@echo "  make systemd       follow docs/django.md and the recipes under real systemd, in a container without a network"
-	@echo "                     (needs root on a Debian host with cgroups and wget, and 3 GB of disk; ARGS=\"-k upgrade\" for a part)"
-	@echo "  make setups        play an ordinary day with each release of Celery, pool, broker, exchange and scheduler, in pairs"
-	@echo "                     (ARGS=\"5.3 gevent\" for the set-ups that have these values)"
-	@echo "  make bounds        run the tests that depend on other packages, with the lowest and the newest allowed versions,"
-	@echo "                     and with each release of Celery between them"
-	@echo "                     (ARGS=\"--only lowest tests/cli\" for a part)"
-	@echo "  make sim           simulate clusters of the store under faults (SEED=N replays one; ARGS=--whole simulates whole members,"
-	@echo "                     ARGS=--fleet beats, workers and their broker; ARGS=\"--histories N\" continues until N histories"
-	@echo "                     were long enough to count)"
-	@echo "                     (ARGS=\"--fleet --storm\" has a fault each second; ARGS=\"--fleet --first 0\" repeats earlier histories,"
-	@echo "                     to check a fix; ARGS=--days compares ordinary days with plain Celery)"
-	@echo "                     (ARGS=--truth compares status and the alarms with the work that subtasks have really done)"
-	@echo "                     (ARGS=\"--truth --weeks 20\" scores the alarms in simulated weeks of one team)"
-	@echo "  make fuzz          run the tests that draw their input with new seeds, such as garbage for every decoder (SEED=N repeats a round)"
-	@echo "  make parity        compare more random requests with a real etcd (TIMES=20 as many as in make test-long; SEED=N for others)"
-	@echo "  make chaos         kill, stop, cut off and replace nodes of the store under load, and check the answers that clients got"
-	@echo "                     (ARGS=--seed=N repeats the faults of a run; ARGS=--store=postgres or pgbouncer uses a database)"
-	@echo "  make chaos-celery  the same with beats, workers and their broker, and check that each effect happened once"
-	@echo "  make hosts         the same with ten hosts that start jobguard run, each by its own clock (SECONDS=3600 for an hour)"
-	@echo "  make late-writers  suspend holders for longer than their leases, and let them write to a guarded database 200 times"
-	@echo "  make release       build the wheel, the sdist and the Helm chart of the last commit in dist, and check them"
-	@echo "  make clean         remove .venv and caches"
-	@echo "  ON=3.15 runs a target on that Python, which micromamba fetches if the machine lacks it"
-	@echo "  SECONDS=600 lets sim, fuzz, chaos and chaos-celery run longer than a minute"
+	@echo "  make docs          write docs/api.md, and build the manual in build/site"
+	@echo "  make test-slow     run the tests that start processes or take long, as CI does"
+	@echo "  make test-all      run all three tiers of tests, which takes over an hour"
+	@echo "  make release       run them all, and then build the packages in dist"
+	@echo "  make clean         remove .venv and the caches"
 	@echo ""
-	@echo "Measure it"
-	@echo "  make bench         compare with other schedulers and job queues in a burst and a crash; writes benchmarks/RESULTS.md in 30 minutes"
-	@echo "                     (ARGS=\"--only crash\" for a part, which writes nothing; ARGS=--help for more)"
-	@echo "                     (ARGS=\"--against main\" compares this checkout with a commit or another checkout)"
-	@echo "  make failover      how long clients cannot write when the leader dies, hangs, is cut off or stops"
-	@echo "  make isolation     how long puts take while another client hangs, reads 100,000 keys or sends half a request"
-	@echo "  make scale         start, memory and catching up of a node with a million keys"
-	@echo "                     (ARGS=\"--revisions 10000000 --folder DIR\" gives it a past, and keeps the file)"
-	@echo "  make viewers       how long the first page of the web UI takes with 25 viewers, 5,000 jobs and 100,000 runs"
-	@echo "  make schedules     what 100,000 run-time schedules cost: adding them, one change, a takeover, the first page, memory"
-	@echo "  make subtasks      how fast a fan-out runs, compared with plain Celery; takes under three minutes"
-	@echo "  make footprint     the memory and the start of a worker and a beat, compared with plain Celery"
-	@echo "  make database      a store in PostgreSQL against Procrastinate, also 2 ms away, and its idle CPU time (ARGS=--help for more)"
-	@echo "  make rows          what 5,000 rows of django-celery-beat cost an idle beat, and how soon an edit takes effect"
+	@echo "CONTRIBUTING.md has the simulations, the chaos tests and the benchmarks."
 
-$(READY): pyproject.toml constraints.txt
-	@echo "Setting up $(VENV): jobguard with its extras, a broker and the test tools (about half a minute, once)"
+$(VENV)/pyvenv.cfg:
+	@echo "Creating $(VENV)"
 ifeq ($(ON),)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "jobguard needs Python 3.11 or newer; set PYTHON=/path/to/python3.11")'
-	@$(PYTHON) -m venv $(VENV)
+	@$(PYTHON) -m venv $(VENV) || { rm -f $@; exit 1; }
 else
-	@python=$$($(PYTHON) -m tests.harness.pythons $(ON)) && "$$python" -m venv $(VENV)
+	@python=$$($(PYTHON) -m tests.harness.pythons $(ON)) && "$$python" -m venv $(VENV) || { rm -f $@; exit 1; }
 	@mkdir -p .venv/debian && ln -sf ../debian ../helm $(VENV)
 endif
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable ".[dev]"
-	@touch $@
-	@echo "Ready"
 
+$(DEMO):  WHAT := jobguard, its store, its web UI and a broker
+$(TEST):  WHAT := jobguard and the test tools
+$(READY): WHAT := all that development needs
+$(PACK):  WHAT := the tools that build packages
 $(PACK): $(READY)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable ".[release]"
+# Python compiles a module when it is first used, so pip need not compile the many that never are.
+$(DEMO) $(TEST) $(READY) $(PACK): pyproject.toml constraints.txt | $(VENV)/pyvenv.cfg
+	@echo "Installing $(WHAT) in $(VENV) (once)"
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt --editable ".[$(@F:.%=%)]"
 	@touch $@
 
-demo: $(READY)
+demo: $(DEMO)
 	@$(BIN)/jobguard demo $(ARGS)
 
 # The order of a set must not decide a result. tests/harness/seeds.py seeds the rest.
-quick test test-plugin test-long test-postgres bounds: export PYTHONHASHSEED = 0
+test test-slow test-release test-postgres bounds: export PYTHONHASHSEED = 0
 
-quick: $(READY)
-	@$(PYTEST) -p tests.harness.quick --quiet --numprocesses 4 --dist loadfile $(ARGS)
+# The first time, one process compiles the tests while PostgreSQL arrives. Otherwise each worker would.
+programs: $(TEST)
+	@test -d tests/__pycache__ || $(BIN)/python -m pytest --collect-only --tier first >/dev/null & \
+		$(BIN)/python -m tests.harness.debian && wait
 
-# The first time, one process compiles the tests while the packages arrive. Otherwise each of the eight does.
-programs: $(READY)
-	@test -d tests/__pycache__ || $(BIN)/python -m pytest --collect-only >/dev/null & \
-		$(BIN)/python -m tests.harness.debian && $(BIN)/python -m tests.harness.helm && $(BIN)/python -m tests.harness.releases && wait
+all-programs: $(READY)
+	@$(BIN)/python -m tests.harness.debian --all && $(BIN)/python -m tests.harness.helm
 
 test: programs
-	@echo "Running the tests (real nodes, workers and brokers are started and killed)"
-	@$(PYTEST) -m "not long" $(SIDE_BY_SIDE) $(ARGS)
+	@echo "Running the first tier of tests, which also kills real nodes, beats and workers"
+	@$(PYTEST) --tier first --quiet $(SIDE_BY_SIDE) $(REQUIRE) $(ARGS)
 
-test-plugin: programs
-	@$(PYTEST) -m "not long" $(SIDE_BY_SIDE) $(addprefix --ignore=,$(wildcard $(addprefix tests/,$(OF_THE_STORE)))) $(ARGS)
+test-slow: all-programs
+	@echo "Running the slow tests"
+	@$(PYTEST) --tier slow --quiet --timeout 900 $(SIDE_BY_SIDE) $(REQUIRE) $(ARGS)
 
-test-long: programs
-	@echo "Running the long tests"
-	@$(PYTEST) -m long --timeout 900 $(SIDE_BY_SIDE) $(ARGS)
+test-release: all-programs
+	@echo "Running the tests that a release needs"
+	@$(PYTEST) --tier release --quiet --timeout 900 $(SIDE_BY_SIDE) $(REQUIRE) $(ARGS)
 
-test-postgres: programs
+test-all: test test-slow test-release setups
+
+test-postgres: all-programs
 	@for store in postgres pgbouncer; do \
 		JOBGUARD_TEST_STORE=$$store $(PYTEST) $(SIDE_BY_SIDE) $(or $(ARGS),tests/parity/test_postgres.py tests/client tests/celery) || exit; done
 
 systemd: $(READY)
 	@$(PYTEST) --capture=no tests/systemd/scenarios.py $(ARGS)
 
-setups: programs
-	@$(BIN)/python -m tests.harness.process_tree $(BIN)/python -m tests.celery.setups $(ARGS)
+setups: all-programs
+	@$(SCRIPT) -m tests.celery.setups $(ARGS)
 
-bounds: $(READY)
-	@$(BIN)/python -m tests.harness.debian
+bounds: all-programs
 	@$(BIN)/python -m tests.bounds $(ARGS)
 
 chaos: $(READY)
@@ -174,7 +141,7 @@ docs: $(READY)
 	@echo "The manual is in build/site. To search it, serve it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
 release: $(PACK)
-	@$(BIN)/python -m tests.harness.process_tree $(BIN)/python -m tests.release
+	@$(SCRIPT) -m tests.release
 
 screenshots: $(READY)
 	@$(BIN)/python -m tests.manual.screenshots

@@ -16,13 +16,17 @@ from click.testing import CliRunner, Result
 
 from jobguard import Client
 from jobguard.inputs.urls import is_database
+from tests.harness import patience, sample_records
 from tests.harness.file_costs import longest_first
 from tests.harness.folders import ON_DISK, prefer_memory
 from tests.harness.leftovers import process_restored, threads_ended
 from tests.harness.members import run
-from tests.harness.missing import MissingHistory, MissingProgram
+from tests.harness.missing import HAS_PROC, MissingHistory, MissingProgram
+from tests.harness.own_processes import for_all_tests
 from tests.harness.seeds import seed_hypothesis
-from tests.harness.stores import IN_PLACE_OF_OURS, Cluster, Kind, etcd, running
+from tests.harness.stores import IN_PLACE_OF_OURS, Cluster, Kind, etcd, kinds_of, running
+
+pytest_plugins = ["tests.harness.tiers", "tests.harness.repeats"]
 
 # In the background of a shell without job control SIGINT is ignored, and stays so in all processes we start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -35,6 +39,7 @@ os.environ.setdefault("GOMAXPROCS", "1")
 os.environ.setdefault("GOGC", "400")
 prefer_memory()
 seed_hypothesis()
+_REAL_TIMEOUTS = patience.raise_timeouts()
 
 # Since Click 8.2, `stdout` and `stderr` are separate, and `output` has both. Make older versions match.
 if "mix_stderr" in signature(CliRunner).parameters:
@@ -62,22 +67,10 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-def pytest_itemcollected(item: pytest.Function) -> None:
-    """Mark as `long` each case that repeats a test on a real etcd or on PostgreSQL."""
-    if _words(item) & OTHER_STORES:
-        item.add_marker("long")
-
-
-def _words(item: pytest.Item) -> set[str]:
-    """Return those parameters of a test that are strings."""
-    parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
-    return {each for each in parameters if isinstance(each, str)}
-
-
 def _uses_postgres(item: pytest.Item) -> bool:
-    if "postgres" in _words(item) or item.path.name == "test_postgres.py":
+    if "postgres" in kinds_of(item) or item.path.name == "test_postgres.py":
         return True
-    if not IN_PLACE_OF_OURS or _words(item) & OTHER_STORES or TESTS / "celery" not in item.path.parents:
+    if not IN_PLACE_OF_OURS or kinds_of(item) & OTHER_STORES or TESTS / "celery" not in item.path.parents:
         return False
     return "store" in getattr(item, "fixturenames", ())
 
@@ -88,7 +81,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if not (_uses_postgres(item) and item.get_closest_marker("of_nodes"))]
     if IN_PLACE_OF_OURS:
         items[:] = filter(_uses_postgres, items)
-    rank = {path: place for place, path in enumerate(longest_first(config))}
+    rank = {path: place for place, path in enumerate(longest_first(config.getoption("--tier")))}
     items.sort(key=lambda item: rank.get(item.path, len(rank)))
 
 
@@ -98,16 +91,26 @@ def pytest_runtest_makereport(
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Skip a test if the machine lacks what it needs. With a failure, show how its processes' logs end."""
     report = yield
-    strict = item.config.getoption("--require-programs")
-    excused = MissingHistory if strict else (MissingHistory, MissingProgram)
-    if call.excinfo and call.excinfo.errisinstance(excused):
-        report.outcome, report.longrepr = "skipped", (str(item.path), None, str(call.excinfo.value))
+    if call.excinfo and (reason := _excuse(call.excinfo.value, item.config)):
+        report.outcome, report.longrepr = "skipped", (item.nodeid, None, reason)
     folder = getattr(item, "funcargs", {}).get("tmp_path")
     if report.failed and folder is not None:
         for path in sorted(folder.rglob("*.log")):
             lines = path.read_text(errors="replace").splitlines()[-LOG_LINES:]
             report.sections.append((str(path.relative_to(folder)), "\n".join(lines)))
     return report
+
+
+def _excuse(error: BaseException, config: pytest.Config) -> str:
+    """Say what the machine lacks, if that is why a test has failed and this run may do without it."""
+    if isinstance(error, MissingHistory):
+        return "" if config.getoption("--require-history") else str(error)
+    if config.getoption("--require-programs"):
+        return ""
+    if isinstance(error, MissingProgram):
+        return str(error)
+    reads_proc = isinstance(error, FileNotFoundError) and str(error.filename).startswith("/proc/")
+    return "This machine has no /proc" if reads_proc and not HAS_PROC else ""
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
@@ -127,6 +130,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--require-programs", action="store_true", help="fail a test whose program is missing, do not skip it"
     )
+    parser.addoption(
+        "--require-history", action="store_true", help="fail a test whose release is not in the git history"
+    )
     parser.addoption("--seed", type=int, help="replay this one simulated history instead of the usual ones")
 
 
@@ -134,6 +140,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def nothing_is_left_over() -> Iterator[None]:
     with process_restored(), threads_ended():
         yield
+
+
+@pytest.fixture(autouse=True)
+def sample_records_are_new() -> None:
+    sample_records.renew_now()
+
+
+@pytest.fixture
+def real_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the product its own timeouts back, for a test that is about them."""
+    for dotted, seconds in _REAL_TIMEOUTS.items():
+        monkeypatch.setattr(dotted, seconds)
 
 
 @pytest.fixture
@@ -155,7 +173,8 @@ def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Kind]
             if kind in ("etcd", "etcd-now"):
                 return Cluster(kind, stack.enter_context(etcd(kind=kind, extra=MOSTLY_IDLE, shared=True)))
             folder = tmp_path_factory.mktemp(kind)
-            cluster = stack.enter_context(running(kind, folder, extra=MOSTLY_IDLE, shared=True))
+            with for_all_tests():
+                cluster = stack.enter_context(running(kind, folder, extra=MOSTLY_IDLE, shared=True))
             if is_database(cluster.endpoints[0]):  # or else the first test's request would find no schema
                 with Client(cluster.endpoints, timeout=60) as client:
                     client.get("/")

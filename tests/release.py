@@ -1,4 +1,4 @@
-"""`make release`: build the wheel, the sdist and the chart of the last commit, and check them.
+"""`make release`: run all tiers of tests, build the last commit's wheel, sdist and chart, and check them.
 
 Invariant: only committed files are packed. A checkout may also hold secrets, such as a cluster's keys.
 Invariant: the folder dist exists only if all checks have passed.
@@ -43,6 +43,7 @@ def main() -> None:
     shutil.rmtree(DIST, ignore_errors=True)
     if subprocess.check_output(["git", "status", "--porcelain", "--untracked-files=no"], cwd=ROOT):
         sys.exit("Commit your changes first, because the release is built from the last commit.")
+    run("make", "check", "test-all", "docs", "REQUIRE=--require-programs --require-history")
     with tempfile.TemporaryDirectory() as workplace:
         out = Path(workplace, "dist")
         build(Path(workplace, "source"), out)

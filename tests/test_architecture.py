@@ -303,6 +303,7 @@ def test_every_module_that_a_docstring_or_comment_names_exists() -> None:
         assert [name for name in named if not any(file.endswith(f"/{name}") for file in files)] == [], path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["jobguard", "jobguard.etcd.wire", "jobguard_store", "jobguard_webui"])
 def test_importing_a_package_loads_nothing_heavy(module: str) -> None:
     """Web processes import jobguard and the store imports its messages: neither loads the other's weight."""

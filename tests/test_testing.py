@@ -74,6 +74,7 @@ def test_a_later_run_has_a_larger_token() -> None:
     assert second.fencing_token > first.fencing_token
 
 
+@pytest.mark.slow
 def test_a_node_imports_little_to_start() -> None:
     """Imports are most of its start. It needs about 530 modules."""
     code = "import sys, jobguard_store.__main__; print(*sys.modules)"
@@ -82,6 +83,7 @@ def test_a_node_imports_little_to_start() -> None:
     assert not {"alembic", "celery", "flask", "grpc", "urllib3"} & set(modules)
 
 
+@pytest.mark.slow
 def test_a_node_serves_until_the_block_ends() -> None:
     with node() as url, jobguard.Client([url], timeout=30) as client:
         client.put("/x", "1")
@@ -90,6 +92,7 @@ def test_a_node_serves_until_the_block_ends() -> None:
         client.get("/x")
 
 
+@pytest.mark.slow
 def test_the_fixtures_in_a_project_of_their_own(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["jobguard.testing"]\n')
     (tmp_path / "test_project.py").write_text(

@@ -14,6 +14,8 @@ TABLE = (ROOT / "ARCHITECTURE.md").read_text().partition("## Timeouts")[2].parti
 ROWS = [line.strip("| ").split(" | ") for line in TABLE.splitlines() if line.startswith("|")][2:]
 LIBRARY = [module for module in MODULES if within(module, "jobguard")]
 
+pytestmark = pytest.mark.usefixtures("real_timeouts")
+
 
 def seconds(name: str) -> float:
     """Return a setting's default, or a constant that is named with the end of its module's name."""

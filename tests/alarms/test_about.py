@@ -51,6 +51,7 @@ def test_a_wrong_value_is_refused(wrong: dict[str, Any]) -> None:
         policy_of({"digest": wrong}, "digest")
 
 
+@pytest.mark.slow
 def test_a_released_build_plans_such_a_job_and_shows_its_acknowledgement(desk: Desk) -> None:
     desk.add("digest", owner="ann", alert_after=2)
     desk.fail("digest")
@@ -68,6 +69,7 @@ assert observe.status(client).state == "trouble"
     subprocess.run([sys.executable, "-c", program], cwd=releases.build("d8a38081"), check=True, timeout=120)
 
 
+@pytest.mark.slow
 def test_release_0_4_plans_a_job_with_a_later_policy(desk: Desk) -> None:
     desk.add("digest", alert_if_running=600)
     program = f"""

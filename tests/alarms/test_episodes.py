@@ -105,11 +105,13 @@ def alarms_of(shares: list[float]) -> int:
     return alarms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.02, 0.2, 0.5])
 def test_chance_alone_seldom_makes_a_streak_that_counts_as_an_outage(share: float) -> None:
     assert 1 <= alarms_of([share] * 7) <= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.5, 0.9])
 def test_a_job_that_suddenly_fails_far_more_often_raises_a_few_alarms(share: float) -> None:
     calm = [0.02] * 3
@@ -119,6 +121,7 @@ def test_a_job_that_suddenly_fails_far_more_often_raises_a_few_alarms(share: flo
 # --- what people get ---
 
 
+@pytest.mark.slow
 def test_a_job_that_fails_now_and_then_is_one_incident(team: Team) -> None:
     assert team.play("poll", "x..") == ["poll failed", "Recovered: poll failed"]
     assert team.play("poll", "x..x") == ["poll fails often: 3 of 7 runs"]
@@ -131,6 +134,7 @@ def test_a_job_that_fails_now_and_then_is_one_incident(team: Team) -> None:
     assert team.last.count("fails often") == 1
 
 
+@pytest.mark.slow
 def test_such_a_job_hides_no_new_error_no_outage_and_no_other_job(team: Team) -> None:
     team.play("poll", "x......x......x......")
     assert team.play("digest", "x") == ["digest failed"]
@@ -152,6 +156,7 @@ def test_an_open_alarm_hides_no_new_error_and_two_errors_in_turn_are_two_alarms(
     assert team.play("poll", "xxyxyxy") == ["poll failed", "poll failed (3 bad runs in a row)"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("due_soon")
 def test_the_webhook_gets_such_a_job_as_one_incident_too(desk: Desk, service: Receiver) -> None:
     desk.add("poll")

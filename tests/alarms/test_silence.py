@@ -84,6 +84,7 @@ def test_a_silenced_job_does_not_hold_back_the_all_clear_of_others(desk: Desk, s
     assert status(desk) == ("trouble", ["failed", "silenced"])
 
 
+@pytest.mark.slow
 def test_a_silenced_job_that_fails_often_is_only_in_the_daily_report(desk: Desk, service: Receiver) -> None:
     desk.add("poll")
     beat = desk.sender(notify=(chat_url(service),))

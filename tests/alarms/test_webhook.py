@@ -138,6 +138,7 @@ def test_a_record_of_newer_code_keeps_no_event_back(desk: Desk, service: Receive
     assert [told(each) for each in service.requests] == [("digest", "failed")]
 
 
+@pytest.mark.slow
 def test_pauses_grow_and_after_a_day_the_event_is_dropped(
     desk: Desk, service: Receiver, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from jobguard import Client, observe
 from tests.alarms.desk import SECRET, TOKEN, chat_texts, chat_url, titles
 from tests.alarms.test_webhook import told
@@ -13,6 +15,8 @@ from tests.harness.mailbox import Mailbox
 from tests.harness.ports import free_ports
 from tests.harness.receiver import Receiver, receiver
 from tests.harness.stores import eventually
+
+pytestmark = pytest.mark.slow
 
 JOBS = [f"dump-{number:02}" for number in range(12)]
 

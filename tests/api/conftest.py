@@ -12,7 +12,8 @@ import uvloop
 from jobguard_store.api.server import Server, bind, serve
 from jobguard_store.config import NodeConfig
 from jobguard_store.node.node import Node
-from tests.harness.gateway import PATIENCE_S, Gateway
+from tests.harness.gateway import Gateway
+from tests.harness.patience import ANSWER_S
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
 
@@ -41,7 +42,7 @@ class Inside:
         self.server: Server = self.run(serve(self.node, self.config, bind(self.config)))
         eventually(lambda: self.see(lambda: self.node.has_leader), what="a leader")
 
-    def run(self, work: Coroutine[Any, Any, T], within: float = PATIENCE_S) -> T:
+    def run(self, work: Coroutine[Any, Any, T], within: float = ANSWER_S) -> T:
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(within)
 
     def see(self, look: Callable[[], T]) -> T:
@@ -64,7 +65,7 @@ class Inside:
                 self.run(self.node.stop())
         finally:
             self.loop.call_soon_threadsafe(self.loop.stop)
-            self._thread.join(PATIENCE_S)
+            self._thread.join(ANSWER_S)
         self.loop.close()  # only now, because it hangs while a server still listens
         assert self.surprises == []
 

@@ -22,7 +22,8 @@ from jobguard_store.storage.database import Database
 from jobguard_store.storage.snapshot import Cut
 from tests.api.conftest import Inside
 from tests.api.test_misbehaving import connected, request
-from tests.harness.gateway import PATIENCE_S, Gateway
+from tests.harness.gateway import Gateway
+from tests.harness.patience import ANSWER_S
 from tests.harness.stores import eventually
 
 pytestmark = pytest.mark.covers("E18")
@@ -30,6 +31,7 @@ pytestmark = pytest.mark.covers("E18")
 SNAPSHOT = "/v3/maintenance/snapshot"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client", ["hangs", "leaves", "leaves before its turn"])
 def test_a_client_that_does_not_take_its_backup_blocks_no_other(
     gateway: Gateway, inside: Inside, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, client: str
@@ -72,7 +74,7 @@ def test_a_backup_cancelled_at_its_start_does_not_break_the_next(
     def slowly(self: Database, target: Path) -> Cut:
         under_way.append(target)
         crowd.append(len(under_way))
-        assert go_on.wait(PATIENCE_S)
+        assert go_on.wait(ANSWER_S)
         cuts.append(real(self, target))
         under_way.pop()
         return cuts[-1]
@@ -86,7 +88,7 @@ def test_a_backup_cancelled_at_its_start_does_not_break_the_next(
     first.cancel()
     second = asyncio.run_coroutine_threadsafe(taken(), inside.loop)
     threading.Timer(0.2, go_on.set).start()
-    assert second.result(PATIENCE_S)
+    assert second.result(ANSWER_S)
     assert crowd == [1, 1], "one at a time"
     assert cuts[0]._source.closed
 
@@ -110,10 +112,11 @@ def test_a_backup_cancelled_while_its_file_is_opened_leaves_none_open(
 
     monkeypatch.setattr(Path, "open", open_and_cancel)
     with pytest.raises(CancelledError):
-        asyncio.run_coroutine_threadsafe(take(), inside.loop).result(PATIENCE_S)
+        asyncio.run_coroutine_threadsafe(take(), inside.loop).result(ANSWER_S)
     eventually(lambda: opened[0].closed, what="the end of its file")
 
 
+@pytest.mark.slow
 def test_a_stop_ends_a_backup_that_is_not_read(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,12 +136,14 @@ def test_a_stop_ends_a_backup_that_is_not_read(
     assert not (tmp_path / "node.backup.sqlite").exists()
 
 
+@pytest.mark.slow
 def test_only_its_owner_can_read_a_backup(inside: Inside, tmp_path: Path) -> None:
     size = download([inside.url], tmp_path / "backup", lambda came, left: None)
     (kept,) = tmp_path.iterdir()
     assert (stat.S_IMODE(kept.stat().st_mode), kept.stat().st_size) == (0o600, size)
 
 
+@pytest.mark.slow
 def test_endpoints_are_read_as_by_every_other_command(inside: Inside, tmp_path: Path) -> None:
     bare = inside.url.removeprefix("http://")
     said = CliRunner().invoke(

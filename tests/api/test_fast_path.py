@@ -79,6 +79,7 @@ def revision(answer: tuple[int, dict[str, str], bytes]) -> int:
     return int(json.loads(body)["header"]["revision"])
 
 
+@pytest.mark.slow
 def test_both_ways_give_the_same_headers(store: Node) -> None:
     with Wire(store) as wire:
         wire.send(put("plain"))
@@ -92,6 +93,7 @@ def test_both_ways_give_the_same_headers(store: Node) -> None:
     assert names[0] == names[1] == names[2]
 
 
+@pytest.mark.slow
 def test_a_keepalive_is_answered_in_chunks_on_both_ways(store: Node) -> None:
     """Each line is one chunk. The answer ends with the request, and the connection stays open."""
     body = b'{"ID":"77"}{"ID":"78"}'
@@ -131,6 +133,7 @@ def test_an_incompatible_uvicorn_serves_with_its_own_protocol(
     assert said[0].startswith(f"uvicorn {uvicorn.__version__} is not supported here")
 
 
+@pytest.mark.slow
 def test_pipelined_calls_are_answered_in_order(store: Node) -> None:
     with Wire(store) as wire:
         wire.send(*(put(str(number)) for number in range(5)))
@@ -140,6 +143,7 @@ def test_pipelined_calls_are_answered_in_order(store: Node) -> None:
         assert revision(wire.answer()) == revisions[-1] + 1
 
 
+@pytest.mark.slow
 def test_a_request_may_come_in_pieces_and_in_chunks(store: Node) -> None:
     with Wire(store) as wire:
         text = put("piece by piece")
@@ -153,6 +157,7 @@ def test_a_request_may_come_in_pieces_and_in_chunks(store: Node) -> None:
         assert revision(wire.answer()) == first + 1
 
 
+@pytest.mark.slow
 def test_a_connection_is_kept_or_closed_as_asked(store: Node) -> None:
     with Wire(store) as wire:
         wire.send(put("kept", "Connection: keep-alive"))
@@ -166,6 +171,7 @@ def test_a_connection_is_kept_or_closed_as_asked(store: Node) -> None:
         assert wire.ended()
 
 
+@pytest.mark.slow
 def test_http_1_0_gets_no_chunks(store: Node) -> None:
     """Scripts and proxies speak HTTP/1.0. They get a stream's lines until the connection ends."""
     with Wire(store) as wire:
@@ -179,6 +185,7 @@ def test_http_1_0_gets_no_chunks(store: Node) -> None:
         assert wire.ended()
 
 
+@pytest.mark.slow
 def test_expect_100_continue_is_answered(store: Node) -> None:
     with Wire(store) as wire:
         text = put("x", "Expect: 100-continue")
@@ -190,6 +197,7 @@ def test_expect_100_continue_is_answered(store: Node) -> None:
         revision(wire.answer())
 
 
+@pytest.mark.slow
 def test_a_refusal_keeps_the_connection(store: Node) -> None:
     with Wire(store) as wire:
         wire.send(b"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}")
@@ -201,6 +209,7 @@ def test_a_refusal_keeps_the_connection(store: Node) -> None:
         revision(wire.answer())
 
 
+@pytest.mark.slow
 def test_a_body_that_is_too_large_is_rejected_before_its_end(store: Node) -> None:
     size = 2 * BODY_BYTES_MAX
     with Wire(store) as wire:
@@ -214,6 +223,7 @@ def test_a_body_that_is_too_large_is_rejected_before_its_end(store: Node) -> Non
         revision(wire.answer())
 
 
+@pytest.mark.slow
 def test_a_large_answer_arrives_whole(store: Node) -> None:
     with store.gateway() as gateway:
         for number in range(6):

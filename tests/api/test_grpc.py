@@ -27,7 +27,7 @@ from jobguard_store.api.routes import RPCS
 from jobguard_store.grpc.protobuf import CALLS, decode, encode
 from tests.api.conftest import Inside
 from tests.api.test_misbehaving import connected, open_connections
-from tests.harness.gateway import PATIENCE_S
+from tests.harness.patience import ANSWER_S
 from tests.harness.stores import eventually
 
 M = TypeVar("M", bound=Message)
@@ -145,10 +145,11 @@ def connect(inside: Inside) -> grpc.Channel:
 def call(inside: Inside, method: str, request: Message, kind: type[M]) -> M:
     with connect(inside) as channel:
         made = channel.unary_unary(method, encode, lambda answer: decode(answer, kind))
-        answer: M = made(request, timeout=PATIENCE_S)
+        answer: M = made(request, timeout=ANSWER_S)
         return answer
 
 
+@pytest.mark.slow
 def test_grpc_clients_are_served_also_after_the_process_was_killed(inside: Inside) -> None:
     process = inside.server._api.grpc
     for number in range(1, 3):
@@ -163,7 +164,7 @@ def test_grpc_clients_are_served_also_after_the_process_was_killed(inside: Insid
 def test_a_watch_may_be_idle_and_ends_with_its_client(inside: Inside) -> None:
     with connect(inside) as channel:
         request = encode(WatchRequest(create_request=WatchCreateRequest(key=b"k")))
-        answers = channel.stream_stream("/etcdserverpb.Watch/Watch")(iter([request]), timeout=PATIENCE_S)
+        answers = channel.stream_stream("/etcdserverpb.Watch/Watch")(iter([request]), timeout=ANSWER_S)
         assert decode(next(answers), WatchResponse).created
         assert inside.watchers() == 1
         connections = open_connections(inside)
@@ -179,7 +180,7 @@ def test_a_watch_may_be_idle_and_ends_with_its_client(inside: Inside) -> None:
 @pytest.mark.parametrize("method", ["/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"])
 def test_malformed_messages_are_refused(inside: Inside, method: str) -> None:
     with connect(inside) as channel:
-        answers = channel.stream_stream(method)(iter([b"\x0a\x05cut"]), timeout=PATIENCE_S)
+        answers = channel.stream_stream(method)(iter([b"\x0a\x05cut"]), timeout=ANSWER_S)
         with pytest.raises(grpc.RpcError) as failed:
             next(answers)
     assert failed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
@@ -203,6 +204,7 @@ def test_aetcd_puts_watches_and_locks(inside: Inside) -> None:
     asyncio.run(use())
 
 
+@pytest.mark.slow
 def test_a_deleted_socket_is_made_again(inside: Inside) -> None:
     call(inside, "/etcdserverpb.KV/Range", RangeRequest(key=b"k"), RangeResponse)
     (inside.config.data_dir / grpc_clients.GRPC_SOCKET).unlink()

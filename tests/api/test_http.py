@@ -46,6 +46,7 @@ def test_answers_have_a_date_and_a_type(gateway: Gateway) -> None:
     assert headers["date"].endswith("GMT")
 
 
+@pytest.mark.slow
 def test_the_date_of_an_answer_is_never_older_than_its_request(inside: Inside) -> None:
     """A timer that renewed the date was late on a busy node, and clients then took its clock to be behind."""
     address = urlsplit(inside.url)

@@ -36,6 +36,7 @@ def test_malformed_requests(gateway: Gateway) -> None:
     assert answer.body.count(b"\n") == 1
 
 
+@pytest.mark.slow
 def test_a_lease_expires_unless_it_is_renewed(gateway: Gateway) -> None:
     """The shortest TTL follows from the election timeout, and is one second here."""
     with gateway.stream(WATCH, create("k", filters=["NOPUT"])) as stream:

@@ -27,6 +27,7 @@ def port(inside: Inside) -> Iterator[int]:
     inside.see(scraped.stop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_pages_are_on_both_ports_as_in_etcd(kind: Kind, tmp_path: Path) -> None:
     url = f"http://127.0.0.1:{free_ports(1)[0]}"

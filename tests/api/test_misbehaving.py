@@ -19,7 +19,8 @@ from jobguard_store.node.node import Node
 from jobguard_store.serving.watches import QUEUE_WEIGHT_MAX
 from tests.api.conftest import Inside
 from tests.harness.api_requests import KEEPALIVE, PROGRESS, PUT, RANGE, WATCH, create, put, range_
-from tests.harness.gateway import PATIENCE_S, Gateway, Stream
+from tests.harness.gateway import Gateway, Stream
+from tests.harness.patience import ANSWER_S
 from tests.harness.stores import eventually
 
 pytestmark = pytest.mark.covers("S13", "E11")
@@ -39,7 +40,7 @@ def connected(inside: Inside) -> Iterator[tuple[socket.socket, Any]]:
 
 def link_to(inside: Inside) -> socket.socket:
     host, _, port = inside.url.removeprefix("http://").partition(":")
-    return socket.create_connection((host, int(port)), timeout=PATIENCE_S)
+    return socket.create_connection((host, int(port)), timeout=ANSWER_S)
 
 
 def open_connections(inside: Inside) -> list[Any]:
@@ -67,6 +68,7 @@ def test_a_client_that_does_not_read_gets_no_more_answers(gateway: Gateway, insi
         gateway.put("others", "are served")
 
 
+@pytest.mark.slow
 def test_watchers_that_read_nothing_use_little_memory(gateway: Gateway, inside: Inside) -> None:
     """Events that their clients have not read wait in the file, not in memory."""
     watchers, changes, size = 5, 400, 60_000
@@ -126,9 +128,10 @@ def test_creating_many_watchers_delays_no_other_task(gateway: Gateway, inside: I
 
     counted = asyncio.run_coroutine_threadsafe(turns(), inside.loop)
     with gateway.stream(WATCH, *[create("k")] * 2000):
-        assert counted.result(PATIENCE_S) >= 2000 / REQUESTS_IN_A_ROW
+        assert counted.result(ANSWER_S) >= 2000 / REQUESTS_IN_A_ROW
 
 
+@pytest.mark.slow
 def test_requests_are_not_read_far_ahead_of_their_answers(
     gateway: Gateway, inside: Inside, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -151,7 +154,7 @@ def test_requests_are_not_read_far_ahead_of_their_answers(
             assert inside.see(lambda: len(connection.pipeline)) <= 2 * one_read
         assert sender.is_alive(), "there was more to read"
         link.shutdown(socket.SHUT_RDWR)
-        sender.join(PATIENCE_S)
+        sender.join(ANSWER_S)
     eventually(lambda: connection not in open_connections(inside), what="the end of the connection")
     # A client of the test before may say something yet.
     said = [record for record in caplog.records if not record.name.startswith("jobguard.")]
@@ -163,6 +166,7 @@ def send_until_closed(link: socket.socket, data: bytes) -> None:
         link.sendall(data)
 
 
+@pytest.mark.slow
 def test_a_body_in_tiny_chunks_is_not_copied_for_each(gateway: Gateway, inside: Inside) -> None:
     """If each chunk copied all before it, the node would be busy for minutes."""
     body = json.dumps(put("crumbs", "x" * 1_500_000)).encode()
@@ -198,8 +202,8 @@ def test_a_call_ends_with_its_client(inside: Inside, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(inside.node._replica, "propose", never)
     with connected(inside) as (link, _):
         link.sendall(request(PUT, put("k", "v")))
-        assert under_way.wait(PATIENCE_S)
-    assert ended.wait(PATIENCE_S)
+        assert under_way.wait(ANSWER_S)
+    assert ended.wait(ANSWER_S)
 
 
 def test_invalid_unicode_is_a_bad_request(gateway: Gateway) -> None:

@@ -36,6 +36,7 @@ async def test_the_doctor_warns_of_a_client_port_that_is_open_to_other_hosts(
     assert [url in each.text and "run any task" in each.text for each in findings] == [True] * is_open
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["node.pem", "node-key.pem", "ca.pem"])
 async def test_a_node_reports_a_certificate_file_until_it_can_be_used_again(
     tmp_path: Path, name: str

@@ -15,6 +15,7 @@ PUT = {"key": b64("k"), "value": b64("v")}
 CERTIFIED = TlsFiles(cert="c", key="k", cacert="ca")
 
 
+@pytest.mark.slow
 def test_only_listed_origins_are_served() -> None:
     with nodes(extra=["--cors", "https://Ops.example/,http://localhost:3000"]) as (node,):
         for origin in ("https://elsewhere.example", "null", "", node.url, "https://ops.example.org"):
@@ -61,6 +62,7 @@ def test_each_port_that_other_hosts_can_use_freely_has_a_warning() -> None:
     assert said("https://db1:1", "https://db1:2", client_tls=CERTIFIED, peer_tls=CERTIFIED) == []
 
 
+@pytest.mark.slow
 def test_the_warning_is_in_the_log(tmp_path: Path) -> None:
     """127.1 is a loopback address that the node takes for a host's name."""
     cluster = make("jobguard", tmp_path)

@@ -11,7 +11,8 @@ from jobguard_store.errors import NoLeader
 from tests.api.conftest import Inside
 from tests.api.test_misbehaving import open_connections
 from tests.harness.api_requests import RANGE, REVOKE, range_
-from tests.harness.gateway import PATIENCE_S, Gateway, Stream, b64
+from tests.harness.gateway import Gateway, Stream, b64
+from tests.harness.patience import ANSWER_S
 from tests.harness.stores import eventually
 
 pytestmark = pytest.mark.covers("E14")
@@ -116,7 +117,7 @@ def test_a_caller_that_disconnects_while_its_key_is_written_leaves_none(
 
     async def told_late(command: Any, caller: Any) -> Any:
         proposed = asyncio.ensure_future(propose(command, caller))
-        await asyncio.to_thread(go_on.wait, PATIENCE_S)
+        await asyncio.to_thread(go_on.wait, ANSWER_S)
         return await proposed
 
     gateway.ok(path, name(HOLDER))

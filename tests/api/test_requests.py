@@ -94,6 +94,7 @@ def test_operations_on_different_keys_or_branches_may_stand_in_one_txn(
     txn_command(wire.TxnRequest(success=ops))
 
 
+@pytest.mark.slow
 def test_a_large_txn_is_checked_with_few_comparisons() -> None:
     """Comparing each put with each deletion took seconds, in which the member answered no other request."""
 
@@ -172,6 +173,7 @@ def test_a_stream_may_be_cut_anywhere() -> None:
         assert stream.rest == b""
 
 
+@pytest.mark.slow
 def test_each_byte_of_a_stream_is_scanned_once() -> None:
     """Otherwise a request that comes byte by byte would take minutes."""
     whole = b'{"create_request":{"key":"' + b"A" * 100_000 + b'","x":[' + b"{}," * 50_000 + b"{}]}}"

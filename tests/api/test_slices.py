@@ -61,6 +61,7 @@ def test_large_values_make_small_slices() -> None:
     assert len(json.loads(joined(body))["kvs"]) == len(LARGE)
 
 
+@pytest.mark.slow
 def test_answers_to_deletions_txns_and_watches_are_encoded_in_slices() -> None:
     deleted = DeleteResult(9, len(RECORDS), tuple(RECORDS))
     body, turns = turns_while(responses.delete_body(HEAD, deleted))
@@ -102,6 +103,7 @@ def test_sliced_and_whole_answers_look_the_same() -> None:
             assert joined(body) == whole
 
 
+@pytest.mark.slow
 def test_ten_thousand_keys_over_the_wire(gateway: Gateway) -> None:
     for start in range(0, 10_000, 100):
         gateway.ok(TXN, txn(*(put_op(f"k{start + number:05d}", "v" * 50) for number in range(100))))

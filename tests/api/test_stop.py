@@ -11,7 +11,8 @@ from jobguard_store.errors import StartupError
 from tests.api.conftest import Inside
 from tests.harness.api_requests import KEEPALIVE, PUT, WATCH, create, put
 from tests.harness.clocks import HOUR_S
-from tests.harness.gateway import PATIENCE_S, Gateway
+from tests.harness.gateway import Gateway
+from tests.harness.patience import ANSWER_S
 from tests.harness.stores import eventually
 
 
@@ -55,6 +56,7 @@ def test_a_busy_port_is_one_sentence(tmp_path: Path) -> None:
         first.stop()
 
 
+@pytest.mark.slow
 def test_a_write_cut_short_by_the_nodes_stop_has_an_unknown_outcome(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -71,7 +73,7 @@ def test_a_write_cut_short_by_the_nodes_stop_has_an_unknown_outcome(
     with Gateway(inside.url) as gateway:
         writer = threading.Thread(target=lambda: answers.append(gateway.post(PUT, put("k", "v")).error))
         writer.start()
-        assert under_way.wait(PATIENCE_S)
+        assert under_way.wait(ANSWER_S)
         inside.stop()
-        writer.join(PATIENCE_S)
+        writer.join(ANSWER_S)
     assert answers == [(503, 14, "etcdserver: request timed out")]

@@ -27,10 +27,11 @@ from tests.harness.api_requests import (
     range_op,
     txn,
 )
-from tests.harness.gateway import PATIENCE_S, Gateway, Stream, b64
+from tests.harness.gateway import Gateway, Stream, b64
+from tests.harness.patience import ANSWER_S
 from tests.harness.stores import CALM, Node, eventually, nodes
 
-pytestmark = pytest.mark.covers("E2", "E4", "E16", "E19")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E2", "E4", "E16", "E19")]
 
 
 @pytest.fixture(scope="module")
@@ -118,7 +119,7 @@ def test_watchers_at_all_nodes_see_the_same(gateways: list[Gateway]) -> None:
             events = stream.events()
             seen.append([next(events)["kv"]["mod_revision"] for _ in range(90)])
     for writer in writers:
-        writer.join(PATIENCE_S)
+        writer.join(ANSWER_S)
     assert seen[0] == seen[1] == seen[2] == [str(start + number) for number in range(90)]
 
 

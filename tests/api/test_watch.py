@@ -24,7 +24,8 @@ from tests.harness.api_requests import (
     range_,
     txn,
 )
-from tests.harness.gateway import PATIENCE_S, Gateway, Stream, b64
+from tests.harness.gateway import Gateway, Stream, b64
+from tests.harness.patience import ANSWER_S
 from tests.harness.stores import eventually
 
 pytestmark = pytest.mark.covers("E2", "E10", "E11")
@@ -107,6 +108,7 @@ def test_a_canceled_watcher_is_forgotten(gateway: Gateway, inside: Inside) -> No
         eventually(lambda: inside.watchers() == before + 1, what="one watcher")
 
 
+@pytest.mark.slow
 def test_a_slow_client_gets_everything_once_and_in_order(gateway: Gateway) -> None:
     """It reads nothing while more is written than all buffers hold, and other watchers are not delayed."""
     size, count = 60_000, 400
@@ -118,7 +120,7 @@ def test_a_slow_client_gets_everything_once_and_in_order(gateway: Gateway) -> No
         first = revision(gateway) + 1
         for number in range(count):
             gateway.put("k", str(number) + "v" * size)
-        reader.join(PATIENCE_S)
+        reader.join(ANSWER_S)
         assert not reader.is_alive(), "the quick watcher waits for the slow one"
         assert read_events(slow, count) == list(range(first, first + count))
 
@@ -130,6 +132,7 @@ def read_events(stream: Stream, count: int) -> list[int]:
     return revisions
 
 
+@pytest.mark.slow
 def test_a_watch_from_the_past_misses_and_repeats_nothing(gateway: Gateway) -> None:
     """Watchers that start from old revisions during writes neither miss an event nor get one twice."""
     start = revision(gateway) + 1
@@ -145,7 +148,7 @@ def test_a_watch_from_the_past_misses_and_repeats_nothing(gateway: Gateway) -> N
         for stream in streams:
             assert read_events(stream, count) == list(range(start, start + count))
     finally:
-        writer.join(PATIENCE_S)
+        writer.join(ANSWER_S)
         for stream in streams:
             stream.close()
 

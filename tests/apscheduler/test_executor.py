@@ -120,6 +120,7 @@ def held(gate: Event) -> None:
     assert gate.wait(60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "times",
     [
@@ -140,6 +141,7 @@ def test_each_planned_time_runs_once_without_an_id(processes: Processes, times: 
     assert [event.retval for event in processes.events if event.code == EXECUTED] == ["done"] * len(planned)
 
 
+@pytest.mark.slow
 def test_the_pages_show_the_job_and_notice_when_it_is_late(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -275,6 +277,7 @@ def test_runs_never_overlap(
     assert (codes.count(EXECUTED), codes.count(SKIPPED)) == (verdicts.count("ran"), verdicts.count("skipped"))
 
 
+@pytest.mark.slow
 def test_a_paused_job_says_that_it_did_not_run(
     processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -319,6 +322,7 @@ def test_a_process_that_ends_waits_for_its_job_and_starts_no_other(processes: Pr
     assert processes.verdicts() == ["ran"]
 
 
+@pytest.mark.slow
 def test_without_the_store_nothing_runs_and_the_job_says_so(processes: Processes) -> None:
     with Client([f"http://{REFUSING}"], timeout=0.1) as client:
         scheduler = processes.new(client=client)
@@ -329,6 +333,7 @@ def test_without_the_store_nothing_runs_and_the_job_says_so(processes: Processes
     assert not DONE
 
 
+@pytest.mark.slow
 def test_a_store_that_returns_within_the_grace_time_costs_no_run(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -511,6 +516,7 @@ def test_a_start_that_is_round_by_chance_adds_no_run(
     assert fire(nine.replace(microsecond=250), nine + day) == [midnight, nine + day]  # the other is gone
 
 
+@pytest.mark.slow
 def test_apscheduler_4_is_refused_in_a_sentence(tmp_path: Path) -> None:
     (tmp_path / "apscheduler.py").touch()  # like version 4, it has no module `events`
     command = [sys.executable, "-c", "import jobguard.apscheduler"]

@@ -7,10 +7,14 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from jobguard.client import Client
 from jobguard.observe.facts.runs import runs
 from tests.harness.ports import free_ports
 from tests.harness.stores import Cluster, Kind, eventually
+
+pytestmark = pytest.mark.slow
 
 
 def test_each_planned_time_completes_once_if_a_worker_is_killed(

@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PATIENCE_S = 900.0
 
 # Dozens of processes start, one after the other.
-pytestmark = [pytest.mark.long, pytest.mark.timeout(PATIENCE_S + 60)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(PATIENCE_S + 60)]
 
 
 @contextmanager

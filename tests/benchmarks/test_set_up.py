@@ -34,6 +34,7 @@ def program(path: Path, like: str) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_a_python_is_found_in_pyenv_although_its_shim_fails(pyenv: Path) -> None:
     program(pyenv / "shims/python3.13", like="/bin/false")
     program(pyenv / "versions/3.12.1/bin/python3.12", like="/bin/true")

@@ -35,7 +35,7 @@ if pauses := os.environ.get("TEST_AGAIN"):
     Loop.pace = ResendPace(again_s=tuple(json.loads(pauses)))
 app.conf.jobguard_namespace = os.environ["TEST_NAMESPACE"]
 app.conf.jobguard_endpoints = os.environ["TEST_STORE"].split(",")
-app.conf.jobguard_session_ttl = float(os.environ.get("TEST_TTL", "4"))
+app.conf.jobguard_session_ttl = float(os.environ.get("TEST_TTL", "10"))
 app.conf.jobguard_timeout = float(os.environ.get("TEST_TIMEOUT", "5"))
 app.conf.jobguard_jobs = json.loads(os.environ.get("TEST_JOBS", "{}"))
 OPTIONS = json.loads(os.environ.get("TEST_OPTIONS", "{}"))

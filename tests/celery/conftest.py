@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,8 @@ from jobguard.runs.keys import Keys
 from jobguard.settings import Settings
 from tests.celery.stage import Stage
 from tests.harness import rabbitmq, redis_broker
-from tests.harness.clocks import HOUR_S
+from tests.harness.missing import HAS_PROC
+from tests.harness.own_processes import for_all_tests
 from tests.harness.ports import own_ports
 from tests.harness.stores import IN_PLACE_OF_OURS, PLUGINS_KINDS, Cluster, Kind, Node
 from tests.harness.workers import PATIENCE_S, Bench, until
@@ -69,7 +71,9 @@ def store(request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster]) -> 
 
 @pytest.fixture(scope="session")
 def redis_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with redis_broker.running(tmp_path_factory.mktemp("broker")) as started:
+    with ExitStack() as stack:
+        with for_all_tests():
+            started = stack.enter_context(redis_broker.running(tmp_path_factory.mktemp("broker")))
         yield started.url
 
 
@@ -97,12 +101,8 @@ def bench(tmp_path: Path, store: Node, broker_url: str, redis_url: str) -> Itera
     """Results are in Redis, whatever the broker is."""
     with redis.Redis.from_url(redis_url) as connection:
         connection.flushdb()
-        # A pool process that was started late has its worker's connection, too, and outlives a killed worker
-        # by a moment. The broker would deliver this test's first message to it.
-        ours = own_ports()
-        for client in connection.client_list():
-            if client["cmd"] == "brpop" and int(client["addr"].rpartition(":")[2]) not in ours:
-                connection.client_kill_filter(_id=client["id"])
+        if HAS_PROC:
+            _disconnect_other_consumers(connection)
     if broker_url != redis_url:
         rabbitmq.delete_queue(broker_url, "celery")
     bench = Bench(tmp_path, store, broker_url, backend=redis_url, namespace=f"test {next(_number)}")
@@ -112,18 +112,20 @@ def bench(tmp_path: Path, store: Node, broker_url: str, redis_url: str) -> Itera
         bench.close()
 
 
+def _disconnect_other_consumers(broker: redis.Redis) -> None:
+    """A pool process that was started late has its worker's connection, too, and outlives a killed worker by
+    a moment. The broker would deliver the next test's first message to it."""
+    ours = own_ports()
+    for client in broker.client_list():
+        if client["cmd"] == "brpop" and int(client["addr"].rpartition(":")[2]) not in ours:
+            broker.client_kill_filter(_id=client["id"])
+
+
 @pytest.fixture(scope="session", params=(*PLUGINS_KINDS, "postgres"))
 def client(request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster]) -> Iterator[Client]:
     """Of each kind of store, for tests of one leader's term."""
     with Client(stores(request.param).endpoints, timeout=30) as client:
         yield client
-
-
-@pytest.fixture(autouse=True)
-def rounds_have_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A leader ends a round early after five seconds. What a test sees must not depend on its host's load."""
-    monkeypatch.setattr("jobguard.celery.beat.plan.planner._TICK_S", HOUR_S)
-    monkeypatch.setattr("jobguard.celery.beat.recover.recovery._ROUND_S", HOUR_S)
 
 
 @pytest.fixture

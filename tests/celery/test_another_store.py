@@ -5,6 +5,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from jobguard.cli import main
@@ -13,6 +14,8 @@ from jobguard.runs.records.header import HEADER, header
 from tests.harness.beats import beats
 from tests.harness.stores import running
 from tests.harness.workers import Bench, until
+
+pytestmark = pytest.mark.slow
 
 GUARDED = {"TEST_GUARD": "1", "TEST_TTL": "4"}
 

@@ -19,6 +19,7 @@ CHECKED_SLOWLY = {"TEST_TIMEOUT": "20"}
 """A password takes a busy host seconds to check."""
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.of_nodes,
     pytest.mark.parametrize("store", PLUGINS_KINDS, indirect=True, scope="session"),
 ]

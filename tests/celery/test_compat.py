@@ -92,6 +92,7 @@ def modules_that_meet_celery() -> Iterator[Path]:
             yield path
 
 
+@pytest.mark.slow
 def test_no_other_module_uses_a_private_name_of_celery() -> None:
     found = {
         str(path.relative_to(PACKAGE)): private_names(path.read_text()) for path in modules_that_meet_celery()
@@ -142,6 +143,7 @@ def replaced_names(source: str) -> set[str]:
     return found
 
 
+@pytest.mark.slow
 def test_compat_lists_all_that_is_replaced_and_no_more() -> None:
     found = set().union(*(replaced_names(path.read_text()) for path in modules_that_meet_celery()))
     with Celery(set_as_current=False) as app:  # some methods of a task are set by computed names

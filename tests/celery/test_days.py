@@ -17,8 +17,12 @@ from tests.simulation.days.real import Real
 from tests.simulation.days.seen import How
 from tests.simulation.days.table import judge
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.parametrize("scene", ["real-store-restart", pytest.param("real-deploy", marks=pytest.mark.long)])
+
+@pytest.mark.parametrize(
+    "scene", ["real-store-restart", pytest.param("real-deploy", marks=pytest.mark.release)]
+)
 def test_nothing_is_worse(scene: str, redis_url: str, tmp_path: Path) -> None:
     with ExitStack() as stack:
         (store,) = stack.enter_context(nodes())

@@ -19,6 +19,8 @@ from tests.harness.beats import Beats, beats
 from tests.harness.forked import JOBGUARD
 from tests.harness.workers import PATIENCE_S, Bench, CeleryProcess, until
 
+pytestmark = pytest.mark.slow
+
 APP = "tests.celery.deploy_app"
 ANN = schedules.Actor(by="ann", via="test")
 DAY_S = 86_400
@@ -183,7 +185,7 @@ PROBLEMS = {killed_worker: {"digest"}, leftover_row: {"leftover"}}
 @pytest.mark.parametrize(
     ("way", "state"),
     [
-        pytest.param(way, state, marks=[] if (way, state) in QUICK else pytest.mark.long)
+        pytest.param(way, state, marks=[] if (way, state) in QUICK else pytest.mark.release)
         for way in WAYS
         for state in STATES
     ],

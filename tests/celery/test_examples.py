@@ -55,9 +55,10 @@ def running(folder: Path, environment: dict[str, str], *commands: list[str]) -> 
             process.wait(60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("example", "name", "table"),
-    [pytest.param("plain", "proj", "outbox", marks=pytest.mark.long), ("django", "shop", "shop_sent")],
+    [pytest.param("plain", "proj", "outbox", marks=pytest.mark.release), ("django", "shop", "shop_sent")],
 )
 def test_an_example(bench: Bench, example: str, name: str, table: str) -> None:
     """Two beats and two workers: one run each occurrence, one row for each."""

@@ -15,7 +15,7 @@ NOON = datetime(2026, 11, 24, 12, tzinfo=UTC)
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.long
+@pytest.mark.release
 def test_each_effect_happens_once_through_kills_pauses_and_copies(tmp_path: Path) -> None:
     report = run(seconds=60, seed=1, folder=tmp_path, faults_min=25, copies_min=100)
     print(report)
@@ -27,7 +27,7 @@ def test_each_effect_happens_once_through_kills_pauses_and_copies(tmp_path: Path
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.long
+@pytest.mark.release
 def test_each_effect_happens_once_on_postgresql(tmp_path: Path) -> None:
     """All faults of the database take longer: make chaos-celery SECONDS=120 ARGS=--store=pgbouncer"""
     report = run(seconds=15, seed=1, folder=tmp_path, kind="postgres", faults_min=5)
@@ -38,7 +38,7 @@ def test_each_effect_happens_once_on_postgresql(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-@pytest.mark.long
+@pytest.mark.release
 def test_a_guard_that_lets_copies_run_is_found(tmp_path: Path) -> None:
     """The other plants take more than their share of a test run: make chaos-celery ARGS=--plant=…"""
     report = run(seconds=10, seed=1, folder=tmp_path, plant="copies_run")

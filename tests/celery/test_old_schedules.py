@@ -75,6 +75,7 @@ def bring(environment: dict[str, str], scheduler: str, *options: str) -> dict[st
     return {each["job"]: each for each in json.loads(told.stdout)}
 
 
+@pytest.mark.slow
 def test_periodic_tasks_of_django_keep_their_times(client: Client, environment: dict[str, str]) -> None:
     fill(environment)
     preview = bring(environment, "django-celery-beat")
@@ -106,6 +107,7 @@ def test_periodic_tasks_of_django_keep_their_times(client: Client, environment: 
     assert {move["step"] for job, move in again.items() if job != "solar"} == {"there"}
 
 
+@pytest.mark.slow
 def test_jobs_of_redbeat_keep_their_times(client: Client, environment: dict[str, str]) -> None:
     fill(environment)
     moved = bring(environment, "redbeat", "--yes")
@@ -178,11 +180,12 @@ def test_a_job_that_was_unreadable_for_a_while_is_imported_again(client: Client)
     assert steps == ["add", "cannot", "change"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scheduler", "often"),
     [
         ("django-celery-beat", {"interval", "with arguments", "with a queue", "expires", "starts later"}),
-        pytest.param("redbeat", {"often"}, marks=pytest.mark.long),
+        pytest.param("redbeat", {"often"}, marks=pytest.mark.release),
     ],
 )
 def test_a_project_moves_over_without_a_missed_and_without_a_double_run(

@@ -21,6 +21,8 @@ from jobguard.celery.old_schedules import IN_BEAT_SCHEDULE, old_schedules
 from jobguard.operate.import_schedules import OldSchedule
 from tests.celery.old_schedules_rows import CRONTABS, ODD
 
+pytestmark = pytest.mark.slow
+
 NEW_YEAR = datetime(2099, 1, 1, tzinfo=UTC)
 
 
@@ -44,8 +46,8 @@ def test_an_odd_row_is_named_with_the_reason(job: str, reason: str) -> None:
     ("zones", "zone"),
     [
         ("aware", "America/New_York"),
-        pytest.param("naive", "Asia/Shanghai", marks=pytest.mark.long),
-        pytest.param("local", "Asia/Tokyo", marks=pytest.mark.long),
+        pytest.param("naive", "Asia/Shanghai", marks=pytest.mark.release),
+        pytest.param("local", "Asia/Tokyo", marks=pytest.mark.release),
     ],
 )
 def test_a_crontab_is_due_exactly_when_django_celery_beat_says(zones: str, zone: str) -> None:

@@ -15,6 +15,7 @@ from tests.harness.celery_version import needs_celery
 from tests.harness.workers import PATIENCE_S, Bench, until
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True, scope="session"),
     pytest.mark.timeout(300),  # the first sets the broker up, and its rabbitmqctl takes seconds
 ]

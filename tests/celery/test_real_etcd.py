@@ -17,7 +17,7 @@ from tests.harness.ports import free_ports
 from tests.harness.stores import make, running
 from tests.harness.workers import Bench, until
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.release
 
 
 def found(client: Client) -> dict[str, Finding]:

@@ -16,6 +16,8 @@ from jobguard.runs.records.run import Verdict
 from tests.harness.beats import beats
 from tests.harness.workers import PATIENCE_S, WORLDS, Bench, WorkerProcess, until
 
+pytestmark = pytest.mark.slow
+
 APP = "tests.celery.digest_app"
 
 
@@ -56,7 +58,7 @@ def digest(bench: Bench) -> Iterator[Digest]:
 
 
 @WORLDS
-@pytest.mark.long
+@pytest.mark.release
 def test_everybody_gets_a_digest_that_is_killed_five_times(bench: Bench, digest: Digest) -> None:
     """Three kills come between an e-mail and its checkpoint. Then a worker is suspended, and wakes up."""
     # Without `continue`, the body would be stopped before it could try to store a checkpoint.

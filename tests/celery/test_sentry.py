@@ -13,7 +13,7 @@ from jobguard.schedules import Definition
 from tests.harness.beats import Beats, beats
 from tests.harness.workers import Bench, until
 
-pytestmark = pytest.mark.covers("P5")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("P5")]
 
 APP = "tests.celery.sentry_app"
 ANN = Actor(by="ann", via="test", reason="not to wait")

@@ -126,6 +126,6 @@ def test_a_message_is_followed_from_the_queue_to_a_worker_that_dies(
         assert answered(unsure) is answered(sure) is Workers.QUEUED
         worker = bench.worker(app="tests.celery.beat_app", TEST_GUARD="1", TEST_TRANSPORT=json.dumps(options))
         until(lambda: answered(sure) is Workers.RECEIVED, "the worker notes it in the store")
-        worker.kill()
+        bench.crash(worker)
         until(lambda: answered(sure) is Workers.GUARDED, "its lease ends")
         until(lambda: answered(unsure) is Workers.VANISHED, "a worker without jobguard may have taken it")

@@ -119,6 +119,7 @@ def test_only_an_app_that_jobguard_is_installed_in_is_watched(app: Celery) -> No
     assert "tick" not in vars(service.scheduler)
 
 
+@pytest.mark.slow
 def test_without_a_store_a_stock_beat_goes_on(app: Celery) -> None:
     app.conf.jobguard_endpoints = [f"http://127.0.0.1:{refusing_port()}"]
     jobguard.install(app)
@@ -128,6 +129,7 @@ def test_without_a_store_a_stock_beat_goes_on(app: Celery) -> None:
     assert service.scheduler.tick() > 0
 
 
+@pytest.mark.slow
 def test_a_replaced_beat_sends_nothing_however_often_it_is_started(bench: Bench) -> None:
     def unguarded() -> int:
         with redis.Redis.from_url(bench.broker) as connection:

@@ -18,7 +18,7 @@ from tests.harness.clocks import HOUR_S
 from tests.harness.stores import nodes
 from tests.harness.workers import PATIENCE_S, Bench, until
 
-pytestmark = pytest.mark.covers("C6")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("C6")]
 
 PATIENT = {"TEST_TTL": str(HOUR_S), "TEST_TIMEOUT": str(HOUR_S), "TEST_CLAIM_TIMEOUT": str(HOUR_S)}
 

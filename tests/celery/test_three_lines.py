@@ -5,10 +5,14 @@ import sys
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
 from tests.celery.test_examples import running
 from tests.harness.workers import Bench, until
+
+pytestmark = pytest.mark.slow
 
 PAGE = Path(__file__).parents[2] / "docs/celery.md"
 EXISTING = """

@@ -14,7 +14,7 @@ from tests.harness.certificates import Tls
 from tests.harness.stores import PLUGINS_KINDS, Kind, Node, running
 from tests.harness.workers import Bench, until
 
-pytestmark = pytest.mark.covers("P12", "E25")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("P12", "E25")]
 
 
 @pytest.fixture(params=PLUGINS_KINDS)

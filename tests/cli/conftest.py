@@ -25,15 +25,7 @@ def store(kind: Kind, stores: Callable[[Kind], Cluster]) -> Cluster:
 
 
 @pytest.fixture
-def nodes_may_be_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give nodes time to answer, because on a busy host `status` and `doctor` would report them."""
-    monkeypatch.setattr("jobguard.doctor.store._TIMEOUT_S", 30.0)
-    monkeypatch.setattr("jobguard.doctor.store.MEMBER_ANSWER_S", 30.0)
-    monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 30.0)
-
-
-@pytest.fixture
-def client(store: Cluster, request: pytest.FixtureRequest, nodes_may_be_slow: None) -> Iterator[Client]:
+def client(store: Cluster, request: pytest.FixtureRequest) -> Iterator[Client]:
     with Client(store.endpoints, namespace=request.node.nodeid, timeout=30) as client:
         yield client
 

@@ -18,6 +18,7 @@ from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put
 pytestmark = on_our_store
 
 
+@pytest.mark.slow
 def test_a_command_resumes_unless_it_is_to_start_over(client: Client, jobguard_run: Start) -> None:
     """The store is named by options, which the command does not have."""
     script = f'echo "[$JOBGUARD_ONCE_CHECKPOINT]"; {JOBGUARD} checkpoint "a b" --done 1 --total 4 && exit 3'

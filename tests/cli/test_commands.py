@@ -289,6 +289,7 @@ def test_config_get_names_who_refuses_a_value(client: Client, run: Run) -> None:
     client.close()
 
 
+@pytest.mark.slow
 def test_config_watch_shows_each_change_until_it_is_stopped(client: Client) -> None:
     environment = {
         **os.environ,

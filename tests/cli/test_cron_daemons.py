@@ -20,6 +20,8 @@ from tests.harness import debian
 from tests.harness.forked import JOBGUARD
 from tests.harness.stores import eventually
 
+pytestmark = pytest.mark.slow
+
 CRONTAB = r"""
 TZ=America/New_York
 0 0 * * *   cd {folder} && ./manage.py clearsessions

@@ -20,6 +20,8 @@ from jobguard_store.config import QUOTA_BACKEND_BYTES
 from tests.harness import helm, systemd
 from tests.harness.missing import MissingHistory
 
+pytestmark = pytest.mark.slow
+
 DEPLOY = Path(__file__).resolve().parents[2] / "examples" / "deploy"
 EVERYTHING: dict[str, Any] = {
     "nodes": 5,

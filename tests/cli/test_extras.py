@@ -20,6 +20,8 @@ from jobguard.cli import main
 from jobguard.system.extras import install_command
 from tests.harness.stores import Cluster, Kind
 
+pytestmark = pytest.mark.slow
+
 EXTRAS = sorted({*metadata("jobguard").get_all("Provides-Extra", ())} - {"dev", "bench", "release"})
 
 PROGRAM = """
@@ -81,7 +83,7 @@ def needs(command: str, extra: str) -> str:
 
 
 @pytest.mark.parametrize("extra", ["", *EXTRAS], ids=lambda extra: extra or "none")
-@pytest.mark.long
+@pytest.mark.release
 def test_each_command_shows_its_help_unless_it_is_a_server_that_is_not_installed(extra: str) -> None:
     lines = list(help_lines(main))
     assert "cluster member add --help" in lines

@@ -98,6 +98,7 @@ def test_a_missing_extra_is_named(name: str, extra: str, monkeypatch: pytest.Mon
     )
 
 
+@pytest.mark.slow
 def test_help_lists_commands_whose_extra_is_missing() -> None:
     heavy = {"celery", "flask", "sqlalchemy", "uvicorn", "urllib3"}
     code = (
@@ -111,6 +112,7 @@ def test_help_lists_commands_whose_extra_is_missing() -> None:
     assert ran.stdout.splitlines()[-1].strip() == ""
 
 
+@pytest.mark.slow
 def test_reading_locks_loads_neither_celery_nor_a_server() -> None:
     heavy = {"celery", "flask", "sqlalchemy", "uvicorn"}
     code = f"import sys, jobguard.cli.locks, jobguard.cli.runs; print(*({heavy!r} & set(sys.modules)))"

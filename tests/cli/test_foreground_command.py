@@ -81,6 +81,7 @@ def start() -> Iterator[Start]:
         os.close(each.open_while_any_lives)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "code", "told"),
     [
@@ -98,6 +99,7 @@ def test_it_ends_as_the_command_does(start: Start, command: tuple[str, ...], cod
     assert process.returncode == code
 
 
+@pytest.mark.slow
 def test_a_script_without_an_interpreter_is_given_to_the_shell(start: Start, tmp_path: Path) -> None:
     script = tmp_path / "rollup"
     script.write_text('echo "$1"')
@@ -105,6 +107,7 @@ def test_a_script_without_an_interpreter_is_given_to_the_shell(start: Start, tmp
     assert start(str(script), "two words").process.communicate(timeout=60)[0] == "two words\n"
 
 
+@pytest.mark.slow
 def test_python_adds_nothing_to_the_environment(monkeypatch: pytest.MonkeyPatch, start: Start) -> None:
     """In cron's environment Python sets a locale for itself."""
     for name in ("LANG", "LC_ALL", "LC_CTYPE"):
@@ -114,6 +117,7 @@ def test_python_adds_nothing_to_the_environment(monkeypatch: pytest.MonkeyPatch,
     assert added == {"JOBGUARD_TOKEN", "JOBGUARD_CLUSTER_ID"}
 
 
+@pytest.mark.slow
 def test_output_is_passed_on_at_once_and_its_end_is_kept(start: Start) -> None:
     started = start("sh", "-c", "echo the first line; sleep 600 & wait")
     assert started.first_line() == "the first line"
@@ -121,11 +125,13 @@ def test_output_is_passed_on_at_once_and_its_end_is_kept(start: Start) -> None:
     assert started.process.communicate(timeout=60) == ("", "False  b'st line\\n'\n")
 
 
+@pytest.mark.slow
 def test_stderr_stays_apart(start: Start) -> None:
     written = start("sh", "-c", "echo problem >&2").process.communicate(timeout=60)
     assert written == ("", "problem\nFalse  b'problem\\n'\n")
 
 
+@pytest.mark.slow
 def test_a_daemon_may_have_closed_the_standard_files(tmp_path: Path) -> None:
     command = ("sh", "-c", f"echo out; echo done >{tmp_path}/done; exit 3")
     closed = ("sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh")
@@ -133,6 +139,7 @@ def test_a_daemon_may_have_closed_the_standard_files(tmp_path: Path) -> None:
     assert (ended.returncode, (tmp_path / "done").read_text()) == (3, "done\n")
 
 
+@pytest.mark.slow
 def test_a_command_whose_output_does_not_fit_on_the_disk_has_failed(start: Start) -> None:
     """Otherwise `pg_dump shop >backup.sql` would be cut short, and count as done."""
     with open("/dev/full", "w") as full:
@@ -142,6 +149,7 @@ def test_a_command_whose_output_does_not_fit_on_the_disk_has_failed(start: Start
     assert process.returncode == 125
 
 
+@pytest.mark.slow
 def test_what_the_command_leaves_behind_may_end_by_itself_and_is_then_stopped(start: Start) -> None:
     started = start("sh", "-c", "(sleep 0.5; echo late) & sleep 600 & exit 3")
     out, _ = started.process.communicate(timeout=60)
@@ -159,6 +167,7 @@ else:
 """Leaves a child behind in a new process group. It ends only once that child exists."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["sigterm", "killed", "watchdog killed", "lease ends", "left behind"])
 def test_a_descendant_in_another_process_group_is_stopped_too(start: Start, event: str) -> None:
     """`timeout`, `make` and shells with job control all start such groups."""
@@ -184,6 +193,7 @@ print("twice" if signal.sigtimedwait({signal.SIGTERM}, 3) else "once")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how", ["to all, as systemd does", "to jobguard", "to jobguard, and the shell ends first"]
 )
@@ -214,6 +224,7 @@ def test_a_sigterm_to_all_does_not_kill_the_watchdog_while_it_starts_the_command
     assert subprocess.run([sys.executable, "-c", SIGNALS_AT_THE_START], check=False).returncode == 7
 
 
+@pytest.mark.slow
 def test_a_killed_process_leaves_nothing_behind(start: Start, tmp_path: Path) -> None:
     """The command may clean up after SIGTERM."""
     done = tmp_path / "done"
@@ -224,6 +235,7 @@ def test_a_killed_process_leaves_nothing_behind(start: Start, tmp_path: Path) ->
     assert done.read_text() == "cleaned\n"
 
 
+@pytest.mark.slow
 def test_a_killed_watchdog_leaves_nothing_behind(start: Start) -> None:
     started = start("sh", "-c", f"sh -c 'sleep 600 & wait' & {IGNORES_SIGTERM}")
     os.kill(int(started.first_line()), signal.SIGKILL)
@@ -232,6 +244,7 @@ def test_a_killed_watchdog_leaves_nothing_behind(start: Start) -> None:
     assert started.all_gone(10)
 
 
+@pytest.mark.slow
 def test_the_command_ends_if_both_are_killed(start: Start) -> None:
     started = start("sh", "-c", IGNORES_SIGTERM)
     watchdog = int(started.first_line())
@@ -241,6 +254,7 @@ def test_the_command_ends_if_both_are_killed(start: Start) -> None:
     assert started.all_gone(30)
 
 
+@pytest.mark.slow
 def test_a_suspended_process_leaves_nothing_running_when_its_lease_ends(start: Start) -> None:
     started = start("sh", "-c", f"sh -c 'sleep 600 & wait' & {IGNORES_SIGTERM}", ttl=4)
     watchdog = int(started.first_line())
@@ -267,6 +281,7 @@ def test_the_watchdog_asks_and_then_kills_before_the_lease_ends(
     assert ttl < sent[signal.SIGTERM] < sent[signal.SIGKILL] < until
 
 
+@pytest.mark.slow
 def test_a_suspended_watchdog_does_not_keep_the_command_running(start: Start) -> None:
     started = start("sh", "-c", IGNORES_SIGTERM, ttl=4, renewed=False)
     os.kill(int(started.first_line()), signal.SIGSTOP)
@@ -275,6 +290,7 @@ def test_a_suspended_watchdog_does_not_keep_the_command_running(start: Start) ->
     assert started.all_gone(10)
 
 
+@pytest.mark.slow
 def test_the_command_can_read_from_the_terminal_and_be_interrupted() -> None:
     keyboard, terminal = os.openpty()
     take_terminal = """

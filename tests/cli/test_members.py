@@ -87,6 +87,7 @@ def newcomer(store: Store, command: list[str], directory: Path) -> Node:
     return Node("s4", url, program, directory / "new.log")
 
 
+@pytest.mark.slow
 def test_a_member_joins_by_the_printed_command_votes_leads_moves_and_leaves(
     three: Store, tmp_path: Path
 ) -> None:

@@ -97,6 +97,7 @@ def test_python(client: Client) -> None:
         Config("", client=client)["deep"] = deep
 
 
+@pytest.mark.slow
 def test_what_is_stored_can_be_shown(client: Client, run: Run, pages: FlaskClient) -> None:
     """Programs may store deeper values than operators can."""
     deepest = objects(DEPTH_MAX)

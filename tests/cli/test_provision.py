@@ -89,6 +89,7 @@ def test_secrets_are_private_and_only_where_they_are_needed(out: Path) -> None:
         assert having == [secret]
 
 
+@pytest.mark.slow
 def test_certificates_are_valid_for_their_host_and_their_cluster_alone(out: Path, tmp_path: Path) -> None:
     for name, host in (("db1", "db1"), ("10.0.0.2", "10.0.0.2"), ("s3", "fd00::3")):
         shake_hands(out / name, out / "db1", host)
@@ -99,6 +100,7 @@ def test_certificates_are_valid_for_their_host_and_their_cluster_alone(out: Path
         shake_hands(out / "db1", tmp_path / "other" / "db1", "db1")
 
 
+@pytest.mark.slow
 def test_init_never_overwrites(out: Path) -> None:
     before = contents(out)
     done = jobguard("cluster", "init", "db7", "db8", "db9", "--out", out)

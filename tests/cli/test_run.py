@@ -18,6 +18,7 @@ from tests.harness.ports import free_ports
 from tests.harness.stores import eventually, nodes
 
 
+@pytest.mark.slow
 def test_the_command_knows_its_lock_and_can_use_the_store(client: Client, jobguard_run: Start) -> None:
     """The variables for the command are no misspelt settings."""
     program = """
@@ -33,6 +34,7 @@ print(json.dumps([os.environ[f"JOBGUARD_{name}"] for name in ("LOCK", "TOKEN", "
     assert holders(client) == []
 
 
+@pytest.mark.slow
 def test_a_second_command_waits_or_fails_and_names_the_holder(client: Client, jobguard_run: Start) -> None:
     first = jobguard_run("--lock", "reports", "--", "sh", "-c", "echo begun; read line; sleep 600 & wait")
     assert first.stdout is not None
@@ -49,6 +51,7 @@ def test_a_second_command_waits_or_fails_and_names_the_holder(client: Client, jo
     assert (first.wait(60), third.returncode) == (-signal.SIGTERM, 0)
 
 
+@pytest.mark.slow
 def test_an_interrupted_wait_leaves_the_queue_at_once(client: Client, jobguard_run: Start) -> None:
     with client.lock("reports"):
         waiter = jobguard_run("--lock", "reports", "--wait", "10m", "--ttl", "600", "--", "echo", "never")
@@ -59,6 +62,7 @@ def test_an_interrupted_wait_leaves_the_queue_at_once(client: Client, jobguard_r
         assert holders(client)[0].waiters == ()
 
 
+@pytest.mark.slow
 def test_without_a_store_the_policy_decides() -> None:
     client = Client([f"http://127.0.0.1:{free_ports(1)[0]}"])
     failed = start(client, "--lock", "reports", "--", "echo", "never", timeout=1)
@@ -75,6 +79,7 @@ def test_without_a_store_the_policy_decides() -> None:
     assert "runs without lock 'reports', as --if-unavailable says" in told
 
 
+@pytest.mark.slow
 def test_a_command_is_stopped_if_the_store_does_not_renew_its_lock() -> None:
     """Nobody then waits long for the store to free the lock."""
     with nodes() as (node,):
@@ -88,6 +93,7 @@ def test_a_command_is_stopped_if_the_store_does_not_renew_its_lock() -> None:
     assert "jobguard run: the command was stopped: its lease was not renewed in time\n" in told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("what", "why"),
     [
@@ -112,6 +118,7 @@ def test_a_command_is_stopped_if_an_operator_takes_its_lock(
     assert "in time" not in told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mistake",
     [["--lock", "reports"], ["--wait", "soon", "--lock", "reports", "true"], ["true"], ["--nonsense"]],
@@ -123,6 +130,7 @@ def test_a_mistake_in_the_options_is_our_failure(jobguard_run: Start, mistake: l
     assert process.returncode == 125
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["jobguard"], indirect=True)
 def test_a_command_that_hangs_is_stopped_and_frees_its_lock(client: Client, jobguard_run: Start) -> None:
     """With a short TTL, SIGKILL follows soon."""

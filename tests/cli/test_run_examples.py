@@ -47,5 +47,6 @@ def test_the_timer_and_the_cronjob_have_a_time_that_each_night_has(zone: str) ->
     )
 
 
+@pytest.mark.slow
 def test_systemd_accepts_the_timer() -> None:
     systemd.verify([EXAMPLES / "backup.timer", EXAMPLES / "backup.service"])

@@ -23,6 +23,8 @@ from tests.harness.ports import free_ports
 from tests.harness.proxy import Proxy, proxied
 from tests.harness.stores import eventually
 
+pytestmark = pytest.mark.slow
+
 NIGHTLY = ("--once", "backup", "--cron", "0 2 * * *", "--zone", "Europe/Berlin")
 
 on_our_store = pytest.mark.parametrize("kind", ["jobguard"], indirect=True)

@@ -23,6 +23,7 @@ def source(kind: Kind, stores: Callable[[Kind], Cluster]) -> Iterator[Client]:
         yield source
 
 
+@pytest.mark.slow
 def test_keys_come_over_after_a_preview(source: Client, client: Client, run: Run, kind: Kind) -> None:
     wanted = {f"/from {kind}/{number:04}".encode(): b"\xff" * 30_000 for number in range(150)}
     for key, value in wanted.items():
@@ -67,6 +68,7 @@ def digest(client: Client) -> tuple[str, dict[str, int]]:
     return job.state, job.ended
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_ahead", [True, False], ids=["from higher revisions", "to higher revisions"])
 def test_after_a_move_each_verdict_counts_once(
     source: Client, client: Client, run: Run, is_ahead: bool

@@ -10,6 +10,8 @@ from jobguard.cli import main
 from jobguard.errors import NotPermitted
 from tests.harness.stores import Kind, running
 
+pytestmark = pytest.mark.slow
+
 
 def test_from_an_open_store_to_one_with_users_and_back(kind: Kind, tmp_path: Path) -> None:
     root, shop, new = (tmp_path / name for name in ("root.password", "shop.password", "new.password"))

@@ -131,6 +131,7 @@ def test_the_only_endpoint_need_not_say_twice_which_cluster_it_is_in() -> None:
         assert client.known_cluster_id == cluster
 
 
+@pytest.mark.slow
 def test_locks_of_the_old_store_are_lost_and_all_else_goes_on(tmp_path: Path) -> None:
     with running("jobguard", tmp_path) as cluster, Client(cluster.endpoints, timeout=30) as client:
         (node,) = cluster.nodes

@@ -193,6 +193,7 @@ async def test_an_async_block_inside_another_of_the_same_lock_is_an_error(client
                 pytest.fail("inside twice")
 
 
+@pytest.mark.slow
 def test_of_a_hundred_tasks_half_are_cancelled_and_all_others_get_their_turn(client: Client) -> None:
     """asyncio's own threads would all wait, and leave none to the holder for its release."""
     inside, served = 0, []
@@ -382,6 +383,7 @@ async def test_a_waiter_can_be_cancelled_during_an_outage(
         await task
 
 
+@pytest.mark.slow
 def test_callbacks_say_when_a_lease_is_in_doubt_and_when_it_is_lost(store: Cluster, namespace: str) -> None:
     """They are added before the block or in it, and stay for the next block."""
     with proxied(store.endpoints[0]) as wire, Client([wire.url], namespace=namespace) as far:

@@ -16,6 +16,7 @@ from jobguard.testing import FakeRun, fake_run
 from tests.harness.stores import Cluster, Kind
 
 
+@pytest.mark.slow
 def test_django(stores: Callable[[Kind], Cluster]) -> None:
     command = [sys.executable, Path(__file__).with_name("atomic_project.py"), stores("jobguard").endpoints[0]]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)

@@ -107,6 +107,7 @@ def test_a_callback_may_write(client: Client) -> None:
     config.close()
 
 
+@pytest.mark.slow
 def test_the_last_known_values_stay_while_the_store_is_away_and_follow_when_it_is_back(
     own_store: Cluster,
 ) -> None:

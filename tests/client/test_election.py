@@ -69,6 +69,7 @@ def test_resigning_ends_a_campaign_at_once(client: Client, other: Client) -> Non
         assert candidates(client) == 1
 
 
+@pytest.mark.slow
 def test_a_candidate_does_not_wait_for_the_block_that_it_is_in(client: Client, other: Client) -> None:
     with client.election("beat") as leader:
         with pytest.raises(RuntimeError, match="election 'beat' is held by a `with` block around this one"):
@@ -81,6 +82,7 @@ def test_a_candidate_does_not_wait_for_the_block_that_it_is_in(client: Client, o
         assert leader.campaign()  # on a new lease
 
 
+@pytest.mark.slow
 def test_leadership_ends_with_its_lease(client: Client, other: Client) -> None:
     leader = client.election("beat", ttl=4)
     leader.campaign()

@@ -74,6 +74,7 @@ def test_a_store_that_is_away_is_unavailable_within_the_timeout(virtual_time: Vi
             assert virtual_time.slept_s - before == pytest.approx(5, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.of_nodes
 def test_a_read_leaves_a_node_that_fell_silent(store: Cluster) -> None:
     # Each node has a third of the timeout, which must outlast a pause of the node that answers.
@@ -83,6 +84,7 @@ def test_a_read_leaves_a_node_that_fell_silent(store: Cluster) -> None:
         client.get("k")
 
 
+@pytest.mark.slow
 @pytest.mark.of_nodes
 def test_a_write_to_a_node_that_fell_silent_is_not_sent_to_another(store: Cluster) -> None:
     with (
@@ -122,6 +124,7 @@ def test_our_own_timeouts_hold_whatever_the_process_set(store: Cluster) -> None:
         socket.setdefaulttimeout(None)
 
 
+@pytest.mark.slow
 def test_eight_threads_share_one_client(client: Client) -> None:
     def work(number: int) -> None:
         for turn in range(30):
@@ -135,6 +138,7 @@ def test_eight_threads_share_one_client(client: Client) -> None:
         list(pool.map(work, range(8)))
 
 
+@pytest.mark.slow
 @pytest.mark.of_nodes
 def test_reads_and_unambiguous_writes_go_on_when_the_leader_is_killed(three_nodes: Cluster) -> None:
     with Client(three_nodes.endpoints, timeout=30) as client:
@@ -151,6 +155,7 @@ def test_reads_and_unambiguous_writes_go_on_when_the_leader_is_killed(three_node
         assert client.get(key + "2") is not None
 
 
+@pytest.mark.slow
 @pytest.mark.of_nodes
 def test_a_client_that_writes_much_asks_the_leader_first(three_nodes: Cluster) -> None:
     def asks_the_leader() -> bool:
@@ -171,6 +176,7 @@ def test_a_client_that_writes_much_asks_the_leader_first(three_nodes: Cluster) -
     eventually(asks_the_leader)
 
 
+@pytest.mark.slow
 @pytest.mark.of_nodes
 def test_two_dead_nodes_of_three_are_unavailable_and_one_that_returns_is_enough(three_nodes: Cluster) -> None:
     with Client(three_nodes.endpoints, timeout=30) as client:
@@ -188,6 +194,7 @@ def test_two_dead_nodes_of_three_are_unavailable_and_one_that_returns_is_enough(
         assert client.get("k") is not None
 
 
+@pytest.mark.slow
 @pytest.mark.of_nodes
 def test_a_watch_moves_to_another_node_when_its_own_dies(three_nodes: Cluster) -> None:
     with Client(three_nodes.endpoints, timeout=10) as client, client.watch("moving") as watch:
@@ -204,6 +211,7 @@ def test_a_watch_moves_to_another_node_when_its_own_dies(three_nodes: Cluster) -
             seen += [(event.type, event.kv.value) for event in batch.events if event.kv is not None]
 
 
+@pytest.mark.slow
 @pytest.mark.of_nodes
 def test_a_lock_lets_in_one_while_the_leader_is_killed(three_nodes: Cluster, namespace: str) -> None:
     """The holders are counted in this process, so the count cannot be wrong."""
@@ -288,6 +296,7 @@ def test_an_ambiguous_answer_to_a_write_stays_ambiguous_and_a_read_asks_again(an
         client.get("k")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ask", [lambda each: each.get("k"), lambda each: each.put("k", "v")], ids=["get", "put"]
 )

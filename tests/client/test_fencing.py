@@ -63,6 +63,7 @@ def test_a_late_holders_write_is_refused(engine: Engine) -> None:
     assert sent(engine) == ["a", "b", "c", "d"]
 
 
+@pytest.mark.slow
 def test_a_run_without_a_token_is_refused_and_takes_no_guard(engine: Engine, redis: "redis_py.Redis") -> None:
     """It began while the store was away. A guard of its cluster 0 would have locked out all other holders."""
     unguarded = Token(0, cluster_id=0)
@@ -170,6 +171,7 @@ def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator["redis_py.Redis"
         yield connection
 
 
+@pytest.mark.slow
 def test_redis_refuses_a_late_holder_and_runs_none_of_its_commands(redis: "redis_py.Redis") -> None:
     fenced_redis.fence(redis, "r1", Token(5))
     replies = fenced_redis.guarded(redis, "r1", Token(5), ["SET", "r1:a", "1"], ["INCRBY", "r1:a", 4])
@@ -180,12 +182,14 @@ def test_redis_refuses_a_late_holder_and_runs_none_of_its_commands(redis: "redis
     assert redis.get("r1:a") == b"5"
 
 
+@pytest.mark.slow
 def test_redis_compares_tokens_beyond_the_exact_numbers_of_lua(redis: "redis_py.Redis") -> None:
     fenced_redis.fence(redis, "r2", Token(2**53 + 1))
     with pytest.raises(Fenced):
         fenced_redis.fence(redis, "r2", Token(2**53))
 
 
+@pytest.mark.slow
 def test_redis_keeps_clusters_apart_until_moved(redis: "redis_py.Redis") -> None:
     fenced_redis.fence(redis, "r3", Token(900, cluster_id=0xAB))
     newcomer = Token(3, cluster_id=0xCD)
@@ -195,6 +199,7 @@ def test_redis_keeps_clusters_apart_until_moved(redis: "redis_py.Redis") -> None
     fenced_redis.fence(redis, "r3", newcomer)
 
 
+@pytest.mark.slow
 def test_redis_runs_no_command_if_one_is_too_long(redis: "redis_py.Redis") -> None:
     fenced_redis.guarded(redis, "r4", Token(1), ["RPUSH", "r4:a", *range(7995)])
     with pytest.raises(ValueError, match="1 to 7997 words, not 7998, so none was run"):
@@ -202,6 +207,7 @@ def test_redis_runs_no_command_if_one_is_too_long(redis: "redis_py.Redis") -> No
     assert redis.llen("r4:a") == 7995
 
 
+@pytest.mark.slow
 def test_the_documented_calls_work_on_a_redis_cluster(tmp_path: Path) -> None:
     page = (Path(__file__).parents[2] / "docs/locks.md").read_text()
     code = page.partition("### Redis")[2].split("```")[1].removeprefix("python")

@@ -23,6 +23,8 @@ from jobguard.session import State, spare_sessions
 from jobguard.system.forks import allow_forks_beside_threads, no_fork
 from tests.harness.stores import Cluster, eventually
 
+pytestmark = pytest.mark.slow
+
 
 def in_child(work: Callable[[], None]) -> None:
     """Run `work` in a forked child, and fail with the exception that it raised there."""
@@ -183,7 +185,6 @@ class Database(msgspec.Struct, frozen=True):
     host: str
 
 
-@pytest.mark.slow
 def test_a_child_that_begins_in_an_outage_has_its_parents_configuration(own_store: Cluster) -> None:
     with Client(own_store.endpoints, timeout=30) as client:
         plain, typed = jobguard.Config("db", client), client.config("db", Database)

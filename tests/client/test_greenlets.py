@@ -5,8 +5,12 @@ import sys
 import textwrap
 from pathlib import Path
 
+import pytest
+
 from jobguard.client import Client
 from tests.harness.certificates import Authority
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_thread_that_logs_waits_for_no_greenlet() -> None:

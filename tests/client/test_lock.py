@@ -157,6 +157,7 @@ def test_a_waiter_that_leaves_lets_no_other_past_the_holder(client: Client, othe
     patient.join()
 
 
+@pytest.mark.slow
 def test_eight_threads_count_without_a_mistake(client: Client) -> None:
     """Each reads a number and writes it back, so two at once would lose a count. They share one Lock."""
     shared, count = client.lock("l"), client.key("count")
@@ -235,6 +236,7 @@ def test_two_held_locks_never_share_a_lease(client: Client) -> None:
         assert len(leases) == 2
 
 
+@pytest.mark.slow
 def test_a_lock_without_renewals_is_lost_before_the_next_holder_gets_it(
     store: Cluster, namespace: str
 ) -> None:
@@ -366,6 +368,7 @@ def test_calls_that_need_the_lock_raise_not_holder(client: Client) -> None:
             ask()
 
 
+@pytest.mark.slow
 def test_a_store_that_is_not_there_is_unavailable_at_acquire_and_only_logged_at_the_end(
     own_store: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -378,6 +381,7 @@ def test_a_store_that_is_not_there_is_unavailable_at_acquire_and_only_logged_at_
             client.lock("l", ttl=20).acquire()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["lock", "semaphore"])
 def test_a_block_whose_lease_has_ended_says_so_though_the_store_is_away(
     own_store: Cluster, what: str
@@ -478,6 +482,7 @@ def test_a_foreign_key_in_the_queue_counts(client: Client) -> None:
     assert queue.holder.contender.host == ""
 
 
+@pytest.mark.slow
 def test_a_waiter_survives_the_stores_restart(own_store: Cluster) -> None:
     with Client(own_store.endpoints, timeout=30) as client, Client(own_store.endpoints, timeout=30) as other:
         holder = client.lock("l", ttl=60)

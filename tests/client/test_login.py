@@ -92,6 +92,7 @@ def forgotten(client: Client) -> None:
     login.token = "forgotten.1"
 
 
+@pytest.mark.slow
 def test_all_that_the_plugin_builds_on_works_below_its_prefix(mine: Client) -> None:
     assert mine.cluster_id()  # its first question
     assert mine.clock_offset() is not None
@@ -109,6 +110,7 @@ def test_all_that_the_plugin_builds_on_works_below_its_prefix(mine: Client) -> N
     assert mine.members()
 
 
+@pytest.mark.slow
 def test_what_lies_beyond_it_is_denied(mine: Client) -> None:
     for ask in (
         lambda: mine.get("elsewhere"),
@@ -122,6 +124,7 @@ def test_what_lies_beyond_it_is_denied(mine: Client) -> None:
         assert refused.value.code == 7
 
 
+@pytest.mark.slow
 def test_a_client_logs_in_when_the_store_asks_for_it_and_keeps_the_token(
     mine: Client, logins: list[str]
 ) -> None:
@@ -133,6 +136,7 @@ def test_a_client_logs_in_when_the_store_asks_for_it_and_keeps_the_token(
     assert len(logins) == 2
 
 
+@pytest.mark.slow
 def test_of_many_threads_one_logs_in(mine: Client, logins: list[str]) -> None:
     start = threading.Barrier(8)
 
@@ -146,6 +150,7 @@ def test_of_many_threads_one_logs_in(mine: Client, logins: list[str]) -> None:
     assert len(logins) == 1
 
 
+@pytest.mark.slow
 def test_a_child_goes_on_with_its_parents_token_and_gets_its_own(mine: Client) -> None:
     mine.put(mine.key("k"), "v")
     login = mine.endpoints.login
@@ -161,6 +166,7 @@ def test_a_child_goes_on_with_its_parents_token_and_gets_its_own(mine: Client) -
         in_child(work)
 
 
+@pytest.mark.slow
 def test_a_renewal_beside_greenlets_waits_for_none_that_logs_in(
     mine: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,6 +183,7 @@ def test_a_renewal_beside_greenlets_waits_for_none_that_logs_in(
         assert session.deadline > before
 
 
+@pytest.mark.slow
 def test_watches_and_sessions_outlive_their_token(mine: Client, guarded: Guarded) -> None:
     with mine.session(60.0) as session, mine.watch(mine.key("w")) as watch:
         mine.put(mine.key("w", "1"), "v")
@@ -197,6 +204,7 @@ def test_watches_and_sessions_outlive_their_token(mine: Client, guarded: Guarded
         assert session.state is State.HELD
 
 
+@pytest.mark.slow
 def test_a_watch_whose_right_is_lost_ends(guarded: Guarded, namespace: str, kind: Kind) -> None:
     guarded.change("user/add", {"name": "lost", "password": PASSWORD})
     guarded.change("user/grant", {"user": "lost", "role": "app"})
@@ -218,6 +226,7 @@ def test_a_watch_whose_right_is_lost_ends(guarded: Guarded, namespace: str, kind
     guarded.change("user/delete", {"name": "lost"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ask", [lambda each: each.get("k"), lambda each: each.put("k", "v")], ids=["get", "put"]
 )
@@ -232,6 +241,7 @@ def test_a_wrong_password_is_reported_at_once(
     assert len(logins) == 2
 
 
+@pytest.mark.slow
 def test_a_password_that_changes_in_its_file_needs_no_restart(
     guarded: Guarded, namespace: str, tmp_path: Path
 ) -> None:
@@ -261,12 +271,14 @@ def test_a_store_without_authentication_accepts_a_user(
             assert watch.poll(30.0) is not None
 
 
+@pytest.mark.slow
 def test_a_node_that_is_gone_is_unavailable(guarded: Guarded) -> None:
     nowhere = Client("http://127.0.0.1:1", timeout=0.3, username="app", password=PASSWORD)
     with nowhere as client, pytest.raises(Unavailable):
         client.put("k", "v")
 
 
+@pytest.mark.slow
 def test_the_command_line_takes_a_user_and_a_password(guarded: Guarded, tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_text(PASSWORD)
@@ -376,6 +388,7 @@ def test_no_password_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "4711" not in str(refused.value)
 
 
+@pytest.mark.slow
 def test_the_web_ui_waits_for_a_slow_login(guarded: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
     from jobguard.etcd.endpoints import Node
     from jobguard_webui.app import STORE_TIMEOUT_S, client_for

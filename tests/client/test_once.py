@@ -91,6 +91,7 @@ def test_the_first_page_counts_a_run_that_a_host_has_started(client: Client) -> 
     assert len(overview(client).held) == 0
 
 
+@pytest.mark.slow
 def test_another_host_takes_over_if_the_first_one_dies(client: Client, other: Client) -> None:
     first = client.once("backup", ttl=2, **NIGHTLY).take()
     assert isinstance(first, Turn)
@@ -266,6 +267,7 @@ def test_a_beat_keeps_its_names(client: Client) -> None:
         client.once("backup", **NIGHTLY).take()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", Then)
 def test_an_operator_takes_a_run_from_its_host(client: Client, other: Client, then: Then) -> None:
     turn = client.once("backup", ttl=4, **NIGHTLY).take()

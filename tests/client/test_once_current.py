@@ -86,6 +86,7 @@ def test_a_scheduled_task_keeps_its_own_run(client: Client) -> None:
         assert asyncio.run(client.once("async", **YEARLY)(in_a_coroutine)()) is run
 
 
+@pytest.mark.slow
 def test_it_imports_no_celery(store: Cluster) -> None:
     program = """
 import sys, jobguard

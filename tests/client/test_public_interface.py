@@ -15,6 +15,7 @@ def loaded_after(statement: str) -> set[str]:
     return set(done.stdout.split())
 
 
+@pytest.mark.slow
 def test_a_lock_needs_neither_celery_nor_sql() -> None:
     loaded = loaded_after("import jobguard; jobguard.Client; jobguard.Lock; jobguard.client")
     assert not loaded & {"celery", "sqlalchemy", "redis", "flask"}
@@ -33,6 +34,7 @@ def test_a_shell_shows_every_public_name() -> None:
     assert not shown & {"import_module", "TYPE_CHECKING"}
 
 
+@pytest.mark.slow
 def test_client_is_both_the_module_and_the_processs_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is both, whichever is imported first."""
     monkeypatch.setenv("JOBGUARD_ENDPOINTS", "http://127.0.0.1:1")
@@ -51,6 +53,7 @@ def test_client_is_both_the_module_and_the_processs_client(monkeypatch: pytest.M
         loaded_after(statement)
 
 
+@pytest.mark.slow
 def test_the_client_of_a_celery_app_is_configured_by_it() -> None:
     loaded_after(
         "from celery import Celery; app = Celery('a'); app.conf.jobguard_endpoints = ['http://127.0.0.1:2'];"

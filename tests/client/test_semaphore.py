@@ -43,6 +43,7 @@ def test_a_limit_below_one_is_an_error(client: Client) -> None:
         client.semaphore("api", 0)
 
 
+@pytest.mark.slow
 def test_never_too_many_threads_are_inside_and_all_get_their_turn(client: Client, other: Client) -> None:
     """Twelve threads share two objects, each of which has several places then."""
     shared = client.semaphore("api", 3), other.semaphore("api", 3)
@@ -89,6 +90,7 @@ def test_pages_and_commands_show_each_holder(client: Client) -> None:
         assert [lock.name for lock in observe.locks(client).items] == ["api", "api"]
 
 
+@pytest.mark.slow
 def test_a_lost_place_is_reported_and_a_child_has_none(client: Client, other: Client) -> None:
     semaphore = client.semaphore("api", 2)
     lost = threading.Event()

@@ -13,6 +13,7 @@ from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
 
 
+@pytest.mark.slow
 def test_a_session_outlives_its_ttl_as_long_as_it_is_renewed(client: Client) -> None:
     with client.session(4) as session:
         first = session.deadline
@@ -42,6 +43,7 @@ def test_our_deadline_is_before_the_stores(client: Client) -> None:
         assert session.seconds_left() <= left_there + 1
 
 
+@pytest.mark.slow
 def test_a_revoked_lease_is_noticed_at_the_next_renewal(
     client: Client, other: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -54,6 +56,7 @@ def test_a_revoked_lease_is_noticed_at_the_next_renewal(
         assert f"lease {session.lease_id:x} is lost: the store says it has ended" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_silent_store_makes_a_session_suspect_and_then_lost_before_the_lease_expires(
     store: Cluster,
 ) -> None:
@@ -121,6 +124,7 @@ def test_a_lease_that_outlived_an_election_of_the_store_is_held_again(
         assert not session.may_recover()
 
 
+@pytest.mark.slow
 def test_a_callback_that_hangs_does_not_hold_up_the_renewals(client: Client) -> None:
     release, returned = threading.Event(), threading.Event()
 

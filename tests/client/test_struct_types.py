@@ -8,8 +8,11 @@ from collections.abc import Iterator
 from types import ModuleType
 
 import msgspec
+import pytest
 
 from tests.test_architecture import MODULES, within
+
+pytestmark = pytest.mark.slow
 
 AT_ONCE = """
 import sys, threading, types, msgspec

@@ -63,6 +63,7 @@ def test_no_program_has_more_than_ten_lines() -> None:
     assert max(len(program.splitlines()) for program in PROGRAMS) <= 10
 
 
+@pytest.mark.slow
 def test_one_server_leads_and_the_next_follows_it(client: Client, start: Start) -> None:
     assert said(start(ASK)) == "no leader"
     servers = [start(LEAD), start(LEAD)]
@@ -79,11 +80,13 @@ def test_one_server_leads_and_the_next_follows_it(client: Client, start: Start) 
     assert second.stdout.readline() == "this server imports\n"
 
 
+@pytest.mark.slow
 def test_every_server_knows_the_databases_address(client: Client, start: Start) -> None:
     Config("db", client)["host"] = "db1.example.org"
     assert said(start(CONNECT)) == "connecting to db1.example.org"
 
 
+@pytest.mark.slow
 def test_servers_make_reports_one_at_a_time(client: Client, start: Start) -> None:
     with client.lock("reports"):
         servers = [start(REPORT), start(REPORT)]
@@ -91,6 +94,7 @@ def test_servers_make_reports_one_at_a_time(client: Client, start: Start) -> Non
     assert [said(each) for each in servers] == ["making reports"] * 2
 
 
+@pytest.mark.slow
 def test_one_server_makes_the_backup(start: Start) -> None:
     assert sorted(map(said, [start(BACKUP), start(BACKUP)])) == ["", "backing up"]
 

@@ -43,7 +43,7 @@ from tests.client.test_watch import (  # noqa: F401
 from tests.harness.certificates import Authority, Tls
 from tests.harness.stores import KINDS, Cluster, Kind, running
 
-pytestmark = pytest.mark.covers("E25")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E25")]
 
 
 @pytest.fixture(scope="module")

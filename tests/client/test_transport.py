@@ -12,9 +12,8 @@ import pytest
 from jobguard.etcd.endpoints import Node
 from jobguard.etcd.http import AnswerLost, Connection, Endpoint, HttpAnswer, NotConnected
 from tests.harness.clocks import VirtualTime
+from tests.harness.patience import ANSWER_S
 from tests.harness.ports import free_ports
-
-PATIENCE_S = 30.0
 
 
 @contextmanager
@@ -45,9 +44,9 @@ def answering(*pieces: bytes, close: bool = True) -> Iterator[Endpoint]:
 
 def exchange(pieces: Sequence[bytes], *, close: bool = True) -> tuple[HttpAnswer, bool]:
     with answering(*pieces, close=close) as endpoint:
-        connection = Connection(endpoint, PATIENCE_S)
+        connection = Connection(endpoint, ANSWER_S)
         try:
-            answer = connection.exchange(endpoint.request("/x", b"{}"), time.monotonic() + PATIENCE_S)
+            answer = connection.exchange(endpoint.request("/x", b"{}"), time.monotonic() + ANSWER_S)
             return answer, connection.reusable
         finally:
             connection.close()
@@ -80,9 +79,9 @@ def test_trailers_of_a_chunked_body_are_not_taken_for_the_next_answer() -> None:
     refusal = b"HTTP/1.1 412 \r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\nGrpc-Trailer: x\r\n\r\n"
     whole = refusal + b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n[]"
     with answering(*(whole[at : at + 1] for at in range(len(whole))), close=False) as endpoint:
-        connection = Connection(endpoint, PATIENCE_S)
+        connection = Connection(endpoint, ANSWER_S)
         request = endpoint.request("/x", b"{}")
-        answers = [connection.exchange(request, time.monotonic() + PATIENCE_S) for _ in range(2)]
+        answers = [connection.exchange(request, time.monotonic() + ANSWER_S) for _ in range(2)]
         connection.close()
     assert answers == [HttpAnswer(412, b"", b"{}"), HttpAnswer(200, b"", b"[]")]
 
@@ -119,7 +118,7 @@ def test_half_an_answer_or_none_is_a_lost_answer(pieces: list[bytes]) -> None:
 
 def test_silence_ends_at_the_deadline(virtual_time: VirtualTime) -> None:
     with answering(b"HTTP/1.1 200 OK\r\n", close=False) as endpoint:
-        connection = Connection(endpoint, PATIENCE_S)
+        connection = Connection(endpoint, ANSWER_S)
         with pytest.raises(AnswerLost, match="timed out"):
             connection.exchange(endpoint.request("/x", b"{}"), virtual_time.monotonic() + 0.1)
         assert connection._socket.gettimeout() == pytest.approx(0.1, abs=0.01)  # of its last read
@@ -142,12 +141,12 @@ def test_a_stream_goes_on_after_a_timeout_in_the_middle_of_a_chunk() -> None:
     thread = threading.Thread(target=serve)
     thread.start()
     endpoint = Endpoint.parse(f"http://127.0.0.1:{listener.getsockname()[1]}")
-    connection = Connection(endpoint, PATIENCE_S)
-    assert connection.open_stream(endpoint.request("/x", b""), time.monotonic() + PATIENCE_S) is None
+    connection = Connection(endpoint, ANSWER_S)
+    assert connection.open_stream(endpoint.request("/x", b""), time.monotonic() + ANSWER_S) is None
     with pytest.raises(TimeoutError):
         connection.chunk(time.monotonic() + 0.05)
     resume.set()
-    assert [connection.chunk(time.monotonic() + PATIENCE_S) for _ in range(3)] == [b"abcde", b"fg", None]
+    assert [connection.chunk(time.monotonic() + ANSWER_S) for _ in range(3)] == [b"abcde", b"fg", None]
     connection.close()
     thread.join()
     listener.close()
@@ -155,8 +154,8 @@ def test_a_stream_goes_on_after_a_timeout_in_the_middle_of_a_chunk() -> None:
 
 def test_a_refused_stream_is_an_answer() -> None:
     with answering(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 2\r\n\r\n{}") as endpoint:
-        connection = Connection(endpoint, PATIENCE_S)
-        answer = connection.open_stream(endpoint.request("/x", b""), time.monotonic() + PATIENCE_S)
+        connection = Connection(endpoint, ANSWER_S)
+        answer = connection.open_stream(endpoint.request("/x", b""), time.monotonic() + ANSWER_S)
         assert answer == HttpAnswer(400, b"", b"{}")
         connection.close()
 

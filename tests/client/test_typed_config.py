@@ -94,6 +94,7 @@ def test_fields_that_change_together_replace_the_object_once(client: Client, oth
     assert ports == sorted(set(ports))
 
 
+@pytest.mark.slow
 def test_two_writers_of_different_fields_lose_no_change(client: Client, other: Client) -> None:
     client.config("range", Range).update(low=0, high=1000)
 
@@ -156,6 +157,7 @@ def test_each_write_leaves_an_audit_entry_of_each_value(client: Client) -> None:
     assert " pid " in entries[0].by
 
 
+@pytest.mark.slow
 def test_a_forked_child_follows_by_itself(client: Client) -> None:
     database = client.config("db", Database)
     database.update(Database("db1"))
@@ -169,6 +171,7 @@ def test_a_forked_child_follows_by_itself(client: Client) -> None:
     eventually(lambda: database.value == Database("db2"))
 
 
+@pytest.mark.slow
 def test_the_last_known_object_stays_while_the_store_is_away(own_store: Cluster) -> None:
     with Client(own_store.endpoints, timeout=30) as client:
         database = client.config("db", Database)

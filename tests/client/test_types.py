@@ -4,7 +4,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.client.test_ten_servers import PROGRAMS
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 from typing import Any, assert_type

@@ -31,6 +31,7 @@ def folder_of_app(folder: Path) -> str:
     return str(folder)
 
 
+@pytest.mark.slow
 def test_clients_and_backups_log_in_with_it(tmp_path: Path) -> None:
     with nodes() as (node,), node.gateway() as gateway:
         add_user(gateway, enable(gateway), "app", ("READWRITE", "/jobguard/", "/jobguard0"))

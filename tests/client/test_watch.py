@@ -91,6 +91,7 @@ def test_a_watch_goes_on_after_a_cut_without_a_gap_or_a_repetition(store: Cluste
         assert seen == [str(number).encode() for number in range(20)]
 
 
+@pytest.mark.slow
 def test_a_watch_goes_on_after_a_restart_of_the_store(own_store: Cluster) -> None:
     with Client(own_store.endpoints, timeout=30) as client, client.watch("k") as watch:
         client.put("k", "1")
@@ -275,6 +276,7 @@ def test_a_mirror_without_references_ends(client: Client, monkeypatch: pytest.Mo
     eventually(lambda: following() <= before)
 
 
+@pytest.mark.slow
 def test_waiting_for_the_first_read_takes_no_longer_than_a_call(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

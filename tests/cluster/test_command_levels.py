@@ -50,6 +50,7 @@ async def log_of(cluster: Members, number: int) -> list[int]:
     return [*said, *(decode(entry.data)[1].level for entry in entries if entry.kind is EntryKind.NORMAL)]
 
 
+@pytest.mark.slow
 async def test_a_new_cluster_takes_new_commands_at_once_from_any_member(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         for number in range(3):
@@ -62,6 +63,7 @@ async def test_a_single_member_raises_the_level_by_itself(tmp_path: Path) -> Non
         await soon(cluster[0].propose(NEW))
 
 
+@pytest.mark.slow
 async def test_a_pause_of_the_host_fails_no_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(config, "LEADER_WAIT_ELECTIONS", 5)
 
@@ -73,6 +75,7 @@ async def test_a_pause_of_the_host_fails_no_write(tmp_path: Path, monkeypatch: p
         await soon(asked)
 
 
+@pytest.mark.slow
 async def test_only_new_commands_are_rejected_while_one_member_is_older(tmp_path: Path) -> None:
     """In a rolling upgrade, new commands wait for the last member, and the error names it."""
     cluster = Members(tmp_path, 3)
@@ -113,6 +116,7 @@ async def test_only_new_commands_are_rejected_while_one_member_is_older(tmp_path
         await cluster.stop_all()
 
 
+@pytest.mark.slow
 async def test_new_commands_wait_for_a_member_that_is_down(tmp_path: Path) -> None:
     cluster = Members(tmp_path, 3, patient=False)
     try:
@@ -131,6 +135,7 @@ async def test_new_commands_wait_for_a_member_that_is_down(tmp_path: Path) -> No
         await cluster.stop_all()
 
 
+@pytest.mark.slow
 async def test_a_downgraded_member_stops_before_it_stores_what_it_cannot_read(tmp_path: Path) -> None:
     """The leader still goes by the level that the member reported before its downgrade."""
     cluster = Members(tmp_path, 3)
@@ -161,6 +166,7 @@ async def test_a_downgraded_member_stops_before_it_stores_what_it_cannot_read(tm
         await cluster.stop_all()
 
 
+@pytest.mark.slow
 async def test_an_added_member_with_an_older_build_is_rejected(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         await soon(cluster[0].propose(NEW))

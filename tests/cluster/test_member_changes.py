@@ -54,6 +54,7 @@ def voters(node: Node) -> set[str]:
     return {member.name for member in node.members() if not member.is_learner}
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R16")
 async def test_a_fourth_member_joins_and_is_promoted_and_the_old_leader_removed(
     tmp_path: Path,
@@ -97,6 +98,7 @@ async def promoted(node: Node, member: int) -> None:
         await asyncio.sleep(HEARTBEAT_MS / 1000)
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R17")
 async def test_an_added_voter_votes_once_it_has_caught_up_and_cannot_cost_the_quorum_before(
     tmp_path: Path,
@@ -142,6 +144,7 @@ async def test_the_members_are_known_after_the_log_is_trimmed(tmp_path: Path) ->
         await put(node, "a", "and it serves")
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R16")
 async def test_a_node_that_was_removed_before_it_had_a_log_learns_of_it(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
@@ -160,6 +163,7 @@ async def test_a_node_that_was_removed_before_it_had_a_log_learns_of_it(tmp_path
             await cluster.start(fourth)
 
 
+@pytest.mark.slow
 async def test_impossible_changes_are_rejected_by_any_member(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         await cluster.leader()
@@ -184,6 +188,7 @@ async def test_impossible_changes_are_rejected_by_any_member(tmp_path: Path) -> 
             await soon(cluster[1].remove_member(spare))
 
 
+@pytest.mark.slow
 async def test_a_member_whose_address_changed_keeps_its_identity(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         moving, *others = [*await cluster.followers(), await cluster.leader()]
@@ -208,6 +213,7 @@ async def test_a_member_whose_address_changed_keeps_its_identity(tmp_path: Path)
         assert cluster[moving].header().member_id == member
 
 
+@pytest.mark.slow
 async def test_an_invalid_host_name_does_no_harm(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         await cluster.leader()
@@ -216,6 +222,7 @@ async def test_an_invalid_host_name_does_no_harm(tmp_path: Path) -> None:
         await put(cluster[1], "a", "2")
 
 
+@pytest.mark.slow
 async def test_a_member_whose_disk_was_lost_comes_back_under_a_new_id(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         lost = (await cluster.followers())[0]
@@ -248,6 +255,7 @@ async def test_a_member_whose_disk_was_lost_comes_back_under_a_new_id(tmp_path: 
         assert await get(cluster[lost], "a") == "1"
 
 
+@pytest.mark.slow
 async def test_without_a_quorum_a_change_fails_and_is_not_made_later(
     tmp_path: Path,
 ) -> None:
@@ -269,6 +277,7 @@ async def test_without_a_quorum_a_change_fails_and_is_not_made_later(
         assert "http://127.0.0.1:1" not in urls or told.type is RequestTimedOut
 
 
+@pytest.mark.slow
 async def test_concurrent_changes_are_made_one_after_the_other(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         await cluster.leader()

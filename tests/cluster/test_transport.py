@@ -383,6 +383,7 @@ async def test_nothing_is_sent_to_a_peer_that_cannot_read_the_log(
         assert not one.transport.post(append(2, 1))
 
 
+@pytest.mark.slow
 async def test_garbage_only_closes_its_connection(caplog: pytest.LogCaptureFixture) -> None:
     one, two = Endpoint(1), Endpoint(2)
     async with Pair(one, two) as pair:

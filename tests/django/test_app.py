@@ -23,6 +23,8 @@ from tests.harness.sample_records import NOT_SOON, done, ended, put
 from tests.harness.stores import eventually
 from tests.webui.test_schedule_pages import audits
 
+pytestmark = pytest.mark.slow
+
 ANN = schedules.Actor("ann", "cli", "for a test")
 ROLES = ("viewer", "operator", "admin")
 

@@ -23,6 +23,8 @@ from tests.harness.stores import eventually
 from tests.processes.test_django_guide import EXAMPLE, ROOT, answers
 from tests.processes.test_the_wheel import Environment, wheel  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.slow
+
 PAGE = (ROOT / "docs" / "containers.md").read_text()
 REQUIREMENT, ALARM, HOLD = blocks(PAGE, "text")
 (INSTALL, RELEASE, START), CHECKS, (PROBE,) = map(steps, blocks(PAGE, "console"))
@@ -139,7 +141,7 @@ def team(tmp_path: Path) -> Iterator[Team]:
         shell.run("kill $(jobs -p); wait")
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(1500)
 def test_a_team_gets_to_an_alarm_the_web_ui_and_a_deploy(wheel: Path, team: Team) -> None:  # noqa: F811
     set_up(team, wheel)

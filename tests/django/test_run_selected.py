@@ -8,6 +8,8 @@ import pytest
 from jobguard.django.run_selected import Start, how_to_start
 from jobguard.runs.records.schedule import CODE, DJANGO_CELERY_BEAT, StoredSchedule
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("args", "enabled", "source", "portable", "start"),

@@ -23,14 +23,14 @@ from jobguard.fencing.sqlalchemy import advance, create_guards, fence, fence_asy
 from tests.harness import databases, releases
 from tests.harness.stores import eventually
 
-pytestmark = pytest.mark.covers("S8")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("S8")]
 
 ROOT = Path(__file__).parents[2]
 NUMBERS = count()
 
 
 def on(*kinds: str) -> pytest.MarkDecorator:
-    cases = [pytest.param(kind, marks=[pytest.mark.long] if kind == "mariadb" else []) for kind in kinds]
+    cases = [pytest.param(kind, marks=[pytest.mark.release] if kind == "mariadb" else []) for kind in kinds]
     return pytest.mark.parametrize("url", cases, indirect=True)
 
 

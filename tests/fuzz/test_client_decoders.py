@@ -62,6 +62,7 @@ def bytes_like(document: dict[str, Any]) -> st.SearchStrategy[bytes]:
     return st.one_of(odd_documents(document), damaged(valid), st.binary(max_size=40))
 
 
+@pytest.mark.slow
 @given(st.sampled_from(ANSWERS), bytes_like(ANSWER))
 @fuzzed(400)
 def test_an_answer_is_of_its_kind_or_cannot_be_read(kind: type[wire.Response], body: bytes) -> None:
@@ -69,6 +70,7 @@ def test_an_answer_is_of_its_kind_or_cannot_be_read(kind: type[wire.Response], b
         assert type(wire.decode(body, kind)) is kind
 
 
+@pytest.mark.slow
 @given(st.sampled_from(LINES), bytes_like(LINE))
 @fuzzed(200)
 def test_a_line_of_a_stream_is_one_or_cannot_be_read(kind: type[msgspec.Struct], line: bytes) -> None:
@@ -76,12 +78,14 @@ def test_a_line_of_a_stream_is_one_or_cannot_be_read(kind: type[msgspec.Struct],
         assert type(wire.decode(line, kind)) is kind
 
 
+@pytest.mark.slow
 @given(st.integers(0, 999), bytes_like({"error": "e", "code": 5, "message": "e"}))
 @fuzzed(200)
 def test_whatever_a_proxy_answers_is_a_refusal(status: int, body: bytes) -> None:
     assert read_error_answer(HttpAnswer(status, b"", body)).error
 
 
+@pytest.mark.slow
 @given(st.sampled_from(RECORDS), bytes_like(RECORD))
 @fuzzed(300)
 def test_a_record_is_of_its_kind_or_cannot_be_read(kind: type[Record], value: bytes) -> None:
@@ -89,6 +93,7 @@ def test_a_record_is_of_its_kind_or_cannot_be_read(kind: type[Record], value: by
         assert type(decode(value, kind)) is kind
 
 
+@pytest.mark.slow
 @given(st.one_of(st.binary(max_size=60), bytes_like(RECORD), st.sampled_from(ODD_VALUES)))
 @fuzzed(200)
 def test_another_programs_key_in_a_queue_or_among_the_settings_stops_nobody(value: bytes) -> None:
@@ -108,7 +113,7 @@ def test_what_is_no_text_is_another_programs(value: bytes) -> None:
         decode(value, Cursor)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @given(
     st.one_of(st.dictionaries(st.text(max_size=8), st.text(max_size=30)), st.text(), st.none(), st.integers())
 )

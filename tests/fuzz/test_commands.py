@@ -35,7 +35,7 @@ def is_a_command_or_unknown(data: bytes) -> None:
     assert all(-NUMBER_MAX <= number <= NUMBER_MAX for number in (rows.revision, *sum(rows.leases, ())))
 
 
-@pytest.mark.long
+@pytest.mark.release
 @given(damaged(entries))
 @fuzzed(400)
 def test_a_damaged_entry_is_a_command_or_unknown(data: bytes) -> None:
@@ -44,7 +44,7 @@ def test_a_damaged_entry_is_a_command_or_unknown(data: bytes) -> None:
 
 @given(st.integers(0, 23), st.lists(shapes, max_size=12), st.lists(shapes, max_size=2))
 @fuzzed(400)
-@pytest.mark.long
+@pytest.mark.release
 def test_any_shape_of_an_entry_is_a_command_or_unknown(
     tag: int, fields: list[object], more: list[object]
 ) -> None:
@@ -75,7 +75,7 @@ def test_a_configuration_is_read_back(configuration: Configuration) -> None:
     assert Configuration.decode(configuration.encode()) == configuration
 
 
-@pytest.mark.long
+@pytest.mark.release
 @given(st.one_of(damaged(configurations.map(Configuration.encode)), st.binary(max_size=30)))
 @fuzzed(400)
 def test_a_damaged_configuration_is_one_or_a_value_error(data: bytes) -> None:

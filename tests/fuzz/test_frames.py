@@ -111,6 +111,7 @@ def read(pieces: Sequence[bytes]) -> Collector:
     return frames
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(range(len(FRAMES)))), st.lists(st.integers(0, 5000)))
 @fuzzed(100)
 def test_every_message_is_read_back_wherever_the_stream_is_cut(which: list[int], cuts: list[int]) -> None:
@@ -119,7 +120,7 @@ def test_every_message_is_read_back_wherever_the_stream_is_cut(which: list[int],
     assert not frames.closed
 
 
-@pytest.mark.long
+@pytest.mark.release
 @given(damaged(st.sampled_from(FRAMES)), st.lists(st.integers(0, 5000), max_size=3))
 @fuzzed(1000)
 def test_a_damaged_frame_is_a_message_or_the_end(data: bytes, cuts: list[int]) -> None:
@@ -134,6 +135,7 @@ def test_a_damaged_frame_is_a_message_or_the_end(data: bytes, cuts: list[int]) -
             assert all(commands.decode(each) for each in message.commands)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 @fuzzed(300)
 def test_noise_is_a_message_or_the_end(data: bytes) -> None:
@@ -250,6 +252,7 @@ def hello_to(node: Node, number: int) -> Hello:
     )
 
 
+@pytest.mark.slow
 def test_garbage_costs_a_connection_and_nothing_else(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

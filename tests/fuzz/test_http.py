@@ -50,6 +50,7 @@ def statuses(said: bytes) -> list[int]:
     return [int(each) for each in STATUS.findall(said)]
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(GOOD), min_size=1, max_size=5), st.lists(st.integers(0, 10_000), max_size=8))
 @fuzzed(40, shrink=False)
 def test_requests_are_understood_wherever_they_are_cut(
@@ -62,6 +63,7 @@ def test_requests_are_understood_wherever_they_are_cut(
     victim.is_well()
 
 
+@pytest.mark.slow
 @given(
     st.lists(damaged(st.sampled_from(GOOD)), min_size=1, max_size=3),
     st.lists(st.integers(0, 10_000), max_size=4),
@@ -154,6 +156,7 @@ def test_garbage_behind_a_request_is_not_its_answer(victim: Victim, garbage: byt
     victim.is_well()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("installed", [False, True])
 @given(damaged(st.just(SETTINGS + headers(1, PLAIN) + PING)), st.lists(st.integers(0, 10_000), max_size=4))
 @fuzzed(40, shrink=False)

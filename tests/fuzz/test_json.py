@@ -26,7 +26,7 @@ from tests.harness.api_requests import (
 )
 from tests.harness.gateway import Answer, Gateway
 
-pytestmark = pytest.mark.covers("E1")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E1")]
 
 # One request of each kind, with as many of its fields as go together.
 ASKED: dict[str, dict[str, Any]] = {
@@ -97,7 +97,7 @@ def gateway(victim: Victim) -> Any:
 
 @given(data=st.data())
 @fuzzed(500, shrink=False)
-@pytest.mark.long
+@pytest.mark.release
 def test_every_path_refuses_what_is_no_request_of_it(
     victim: Victim, gateway: Gateway, data: st.DataObject
 ) -> None:
@@ -114,7 +114,7 @@ def test_every_path_refuses_what_is_no_request_of_it(
     victim.is_well()
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("path", sorted(path for path in UNARY if path.startswith("/v3/")))
 def test_every_path_meets_every_odd_value(victim: Victim, gateway: Gateway, path: str) -> None:
     names = asked(path) or {"ID": 1}
@@ -136,7 +136,7 @@ def test_streams_end_with_what_is_no_request(victim: Victim, path: str, data: st
     victim.is_well()
 
 
-@pytest.mark.long
+@pytest.mark.release
 @given(
     st.lists(
         st.recursive(st.text(max_size=5), lambda inner: st.dictionaries(st.text(max_size=3), inner)),

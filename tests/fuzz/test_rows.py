@@ -37,6 +37,8 @@ from tests.fuzz.garbage import damaged, fuzzed
 from tests.machine.digest import digest_of
 from tests.storage.member import TERM, Member, sql
 
+pytestmark = pytest.mark.slow
+
 REVISIONS = range(12, 33)
 COLUMNS = [(table.name, column.name) for table in metadata.sorted_tables for column in table.columns]
 # Nothing vouches for the places of rows: for `versions`, by which the past is read, and for where a change
@@ -131,7 +133,7 @@ odd = st.one_of(
 )
 
 
-@pytest.mark.long
+@pytest.mark.release
 @given(st.sampled_from(COLUMNS), st.integers(0, 30), odd)
 @fuzzed(150)
 def test_any_value_in_any_column(

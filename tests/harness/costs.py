@@ -2,7 +2,7 @@
 
 CPU time includes the processes that a test starts. The rest of its time is waiting, also for a free core.
 The summary names the longest files, and build/costs.tsv has every test. A whole run that passes also rewrites
-its list in tests/costs.
+its tier in tests/costs.txt.
 """
 
 import os
@@ -47,11 +47,11 @@ def pytest_terminal_summary(
         file = test.partition("::")[0]
         cpu[file] += float(used)
         wall[file] += float(took)
-    lines = file_costs.lines(cpu, wall)
+    lines = file_costs.lines(config.option.tier or "all", cpu, wall)
     terminalreporter.section("seconds of CPU time, and in all")
     for line in (*lines[:SHOWN], f"{sum(cpu.values()):6.0f} {sum(wall.values()):6.0f}  all files"):
         terminalreporter.line(line)
     options = config.option
     is_whole = not (options.file_or_dir or options.keyword or options.ignore or options.collectonly)
-    if is_whole and exitstatus == 0 and options.markexpr in file_costs.LISTS:
-        file_costs.LISTS[options.markexpr].write_text("".join(f"{line}\n" for line in lines))
+    if is_whole and exitstatus == 0 and options.tier:
+        file_costs.record(options.tier, lines)

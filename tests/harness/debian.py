@@ -15,9 +15,10 @@ from pathlib import Path
 
 from tests.harness.missing import MissingProgram
 
+_STABLE = "trixie"
 ETCD_3_4 = ("etcd-server", "usr/bin/etcd")
-ETCD_NOW = ("etcd-server", "usr/bin/etcd", "sid")  # the newest that Debian has
-ETCDCTL = ("etcd-client", "usr/bin/etcdctl", "sid")
+ETCD_NOW = ("etcd-server", "usr/bin/etcd", _STABLE)
+ETCDCTL = ("etcd-client", "usr/bin/etcdctl", _STABLE)
 STRACE = ("strace", "usr/bin/strace")
 LIBUNWIND = ("libunwind8", "usr/lib")  # which strace is linked to
 PROMETHEUS = ("prometheus", "usr/bin")
@@ -27,7 +28,7 @@ NGINX = ("nginx", "usr/sbin/nginx")
 FAKETIME = ("libfaketime", "usr/lib")
 CHROMIUM = ("chromium-headless-shell", "usr/lib/chromium/chromium-headless-shell")
 SYSTEMD_ANALYZE = ("systemd", "usr/bin/systemd-analyze")
-BUSYBOX = ("busybox", "usr", "sid")  # that of Debian 12 has no crond
+BUSYBOX = ("busybox", "usr", _STABLE)  # that of Debian 12 has no crond
 FAKEROOT = ("fakeroot", "usr")
 CURL = ("curl", "usr/bin/curl")
 POSTGRESQL = ("postgresql", "usr/lib/postgresql")
@@ -149,11 +150,11 @@ def _run(*command: str, cwd: str) -> str:
 
 
 if __name__ == "__main__":
-    for each in (
-        *(ETCD_3_4, ETCD_NOW, ETCDCTL, STRACE, LIBUNWIND, PROMETHEUS, RABBITMQ),
-        *(WRK, CHROMIUM, NGINX, FAKETIME, SYSTEMD_ANALYZE, CURL, POSTGRESQL, MARIADB, BUSYBOX, FAKEROOT),
-        PGBOUNCER,
-    ):
+    of_later_tiers = (
+        *(ETCD_3_4, ETCD_NOW, ETCDCTL, STRACE, LIBUNWIND, PROMETHEUS, RABBITMQ, PGBOUNCER),
+        *(WRK, CHROMIUM, NGINX, FAKETIME, SYSTEMD_ANALYZE, CURL, MARIADB, BUSYBOX, FAKEROOT),
+    )
+    for each in (POSTGRESQL, *(of_later_tiers if "--all" in sys.argv else ())):
         try:
             program(*each)
         except MissingProgram as missing:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Self
 from urllib.parse import urlsplit
 
-PATIENCE_S = 30.0
+from tests.harness.patience import ANSWER_S
 
 
 def b64(data: bytes | str) -> str:
@@ -47,9 +47,7 @@ class Answer:
 class Gateway:
     """One keep-alive connection to one node."""
 
-    def __init__(
-        self, url: str, timeout_s: float = PATIENCE_S, context: ssl.SSLContext | None = None
-    ) -> None:
+    def __init__(self, url: str, timeout_s: float = ANSWER_S, context: ssl.SSLContext | None = None) -> None:
         self.url = url
         parts = urlsplit(url)
         assert parts.hostname
@@ -119,7 +117,7 @@ class Stream:
     ) -> None:
         self.status = 0
         self.headers: dict[str, str] = {}
-        self._socket = socket.create_connection(address, timeout=PATIENCE_S)
+        self._socket = socket.create_connection(address, timeout=ANSWER_S)
         self._input = self._socket.makefile("rb")
         head = f"POST {path} HTTP/1.1\r\nHost: {address[0]}\r\n"
         head += "".join(f"{name}: {value}\r\n" for name, value in headers.items())
@@ -164,7 +162,7 @@ class Stream:
             name, _, value = line.decode().partition(":")
             self.headers[name.strip().lower()] = value.strip()
 
-    def chunk(self, timeout_s: float = PATIENCE_S) -> bytes:
+    def chunk(self, timeout_s: float = ANSWER_S) -> bytes:
         """Return the next HTTP chunk, or no bytes at the end. Raises TimeoutError."""
         self._socket.settimeout(timeout_s)
         self.wait_for_head()
@@ -175,7 +173,7 @@ class Stream:
         self._input.readline()
         return data
 
-    def next(self, timeout_s: float = PATIENCE_S) -> Any:
+    def next(self, timeout_s: float = ANSWER_S) -> Any:
         """Return the next message, which is one line, over as many chunks as it takes.
 
         Raises TimeoutError or EOFError.
@@ -191,12 +189,12 @@ class Stream:
         assert b"\n" not in line[:-1], f"more than one line in a chunk: {line!r}"
         return json.loads(line)
 
-    def result(self, timeout_s: float = PATIENCE_S) -> Any:
+    def result(self, timeout_s: float = ANSWER_S) -> Any:
         message = self.next(timeout_s)
         assert "result" in message, message
         return message["result"]
 
-    def events(self, timeout_s: float = PATIENCE_S) -> Iterator[Any]:
+    def events(self, timeout_s: float = ANSWER_S) -> Iterator[Any]:
         """Yield the events of one watcher."""
         while True:
             message = self.result(timeout_s)

@@ -18,11 +18,11 @@ import msgspec
 
 from jobguard_store.addresses import Address
 from jobguard_store.cluster.transport import FRAME
+from tests.harness.patience import PATIENCE_S
 
 T = TypeVar("T")
 Link = tuple[str, str]  # from, to
 CHUNK_BYTES = 1 << 16
-PATIENCE_S = 60.0
 
 
 class Wire:

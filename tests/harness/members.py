@@ -18,10 +18,10 @@ from jobguard_store.config import SNAPSHOT_COUNT, NodeConfig
 from jobguard_store.machine.commands import Put, Range
 from jobguard_store.node.node import Answer, Node
 from jobguard_store.raft.leader import Leadership
+from tests.harness.patience import ANSWER_S, OutOfTime
 from tests.harness.ports import free_ports
 
 T = TypeVar("T")
-PATIENCE_S = 30.0
 HEARTBEAT_MS = 40
 ELECTION_MS = 400
 ELECTION_TICKS = ELECTION_MS // HEARTBEAT_MS
@@ -43,14 +43,13 @@ def run(story: Coroutine[Any, Any, None]) -> None:
         runner.run(strictly())
 
 
-async def eventually(
-    condition: Callable[[], T], what: str = "the condition", within: float = PATIENCE_S
-) -> T:
+async def eventually(condition: Callable[[], T], what: str = "the condition", within: float = ANSWER_S) -> T:
     """Call `condition` until its answer is truthy, and return that. Fail after `within` seconds."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + within
     while not (answer := condition()):
-        assert loop.time() < deadline, f"{what} did not come true within {within} s"
+        if loop.time() >= deadline:
+            raise OutOfTime(f"{what} did not come true within {within} s")
         await asyncio.sleep(0.005)
     return answer
 
@@ -60,7 +59,7 @@ async def heartbeats(count: int) -> None:
     await asyncio.sleep(count * HEARTBEAT_MS / 1000)
 
 
-async def soon(work: Awaitable[T], within: float = PATIENCE_S) -> T:
+async def soon(work: Awaitable[T], within: float = ANSWER_S) -> T:
     return await asyncio.wait_for(work, within)
 
 

@@ -3,7 +3,7 @@
     python -m tests.harness.process_tree COMMAND…
 
 Tests start nodes, brokers and workers, some in sessions of their own. Their fixtures end them, but a test run
-that is interrupted may not get that far.
+that is interrupted may not get that far. Without /proc, they cannot be found.
 """
 
 import os
@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from jobguard.hosts.command_watchdog import adopt_orphans
+from tests.harness.missing import HAS_PROC
 
 
 def family() -> dict[int, list[str]]:
@@ -41,7 +42,7 @@ def run_and_clean_up(command: Sequence[str]) -> int:
     try:
         return _wait_for(subprocess.Popen(command))
     finally:
-        while left := family().keys() - {os.getpid()}:
+        while HAS_PROC and (left := family().keys() - {os.getpid()}):
             for pid in left:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

@@ -5,6 +5,9 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from typing import Any
+
+import pytest
 
 from tests.harness.missing import MissingHistory
 
@@ -19,11 +22,17 @@ RELEASES = (*OF_0_1, *SINCE_0_2)
 """Oldest first. Each has a folder in tests/released with what it offered and what it stored."""
 
 
+def cases(commits: tuple[str, ...]) -> list[Any]:
+    """Return the commits as a test's parameters. Each landing needs only the upgrade from the latest."""
+    return [pytest.param(each, marks=() if each == RELEASES[-1] else pytest.mark.release) for each in commits]
+
+
 def build(commit: str) -> Path:
     """Return a folder for PYTHONPATH in which the commit's wheel is installed. Raises MissingHistory."""
     folder = Path(sys.prefix) / "released" / commit
     if folder.exists():
         return folder
+    print(f"Building the release {commit} from the git history (once)", file=sys.stderr, flush=True)
     folder.parent.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".building-") as workplace:
         source, installed = Path(workplace, "source.tar"), Path(workplace, "installed")
@@ -52,11 +61,3 @@ def export(commit: str, archive: Path) -> None:
     if exported.returncode:
         reason = exported.stderr.partition("\n")[0]
         raise MissingHistory(f"The release {commit} is not in this copy's git history ({reason})")
-
-
-if __name__ == "__main__":
-    for each in RELEASES:
-        try:
-            build(each)
-        except MissingHistory as missing:
-            print(f"{missing}. The tests that need it cannot run.")

@@ -1,8 +1,11 @@
 """Write records like those of locks and runs, for tests of the web UI and the CLI."""
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from types import ModuleType
 from typing import Any
 
 import msgspec
@@ -17,8 +20,22 @@ from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
 from jobguard.runs.records.worker import RejectedDelivery, Worker
 
 NOW = datetime.now(UTC).replace(microsecond=0)
+"""When the present test began."""
 NOT_SOON = f"30 2 1 {(NOW.month + 5) % 12 + 1} *"
 """The crontab of a job that is due in half a year, and so never during a test."""
+
+
+def renew_now() -> None:
+    """Set NOW to the present, also in the modules that have imported it."""
+    now = datetime.now(UTC).replace(microsecond=0)
+    for module in _modules_with_now(len(sys.modules)):
+        module.NOW = now  # type: ignore[attr-defined]
+
+
+@lru_cache(maxsize=1)
+def _modules_with_now(_imported: int) -> list[ModuleType]:
+    ours = [module for name, module in [*sys.modules.items()] if name.startswith("tests.")]
+    return [module for module in ours if vars(module).get("NOW") is NOW]
 
 
 def put(client: Client, key: bytes, record: Record, lease: int = 0) -> None:

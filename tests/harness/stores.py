@@ -18,12 +18,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.client import HTTPException
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, get_args
 
 from tests.harness import debian, forked
 from tests.harness.certificates import Tls
 from tests.harness.folders import ON_DISK
 from tests.harness.gateway import Gateway, b64
+from tests.harness.patience import ANSWER_S, OutOfTime
 from tests.harness.ports import free_ports
 
 Kind = Literal["jobguard", "etcd", "etcd34", "etcd-now", "postgres"]
@@ -56,7 +57,13 @@ BIN = Path(sys.executable).parent
 T = TypeVar("T")
 
 
-def eventually(condition: Callable[[], T], within: float = 30.0, what: str = "the condition") -> T:
+def kinds_of(test: object) -> set[str]:
+    """Return the kinds of store among the parameters of a collected test."""
+    parameters = test.callspec.params.values() if hasattr(test, "callspec") else ()
+    return {each for each in parameters if isinstance(each, str) and each in get_args(Kind)}
+
+
+def eventually(condition: Callable[[], T], within: float = ANSWER_S, what: str = "the condition") -> T:
     """Call `condition` until its answer is truthy, and return that. Fail after `within` seconds.
 
     The tests spend most of their time here, and each question takes CPU time from those that run alongside.
@@ -65,7 +72,8 @@ def eventually(condition: Callable[[], T], within: float = 30.0, what: str = "th
     begun, used = time.monotonic(), time.thread_time()
     while not (answer := condition()):
         waited = time.monotonic() - begun
-        assert waited < within, f"{what} did not come true within {within} s"
+        if waited >= within:
+            raise OutOfTime(f"{what} did not come true within {within} s")
         time.sleep(max(min(0.01 + waited / 25, 0.1), min(20 * (time.thread_time() - used), 0.25)))
         used = time.thread_time()
     return answer

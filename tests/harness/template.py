@@ -16,6 +16,8 @@ from functools import cache
 from importlib import metadata
 from typing import NamedTuple
 
+from tests.harness import patience
+
 _OF_A_NODE = ("encodings.idna", "importlib.readers", "jobguard_store.api.fast_path")
 _OF_CELERY = (
     "tests.harness.celery_command",
@@ -51,6 +53,7 @@ PREPARED = {
     "django": (*_OF_CELERY, *_OF_DJANGO),
 }
 """The templates, with the modules that each of their processes imports."""
+_OF_NODES = ("jobguard_store", "tests.processes.fillable")
 _ZONES: list[zoneinfo.ZoneInfo] = []  # a zone stays in the cache while it is referenced
 
 
@@ -69,6 +72,8 @@ def prepare(name: str) -> None:
     metadata.entry_points = metadata.entry_points().select  # type: ignore[assignment]
     for module in PREPARED[name]:
         importlib.import_module(module)
+    if name not in _OF_NODES:
+        patience.raise_timeouts()
     if name == "django":  # its field for time zones loads them all
         zoneinfo.available_timezones = cache(zoneinfo.available_timezones)
         _ZONES.extend(map(zoneinfo.ZoneInfo, zoneinfo.available_timezones()))

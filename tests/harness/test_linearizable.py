@@ -121,6 +121,7 @@ def test_the_refusal_says_what_fits_nowhere() -> None:
     assert (stuck.placed, stuck.holds, stuck.candidates) == (2, "b", (stale,))
 
 
+@pytest.mark.slow
 def test_a_long_record_with_many_unknown_writes_is_judged_at_once() -> None:
     record = []
     for number in range(1000):
@@ -154,7 +155,7 @@ operations = st.builds(
 
 @settings(max_examples=1000, deadline=None)
 @given(st.lists(operations, max_size=5))
-@pytest.mark.long
+@pytest.mark.release
 def test_it_agrees_with_trying_every_order(record: list[Operation]) -> None:
     assert (check(record) is None) is any(is_right(order) for order in orders(record))
 

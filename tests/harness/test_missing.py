@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 NEEDY = """
 from tests.harness import debian, releases
 
@@ -22,7 +24,11 @@ def test_nothing():
 
 @pytest.mark.parametrize(
     ("options", "exit_code", "summary"),
-    [([], 0, "1 passed, 2 skipped"), (["--require-programs"], 1, "1 failed, 1 passed, 1 skipped")],
+    [
+        ([], 0, "1 passed, 2 skipped"),
+        (["--require-programs"], 1, "1 failed, 1 passed, 1 skipped"),
+        (["--require-programs", "--require-history"], 1, "2 failed, 1 passed"),
+    ],
 )
 def test_what_is_missing_is_named(tmp_path: Path, options: list[str], exit_code: int, summary: str) -> None:
     (tmp_path / "test_needy.py").write_text(NEEDY)

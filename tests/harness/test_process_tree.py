@@ -10,6 +10,8 @@ import pytest
 
 from tests.harness import process_tree
 
+pytestmark = pytest.mark.slow
+
 LEAVES_A_DAEMON = """
 import subprocess, sys
 daemon = subprocess.Popen(["sleep", "600"], start_new_session=True, stdout=subprocess.DEVNULL)

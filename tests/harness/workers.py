@@ -33,12 +33,12 @@ from jobguard.runs.transaction_parts import Fence, Written, see
 from jobguard.system.memory_files import MemoryFiles
 from tests.harness import forked
 from tests.harness.celery_command import CELERY
+from tests.harness.patience import PATIENCE_S
 from tests.harness.stores import Node, eventually
 
 T = TypeVar("T")
 
 RESULT_KEY = "5e" * 16
-PATIENCE_S = 120.0  # some things are tried again after a minute
 PUBLISHED_AGAIN_S = 3.0
 
 # Broker and store do not depend on each other. So these combinations cover both brokers and both stores.
@@ -47,7 +47,7 @@ WORLDS = pytest.mark.parametrize(
     ("store", "broker_url"),
     [
         ("jobguard", "redis"),
-        pytest.param("jobguard", "rabbitmq", marks=pytest.mark.long),
+        pytest.param("jobguard", "rabbitmq", marks=pytest.mark.release),
         ("etcd-now", "redis"),
     ],
     indirect=True,
@@ -168,6 +168,18 @@ class Bench:
         """Kill the workers, whose task bodies may still wait for a gate. Their pool processes end too."""
         for worker in self.workers:
             worker.kill()
+
+    def expire(self, celery: CeleryProcess) -> None:
+        """End the leases of a beat or a worker, as the store does when it has waited for their renewal."""
+        for part in (("workers",), ("elections",)):
+            for kv in self.client.prefix(self.keys.prefix(*part)).kvs:
+                if kv.lease and json.loads(kv.value).get("pid") == celery.process.pid:
+                    self.client.revoke(kv.lease)
+
+    def crash(self, celery: CeleryProcess) -> None:
+        """Kill a beat or a worker, and end its leases. So they can be long, and never expire by chance."""
+        celery.kill()
+        self.expire(celery)
 
     def children(self, worker: WorkerProcess) -> list[int]:
         """Return the pool processes of a worker."""

@@ -26,6 +26,8 @@ from tests.harness.forked import JOBGUARD
 from tests.harness.stores import PLUGINS_KINDS, Kind, Node, eventually, running
 from tests.harness.workers import Bench, until
 
+pytestmark = pytest.mark.slow
+
 QUOTA = 2 << 20
 RUN_EVERY_S = 0.1
 FILLED_BY = {"jobguard": 760, "etcd-now": 640}
@@ -86,7 +88,7 @@ def jobguard(node: Node, *arguments: str, **user: str) -> subprocess.CompletedPr
 
 
 @pytest.mark.parametrize("kind", PLUGINS_KINDS)
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_jobs_keep_running_for_three_times_what_used_to_fill_the_store(
     kind: Kind, tmp_path: Path, redis_url: str
@@ -112,7 +114,7 @@ def test_jobs_keep_running_for_three_times_what_used_to_fill_the_store(
 
 
 @pytest.mark.parametrize("kind", PLUGINS_KINDS)
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_hosts_keep_the_budget_without_a_beat(
     kind: Kind, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -177,7 +179,7 @@ def test_status_names_the_command_that_empties_a_full_store(kind: Kind, tmp_path
         assert len(client.prefix(Keys().prefix("done")).kvs) > 100
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_raft_log_does_not_count_against_the_quota(tmp_path: Path) -> None:
     """Each entry takes a page of its own, which is nearly twice its size. None of them writes a key."""
     with small_store("jobguard", tmp_path) as (node, client):

@@ -162,6 +162,7 @@ def test_verdicts_that_a_restored_store_never_had_are_not_counted(
     assert counted(client) == {"b": 1}
 
 
+@pytest.mark.slow
 def test_a_failure_stays_known_after_thousands_of_other_runs(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -96,6 +96,7 @@ def test_the_completed_calls_of_trimmed_runs_go_also_if_an_older_beat_has_trimme
     assert [bool(client.get(key)) for key in calls] == [True, False, False]
 
 
+@pytest.mark.slow
 def test_the_history_of_a_job_that_runs_often_is_cut_as_fast_as_it_grows(client: Client) -> None:
     """It has more old verdicts than one round deletes, so the next round takes it again, and at once."""
     ended(client, range(300))
@@ -105,6 +106,7 @@ def test_the_history_of_a_job_that_runs_often_is_cut_as_fast_as_it_grows(client:
     assert left(client) == list(reversed(range(50)))
 
 
+@pytest.mark.slow
 def test_the_trimmer_pauses_only_when_it_has_nothing_to_delete(client: Client) -> None:
     """With a pause after each job, a hundred frequent jobs made verdicts faster than it deleted them."""
     names = [f"job {number}" for number in range(4)]
@@ -115,6 +117,7 @@ def test_the_trimmer_pauses_only_when_it_has_nothing_to_delete(client: Client) -
     assert [pause > 0 for pause in pauses] == [False] * 4 + [True]
 
 
+@pytest.mark.slow
 def test_the_trimmer_does_not_pause_after_a_job_that_it_has_cut_to_its_limit(client: Client) -> None:
     names = [f"job {number}" for number in range(3)]
     for name in names:

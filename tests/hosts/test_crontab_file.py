@@ -204,6 +204,7 @@ def test_the_zone_is_the_one_that_cron_uses() -> None:
     assert "has no name" in converted("TZ=UTC\n0 2 * * * ./b\n", daemon=Daemon(""))
 
 
+@pytest.mark.slow
 def test_many_equal_lines_get_their_names_without_a_search() -> None:
     """Trying each number from 2 for each line would take minutes."""
     lines = converted("* * * * * a\n" * 20_000).splitlines()

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from unittest.mock import patch
 from urllib.parse import quote
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -14,6 +15,8 @@ from jobguard.cli.options import SETTING, read_settings
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.masking import masked, masked_command
 from jobguard.settings import Settings
+
+pytestmark = pytest.mark.slow
 
 MARK = "Zq7"
 # Each stretch between two awkward characters has the mark, so any part that is shown has it, too.

@@ -32,6 +32,7 @@ def starts(hour: int, minute: int) -> list[datetime]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hour", "minute"), [(0, 0), (1, 30), (2, 30), (23, 59)])
 def test_each_night_of_a_year_has_one_run(hour: int, minute: int) -> None:
     times = host_times(cron_fields=f"{minute} {hour} * * *", zone="Europe/Berlin")
@@ -178,7 +179,7 @@ def crons_starts(fields: list[tuple[str, set[int]]], zone: str) -> list[datetime
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "number", [*range(8), *(pytest.param(n, marks=pytest.mark.long) for n in range(8, 40))]
+    "number", [*range(8), *(pytest.param(n, marks=pytest.mark.release) for n in range(8, 40))]
 )
 def test_no_start_of_a_year_is_dropped_silently(number: int) -> None:
     chance = Random(f"{SEED} {number}")

@@ -75,6 +75,7 @@ def some(of: range) -> st.SearchStrategy[frozenset[int]]:
     return st.just(frozenset(of)) | st.frozensets(st.sampled_from(of), min_size=1, max_size=4)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     where=st.sampled_from(NIGHTS),
@@ -123,6 +124,7 @@ def test_a_job_with_a_wildcard_misses_nothing_that_is_on_the_wall(
     assert [f"{each:%H:%M}" for each in that_day if each.date() == date.fromisoformat(day)] == due
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(days=some(range(1, 32)), months=some(range(1, 13)), weekdays=some(range(7)))
 def test_over_leap_years_and_months_of_any_length(

@@ -1,6 +1,7 @@
 """The state machine gives the same answers as a simple list of all versions."""
 
 import msgspec
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -10,6 +11,8 @@ from jobguard_store.machine.txn import writes
 from tests.machine.commands import TERM, commands, histories, ranges, txns
 from tests.machine.digest import digest_of
 from tests.machine.model import Model, plain
+
+pytestmark = pytest.mark.slow
 
 
 @settings(max_examples=400, deadline=None)

@@ -39,6 +39,7 @@ def short_chunks() -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(histories)
 def test_a_command_has_the_same_effect_on_a_copy(history: list[Command]) -> None:

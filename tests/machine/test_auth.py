@@ -294,6 +294,7 @@ def within(probe: bytes, key: bytes, range_end: bytes) -> bool:
     return probe >= key if range_end == b"\0" else key <= probe < range_end
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(permissions, keys, range_ends, st.sampled_from([R, W]))
 def test_rights_cover_an_interval_if_they_cover_each_key(

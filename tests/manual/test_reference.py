@@ -2,10 +2,13 @@
 
 import re
 
+import pytest
+
 import jobguard
 from tests.manual import reference
 
 
+@pytest.mark.slow
 def test_the_page_is_what_the_docstrings_say() -> None:
     assert reference.PAGE.read_text() == reference.page(), "make docs writes it again"
 

@@ -20,6 +20,7 @@ QUOTA = 400 * KIB
 LOG_ENTRIES = 20
 
 
+@pytest.mark.slow
 async def test_revisions_beyond_their_number_are_compacted_on_every_member(tmp_path: Path) -> None:
     three = Members(tmp_path, 3)
     three.configs = [replace(config, auto_compaction_revisions=20) for config in three.configs]
@@ -52,6 +53,7 @@ async def test_old_history_is_compacted(tmp_path: Path) -> None:
         await alone.stop_all()
 
 
+@pytest.mark.slow
 async def test_a_member_beyond_its_quota_stops_growing_writes_until_there_is_space(tmp_path: Path) -> None:
     """Only one member has such a quota, but all reject the same writes, so their data stays the same."""
     three = Members(tmp_path, 3)
@@ -101,6 +103,7 @@ async def fill(cluster: Members) -> int:
     raise AssertionError("no quota stopped it")
 
 
+@pytest.mark.slow
 async def test_history_is_compacted_when_space_is_short(tmp_path: Path) -> None:
     """One key is overwritten again and again. Its history goes without any help of an operator."""
     alone = Members(tmp_path, 1)
@@ -117,6 +120,7 @@ async def test_history_is_compacted_when_space_is_short(tmp_path: Path) -> None:
         await alone.stop_all()
 
 
+@pytest.mark.slow
 async def test_an_alarm_raised_by_hand_stays_over_a_restart_until_it_is_lowered(tmp_path: Path) -> None:
     async with members(tmp_path, 1) as alone:
         await put(alone[0], "a", "1")

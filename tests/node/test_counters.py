@@ -50,6 +50,7 @@ def test_a_heartbeat_is_timed_by_its_own_answer(time: list[float]) -> None:
     assert traffic.round_trips.sum == 1.0, "what was asked on a connection that broke"
 
 
+@pytest.mark.slow
 async def test_without_a_quorum_writes_and_reads_are_counted_as_failed(tmp_path: Path) -> None:
     async with members(tmp_path, 3, patient=False) as three:
         await three.leader()

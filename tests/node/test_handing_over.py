@@ -12,6 +12,7 @@ from tests.harness.members import NEVER, eventually, members, put, soon
 pytestmark = pytest.mark.covers("E16")
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R19")
 async def test_leadership_is_handed_over_under_load_without_a_failed_write(tmp_path: Path) -> None:
     async with members(tmp_path) as three:
@@ -32,6 +33,7 @@ async def test_leadership_is_handed_over_under_load_without_a_failed_write(tmp_p
         assert len(set(done)) == len(done)
 
 
+@pytest.mark.slow
 async def test_a_member_that_is_stopped_hands_over_first(tmp_path: Path) -> None:
     """The others need no election timeout. The test sets one that never comes."""
     async with members(tmp_path) as three:
@@ -50,6 +52,7 @@ async def test_a_member_that_is_stopped_hands_over_first(tmp_path: Path) -> None
         await put(follower, "a", "2")
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R19")
 async def test_only_the_leader_hands_over_and_only_to_a_member(tmp_path: Path) -> None:
     async with members(tmp_path) as three:

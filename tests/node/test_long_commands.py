@@ -21,7 +21,8 @@ from jobguard_store.node.journal import Journal
 from jobguard_store.node.node import Node
 from jobguard_store.serving import watches
 from jobguard_store.storage.database import Database
-from tests.harness.members import ELECTION_TICKS, PATIENCE_S, Members, eventually, members, put, soon
+from tests.harness.members import ELECTION_TICKS, Members, eventually, members, put, soon
+from tests.harness.patience import ANSWER_S
 
 pytestmark = pytest.mark.covers("E11")
 
@@ -41,7 +42,7 @@ class Held:
         applied = self._apply(machine, command, *rest)
         if isinstance(command, DeleteRange):
             self.begun += 1
-            assert self.go_on.wait(PATIENCE_S / 2), "the members stood still until it was applied"
+            assert self.go_on.wait(ANSWER_S / 2), "the members stood still until it was applied"
         return applied
 
 
@@ -55,6 +56,7 @@ def held(monkeypatch: pytest.MonkeyPatch) -> Iterator[Held]:
     held.go_on.set()
 
 
+@pytest.mark.slow
 async def test_heartbeats_and_reads_go_on_while_a_command_takes_long(tmp_path: Path, held: Held) -> None:
     async with members(tmp_path) as three:
         leader = three[await three.leader()]
@@ -64,7 +66,7 @@ async def test_heartbeats_and_reads_go_on_while_a_command_takes_long(tmp_path: P
         seen = [node.watch(b"a", b"z") for node in three.running]
         leadership = led(three)
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
-        others = asyncio.ensure_future(asyncio.to_thread(held.go_on.wait, PATIENCE_S / 2))
+        others = asyncio.ensure_future(asyncio.to_thread(held.go_on.wait, ANSWER_S / 2))
 
         changing = asyncio.ensure_future(leader.propose(DeleteRange(ALL.key, ALL.range_end)))
         await eventually(lambda: held.begun == len(three.running), "all members apply it")
@@ -126,7 +128,7 @@ async def test_long_commands_keep_one_old_table_of_keys_at_most(
             at_once.append(len(tables))
 
     async def flush_late(journal: Journal) -> int:
-        await asyncio.to_thread(held.go_on.wait, PATIENCE_S / 2)
+        await asyncio.to_thread(held.go_on.wait, ANSWER_S / 2)
         return await flushed(journal)
 
     monkeypatch.setattr(applier, "MANY_KEYS", -1)

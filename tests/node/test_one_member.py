@@ -148,6 +148,7 @@ async def test_idle_rows_are_flushed_and_a_stopped_node_replays_nothing(tmp_path
         assert await get(node, "a", serializable=True) == "1"
 
 
+@pytest.mark.slow
 async def test_leases_survive_a_restart_and_begin_their_time_again(tmp_path: Path) -> None:
     async with members(tmp_path, 1) as alone:
         await soon(alone[0].propose(GrantLease(7, 600)))
@@ -190,6 +191,7 @@ async def test_the_status_shows_the_file_and_the_log(tmp_path: Path) -> None:
         assert status.errors == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "sentence"),
     [
@@ -209,6 +211,7 @@ async def test_a_file_of_another_cluster_is_refused(
     await alone.stop(0)
 
 
+@pytest.mark.slow
 async def test_a_file_of_another_member_is_refused(tmp_path: Path) -> None:
     async with members(tmp_path) as three:
         await three.leader()
@@ -246,6 +249,7 @@ async def test_a_damaged_file_is_refused(tmp_path: Path) -> None:
         await alone.start(0)
 
 
+@pytest.mark.slow
 async def test_damage_in_the_history_is_found_after_the_start(tmp_path: Path) -> None:
     """A start does not read the history, which would take too long. The node checks it beside its work."""
     async with members(tmp_path, 1) as alone:
@@ -290,6 +294,7 @@ async def test_a_full_disk_rejects_new_writes_and_finishes_accepted_ones(
         await put(node, "a", "3")
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R25")
 async def test_a_start_that_finds_the_disk_full_says_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

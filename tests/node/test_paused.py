@@ -11,7 +11,7 @@ import pytest
 from tests.harness.gateway import b64, unb64
 from tests.harness.stores import Node, eventually, leader_of, nodes
 
-pytestmark = pytest.mark.covers("E13")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E13")]
 
 TTL = 3  # long enough for a slow host to renew in time
 

@@ -11,10 +11,12 @@ from pathlib import Path
 import pytest
 
 from tests.harness.gateway import Gateway
+from tests.harness.patience import PATIENCE_S
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
 
-PATIENCE_S = 60.0
+pytestmark = pytest.mark.slow
+
 PROGRAM = [sys.executable, "-m", "jobguard_store"]
 BROKEN = """
 from jobguard_store.__main__ import store

@@ -39,7 +39,7 @@ from tests.harness.members import (
     soon,
 )
 
-pytestmark = pytest.mark.covers("E13")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E13")]
 
 
 async def test_every_member_takes_reads_and_writes(tmp_path: Path) -> None:

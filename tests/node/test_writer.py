@@ -11,7 +11,8 @@ from jobguard_store.node.journal import QueuedBatch, Writer
 from jobguard_store.raft.messages import Entry, EntryId, EntryKind
 from jobguard_store.storage.file_errors import DiskFull, Locked
 from jobguard_store.storage.write_batch import Batch
-from tests.harness.members import PATIENCE_S, eventually, soon
+from tests.harness.members import eventually, soon
+from tests.harness.patience import ANSWER_S
 
 
 class Disk:
@@ -200,7 +201,7 @@ async def test_a_stopping_node_does_not_wait_for_space() -> None:
 @pytest.mark.covers("R25")
 async def test_nothing_follows_a_batch_that_a_stopping_node_gave_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """A later batch may find space again, and bring the applied index without the missing rows."""
-    monkeypatch.setattr(journal, "DISK_FULL_RETRY_S", PATIENCE_S)
+    monkeypatch.setattr(journal, "DISK_FULL_RETRY_S", ANSWER_S)
     disk = Disk()
     disk.failures = [DiskFull()]
     desk = Desk(disk.write)

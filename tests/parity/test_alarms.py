@@ -24,7 +24,7 @@ from tests.harness.api_requests import (
 from tests.harness.gateway import Gateway
 from tests.harness.stores import Node, etcd, nodes
 
-pytestmark = pytest.mark.covers("E14", "E17", "E19")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E14", "E17", "E19")]
 
 ALARM = "/v3/maintenance/alarm"
 DEFRAGMENT = "/v3/maintenance/defragment"

@@ -31,12 +31,13 @@ from tests.harness.api_requests import (
     range_,
     txn,
 )
-from tests.harness.gateway import PATIENCE_S, Gateway, b64
+from tests.harness.gateway import Gateway, b64
+from tests.harness.patience import ANSWER_S
 from tests.harness.stores import etcd, nodes
 from tests.parity.agreement import FACTOR
 from tests.parity.replay import WHOLE_STORE
 
-pytestmark = pytest.mark.covers("E23")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E23")]
 
 EXAMPLES = 4
 
@@ -127,7 +128,7 @@ def test_the_same_of_several_tokens_counts(stores: tuple[Gateway, Gateway]) -> N
 def _status(gateway: Gateway, headers: list[tuple[str, str]]) -> int:
     """Return the status of a range whose request may have a header twice."""
     address = urlsplit(gateway.url)
-    with closing(HTTPConnection(address.hostname or "", address.port, timeout=PATIENCE_S)) as connection:
+    with closing(HTTPConnection(address.hostname or "", address.port, timeout=ANSWER_S)) as connection:
         connection.putrequest("POST", RANGE)
         for header in headers:
             connection.putheader(*header)

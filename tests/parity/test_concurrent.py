@@ -23,6 +23,7 @@ from tests.parity.replay import Call, empty, replay, send, spoken
 from tests.parity.requests import BEFORE_THE_CROWD, crowd
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.timeout(1800),  # so many requests, however long they take
     pytest.mark.covers("E3", "E4", "E7", "E8"),
 ]
@@ -106,7 +107,9 @@ def ours(request: pytest.FixtureRequest) -> Iterator[list[Gateway]]:
         yield [stack.enter_context(next(around).gateway()) for _ in range(MEMBERS_MAX)]
 
 
-@pytest.mark.parametrize(("examples", "requests"), [(8, 50), pytest.param(60, 700, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("examples", "requests"), [(8, 50), pytest.param(60, 700, marks=pytest.mark.release)]
+)
 def test_every_answer_is_explained_by_the_order_of_revisions(
     ours: list[Gateway], oracles: list[Gateway], examples: int, requests: int
 ) -> None:

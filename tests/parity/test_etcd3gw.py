@@ -12,10 +12,10 @@ from etcd3gw.exceptions import Etcd3Exception
 from etcd3gw.watch import Watcher
 
 from tests.harness.api_requests import put_op, txn
-from tests.harness.gateway import PATIENCE_S
+from tests.harness.patience import ANSWER_S
 from tests.harness.stores import CALM, Node, eventually, nodes
 
-pytestmark = pytest.mark.covers("E26")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E26")]
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,7 @@ def neighbour(request: pytest.FixtureRequest, cluster: list[Node]) -> Iterator[A
 
 @contextmanager
 def connected(host: str | None, port: int | None) -> Iterator[Any]:
-    client = etcd3gw.client(host=host, port=port, timeout=PATIENCE_S, api_path=None)
+    client = etcd3gw.client(host=host, port=port, timeout=ANSWER_S, api_path=None)
     try:
         yield client
     finally:
@@ -94,7 +94,7 @@ def test_watch_of_a_large_revision_comes_in_one_chunk(client: Any, neighbour: An
     watcher = Watcher(client, f"{key}/", seen.put, range_end=f"{key}0")
     try:
         neighbour.transaction(txn(*(put_op(f"{key}/{number}", "x" * 10_000) for number in range(100))))
-        events = [seen.get(timeout=PATIENCE_S) for _ in range(100)]
+        events = [seen.get(timeout=ANSWER_S) for _ in range(100)]
     finally:
         watcher.stop()
     assert len({event["kv"]["key"] for event in events}) == 100

@@ -19,6 +19,7 @@ import pytest
 from tests.harness.stores import CALM, Node, eventually, leader_of, nodes
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.timeout(600),  # processes that sleep, and take their time to come up
     pytest.mark.covers("E10", "E26"),
 ]

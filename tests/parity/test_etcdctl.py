@@ -17,6 +17,8 @@ from tests.harness import debian
 from tests.harness.certificates import Tls
 from tests.harness.stores import Kind, Node, running
 
+pytestmark = pytest.mark.slow
+
 # One command a line. LEASE and MEMBER stand for the ids that the command before has printed. What follows <
 # is typed in, with / between the lines. A command with "until" never ends by itself: it is stopped once it
 # has printed that word.

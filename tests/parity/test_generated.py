@@ -16,13 +16,14 @@ from tests.parity.replay import WHOLE_STORE, At, Call, Step, Watch, replay, repl
 from tests.parity.requests import LEASES, UNKNOWN_LEASE, long_sequence, sequence
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.timeout(1800),  # so many requests, however long they take
     pytest.mark.covers("E1", "E2", "E3", "E6", "E7", "E8", "E9", "E10", "E12", "E14", "E16", "E17", "E21"),
 ]
 
 
 @pytest.mark.parametrize(
-    ("examples", "requests"), [(40, 1_000), pytest.param(460, 16_800, marks=pytest.mark.long)]
+    ("examples", "requests"), [(40, 1_000), pytest.param(460, 16_800, marks=pytest.mark.release)]
 )
 def test_one_node_answers_as_etcd_does(oracle: Gateway, ours: Gateway, examples: int, requests: int) -> None:
     check(partial(replay_on_both, ours, oracle), long_sequence, examples=examples, requests=requests)
@@ -36,7 +37,7 @@ def follower() -> Iterator[Gateway]:
             yield gateway
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_follower_of_three_answers_as_etcd_does(oracle: Gateway, follower: Gateway) -> None:
     sequences = long_sequence.map(without_members)
     check(lambda steps: replay_on_both(follower, oracle, steps), sequences, examples=45, requests=1_500)

@@ -7,8 +7,10 @@ from tests.parity.agreement import check
 from tests.parity.replay import At, Call, Watch, replay, replay_on_both
 from tests.parity.requests import long_sequence
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.long
+
+@pytest.mark.release
 def test_two_etcds_agree(oracle: Gateway, other_oracle: Gateway) -> None:
     other_oracle.put("elsewhere")  # absolute revisions differ from here on, as ours will
 

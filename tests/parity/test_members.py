@@ -14,7 +14,7 @@ import pytest
 from tests.harness.gateway import Gateway
 from tests.harness.stores import Node, etcd, eventually, nodes
 
-pytestmark = pytest.mark.covers("E15", "E16")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E15", "E16")]
 
 Ask = Callable[..., Any]
 URL = "http://127.0.0.1:1"

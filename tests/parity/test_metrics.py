@@ -29,7 +29,7 @@ from tests.harness.gateway import Gateway, b64
 from tests.harness.stores import CALM, etcd, eventually, leader_of, nodes
 from tests.parity.test_alarms import ALARM
 
-pytestmark = pytest.mark.covers("E20")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E20")]
 
 # An etcd shows it from its first measurement on, half a minute after its start: too long to wait for here.
 ROUND_TRIPS = "etcd_network_peer_round_trip_time_seconds"

@@ -31,6 +31,8 @@ from tests.parity.agreement import check
 from tests.parity.replay import Call, absolute, relative
 from tests.parity.requests import LEASES, weighted
 
+pytestmark = pytest.mark.slow
+
 ANSWERS: dict[str, type] = {
     "range": wire.RangeResponse,
     "put": wire.PutResponse,
@@ -125,19 +127,19 @@ def url(stores: Callable[[Kind], Cluster]) -> Iterator[str]:
         yield pooler.url if pooler else server.url_of(database)
 
 
-@pytest.mark.parametrize("examples", [6, pytest.param(100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("examples", [6, pytest.param(100, marks=pytest.mark.release)])
 def test_postgresql_answers_as_etcd_does(oracle: Gateway, url: str, examples: int) -> None:
     compare(url, oracle, examples)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_it_does_so_in_a_crowd(oracle: Gateway, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jobguard.postgres.crowd.SHARE_FROM", 0)
     compare(url, oracle, 30)
 
 
 @pytest.mark.parametrize("each_driver", ["psycopg3"], indirect=True)  # that process has its own
-@pytest.mark.parametrize("examples", [3, pytest.param(100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("examples", [3, pytest.param(100, marks=pytest.mark.release)])
 def test_it_does_so_for_a_process_of_0_4_on_this_schema(
     oracle: Gateway, url: str, examples: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -39,9 +39,10 @@ from tests.harness.api_requests import (
 from tests.harness.gateway import Answer, Gateway, Stream, b64
 from tests.parity.replay import empty, relative
 
-pytestmark = pytest.mark.covers(
-    "E1", "E2", "E3", "E6", "E7", "E8", "E9", "E10", "E12", "E16", "E19", "E21", "E24"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.covers("E1", "E2", "E3", "E6", "E7", "E8", "E9", "E10", "E12", "E16", "E19", "E21", "E24"),
+]
 
 Probe = Callable[[Gateway, int], Iterator[Any]]
 PROBES: dict[str, Probe] = {}

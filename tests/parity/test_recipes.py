@@ -9,7 +9,7 @@ from tests.harness.gateway import Gateway, b64, unb64
 from tests.harness.stores import eventually
 from tests.parity.replay import empty, relative, settle
 
-pytestmark = pytest.mark.covers("E14", "E16")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E14", "E16")]
 
 LOCK, UNLOCK, ELECTION = "/v3/lock/lock", "/v3/lock/unlock", "/v3/election/"
 E7 = {"name": b64("e"), "key": b64("e/7"), "lease": 7}

@@ -12,7 +12,7 @@ from tests.harness.gateway import Gateway, unb64
 from tests.harness.stores import make
 from tests.processes.test_drills import flags_of, jobguard
 
-pytestmark = pytest.mark.covers("E18")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E18")]
 
 SNAPSHOT = "/v3/maintenance/snapshot"
 

@@ -23,6 +23,7 @@ from tests.parity.replay import Call, absolute, empty, forgotten, relative, revi
 from tests.parity.requests import BEFORE_THE_CROWD, LEASES, recipes, watch, weighted, writes
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.timeout(1800),  # so many requests, however long they take
     pytest.mark.covers("E9", "E10", "E14"),
 ]

@@ -72,8 +72,3 @@ def connections(admin: Admin, having: str = "true") -> int:
 def let_the_wait_end(admin: Admin) -> None:
     """Let the time pass in which the database waits for clients after a failover or a copy."""
     admin.execute("SELECT jobguard.upkeep(0, 0, false, true); UPDATE jobguard.doubt SET until = now()")
-
-
-@pytest.fixture(autouse=True)
-def the_doctor_is_patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobguard.doctor.store._TIMEOUT_S", 60)

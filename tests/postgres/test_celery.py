@@ -24,7 +24,7 @@ from tests.postgres.test_operators import run
 
 __all__ = ["redis_url"]
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 APP = "tests.celery.beat_app"
 GUARDED = PATIENT | {"TEST_GUARD": "1"}
@@ -100,7 +100,6 @@ def test_jobs_continue_after_a_platform_has_rotated_the_password(
     tmp_path: Path, own_server: Postgres, redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A platform changes only DATABASE_URL, and restarts the processes."""
-    monkeypatch.setattr("jobguard.cli.health.STORE_TIMEOUT_S", 60)
     database = own_server.new_database(owner="guarded")
     for password in (PASSWORD, "rotated"):
         url = own_server.url_of(database, f"guarded:{password}")

@@ -73,6 +73,7 @@ def test_a_slow_database_gets_three_connections_and_an_unused_one_none(
     assert client.get("k") is not None
 
 
+@pytest.mark.slow
 def test_a_forked_child_has_its_own_connection_and_leaves_the_parents_open(
     client: Client, admin: Admin
 ) -> None:
@@ -92,6 +93,7 @@ def test_a_forked_child_has_its_own_connection_and_leaves_the_parents_open(
     eventually(lambda: value(admin, listed) == before, what="only the parent's connection is left")
 
 
+@pytest.mark.slow
 def test_under_gevent_a_lease_is_renewed_while_greenlets_with_connections_cannot_run(
     url: str, client: Client, request: pytest.FixtureRequest
 ) -> None:
@@ -134,7 +136,7 @@ def test_a_request_is_one_message(client: Client, monkeypatch: pytest.MonkeyPatc
     assert len(sent) == 1
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_client_that_freezes_before_it_reads_a_large_answer_holds_no_lock(
     url: str, client: Client, admin: Admin
 ) -> None:
@@ -211,6 +213,7 @@ def test_a_watch_asks_less_often_the_longer_its_keys_stay_the_same() -> None:
     assert (pauses[1], pauses[-1], max(pauses)) == (0.01, 1.0, 1.0)
 
 
+@pytest.mark.slow
 def test_locks_and_watches_work_through_pgbouncer_in_transaction_mode(
     server: Postgres, database: str
 ) -> None:

@@ -50,6 +50,7 @@ def test_workers_that_share_a_name_each_need_their_connections(url: str) -> None
     assert "jobguard needs 19," in found.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "check", "status", "text"),
     [
@@ -100,13 +101,14 @@ def test_a_server_that_does_not_sync_is_named(client: Client) -> None:
     assert [each.status for each in check_store(client) if "fsync = off" in each.text] == ["warn"]
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_limits_of_the_server_do_not_count_behind_a_pooler(server: Postgres, database: str) -> None:
     with pgbouncer(server, database) as pooler:
         (found,) = findings(pooler.url, "connections")
     assert (found.status, "a pooler" in found.text) == ("pass", True)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Did not recognize type")
 def test_it_warns_until_alembic_has_the_filter_that_spares_our_tables(
     url: str, admin: Admin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -35,6 +35,7 @@ def rows_read(client: Client, admin: Admin, work: Callable[[], object]) -> int:
     return so_far() - before
 
 
+@pytest.mark.slow
 def test_no_look_and_no_page_reads_the_whole_history(client: Client, admin: Admin) -> None:
     fill(client, admin, JOBS, EACH)
     again_and_again = readers(client)
@@ -50,6 +51,7 @@ def test_no_look_and_no_page_reads_the_whole_history(client: Client, admin: Admi
     assert verdicts <= rows_read(client, admin, every) < 1.1 * verdicts
 
 
+@pytest.mark.slow
 def test_a_window_of_5000_jobs_takes_at_most_50_requests(client: Client, admin: Admin) -> None:
     fill(client, admin, 5000, 3)
     pages = []

@@ -51,7 +51,7 @@ def repeat_until(shell: Shell, command: str, output: str) -> None:
     eventually(lambda: shell.run(command) == (0, output), 240, f"`{command}` prints {output!r}")
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_the_steps_lead_to_a_guarded_run_and_an_alarm(own_server: Postgres, tmp_path: Path) -> None:
     name, project, variables = own_server.new_database("guarded"), tmp_path / "shop", tmp_path / "shop.env"

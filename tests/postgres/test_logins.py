@@ -97,6 +97,7 @@ def test_a_silent_address_does_not_hide_the_next_one(
             client.put("k", "v")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("refuse", "words"),
     [
@@ -153,6 +154,7 @@ def test_a_database_that_refuses_us_is_spared_by_all_threads(
     eventually(lambda: connections(admin) == 1, what="one connection")
 
 
+@pytest.mark.slow
 def test_a_statement_that_is_always_refused_is_not_repeated_without_pause(
     client: Client, admin: Admin, server: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,6 +27,7 @@ def problems(client: Client) -> set[str]:
     return {each.kind for each in observe.status(client).attention} - {"no leader"}
 
 
+@pytest.mark.slow
 def test_a_backup_that_would_fail_is_named_until_it_works(
     server: Postgres,
     database: str,
@@ -69,6 +70,7 @@ def test_other_roles_are_not_named(client: Client, admin: Admin, backup: str, ch
     assert problems(client) == set()
 
 
+@pytest.mark.slow
 def test_a_publication_of_all_tables_is_named_until_it_is_acknowledged(
     url: str, client: Client, admin: Admin, backup: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,6 +60,7 @@ def pages(client: Client) -> dict[str, tuple[int, str]]:
     return {path: (each.status_code, each.text) for path, each in answers.items()}
 
 
+@pytest.mark.slow
 def test_the_commands_describe_a_database(url: str) -> None:
     said = {line: run(url, line).output for line in ("status", "cluster status", "doctor")}
     assert re.fullmatch(
@@ -85,6 +86,7 @@ def test_a_command_for_nodes_says_so(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_the_commands_say_that_the_database_is_down(closed_url: str) -> None:
     for line, code in (("status", 6), ("cluster status", 6), ("doctor", 1)):
         result = run(closed_url, line, timeout="0.3")
@@ -105,6 +107,7 @@ def test_the_probe_of_a_beat_says_that_the_database_is_down(
     assert not OF_NODES.search(result.output)
 
 
+@pytest.mark.slow
 def test_a_watch_that_loses_the_database_logs_nothing_of_nodes(
     own_server: Postgres, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -126,6 +129,7 @@ def test_the_json_of_the_cluster_names_the_release_and_no_members(url: str) -> N
     assert seen["postgresql"] in seen["summary"]
 
 
+@pytest.mark.slow
 def test_the_pages_describe_a_database(client: Client) -> None:
     for path, (status, text) in pages(client).items():
         assert status == 200, path
@@ -141,7 +145,7 @@ def test_the_pages_say_that_the_database_is_down(closed_url: str) -> None:
         assert (OF_NODES.findall(text), "leader" in text) == ([], False), path
 
 
-@pytest.mark.parametrize("kind", [pytest.param("jobguard", marks=pytest.mark.long), "etcd-now"])
+@pytest.mark.parametrize("kind", [pytest.param("jobguard", marks=pytest.mark.release), "etcd-now"])
 def test_keys_move_to_a_store_that_needs_certificates_and_back(
     server: Postgres, url: str, kind: Kind, tmp_path: Path
 ) -> None:

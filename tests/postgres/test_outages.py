@@ -38,8 +38,9 @@ def test_a_silence_ends_no_lease_unless_it_was_not_renewed_since_the_last_one(
     assert client.keepalive(renewed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "how", [signal.SIGQUIT, pytest.param(signal.SIGINT, marks=pytest.mark.long)], ids=["crash", "restart"]
+    "how", [signal.SIGQUIT, pytest.param(signal.SIGINT, marks=pytest.mark.release)], ids=["crash", "restart"]
 )
 def test_a_restart_keeps_the_cluster_its_leases_and_its_watches(own_server: Postgres, how: int) -> None:
     with Client(own_server.url, timeout=60) as client:
@@ -57,6 +58,7 @@ def test_a_restart_keeps_the_cluster_its_leases_and_its_watches(own_server: Post
             assert batch.revision == after.revision > before.revision
 
 
+@pytest.mark.slow
 def test_a_promoted_standby_that_lagged_is_a_new_cluster_with_higher_tokens(own_server: Postgres) -> None:
     with Client(own_server.url, timeout=60) as client, another_process(own_server) as newcomer:
         client.put("k", "replicated")
@@ -79,7 +81,7 @@ def test_a_promoted_standby_that_lagged_is_a_new_cluster_with_higher_tokens(own_
         assert client.store_replaced_at
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_disk_that_was_put_back_repeats_no_token_and_a_witness_starts_a_new_cluster(
     own_server: Postgres,
 ) -> None:
@@ -94,7 +96,7 @@ def test_a_disk_that_was_put_back_repeats_no_token_and_a_witness_starts_a_new_cl
         assert witness.range("k").cluster_id != lost.cluster_id
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_promoted_synchronous_standby_keeps_the_cluster_its_leases_and_its_watches(
     own_server: Postgres,
 ) -> None:
@@ -110,7 +112,7 @@ def test_a_promoted_synchronous_standby_keeps_the_cluster_its_leases_and_its_wat
     assert run(own_server.url, "cluster status").output.count("\n") == 1
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_write_that_pgbouncer_cannot_pass_on_is_known_not_to_be_done(own_server: Postgres) -> None:
     with pgbouncer(own_server, "app") as pooler:
         with Client(pooler.url, timeout=60) as client:
@@ -178,6 +180,7 @@ def test_a_server_that_hides_its_timeline_needs_a_witness_after_each_restart(
     assert newcomer.range("k").cluster_id != before.cluster_id
 
 
+@pytest.mark.slow
 def test_each_loss_of_writes_is_reported_until_it_is_acknowledged(
     url: str, client: Client, admin: Admin
 ) -> None:

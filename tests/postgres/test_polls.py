@@ -83,6 +83,7 @@ def test_a_poll_renews_only_a_lease_that_exists(client: Client, admin: Admin, se
     assert client.keepalive(lease) == 0
 
 
+@pytest.mark.slow
 def test_an_idle_holder_looks_for_its_key_without_a_statement(
     client: Client, other: Client, sent: list[str]
 ) -> None:
@@ -127,7 +128,7 @@ def test_a_poll_does_not_hide_a_compaction(client: Client, admin: Admin, sent: l
         client.range("k", revision=last - 1)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("event", "sign"),
     [

@@ -18,6 +18,8 @@ from tests.harness.clocks import HOUR_S
 from tests.harness.postgres import PASSWORD, Postgres
 from tests.postgres.test_operators import run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def worker(own_server: Postgres) -> Iterator[Shared]:

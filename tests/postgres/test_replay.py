@@ -159,6 +159,7 @@ def may_start(stage: Stage) -> list[int]:
     return [each.nominal.minute for each in waiting if not is_from_backup(each, cluster)]
 
 
+@pytest.mark.slow
 def test_only_the_runs_that_had_not_started_start_after_the_failover(
     stage: Stage, worker: Worker, admin: Admin
 ) -> None:
@@ -186,6 +187,7 @@ def test_only_the_runs_that_had_not_started_start_after_the_failover(
     assert Kind.LOST_WRITES in {each.kind for each in concerns(stage)}  # a pause may be gone
 
 
+@pytest.mark.slow
 def test_if_a_worker_is_missing_waiting_runs_are_in_doubt_but_a_live_worker_keeps_its_run(
     stage: Stage, worker: Worker, admin: Admin
 ) -> None:
@@ -203,6 +205,7 @@ def test_if_a_worker_is_missing_waiting_runs_are_in_doubt_but_a_live_worker_keep
     assert verdicts(stage) == {1: Verdict.RAN, **dict.fromkeys((2, 3, 4), Verdict.MISSED)}
 
 
+@pytest.mark.slow
 def test_the_next_worker_on_a_host_replays_the_journal_of_a_dead_one(
     stage: Stage, worker: Worker, admin: Admin
 ) -> None:
@@ -220,6 +223,7 @@ def test_the_next_worker_on_a_host_replays_the_journal_of_a_dead_one(
     assert may_start(stage) == [3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_replayed", [False, True], ids=["before the replay", "after it"])
 def test_a_second_failover_before_a_beat_has_led_puts_no_run_in_doubt(
     stage: Stage, worker: Worker, admin: Admin, is_replayed: bool
@@ -242,6 +246,7 @@ def test_a_second_failover_before_a_beat_has_led_puts_no_run_in_doubt(
     assert (verdicts(stage), may_start(stage)) == ({1: Verdict.RAN}, [2])
 
 
+@pytest.mark.slow
 def test_journals_prove_nothing_after_a_second_recovery_to_the_same_state(
     stage: Stage, worker: Worker, admin: Admin
 ) -> None:
@@ -309,6 +314,7 @@ def test_a_journal_that_has_forgotten_a_lost_claim_proves_nothing(
     assert (RollCall(stage.client).past() is None) is is_lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "replicated"])
 def test_a_worker_whose_journal_has_vanished_warns_and_begins_a_new_one(
     stage: Stage, worker: Worker, admin: Admin, caplog: pytest.LogCaptureFixture, is_lost: bool
@@ -329,6 +335,7 @@ def test_a_worker_whose_journal_has_vanished_warns_and_begins_a_new_one(
     assert (RollCall(stage.client).past() is None) is is_lost
 
 
+@pytest.mark.slow
 def test_a_journal_that_could_not_be_written_proves_nothing(
     stage: Stage, worker: Worker, admin: Admin
 ) -> None:
@@ -355,6 +362,7 @@ def test_journals_prove_nothing_while_a_worker_without_jobguard_takes_messages(
     assert not past.replayed
 
 
+@pytest.mark.slow
 def test_journals_prove_nothing_if_the_database_has_served_requests_since_the_loss(
     stage: Stage, worker: Worker, admin: Admin
 ) -> None:

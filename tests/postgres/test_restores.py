@@ -75,6 +75,7 @@ def writing(url: str) -> Iterator[None]:
         writer.result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ["0.4.0", "this"])
 def test_a_process_keeps_out_of_each_step_of_a_restore(url: str, admin: Admin, release: str) -> None:
     if release == "0.4.0":
@@ -97,6 +98,7 @@ def test_a_process_keeps_out_of_each_step_of_a_restore(url: str, admin: Admin, r
     assert notices(url) == ["lost writes"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--single-transaction",)])
 def test_a_clean_restore_succeeds_under_a_writer(url: str, client: Client, options: tuple[str, ...]) -> None:
     client.put("busy", "v")
@@ -110,6 +112,7 @@ def test_a_clean_restore_succeeds_under_a_writer(url: str, client: Client, optio
     assert notices(url) == ["lost writes"]
 
 
+@pytest.mark.slow
 def test_a_dump_of_an_older_release_is_upgraded_again(url: str, client: Client, admin: Admin) -> None:
     """`--clean` cannot drop the schema, because the dump does not know the newer functions."""
     create_as_0_4(url)
@@ -166,6 +169,7 @@ def test_a_command_that_only_reads_creates_no_schema(
     assert line != "status" or "start nothing until that is done" in without.output
 
 
+@pytest.mark.slow
 def test_no_request_for_a_page_creates_the_schema_but_a_change_does(client: Client, admin: Admin) -> None:
     browser, ours = create_app(client, token="right").test_client(), {"Sec-Fetch-Site": "same-origin"}
     assert browser.get("/metrics", headers={"Authorization": "Bearer made-up"}).status_code == 401
@@ -207,6 +211,7 @@ def test_a_command_that_writes_creates_the_schema(url: str) -> None:
     assert run(url, "config put k v").exit_code == 0
 
 
+@pytest.mark.slow
 def test_a_copy_without_the_data_starts_afresh(server: Postgres, url: str, client: Client) -> None:
     original = client.put("k", "v")
     restore(copy := server.url_of(server.new_database()), dump(url, "--schema-only"))
@@ -215,6 +220,7 @@ def test_a_copy_without_the_data_starts_afresh(server: Postgres, url: str, clien
         assert staging.put("k", "v").cluster_id != original.cluster_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [
@@ -240,6 +246,7 @@ def test_a_store_without_exactly_one_row_becomes_a_new_cluster(
     assert notices(url) == ["lost writes"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage", ["broke off", "DROP TABLE jobguard.pulse", "DROP FUNCTION jobguard.transact"]
 )

@@ -15,6 +15,7 @@ from tests.harness.stores import eventually
 from tests.postgres.conftest import Admin, connections, value
 
 
+@pytest.mark.slow
 def test_ten_hosts_begin_at_once_as_a_plain_role(url: str, admin: Admin) -> None:
     def begin(number: int) -> tuple[int, int]:
         # With a URL of its own, each has connections of its own.
@@ -80,6 +81,7 @@ def test_a_rollback_of_the_application_undoes_nothing_of_ours(url: str, client: 
     assert client.get("k") is not None
 
 
+@pytest.mark.slow
 def test_old_changes_and_expired_leases_go_without_an_operator(client: Client, admin: Admin) -> None:
     def rows() -> list[int]:
         client.ping()
@@ -99,6 +101,7 @@ def test_old_changes_and_expired_leases_go_without_an_operator(client: Client, a
             watch.poll(60)
 
 
+@pytest.mark.slow
 def test_a_lease_with_many_keys_ends_at_once_and_loses_them_in_steps(client: Client, admin: Admin) -> None:
     def upkeep() -> None:
         admin.execute("UPDATE jobguard.pulse SET at = now() - interval '1 s'")
@@ -141,6 +144,7 @@ def test_a_key_that_no_index_can_hold_is_refused(client: Client) -> None:
         client.put("k" * 2049, "v")
 
 
+@pytest.mark.slow
 def test_a_copy_of_the_database_is_another_cluster(server: Postgres, database: str, client: Client) -> None:
     original = client.put("k", "v")
     client.close()

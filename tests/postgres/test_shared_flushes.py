@@ -67,6 +67,7 @@ def without_standby(server: Postgres, admin: Admin) -> Iterator[None]:
         set_standby(server, "")
 
 
+@pytest.mark.slow
 def test_no_request_is_answered_before_the_standby_has_what_it_saw(
     own_server: Postgres, in_a_crowd: None
 ) -> None:
@@ -114,6 +115,7 @@ def test_no_request_is_answered_before_the_standby_has_what_it_saw(
             asked.result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("learner", ["the writer", "a reader"])
 def test_a_crash_loses_no_write_that_a_client_knows_of(
     own_server: Postgres, in_a_crowd: None, learner: str
@@ -135,6 +137,7 @@ def test_a_crash_loses_no_write_that_a_client_knows_of(
         assert value(admin, "SELECT value FROM jobguard.keys WHERE key = 'a'") == b"new"
 
 
+@pytest.mark.slow
 def test_a_crowd_ties_up_one_connection_while_the_standby_is_absent(
     own_server: Postgres, in_a_crowd: None
 ) -> None:

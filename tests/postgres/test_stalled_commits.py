@@ -13,6 +13,8 @@ from tests.harness.stores import eventually
 from tests.postgres.conftest import value
 from tests.postgres.test_operators import run
 
+pytestmark = pytest.mark.slow
+
 WAITING = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 

@@ -17,6 +17,8 @@ from tests.harness import postgres
 from tests.harness.postgres import Postgres
 from tests.postgres.conftest import Admin, value
 
+pytestmark = pytest.mark.slow
+
 # Otherwise the counts would depend on the time between two requests.
 NO_UPKEEP = """CREATE OR REPLACE FUNCTION jobguard.needs_upkeep(pulse_s double precision) RETURNS boolean
 LANGUAGE plpgsql AS 'BEGIN RETURN false; END'"""

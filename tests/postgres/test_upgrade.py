@@ -55,6 +55,7 @@ def test_each_change_of_the_schema_raises_its_edition() -> None:
     assert (EDITION, digest) == (6, "a527c400f006"), "see schema.py, and then write both values here"
 
 
+@pytest.mark.slow
 def test_ten_hosts_upgrade_at_once_during_a_backup(server: Postgres, url: str, admin: Admin) -> None:
     def begin(number: int) -> int:
         with Client(f"{url}?keepalives_count={number + 1}", timeout=120) as host:
@@ -102,6 +103,7 @@ def test_a_later_program_upgrades_this_edition(
     assert edition(admin) == EDITION + 1
 
 
+@pytest.mark.slow
 def test_a_role_that_may_not_upgrade_is_told_what_to_apply(
     server: Postgres, database: str, url: str, admin: Admin, logins: tuple[str, str]
 ) -> None:
@@ -123,6 +125,7 @@ def test_a_role_that_may_not_upgrade_is_told_what_to_apply(
     assert not value(admin, f"SELECT has_function_privilege('{logins[1]}', 'jobguard.settle()', 'EXECUTE')")
 
 
+@pytest.mark.slow
 def test_an_administrator_upgrades_in_the_name_of_the_owner(url: str, admin: Admin) -> None:
     create_as_0_4(url)
     with admin.transaction():

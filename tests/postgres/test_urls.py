@@ -182,6 +182,7 @@ def test_the_password_and_sslmode_reach_the_server(server: Postgres) -> None:
         secure.status(secure.urls[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("missing", "says"),
     [

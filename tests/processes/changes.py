@@ -21,10 +21,10 @@ from typing import Any
 
 from tests.harness.gateway import Gateway
 from tests.harness.links import Links
+from tests.harness.patience import PATIENCE_S
 from tests.harness.ports import REFUSING
 from tests.harness.stores import Cluster, Node, eventually
 
-PATIENCE_S = 60.0
 ANSWER_S = 8.0  # longer than a node's own time-out: what it says then is worth more than a closed connection
 PAUSE_S = 0.1
 LIST, ADD = "/v3/cluster/member/list", "/v3/cluster/member/add"

@@ -10,7 +10,7 @@ from tests.harness.stores import CALM, Cluster, eventually, leader_of, make
 from tests.processes.changes import data_dir
 from tests.processes.fillable import filled, make_fillable
 
-pytestmark = pytest.mark.covers("R25")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("R25")]
 
 LARGE = "x" * 20_000  # more than the last pages have room for
 

@@ -8,6 +8,8 @@ import pytest
 
 from tests.harness.stores import CALM, Cluster, Node, running
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:

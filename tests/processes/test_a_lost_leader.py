@@ -16,6 +16,8 @@ from jobguard_store.config import ELECTION_TIMEOUT_MS_MAX
 from tests.harness.stores import CALM, Node, eventually, leader_of, make
 from tests.processes.chaos import between
 
+pytestmark = pytest.mark.slow
+
 # Three times the usual: what waits for no silence takes less, also on a busy host whose disk takes half a
 # second for a vote. Who waits for silence last heard the leader a heartbeat before.
 PATIENCE_S = 30.0  # less than the longest election timeout

@@ -14,7 +14,7 @@ from tests.processes.test_catching_up import applied, leave_behind
 from tests.processes.test_drills import flags_of, jobguard
 from tests.processes.test_upgrade import newcomer
 
-pytestmark = pytest.mark.covers("E23")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E23")]
 
 # An election comes when a node starts or leadership is handed over, and not because the host was busy.
 FLAGS = ["--heartbeat-interval", "50", "--election-timeout", "2000", "--snapshot-count", "100"]
@@ -163,7 +163,7 @@ def test_a_learner_asks_the_same_users_and_is_as_good_a_place_to_change_them(
     disable(gateways[0], root)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_tokens_and_rights_hold_while_leaders_change_under_load(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:

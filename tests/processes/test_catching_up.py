@@ -119,7 +119,7 @@ def agree(cluster: Cluster) -> None:
     assert len({(answer["hash"], answer.get("compact_revision")) for answer in answers}) == 1, answers
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_paused_node_catches_up_under_load_and_its_watchers_see_everything(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -142,7 +142,7 @@ def test_a_paused_node_catches_up_under_load_and_its_watchers_see_everything(
     agree(cluster)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_node_killed_in_the_middle_of_it_begins_again(
     linked: tuple[Cluster, Links], tmp_path: Path
 ) -> None:

@@ -16,7 +16,7 @@ KEY = KEYS[0]
 @pytest.mark.covers("R25", "S1", "S11", "E4")
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("on_disk")
-@pytest.mark.long
+@pytest.mark.release
 def test_what_clients_were_told_holds_through_a_minute_of_faults() -> None:
     report = run(seconds=60, seed=1, faults_min=8, answers_min=1001)
     print(report)
@@ -28,7 +28,7 @@ def test_what_clients_were_told_holds_through_a_minute_of_faults() -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.long
+@pytest.mark.release
 def test_what_clients_got_holds_through_each_fault_of_postgresql_and_pgbouncer() -> None:
     report = chaos_postgres.run(seconds=0, seed=1, pooled=True, release="c577a33b")
     assert report.violations == [], str(report)

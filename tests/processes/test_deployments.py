@@ -29,6 +29,8 @@ from tests.harness.ports import free_ports
 from tests.harness.redis_broker import running as redis
 from tests.harness.stores import eventually
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY, PROJECT = ROOT / "examples" / "deploy", ROOT / "examples" / "plain" / "proj.py"
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"  # systemd's default
@@ -120,7 +122,7 @@ def test_the_systemd_units_start_after_the_guides_installation(machine: Machine)
     machine.check(machine.root / "etc/jobguard/app")
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_services_of_the_compose_file_start(machine: Machine) -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
     image, cluster = machine.install_image(), machine.root / "cluster"
@@ -140,7 +142,7 @@ def test_the_services_of_the_compose_file_start(machine: Machine) -> None:
     machine.check(cluster / "app")
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_manuals_lines_for_compose_start_a_node_with_backups(machine: Machine) -> None:
     (lines,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs" / "platforms.md").read_text(), re.DOTALL)
     lines = re.sub(r"(0\.0\.0\.0|store):2379", f"127.0.0.1:{machine.port}", lines)
@@ -231,7 +233,7 @@ class Kubelet:
         return False
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_pods_of_the_chart_start(machine: Machine) -> None:
     kubelet = Kubelet(machine, nodes=3)
     kubelet.start()
@@ -240,7 +242,7 @@ def test_the_pods_of_the_chart_start(machine: Machine) -> None:
         assert b"etcd_server_has_leader" in scraped.get("/metrics").body
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_one_pod_of_the_chart_is_restored_from_its_backup_volume(machine: Machine) -> None:
     kubelet, data = Kubelet(machine, nodes=1), machine.root / "data-jobguard-0"
     values = {

@@ -131,7 +131,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
         server.shell.close()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_first_section_leads_to_a_guarded_run(server: Server) -> None:
     clients, peers = (f"http://127.0.0.1:{port}" for port in (server.store, server.peer))
     server.run(f"export JOBGUARD_ENDPOINTS={clients} JOBGUARD_STORE_LISTEN_CLIENT_URLS={clients}")
@@ -139,7 +139,7 @@ def test_the_first_section_leads_to_a_guarded_run(server: Server) -> None:
     server.follow("".join(blocks(TRY, "console")))
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_the_other_sections_lead_to_an_alarm_and_djangos_login(server: Server) -> None:
     start_the_store, switch_on = blocks(PRODUCTION, "console")

@@ -20,7 +20,7 @@ from tests.harness.ports import free_ports
 from tests.harness.stores import CALM, Cluster, Node, eventually, running
 from tests.processes.test_catching_up import applied, leader_last, writing
 
-pytestmark = pytest.mark.covers("E18")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E18")]
 
 ADD = "/v3/cluster/member/add"
 

@@ -17,7 +17,7 @@ from tests.harness.folders import ON_DISK
 from tests.harness.stores import CALM, Cluster, Node, eventually, leader_of, make
 from tests.harness.strace import trace_syncs
 
-pytestmark = pytest.mark.covers("E5")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E5")]
 
 PUTS = 50
 QUORUM = 2

@@ -10,7 +10,7 @@ from tests.harness.gateway import Gateway
 from tests.harness.neighbours import NEIGHBOURS, furnish
 from tests.harness.stores import nodes
 
-pytestmark = pytest.mark.covers("E11")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E11")]
 
 
 def test_puts_are_answered_beside_each_neighbour() -> None:

@@ -7,6 +7,8 @@ import pytest
 from tests.harness.stores import running
 from tests.processes.late_writers import KINDS, late_writes
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.covers("S8")
 @pytest.mark.parametrize("kind", KINDS)

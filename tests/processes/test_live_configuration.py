@@ -62,7 +62,7 @@ def readers(urls: list[str], last: int) -> Iterator[list["subprocess.Popen[str]"
         yield started
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_no_process_misses_the_last_change_although_the_leader_is_killed() -> None:
     with nodes(3) as cluster, Client([node.url for node in cluster], timeout=30) as client:
         database = client.config("db", Database)

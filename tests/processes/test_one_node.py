@@ -15,7 +15,7 @@ from tests.harness.redis_broker import running as redis
 from tests.harness.stores import eventually
 from tests.processes.test_production import HOSTS, Site, site  # noqa: F401
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.release
 
 NODE = HOSTS[0]
 SESSION_TTL_S = 15

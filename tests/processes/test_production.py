@@ -25,7 +25,7 @@ from tests.harness.ports import free_ports
 from tests.harness.redis_broker import running as redis
 from tests.harness.stores import eventually
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.release
 
 PROJECT = """
 import os
@@ -142,10 +142,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         process.wait()
 
 
-def test_a_secure_cluster_from_its_first_start_to_a_restore(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 30.0)
+def test_a_secure_cluster_from_its_first_start_to_a_restore(site: Site) -> None:
     site.succeeds("cluster", "init", *(f"{host}:{site.port}" for host in HOSTS), "--out", site.out)
     the_nodes_never_serve_openly(site)
     with redis(site.folder / "redis") as broker:

@@ -26,6 +26,8 @@ from tests.harness.stores import CALM, Cluster, Kind, Node, eventually, make, ru
 from tests.processes.changes import data_dir, flag
 from tests.processes.fillable import filled, make_fillable
 
+pytestmark = pytest.mark.slow
+
 Endpoints = Sequence[str]
 
 
@@ -67,13 +69,6 @@ def lose_data(*nodes: Node) -> None:
 
 def cluster_id(node: Node) -> int:
     return int(node.status()["header"].get("cluster_id", 0))
-
-
-@pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let commands wait for a busy node, which would otherwise count as lost."""
-    monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 30.0)
-    monkeypatch.setattr("jobguard.doctor.store._TIMEOUT_S", 30.0)
 
 
 @pytest.fixture
@@ -151,7 +146,6 @@ def test_one_full_disk_is_called_so_and_stops_no_client(unstarted: Cluster, beat
         assert answer.exit_code == 0, answer.stdout
 
 
-@pytest.mark.usefixtures("patient")
 def test_a_node_is_replaced_by_one_command_and_its_usual_start(three: Cluster, beat: Campaign) -> None:
     s1, s2, _ = three.nodes
     eventually(beat.fence, what="a leading beat")
@@ -201,7 +195,6 @@ def test_a_cluster_that_comes_back_empty_has_another_id(three: Cluster) -> None:
     assert after not in (0, before)
 
 
-@pytest.mark.usefixtures("patient")
 def test_a_store_that_comes_back_empty_is_reported_but_not_one_that_is_brought_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -350,7 +343,6 @@ def test_the_only_node_with_data_is_the_way_back(three: Cluster) -> None:
         assert client.range("k").kvs[0].value == b"precious"
 
 
-@pytest.mark.usefixtures("patient")
 def test_certificates_are_named_a_month_before_they_expire(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,11 +13,13 @@ from tests.harness.hosts import hosts
 from tests.harness.stores import eventually, running
 from tests.processes.once import CLOCKS_APART_S, run
 
+pytestmark = pytest.mark.slow
+
 FIVE_MINUTES_S = 300
 
 
 @pytest.mark.timeout(3 * FIVE_MINUTES_S)
-@pytest.mark.long
+@pytest.mark.release
 def test_each_planned_run_completes_once_whatever_is_killed(tmp_path: Path) -> None:
     """`make hosts` does the same for an hour."""
     outcome = run(tmp_path, FIVE_MINUTES_S, seed=1)

@@ -61,6 +61,7 @@ def test_a_delivery_that_ran_besides_is_a_fault() -> None:
     assert run(7, 7, 9, 9).fault == "attempt 1 ran 2 times"
 
 
+@pytest.mark.slow
 def test_a_worker_that_starts_after_the_sender_was_changed_has_the_new_one(
     stores: Callable[[Kind], Cluster], tmp_path: Path
 ) -> None:
@@ -93,7 +94,7 @@ def running() -> Iterator["subprocess.Popen[str]"]:
     process.stdout.close()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_ctrl_c_leaves_no_process_behind(running: "subprocess.Popen[str]") -> None:
     assert running.stdout is not None
     folder = hint = ""

@@ -9,12 +9,11 @@ from typing import Any
 import pytest
 
 from tests.harness.gateway import Gateway, b64, unb64
+from tests.harness.patience import PATIENCE_S
 from tests.harness.stores import Node as Store
 from tests.harness.stores import eventually, nodes
 
-pytestmark = pytest.mark.covers("S12")
-
-PATIENCE_S = 60.0
+pytestmark = [pytest.mark.slow, pytest.mark.covers("S12")]
 
 
 @pytest.fixture
@@ -90,6 +89,7 @@ def served(store: Store, path: str, message: object) -> Any:
     return eventually(ask, PATIENCE_S, f"an answer of {store.name}")
 
 
+@pytest.mark.promise
 def test_every_acknowledged_write_outlives_kill_9_of_each_node_in_turn(cluster: list[Store]) -> None:
     writers = [Writer(f"writer-{number}", cluster) for number in range(6)]
     stop = threading.Event()

@@ -17,7 +17,7 @@ from tests.harness.stores import eventually
 from tests.test_docs import check_links
 
 ROOT = Path(__file__).resolve().parents[2]
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(300)]
 
 
 class Environment:

@@ -22,7 +22,7 @@ from tests.harness.certificates import Authority, Tls
 from tests.harness.ports import free_ports
 from tests.harness.stores import CALM, Cluster, Node, eventually, leader_of, running
 
-pytestmark = pytest.mark.covers("E25")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E25")]
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +87,7 @@ def replace(path: Path, content: bytes) -> None:
     os.replace(fresh, path)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_everything_is_renewed_while_requests_flow_and_none_fails(
     three: Cluster, tls: Tls, tmp_path: Path
 ) -> None:
@@ -181,7 +181,7 @@ def test_a_node_with_idle_clients_stops_at_once(tls: Tls, tmp_path: Path) -> Non
         assert "timeout graceful shutdown exceeded" not in node.log.read_text()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_running_cluster_goes_from_plain_peers_to_tls(tmp_path: Path) -> None:
     """As docs/production.md has it, one node after the other; requests are served all the while."""
     tls = Tls.make(tmp_path / "certificates")

@@ -114,7 +114,7 @@ def page(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
         yield changed.replace(" bash\nManual: ", f" JOBGUARD_USERNAME=guarded bash\n{added}\nManual: ")
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(1500)
 def test_a_reader_sees_what_the_tutorial_shows(page: str, tmp_path: Path) -> None:
     with closing(Reader(tmp_path)) as reader:

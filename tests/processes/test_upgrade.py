@@ -65,7 +65,7 @@ def ends_with(node: Node, sentence: str) -> bool:
     return sentence in node.tail()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_what_is_new_waits_for_the_last_and_from_there_on_an_older_build_does_not_come_in(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -21,7 +21,7 @@ from tests.harness import releases
 from tests.harness.beats import beats
 from tests.harness.workers import PATIENCE_S, Bench, CeleryProcess, until
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 __all__ = ["bench", "broker_url", "redis_url", "store"]
 
@@ -46,7 +46,7 @@ class Released:
         return self.started[-1]
 
 
-@pytest.fixture(params=releases.RELEASES)
+@pytest.fixture(params=releases.cases(releases.RELEASES))
 def released(request: pytest.FixtureRequest, bench: Bench) -> Iterator[Released]:
     found = Released(bench, releases.build(request.param))
     yield found

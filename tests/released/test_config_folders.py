@@ -16,8 +16,10 @@ from tests.harness import forked, releases
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.parametrize("release", releases.SINCE_0_2)
+
+@pytest.mark.parametrize("release", releases.cases(releases.SINCE_0_2))
 def test_a_cluster_starts_from_released_folders_and_renews_them(release: str, tmp_path: Path) -> None:
     out, (port, _) = tmp_path / "cluster", free_ports(2)
     init = ["cluster", "init", f"s1=127.0.0.1:{port}", "--out", str(out)]

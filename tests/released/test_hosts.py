@@ -19,7 +19,7 @@ from tests.harness import releases
 from tests.harness.seeds import SEED
 from tests.harness.stores import Cluster, Kind
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.release
 
 HOST = """
 import datetime, json, sys

@@ -15,7 +15,7 @@ from tests.released.test_upgrade import PATIENCE_S, TODAY, Project, node, projec
 
 __all__ = ["node", "project", "released", "store"]
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 JOBS = ("unchanged", "changed", "removed", "changed-before", "removed-before")
 APP = """

@@ -13,7 +13,7 @@ from tests.harness.postgres import Postgres
 from tests.postgres.test_upgrade import create_as_0_4, edition
 from tests.released.test_upgrade import project_on, upgrade_and_roll_back
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 _RUNNER = """
 CREATE ROLE runner LOGIN;
@@ -28,6 +28,7 @@ def server(tmp_path: Path) -> Iterator[Postgres]:
         yield started
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("role", ["app", "runner"], ids=["by itself", "by a separate role"])
 def test_an_upgrade_and_a_roll_back_lose_and_repeat_no_run(
     tmp_path: Path, server: Postgres, role: str
@@ -49,7 +50,7 @@ def test_an_upgrade_and_a_roll_back_lose_and_repeat_no_run(
         assert observe.cluster(store).notices == []
 
 
-@pytest.mark.parametrize("release", releases.SINCE_0_5)
+@pytest.mark.parametrize("release", releases.cases(releases.SINCE_0_5))
 def test_an_upgrade_within_an_edition_and_a_roll_back_lose_and_repeat_no_run(
     tmp_path: Path, server: Postgres, release: str
 ) -> None:

@@ -88,6 +88,7 @@ def restore(cluster: Cluster, backup: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_every_key_is_there_with_its_value_and_revision(
     client: Client, recorded: Path, restored: bool
 ) -> None:
@@ -99,6 +100,7 @@ def test_every_key_is_there_with_its_value_and_revision(
     assert keys == released_keys
 
 
+@pytest.mark.slow
 def test_operators_see_what_they_saw(client: Client, recorded: Path) -> None:
     """Schedules, pauses, runs with verdicts and attempts, locks, configuration, audit. More may be told."""
     assert_same_readings(client, recorded)
@@ -118,6 +120,7 @@ def assert_says_as_much(told: list[str], released: list[str]) -> None:
         assert (kind_now, without_more(json.loads(item_now), json.loads(item))) == (kind, json.loads(item))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recorded", SINCE_0_2, indirect=True)
 def test_alarms_are_read_whole(client: Client) -> None:
     """No page shows them. A field that this build dropped would be lost at its next write of the record."""
@@ -125,11 +128,13 @@ def test_alarms_are_read_whole(client: Client) -> None:
     assert_read_whole(client, Keys("shop"), kinds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recorded", SINCE_0_4, indirect=True)
 def test_open_and_closed_incidents_are_read_whole(client: Client) -> None:
     assert_read_whole(client, Keys("mail"), {"alarms": Alarm, "closed-subtasks": Acknowledgement})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recorded", SINCE_0_5, indirect=True)
 def test_holds_silences_and_setbacks_are_read_whole(client: Client) -> None:
     keys = Keys("night")
@@ -143,6 +148,7 @@ def test_holds_silences_and_setbacks_are_read_whole(client: Client) -> None:
     assert json.loads(encode(hold)) == json.loads(stored.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recorded", SINCE_0_6, indirect=True)
 def test_a_hold_until_a_restart_still_waits_for_its_old_worker(client: Client) -> None:
     with Client(client.urls, namespace="night", timeout=30) as night:
@@ -151,6 +157,7 @@ def test_a_hold_until_a_restart_still_waits_for_its_old_worker(client: Client) -
     assert (len(hold.old_workers), hold.stops_begun_runs) == (1, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recorded", SINCE_0_5, indirect=True)
 def test_the_time_of_the_last_daily_report_is_read(client: Client) -> None:
     stored = client.get(Keys("night").key("named-setbacks"))
@@ -175,6 +182,7 @@ def test_a_claim_journal_is_read_whole(release: str) -> None:
         assert without_more(json.loads(encode(record)), before) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", SINCE_0_4)
 def test_a_released_schema_in_postgres_opens_whole_and_accepts_writes(
     release: str, stores: Callable[[Kind], Cluster]
@@ -196,6 +204,7 @@ def test_a_released_schema_in_postgres_opens_whole_and_accepts_writes(
         assert not observe.schedule(client, "poll").paused
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recorded", SINCE_0_3, indirect=True)
 def test_subtasks_and_the_runs_that_wait_for_them_are_read_whole(client: Client, recorded: Path) -> None:
     of_0_3 = {"outstanding-subtasks": Outstanding}
@@ -213,6 +222,7 @@ def test_subtasks_and_the_runs_that_wait_for_them_are_read_whole(client: Client,
     assert_read_whole(client, Keys("mail"), kinds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recorded", SINCE_0_3, indirect=True)
 def test_a_result_is_decrypted_with_the_key_in_its_message(client: Client, recorded: Path) -> None:
     header = msgspec.convert(sent_header(recorded, "jobguard")[1], Header)

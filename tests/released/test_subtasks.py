@@ -32,7 +32,7 @@ from tests.released.test_upgrade import (
 
 __all__ = ["node", "project", "released", "store"]
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 ANN = schedules.Actor(by="ann", via="test", reason="the test is over")
 POLICIES = {"*": {"subtasks": "wait"}, "brief": {"subtasks_timeout": 3}}
@@ -67,6 +67,7 @@ def mail(job):
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("released", [*releases.OF_0_1, *releases.SINCE_0_2[:1]], indirect=True)
 def test_builds_before_0_3_ignore_what_is_new_about_subtasks(
     project: Project, released: Path, store: Client
@@ -153,7 +154,7 @@ def mail():
 """
 
 
-@pytest.mark.parametrize("released", releases.SINCE_0_2, indirect=True)
+@pytest.mark.parametrize("released", releases.cases(releases.SINCE_0_2), indirect=True)
 @pytest.mark.parametrize("first", ["workers", "beat"])
 def test_a_rolling_upgrade_with_fan_outs_raises_no_alarm(
     project: Project, released: Path, store: Client, first: str

@@ -21,6 +21,7 @@ def todays() -> list[str]:
     return said.stdout.splitlines()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", RELEASES)
 def test_all_that_was_released_is_still_there(commit: str, todays: list[str]) -> None:
     """`surface.txt` stays as it is: what today's build offers besides needs no line there."""

@@ -25,7 +25,7 @@ from tests.harness.forked import JOBGUARD
 from tests.harness.stores import Node, eventually, make
 from tests.harness.workers import WorkerProcess
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
 TODAY = Path(__file__).parents[2]
@@ -92,7 +92,7 @@ def wait_until_it_leads(beat: BeatProcess) -> None:
     eventually(lambda: beat.leads, PATIENCE_S, f"the lead of {beat.name}")
 
 
-@pytest.fixture(params=releases.RELEASES)
+@pytest.fixture(params=releases.cases(releases.RELEASES))
 def released(request: pytest.FixtureRequest) -> Path:
     return releases.build(request.param)
 
@@ -219,6 +219,7 @@ report()
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("released", releases.RELEASES[:1], indirect=True)  # which knew no such jobs
 def test_a_released_beat_leaves_alone_what_hosts_start_themselves(
     project: Project, released: Path, node: Node, store: Client

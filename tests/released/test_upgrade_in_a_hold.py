@@ -19,7 +19,7 @@ from tests.harness.receiver import receiver
 from tests.harness.stores import eventually, running
 from tests.released.test_upgrade import PATIENCE_S, TODAY, Project, project_on, wait_until_it_leads
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.release
 
 SECOND = timedelta(seconds=1)
 
@@ -52,7 +52,7 @@ def is_work_accounted_for(project: Project, store: Client) -> bool:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("release", ["e7558f93", "e18096a8"])
+@pytest.mark.parametrize("release", releases.SINCE_0_5)
 def test_no_run_alarm_or_report_is_lost_or_repeated(tmp_path: Path, url: str, release: str) -> None:
     def reports() -> list[str]:
         return [each for each in chat_texts(service) if "Daily report" in each]

@@ -219,6 +219,7 @@ class World:
                 next(process.steps, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(4))
 def test_each_run_ends_once(part: int) -> None:
     seen: Counter[Verdict] = Counter()

@@ -58,6 +58,7 @@ def settled(tally: Tally, seconds: float = 0) -> Tally:
 # --- counting ---
 
 
+@pytest.mark.slow
 def test_repeated_and_shuffled_reports_of_100000_subtasks_add_up_within_100_kb() -> None:
     draw = random.Random(1)
     fates = {(f"{n % 200:012x}", n // 200): draw.choice(("", "boom", None)) for n in range(100_000)}

@@ -172,6 +172,7 @@ async def test_a_question_to_a_former_leader_is_dropped() -> None:
     assert own.done(), "a read point stays one"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", ["the leader", "a follower"])
 async def test_many_reads_share_few_rounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: str) -> None:
     rounds: list[int] = []

@@ -9,7 +9,7 @@ from jobguard_store.machine.commands import GrantLease
 from jobguard_store.serving.leases import EXPIRIES_PER_TICK_MAX
 from tests.harness.members import Members, eventually, members, put, soon
 
-pytestmark = pytest.mark.covers("E13")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("E13")]
 
 LEASES = range(1, 10_001)
 TTL = 3600

@@ -25,13 +25,14 @@ def run(seed: int, node: type[BuiltNode] = BuiltNode) -> Counter[str]:
     return world.seen
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_no_node_reads_an_unknown_entry_and_the_upgrade_ends() -> None:
     seen = sum((run(seed) for seed in FIXED), Counter[str]())
     assert min(seen[what] for what in ("raised", "stopped", "refused to start", "told to wait")) > 4, seen
     assert seen["new commands"] > 500, seen
 
 
+@pytest.mark.slow
 @pytest.mark.seeded
 def test_nor_in_drawn_histories() -> None:
     for seed in Random(SEED).sample(range(1 << 48), DRAWN):

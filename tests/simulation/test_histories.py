@@ -59,7 +59,7 @@ def test_the_promises_hold_in_the_first_histories(fixed_seeds: list[int]) -> Non
     assert run(fixed_seeds[:100]).acknowledged
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_promises_hold(fixed_seeds: list[int]) -> None:
     """Nodes crash, pause and are replaced; messages are late or lost. Acknowledged writes stay."""
     seen, histories = run(fixed_seeds), len(fixed_seeds)
@@ -73,7 +73,7 @@ def test_the_promises_hold(fixed_seeds: list[int]) -> None:
 
 
 @pytest.mark.seeded
-@pytest.mark.long
+@pytest.mark.release
 def test_the_promises_hold_in_drawn_histories(drawn_seeds: list[int]) -> None:
     run(drawn_seeds)
 

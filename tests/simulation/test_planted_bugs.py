@@ -161,7 +161,7 @@ def world(seed: int, bug: type[Raft] | type[Node], temper: Temper | None) -> Wor
 
 
 @pytest.mark.parametrize(("bug", "temper", "histories"), CAUGHT, ids=named)
-@pytest.mark.long
+@pytest.mark.release
 def test_a_planted_bug_is_caught(bug: type[Raft] | type[Node], temper: Temper | None, histories: int) -> None:
     for seed in (NOTICED_AT.get(bug, 0), *range(histories)):
         try:
@@ -189,7 +189,7 @@ def told_by(bug: type[Raft], path: Path) -> str:
 
 
 @pytest.mark.parametrize("temper", sorted({t for _, t, _ in CAUGHT if t}, key=repr), ids=named)
-@pytest.mark.long
+@pytest.mark.release
 def test_the_same_trouble_breaks_nothing_that_is_sound(temper: Temper) -> None:
     for seed in range(10):
         World(seed, temper=temper).run()

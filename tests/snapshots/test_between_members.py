@@ -31,7 +31,7 @@ from jobguard_store.storage.open_sqlite import newest_generation
 from tests.harness.members import PATIENT, Members, eventually, get, heartbeats, members, put, soon
 from tests.machine.digest import digest_of
 
-pytestmark = pytest.mark.covers("R13")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("R13")]
 
 COUNT = 20
 

@@ -237,6 +237,7 @@ def test_the_writer_syncs_every_commit_and_keeps_a_wal(member: Member) -> None:
     assert (pragma("journal_mode"), pragma("synchronous"), pragma("auto_vacuum")) == ("wal", 2, 2)
 
 
+@pytest.mark.slow
 def test_the_wal_does_not_grow_for_ever(member: Member) -> None:
     """SQLite's own checkpoints are off, because they hide a failed fsync of the database."""
     wal = Path(f"{member.path}-wal")

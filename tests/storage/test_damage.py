@@ -126,6 +126,7 @@ def test_a_wal_without_its_database(member: Member, tmp_path: Path) -> None:
     assert not copy.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R21")
 def test_garbage_in_any_page_is_noticed(written: Path) -> None:
     content = written.read_bytes()

@@ -67,7 +67,7 @@ for fatal in itertools.count(1):
 
 
 @pytest.mark.covers("S7")
-@pytest.mark.long
+@pytest.mark.release
 def test_a_crash_at_any_step_of_giving_space_back_loses_nothing(member: Member, tmp_path: Path) -> None:
     member.do(GrantLease(5, 60), Put(b"leased", b"x", 5))
     for number in range(5):

@@ -13,6 +13,7 @@ from tests.storage.member import Member, member_on_a_new_file
 pytestmark = pytest.mark.covers("E16")
 
 
+@pytest.mark.slow
 @pytest.mark.covers("S4")
 @settings(max_examples=40, deadline=None)
 @given(histories, st.data())

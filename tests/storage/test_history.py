@@ -35,6 +35,7 @@ def changes(member: Member, first: int, *, key: bytes = b"\0", range_end: bytes 
 # --- against the model ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     history=histories,
@@ -140,6 +141,7 @@ def test_a_revision_is_never_split(member: Member) -> None:
     assert ([event.record.key for event in second.events], second.through) == ([b"last"], 3)
 
 
+@pytest.mark.slow
 def test_a_page_ends_when_its_values_are_large(member: Member) -> None:
     """A thousand changes may be 1.5 gigabytes."""
     megabyte = bytes(1 << 20)
@@ -236,6 +238,7 @@ def test_a_watch_from_the_compacted_revision_still_sees_a_delete_of_it(member: M
     assert rows(member) == [(4, b"x")]
 
 
+@pytest.mark.slow
 def test_a_restart_continues_a_sweep(member: Member) -> None:
     member.put(*(["k"] * 1200))
     member.do(Compact(1201))

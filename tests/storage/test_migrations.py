@@ -98,6 +98,7 @@ def test_a_new_file_has_the_schema_that_the_migrations_lead_to(member: Member, t
     assert schema(member.path) == schema(migrated)
 
 
+@pytest.mark.slow
 def test_a_process_killed_in_the_middle_of_a_migration_leaves_the_file_as_it_was(
     member: Member, tmp_path: Path
 ) -> None:
@@ -261,6 +262,7 @@ def whole(member: Member) -> tuple[object, ...]:
     )
 
 
+@pytest.mark.slow
 def test_a_file_of_0005_keeps_its_content_even_if_its_first_migration_is_cut_off(
     member: Member, tmp_path: Path
 ) -> None:

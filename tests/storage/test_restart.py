@@ -17,6 +17,7 @@ from tests.storage.member import Member, member_on_a_new_file
 pytestmark = pytest.mark.covers("E2")
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(histories, st.data())
 def test_a_restart_loads_the_state_that_was_in_memory(history: list[Command], data: st.DataObject) -> None:

@@ -80,7 +80,7 @@ def beyond(machine: Machine, taken: int) -> float:
     return (taken - sum(len(record.key) + len(record.value) for record in machine.keys)) / KEYS / 1024
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.slow
 def test_how_much_memory_a_key_takes(path: Path) -> None:
     """Measure the keys of a running node, and those that a start has loaded."""

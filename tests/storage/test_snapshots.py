@@ -137,6 +137,7 @@ def test_a_wal_deleted_after_a_snapshot_was_installed_is_noticed(
         assert found.load().disk != other.loaded.disk
 
 
+@pytest.mark.slow
 @pytest.mark.covers("S2")
 @settings(max_examples=25, deadline=None)
 @given(histories, st.data())
@@ -233,6 +234,7 @@ def test_a_cut_ends_soon_though_an_interrupt_comes_between_two_statements(
     assert not whole
 
 
+@pytest.mark.slow
 def test_readers_go_on_while_a_snapshot_is_installed(member: Member, other: Member) -> None:
     """A reader of the old generation finishes there, and the next one reads the new generation."""
     member.put("old", "older", "a")
@@ -347,7 +349,7 @@ for fatal in itertools.count(1):
 
 
 @pytest.mark.covers("R13")
-@pytest.mark.long
+@pytest.mark.release
 def test_a_crash_at_any_step_leaves_the_old_state_or_the_new(
     member: Member, other: Member, tmp_path: Path
 ) -> None:

@@ -54,6 +54,7 @@ def flags(authority: Authority, pair: Pair) -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 async def test_three_members_elect_replicate_and_send_snapshots(tmp_path: Path, authority: Authority) -> None:
     tls = flags(authority, authority.issue("member"))
     async with members(tmp_path, snapshot_count=COUNT, tls=tls) as three:
@@ -74,6 +75,7 @@ async def test_three_members_elect_replicate_and_send_snapshots(tmp_path: Path, 
         assert await get(three.running[1], "k0") == "after"
 
 
+@pytest.mark.slow
 async def test_renewed_certificates_need_no_restart(
     tmp_path: Path, authority: Authority, strangers: Authority
 ) -> None:

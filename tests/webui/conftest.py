@@ -60,14 +60,6 @@ def apps_are_made_fast(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
         yield
 
 
-@pytest.fixture(autouse=True)
-def a_host_may_stand_still(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give slow nodes time, because on a busy host they would count as down."""
-    monkeypatch.setattr("jobguard.doctor.store._TIMEOUT_S", 30.0)
-    monkeypatch.setattr("jobguard.doctor.store.MEMBER_ANSWER_S", 30.0)
-    monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 30.0)
-
-
 @pytest.fixture
 def client(store: Cluster) -> Iterator[Client]:
     # Pages show the namespace. If it had the name of the test, every text that a test expects would be there.

@@ -13,6 +13,7 @@ from tests.webui.conftest import OURS, TOKEN
 from tests.webui.test_schedule_pages import path_of, planned_by_hand
 
 
+@pytest.mark.slow
 def test_every_path_needs_the_token_unless_it_is_listed_as_open(app: Flask, stranger: FlaskClient) -> None:
     """This also holds for pages and methods that are added later."""
     for rule in app.url_map.iter_rules():

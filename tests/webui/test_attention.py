@@ -4,6 +4,7 @@ import re
 from datetime import timedelta
 
 import msgspec
+import pytest
 from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
@@ -58,6 +59,7 @@ def test_a_late_run_before_a_failed_one_is_not_called_a_failure(client: Client) 
     assert concern.headline == "metrics failed (2 bad runs in a row)"
 
 
+@pytest.mark.slow
 def test_jobs_that_failed_with_the_same_error_are_one_concern(client: Client, pages: FlaskClient) -> None:
     beats(client, "h1", "h2")
     for number in range(12):

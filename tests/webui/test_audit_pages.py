@@ -3,6 +3,7 @@
 import html
 from datetime import timedelta
 
+import pytest
 from flask.testing import FlaskClient
 
 from jobguard import Client, schedules
@@ -74,6 +75,7 @@ def test_pages_of_entries_lose_none(client: Client, pages: FlaskClient) -> None:
     assert ">Older</a>" not in page
 
 
+@pytest.mark.slow
 def test_a_search_reads_a_limited_number_of_entries_for_each_page(client: Client) -> None:
     """The next page goes on from there. So a page without a match does not read the whole log."""
     logged(client, 2100)

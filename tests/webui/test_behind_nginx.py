@@ -16,6 +16,8 @@ from tests.harness.ports import free_ports
 from tests.harness.stores import Kind, eventually
 from tests.webui.conftest import TOKEN, served
 
+pytestmark = pytest.mark.slow
+
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "web-ui.md").read_text()
 MAIN = """
 daemon off;

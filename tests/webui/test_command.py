@@ -15,6 +15,7 @@ from tests.harness.gateway import Gateway
 from tests.harness.ports import REFUSING
 
 
+@pytest.mark.slow
 def test_it_serves_at_the_printed_address_with_the_printed_token() -> None:
     drop = ("JOBGUARD_WEB_TOKEN", "PYTHONHASHSEED")
     environment = {name: value for name, value in os.environ.items() if name not in drop}

@@ -5,6 +5,7 @@ import re
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import pytest
 from flask.testing import FlaskClient
 from msgspec.structs import replace
 from werkzeug.datastructures import MultiDict
@@ -54,6 +55,7 @@ def send(pages: FlaskClient, path: str, form: MultiDict[str, str], **more: Any) 
     return pages.post(path, data=sent, headers=OURS)
 
 
+@pytest.mark.slow
 def test_a_job_is_moved_and_the_change_taken_back(client: Client, pages: FlaskClient) -> None:
     schedules.add(client, "digest", NIGHTLY, actor=ANN)
     before = schedules.get(client, "digest")
@@ -260,6 +262,7 @@ def test_a_deploy_is_rolled_back_only_if_it_is_the_one_that_was_shown(
     assert (audits(client)[-1].action, audits(client)[-1].reason) == ("roll back", "sends twice")
 
 
+@pytest.mark.slow
 def test_an_end_date_is_set_kept_and_removed(client: Client, pages: FlaskClient) -> None:
     schedules.add(client, "digest", NIGHTLY, actor=ANN)
     path = f"{path_of('digest')}/edit"

@@ -37,6 +37,7 @@ def digest(client: Client, seconds_ago: int, took_s: int, succeeded: int = 20) -
     return observe.run_id(run.occurrence)
 
 
+@pytest.mark.slow
 def test_a_duration_includes_the_subtasks(client: Client, pages: FlaskClient, api: FlaskClient) -> None:
     for name in ("digest", "backup"):
         schedules.add(client, name, schedules.Definition(task="t", cron="30 2 * * *"), actor=ANN)

@@ -60,6 +60,7 @@ def test_a_hanging_run_hangs_on_every_page(client: Client, pages: FlaskClient) -
     assert "Stop the run of digest" in pages.get(f"/locks/{lock.id}").text
 
 
+@pytest.mark.slow
 def test_a_card_says_who_paused_its_job(client: Client, pages: FlaskClient) -> None:
     add(client, "digest")
     ended(client, replace(done("digest", 60, Verdict.FAILED), error="KeyError"))
@@ -145,12 +146,11 @@ def test_intervals_alone_take_the_time_zone_of_celerys_own_job(client: Client) -
     assert observe.health_of(client, "digest").zone == "Asia/Tokyo"
 
 
-@pytest.mark.parametrize(
-    ("typed", "hours"), [("", 2), (f"{NOW + timedelta(hours=50):%Y-%m-%dT%H:%M}", 50)], ids=["empty", "typed"]
-)
+@pytest.mark.parametrize(("is_typed", "hours"), [(False, 2), (True, 50)], ids=["empty", "typed"])
 def test_enter_pauses_until_the_typed_time(
-    client: Client, pages: FlaskClient, typed: str, hours: int
+    client: Client, pages: FlaskClient, is_typed: bool, hours: int
 ) -> None:
+    typed = f"{NOW + timedelta(hours=hours):%Y-%m-%dT%H:%M}" if is_typed else ""
     add(client, "digest")
     for path in (path_of("digest"), "/maintenance/"):
         assert re.findall(r'<button name="end" value="(\w+)"', pages.get(path).text)[0] == "enter"

@@ -1,7 +1,7 @@
 """Runs are found by a part of the job's name, by verdicts and by when they were due."""
 
 import re
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import msgspec
 import pytest
@@ -15,7 +15,10 @@ from jobguard.runs.records.run import Open, Verdict
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 
 HOUR = 3600
-NIGHT = {"since": NOW - timedelta(hours=20), "until": NOW - timedelta(hours=8)}
+
+
+def night() -> dict[str, datetime]:
+    return {"since": NOW - timedelta(hours=20), "until": NOW - timedelta(hours=8)}
 
 
 def found(client: Client, limit: int = 50, **asked: object) -> list[tuple[str, float]]:
@@ -43,14 +46,14 @@ def last_night(client: Client) -> None:
 
 def test_all_failed_runs_of_last_night(client: Client, pages: FlaskClient, api: FlaskClient) -> None:
     last_night(client)
-    asked = {"verdict": ["failed", "lost"]} | {name: stamp(time) for name, time in NIGHT.items()}
+    asked = {"verdict": ["failed", "lost"]} | {name: stamp(time) for name, time in night().items()}
     answer = api.get("/api/v1/runs", query_string=asked).json
     assert [run["job"] for run in answer["items"]] == ["export", "digest"]
     shown = pages.get("/runs/", query_string=asked).text
     assert shown.count('<th scope="row">') == 2
     assert "&lt;b&gt;no&lt;/b&gt; mail server" in shown
     assert shown.count(" checked>") == 2
-    assert f"{NIGHT['since']:%Y-%m-%dT%H:%M}" in shown
+    assert f"{night()['since']:%Y-%m-%dT%H:%M}" in shown
 
 
 def test_a_link_leads_to_what_went_wrong_in_the_last_24_hours(client: Client, pages: FlaskClient) -> None:
@@ -71,6 +74,7 @@ def test_what_went_wrong_is_summed_up_by_cause(client: Client, pages: FlaskClien
     assert "By cause" not in pages.get("/runs/").text
 
 
+@pytest.mark.slow
 def test_a_window_has_each_run_once_on_whatever_page(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also if many runs are due in one second, and if more were due than are read at a time."""
     together = [done(f"job {n}", 12 * HOUR) for n in range(12)]
@@ -82,8 +86,12 @@ def test_a_window_has_each_run_once_on_whatever_page(client: Client, monkeypatch
     ages = [(each.job, (NOW - each.nominal).total_seconds() / HOUR) for each in expected]
     monkeypatch.setattr(verdicts, "READ_MAX", 3)
     for limit in (1, 7, 55, 500):
-        assert found(client, limit, **NIGHT) == ages, limit
-        assert found(client, limit, **NIGHT, verdict="late") == [("rare", 9), ("rare", 19.5), ("rare", 20)]
+        assert found(client, limit, **night()) == ages, limit
+        assert found(client, limit, **night(), verdict="late") == [
+            ("rare", 9),
+            ("rare", 19.5),
+            ("rare", 20),
+        ]
 
 
 def test_missed_runs_in_one_record_are_found_by_any_of_their_times(client: Client) -> None:
@@ -91,8 +99,8 @@ def test_missed_runs_in_one_record_are_found_by_any_of_their_times(client: Clien
     first = done("hourly", 22 * HOUR, Verdict.MISSED)
     across = msgspec.structs.replace(first, count=10, until=NOW - timedelta(hours=13))
     ended(client, across, done("hourly", 23 * HOUR, Verdict.MISSED), done("hourly", 9 * HOUR))
-    assert found(client, **NIGHT) == [("hourly", 9), ("hourly", 22)]
-    assert found(client, 1, **NIGHT) == [("hourly", 9), ("hourly", 22)]
+    assert found(client, **night()) == [("hourly", 9), ("hourly", 22)]
+    assert found(client, 1, **night()) == [("hourly", 9), ("hourly", 22)]
     assert found(client, since=NOW - timedelta(hours=12)) == [("hourly", 9)]
 
 

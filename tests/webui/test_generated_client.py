@@ -22,6 +22,8 @@ from tests.harness.sample_records import NOW, done, ended, put, queue, rejected,
 from tests.harness.stores import Kind
 from tests.webui.conftest import TOKEN, served
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="session")
 def kind() -> Kind:

@@ -40,6 +40,7 @@ def tokens(**environment: str) -> list[str]:
     return ran.stdout.split()
 
 
+@pytest.mark.slow
 def test_forked_workers_have_the_same_token_and_each_start_a_new_one() -> None:
     first, second = tokens(), tokens()
     assert first[0] == first[1]
@@ -58,6 +59,7 @@ def test_no_token_is_generated_if_the_hash_key_is_known(monkeypatch: pytest.Monk
         create_app()
 
 
+@pytest.mark.slow
 def test_two_gunicorn_workers_accept_the_token_that_one_of_them_printed(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"

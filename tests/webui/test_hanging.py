@@ -90,6 +90,7 @@ def test_the_policy_replaces_the_usual_duration_and_the_time_limit(
     assert "give the task a <code>time_limit" in pages.get(f"/runs/{run.id}").text
 
 
+@pytest.mark.slow
 def test_the_policy_is_typed_as_a_duration_and_shown(client: Client, pages: FlaskClient) -> None:
     def jobguard(line: str) -> Result:
         where = ["--endpoints", client.urls[0], "--namespace", client.namespace]

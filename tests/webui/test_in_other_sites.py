@@ -23,6 +23,8 @@ from tests.harness.stores import Kind
 from tests.webui.conftest import OURS, TOKEN, served
 from tests.webui.test_run_page import add_job
 
+pytestmark = pytest.mark.slow
+
 PAGE = (Path(__file__).parents[2] / "docs" / "containers.md").read_text()
 FASTAPI, FLASK = (each for each in blocks(PAGE, "python") if "create_app" in each)
 

@@ -133,11 +133,13 @@ def promtool(*arguments: object, given: str = "") -> None:
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
+@pytest.mark.slow
 def test_the_alerts_fire_when_they_should() -> None:
     promtool("check", "rules", EXAMPLES / "jobguard.rules.yml")
     promtool("test", "rules", HERE / "alerts.yml")
 
 
+@pytest.mark.slow
 def test_prometheus_finds_nothing_wrong_with_the_names(jobs: Client, api: FlaskClient) -> None:
     promtool("check", "metrics", given=api.get("/metrics").text)
 
@@ -173,6 +175,7 @@ def prometheus(jobs: Client, app: Flask, tmp_path: Path) -> Iterator[str]:
             process.wait(30)
 
 
+@pytest.mark.slow
 def test_prometheus_raises_the_alarm_and_answers_the_dashboard(prometheus: str) -> None:
     wanted = {("JobguardJobFailed", ODD), ("JobguardJobHangs", "export"), ("JobguardJobLate", "late")}
     eventually(lambda: wanted <= firing(prometheus), 60, "the alarm")

@@ -51,6 +51,7 @@ def marked(answer: Response) -> Response:
     return answer
 
 
+@pytest.mark.slow
 def test_two_of_three_nodes_die_and_come_back(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 3.0)  # each look is repeated
     patient = Client(cluster.endpoints, timeout=30)

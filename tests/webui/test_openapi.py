@@ -39,6 +39,7 @@ def routes(app: Flask) -> set[tuple[str, str]]:
     }
 
 
+@pytest.mark.slow
 def test_it_is_valid_and_names_every_route(app: Flask, api: FlaskClient) -> None:
     told = api.get("/api/v1/openapi.json").json
     validate(told)
@@ -124,6 +125,7 @@ def test_the_page_names_every_route_and_every_error(app: Flask) -> None:
     assert not missing
 
 
+@pytest.mark.slow
 def test_its_examples_run(client: Client, app: Flask, tmp_path: Path) -> None:
     blocks = re.findall(r"```console\n(.*?)```", PAGE, re.DOTALL)
     script = "\n".join(re.sub(r"^\$ ", "", block, flags=re.MULTILINE) for block in blocks)

@@ -144,6 +144,7 @@ def test_runs_are_found_by_job_and_verdict(client: Client, pages: FlaskClient, a
     assert "No run matches" in pages.get("/runs/?job=c").text
 
 
+@pytest.mark.slow
 def test_pages_of_runs_lose_none_and_repeat_none(client: Client) -> None:
     """Verdicts that were written in one revision have no order, and a page may end among them."""
     keys = Keys(client.namespace)

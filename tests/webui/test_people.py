@@ -46,6 +46,7 @@ def paths(app: Flask, api: bool) -> Iterator[tuple[str, str, str]]:
             )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["viewer", "operator", "admin"])
 def test_each_route_and_form_heeds_the_role(app: Flask, client: Client, role: Role) -> None:
     """This also holds for routes that are added later."""

@@ -46,6 +46,7 @@ def test_after_a_deletion_only_the_keys_near_it_are_read_again(
     assert [kv.value for kv in received] == [b""] * (PAGE - 1)
 
 
+@pytest.mark.slow
 def test_a_repeated_reading_finds_what_a_first_one_does(
     client: Client, controls: RecordsByJob[Control]
 ) -> None:

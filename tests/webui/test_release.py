@@ -231,6 +231,7 @@ def form(lock: observe.Lock, **changed: str) -> dict[str, str]:
     return {"revision": str(lock.revision), "reason": "stuck", "confirmation": lock.name, **changed}
 
 
+@pytest.mark.slow
 def test_the_form_releases_and_the_audit_names_who_signed_in(client: Client, pages: FlaskClient) -> None:
     with queue(client, "nightly", contenders=2):
         lock = only_lock(client)

@@ -20,7 +20,7 @@ from jobguard.runs.records.subtasks import Series
 from jobguard.runs.subtasks.counting import Report, SubtaskRetry
 from jobguard.runs.subtasks.retries import FOLLOWED_MAX
 from tests.harness.sample_records import NOW, done, ended
-from tests.webui.test_problems import MANY_RETRIES, Scene, kind, scene  # noqa: F401 - fixtures
+from tests.webui.test_problems import Scene, kind, many_retries, scene  # noqa: F401 - fixtures
 from tests.webui.test_subtasks import fan_out, outcome, store
 
 # ruff: noqa: F811 - the fixtures' names
@@ -110,6 +110,7 @@ def test_retries_raise_an_alarm_only_when_they_last(
     assert standing(scene) == expected
 
 
+@pytest.mark.slow
 def test_each_reader_shows_the_latest_error(scene: Scene, pages: FlaskClient) -> None:
     id, error = observe.run_id(retries(scene, 12, 60)), f"{ERROR} 11"
     assert f"has been retrying for 11 min (12 retries): {error}." in scene.paste("jobguard status").stdout
@@ -270,7 +271,7 @@ def test_jobs_with_one_error_share_a_problem_but_not_with_subtasks(scene: Scene)
     for job in ("settle", "sync"):
         scene.job(job)
         scene.waits(
-            job=job, r=37, retry_at=NOW + timedelta(hours=1), retries=replace(MANY_RETRIES, error=ERROR)
+            job=job, r=37, retry_at=NOW + timedelta(hours=1), retries=replace(many_retries(), error=ERROR)
         )
     found = {each.headline: each.text for each in observe.status(scene.client).attention}
     assert found.keys() == {"2 jobs keep retrying", "Subtasks of digest keep retrying"}

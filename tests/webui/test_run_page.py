@@ -100,6 +100,7 @@ def test_a_failed_run_says_how_to_get_log_lines_to_all_who_see_none(
     assert seen_by("viewer", app, client, paths, "Only operators can see them") == paths[:2]
 
 
+@pytest.mark.slow
 def test_only_operators_see_the_output_of_a_command(
     app: Flask, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,6 +140,7 @@ def test_only_operators_see_the_arguments_in_the_key_of_a_task(
     assert not observe.locks(client, containing="alice", arguments=False).items
 
 
+@pytest.mark.slow
 def test_a_run_names_the_operator_who_started_it(client: Client, pages: FlaskClient) -> None:
     add_job(client, 17)
     now = datetime.now(UTC)

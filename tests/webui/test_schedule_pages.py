@@ -52,6 +52,7 @@ def audits(client: Client) -> list[Audit]:
 # --- what they show ---
 
 
+@pytest.mark.slow
 def test_the_list_shows_times_in_words_and_the_last_verdicts(client: Client, pages: FlaskClient) -> None:
     assert "No jobs yet" in pages.get("/schedules/").text
     planned_by_code(client)
@@ -107,6 +108,7 @@ def test_a_long_list_comes_in_pages_that_keep_the_filter(client: Client, pages: 
     assert "job 49" not in second
 
 
+@pytest.mark.slow
 def test_a_page_shows_the_next_times_and_changes_of_the_clocks(client: Client, pages: FlaskClient) -> None:
     planned_by_hand(client, "sundays", "30 2 25-31 3,10 0", "Europe/Berlin")
     text = pages.get(path_of("sundays")).text

@@ -66,6 +66,7 @@ def test_what_is_not_found_is_repeated_as_text(client: Client, pages: FlaskClien
     assert "or part of the name" in pages.get("/search/?q=+").text
 
 
+@pytest.mark.slow
 def test_five_thousand_jobs_are_searched_at_once(
     client: Client, pages: FlaskClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

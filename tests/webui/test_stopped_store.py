@@ -20,6 +20,8 @@ from tests.harness.stores import Cluster, Kind, eventually, running
 from tests.webui.conftest import OURS, TOKEN
 from tests.webui.test_schedule_pages import ANN, path_of
 
+pytestmark = pytest.mark.slow
+
 PATIENT_S, HASTY_S = 30.0, 0.5
 
 

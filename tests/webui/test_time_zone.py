@@ -35,6 +35,7 @@ def choose(pages: FlaskClient, zone: str, target: str = "") -> str:
     return answer.headers["Location"]
 
 
+@pytest.mark.slow
 def test_one_choice_holds_on_all_pages(client: Client, pages: FlaskClient) -> None:
     planned_by_hand(client, "digest")
     run = observe.run_id(run_of(client, "digest", lease=client.grant(600).id))

@@ -1,5 +1,6 @@
 """A record that newer code wrote, or that is damaged, takes no page down and hides no other record."""
 
+import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
@@ -29,6 +30,7 @@ def test_the_audit_log_shows_a_run_that_was_started_again(client: Client, pages:
     assert observe.audit(client).items[0].what == observe.schedule_changes(client).items[0].what == what
 
 
+@pytest.mark.slow
 def test_each_kind_of_record_may_be_unreadable(
     client: Client, app: Flask, pages: FlaskClient, api: FlaskClient
 ) -> None:

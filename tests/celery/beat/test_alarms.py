@@ -3,6 +3,7 @@
 import signal
 from datetime import UTC, datetime
 
+import pytest
 from msgspec.structs import replace
 
 from jobguard import Client
@@ -14,6 +15,8 @@ from tests.harness.ports import free_ports
 from tests.harness.receiver import Receiver
 from tests.harness.sample_records import done, ended
 from tests.harness.workers import Bench, until
+
+pytestmark = pytest.mark.slow
 
 
 def test_an_event_survives_the_leader_while_its_receiver_is_away(bench: Bench) -> None:

@@ -108,6 +108,7 @@ def test_the_setting_is_a_list_and_an_empty_one_allows_nothing(monkeypatch: pyte
         Settings.from_environment()
 
 
+@pytest.mark.slow
 def test_a_beat_refuses_every_kind_of_run_and_status_says_so(
     tmp_path: Path, store: Node, redis_url: str
 ) -> None:

@@ -17,6 +17,8 @@ from jobguard.runs.records.run import Open
 from tests.harness.ports import free_ports
 from tests.harness.workers import Bench, until
 
+pytestmark = pytest.mark.slow
+
 TRY_AGAIN = timedelta(seconds=0.2)
 
 

@@ -11,7 +11,7 @@ from tests.harness.beats import Beats, Message, beats
 from tests.harness.clocks import HOUR_S
 from tests.harness.workers import Bench, until
 
-pytestmark = pytest.mark.covers("B11")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("B11")]
 
 ANN = Actor(by="ann", via="test", reason="asked for")
 

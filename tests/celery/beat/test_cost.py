@@ -30,6 +30,8 @@ from tests.celery.stage import begun_term, publish
 from tests.harness.ports import REFUSING
 from tests.harness.stores import PLUGINS_KINDS, Kind, running
 
+pytestmark = pytest.mark.slow
+
 START = datetime(2026, 11, 24, 2, tzinfo=UTC)
 MANY, DUE = 10_000, 7
 KEYS = Keys("scale")

@@ -65,6 +65,7 @@ def test_a_silent_worker_gets_the_time_to_stop_the_body_and_the_next_run_waits(l
     assert stage.sent[2:] == [("02:02:00", 1, 0)]
 
 
+@pytest.mark.slow
 def test_a_beat_without_the_broker_waits_longer_but_not_forever(lapsed: Lapsed) -> None:
     def refuse() -> dict[str, Any]:
         raise ConnectionRefusedError

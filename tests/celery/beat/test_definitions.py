@@ -178,6 +178,7 @@ def test_a_plan_by_an_outdated_definition_is_rejected(stage: Stage, operator: Cl
     assert "made" not in leader.definitions.jobs
 
 
+@pytest.mark.slow
 def test_many_new_schedules_are_read_together(
     stage: Stage, operator: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -196,6 +197,7 @@ def test_many_new_schedules_are_read_together(
     assert all(stage.open(name) for name in names)
 
 
+@pytest.mark.slow
 def test_a_beat_warns_of_more_jobs_than_were_tested(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -256,6 +258,7 @@ def test_without_versions_the_one_that_registered_last_wins(stage: Stage) -> Non
     assert installed.text == "every 10 s"
 
 
+@pytest.mark.slow
 def test_a_wrong_clock_at_boot_does_not_make_a_beat_newer(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:

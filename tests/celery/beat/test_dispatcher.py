@@ -131,6 +131,7 @@ ERRORS = {
 UNSENDABLE = {"signature", "serializer"}
 
 
+@pytest.mark.slow
 def test_a_run_fails_if_its_message_is_at_fault_and_otherwise_waits_with_the_error(stage: Stage) -> None:
     def router(name: str, args: list[object], *_: object, **__: object) -> None:
         if args and args[0] == "secret":

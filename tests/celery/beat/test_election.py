@@ -57,6 +57,7 @@ def test_when_the_leader_resigns_the_other_beat_leads_at_once(bench: Bench) -> N
             assert wait_for_lead(second).create_revision > fence.create_revision
 
 
+@pytest.mark.slow
 def test_a_beat_whose_endpoints_lead_to_two_clusters_does_not_lead(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:

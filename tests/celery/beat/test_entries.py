@@ -150,6 +150,7 @@ def test_solar_times_are_whole_seconds(app: Celery) -> None:
         times_of(times.fingerprint)
 
 
+@pytest.mark.slow
 @pytest.mark.covers("B13")
 def test_every_beat_finds_the_same_times_whenever_it_looks(app: Celery) -> None:
     for own in (solar("sunset", 52.5, 13.4), OfficeHours()):
@@ -169,6 +170,7 @@ def test_every_beat_finds_the_same_times_whenever_it_looks(app: Celery) -> None:
         assert found
 
 
+@pytest.mark.slow
 def test_a_users_own_schedule_is_due_when_it_says(app: Celery) -> None:
     times = planned(app, OfficeHours()).times
     assert [f"{each:%d %H:%M}" for each in islice(times.after(NOON), 7)] == [
@@ -201,6 +203,7 @@ def led(stage: Stage, leader: Planner, seconds: float) -> None:
         stage.now = max(stage.now + timedelta(milliseconds=50), min(upcoming, end))
 
 
+@pytest.mark.slow
 def test_a_schedule_that_reads_a_database_is_polled_as_often_as_it_says(stage: Stage, app: Celery) -> None:
     flag = Flag()
     own = Job("work", "t", planned(app, flag).times, job().policy, 0)
@@ -227,6 +230,7 @@ def test_the_next_leader_polls_it_only_about_the_present(stage: Stage, app: Cele
     assert stage.done() == []
 
 
+@pytest.mark.slow
 def test_an_answer_about_a_moment_is_final(stage: Stage, app: Celery) -> None:
     """This schedule reads both a clock and a flag. Setting the flag changes no earlier moment."""
 

@@ -152,6 +152,7 @@ def test_a_backfilled_run_expires_by_its_own_time(stage: Stage) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_worker_with_two_processes_runs_all_that_waited_and_each_knows_its_time(bench: Bench) -> None:
     with beats(bench) as found:
         found.start(TEST_SCHEDULE={"work": 2.0}, TEST_OPTIONS={"expires": WEEK}, TEST_TTL="20")

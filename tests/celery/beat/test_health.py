@@ -36,6 +36,7 @@ def told(bench: Bench, exit_code: int, text: str, *options: str) -> bool:
     return result.exit_code == exit_code and text in result.stdout
 
 
+@pytest.mark.slow
 def test_a_probe_sees_whether_a_beat_leads_follows_hangs_or_has_ended(
     bench: Bench, store: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:

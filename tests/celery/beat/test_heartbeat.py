@@ -9,6 +9,7 @@ from jobguard.alarms.call_url import NotTaken, call
 from jobguard.celery.beat.report import heartbeat
 from jobguard.celery.beat.report.heartbeat import Heartbeat
 from tests.harness.beats import beats
+from tests.harness.clocks import HOUR_S
 from tests.harness.ports import REFUSING
 from tests.harness.receiver import Receiver, receiver
 from tests.harness.workers import Bench, until
@@ -49,13 +50,15 @@ def test_a_url_that_does_not_answer_is_logged_without_its_secret_path(
     assert record.getMessage() == "jobguard: the URL in jobguard_heartbeat is unreachable: Connection refused"
 
 
+@pytest.mark.slow
 def test_a_leader_that_stands_still_is_silent_and_its_successor_calls(
     bench: Bench, service: Receiver
 ) -> None:
     with beats(bench) as found:
-        first = found.start(JOBGUARD_HEARTBEAT=f"{service.url}/first", TEST_TTL="2")
+        first = found.start(JOBGUARD_HEARTBEAT=f"{service.url}/first", TEST_TTL=str(HOUR_S))
         until(lambda: service.requests, "the leader calls")
         first.process.send_signal(signal.SIGSTOP)
-        found.start(JOBGUARD_HEARTBEAT=f"{service.url}/second", TEST_TTL="2")
+        bench.expire(first)
+        found.start(JOBGUARD_HEARTBEAT=f"{service.url}/second", TEST_TTL=str(HOUR_S))
         until(lambda: len(service.requests) > 1, "the next leader calls")
     assert [each.path for each in service.requests] == ["/first", "/second"]

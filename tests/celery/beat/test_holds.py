@@ -193,6 +193,7 @@ def test_without_the_store_a_beat_still_obeys_the_hold_that_it_has_confirmed(sta
     assert stage.sent == [("02:03:00", 1, 0)]
 
 
+@pytest.mark.slow
 def test_a_real_fleet_stands_still_in_a_hold_and_resumes_when_its_process_is_killed(bench: Bench) -> None:
     gate = bench.gate("work")
     app = {"TEST_GUARD": "1", "TEST_GATE": str(gate), "TEST_TTL": "10"}

@@ -86,6 +86,7 @@ def test_a_project_that_answers_in_pickle_can_be_kept_apart_by_a_setting(
     assert caplog.text.count("set control_exchange") == 1
 
 
+@pytest.mark.slow
 def test_a_guarded_worker_whose_lease_expired_still_counts_as_guarded(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +100,7 @@ def test_a_guarded_worker_whose_lease_expired_still_counts_as_guarded(
     assert state is Workers.GUARDED
 
 
+@pytest.mark.slow
 def test_a_worker_says_with_its_queues_that_it_guards(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,6 +134,7 @@ def test_a_guarded_worker_that_dies_without_its_lease_counts_as_guarded(
     assert answered(fleet) is Workers.NONE
 
 
+@pytest.mark.slow
 def test_a_worker_that_has_yet_to_name_its_tasks_is_asked_again(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -173,6 +176,7 @@ def test_a_worker_that_never_names_its_tasks_counts_as_unguarded(
     assert caplog.text.count("stopped before it said whether it guards its tasks") == 2
 
 
+@pytest.mark.slow
 def test_an_unguarded_worker_counts_for_a_while_after_it_has_stopped(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -247,6 +251,7 @@ def test_a_beat_that_leads_again_remembers_an_unguarded_worker_that_has_stopped(
 # --- who can have run it ---
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("workers_answer_in_time")
 def test_a_worker_of_another_project_keeps_no_message_from_being_sent_again(
     bench: Bench, app: Celery, caplog: pytest.LogCaptureFixture
@@ -295,6 +300,7 @@ def test_a_jobs_queue_is_found_as_celery_finds_it() -> None:
 # --- who has it ---
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("workers_answer_in_time")
 def test_a_worker_says_which_runs_it_has_received(bench: Bench, app: Celery) -> None:
     """That includes runs that wait for their time. A silent worker may have any message."""
@@ -367,6 +373,7 @@ def test_a_worker_does_not_have_a_message_whose_process_hangs(
     assert caplog.text.count("process 7 took it 61 s ago") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("workers_answer_in_time")
 def test_a_message_that_a_guarded_worker_has_is_not_with_an_unguarded_one(bench: Bench, app: Celery) -> None:
     """During a roll-out, a retry that waited in a new worker ended as unclaimed, and was then dropped."""
@@ -381,6 +388,7 @@ def test_a_message_that_a_guarded_worker_has_is_not_with_an_unguarded_one(bench:
     assert fleet.state_for(noted, planned()) is Workers.UNASKED, "so the beat asks before it ends the run"
 
 
+@pytest.mark.slow
 @WORLDS
 @pytest.mark.usefixtures("workers_answer_in_time")
 def test_a_message_waits_until_its_queue_has_moved_past_it(bench: Bench, app: Celery) -> None:
@@ -416,6 +424,7 @@ def test_a_message_is_looked_for_in_the_queue_to_which_it_went(bench: Bench, app
     assert fleet.state_for(record, planned()) is Workers.QUEUED
 
 
+@pytest.mark.slow
 def test_a_retry_or_replacement_says_to_which_queue_it_went(bench: Bench) -> None:
     bench.worker()
     runs = {how: bench.plan(how, "move_to_queue", queue="celery") for how in ("retry", "replace")}
@@ -443,6 +452,7 @@ def test_a_queue_on_redis_is_measured_at_all_priorities_and_under_its_prefix(app
     assert queue_lengths(app, ["celery", "mail", None]) == {"celery": 3, "mail": 0, None: None}
 
 
+@pytest.mark.slow
 @WORLDS
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_another_worker_gets_the_runs_that_a_stopping_worker_has_prefetched(
@@ -466,6 +476,7 @@ def test_another_worker_gets_the_runs_that_a_stopping_worker_has_prefetched(
     assert fleet.a_worker_stops
 
 
+@pytest.mark.slow
 def test_a_stopping_worker_that_still_answers_counts_as_holding_nothing(bench: Bench, app: Celery) -> None:
     """With gevent, the worker waits for a free greenlet, and notices the signal only then."""
     fleet = LostMessages(app, bench.client, bench.keys)

@@ -204,7 +204,10 @@ def change_at_random(stage: Stage, seed: int) -> None:
 
 @pytest.mark.parametrize(
     "seeds",
-    [pytest.param(range(40), marks=pytest.mark.slow), pytest.param(range(40, 600), marks=pytest.mark.long)],
+    [
+        pytest.param(range(40), marks=pytest.mark.slow),
+        pytest.param(range(40, 600), marks=pytest.mark.release),
+    ],
     ids=["few", "many"],
 )
 def test_no_period_gets_more_runs_than_the_old_or_the_new_crontab_gives_it(

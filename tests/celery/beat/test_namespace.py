@@ -43,6 +43,7 @@ def journal(bench: Bench) -> list[dict[str, Any]]:
     return [json.loads(line) for line in bench.journal_path.read_text().splitlines()]
 
 
+@pytest.mark.slow
 def test_a_second_project_stands_back_and_the_first_keeps_its_jobs(
     stage_of_beats: Beats, bench: Bench
 ) -> None:
@@ -67,6 +68,7 @@ def test_a_second_project_stands_back_and_the_first_keeps_its_jobs(
     assert set(Counter(each["id"] for each in journal(bench)).values()) == {1}
 
 
+@pytest.mark.slow
 def test_a_beat_with_a_store_of_its_own_behind_the_same_broker_stands_back(
     stage_of_beats: Beats, bench: Bench, stores: Callable[[Kind], Cluster]
 ) -> None:
@@ -88,6 +90,7 @@ def test_a_beat_with_a_store_of_its_own_behind_the_same_broker_stands_back(
     assert not second.leads
 
 
+@pytest.mark.slow
 def test_of_two_beats_that_start_together_on_two_new_stores_only_one_ever_leads(
     stage_of_beats: Beats, bench: Bench, stores: Callable[[Kind], Cluster]
 ) -> None:
@@ -274,6 +277,7 @@ def test_workers_that_never_answer_name_no_broker() -> None:
     assert asked_at(app) == ""
 
 
+@pytest.mark.slow
 def test_of_two_stores_with_one_namespace_the_older_one_goes_on(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -400,6 +404,7 @@ def test_a_beat_is_unsure_until_a_worker_has_answered_and_while_its_store_is_new
     assert is_unsure(ours, timedelta())
 
 
+@pytest.mark.slow
 def test_two_projects_with_a_store_each_may_share_the_queue_of_celerys_own_task(stage: Stage) -> None:
     led_by(stage, "blog", A, "posts")
     older = Identity(id="shop's", since=datetime(2020, 1, 1, tzinfo=UTC))
@@ -411,6 +416,7 @@ def test_two_projects_with_a_store_each_may_share_the_queue_of_celerys_own_task(
     )
 
 
+@pytest.mark.slow
 def test_a_copy_of_a_store_waits_until_no_worker_uses_the_other(stage: Stage) -> None:
     """A project moves to a store that was made from a backup, host by host."""
 

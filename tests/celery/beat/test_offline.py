@@ -54,6 +54,7 @@ def test_nothing_is_sent_twice_if_the_store_answers_for_a_moment(stage: Stage) -
     assert stage.sent == [("02:01:00", 1, 0), ("02:02:00", 1, 0)]
 
 
+@pytest.mark.slow
 def test_a_leading_beat_knows_of_a_pause_before_the_job_is_due(stage: Stage) -> None:
     """The store may go away before that, and the beat would send the paused job."""
     with (

@@ -265,6 +265,7 @@ def test_a_run_with_unstored_arguments_waits_for_its_entry_to_come_back(project:
     assert project.recover() == [("mail",)]
 
 
+@pytest.mark.slow
 def test_a_schedule_at_the_limit_can_be_changed_and_removed_while_it_runs(project: Project) -> None:
     quotes = '"' * (MESSAGE_BYTES_MAX // 2 - 10)  # the audit log needs twice the room for these
     schedules.add(project.operator, "work", msgspec.structs.replace(DECEMBER, args=[quotes]), actor=ANN)
@@ -275,6 +276,7 @@ def test_a_schedule_at_the_limit_can_be_changed_and_removed_while_it_runs(projec
     assert project.recover() == [("mail", quotes)]
 
 
+@pytest.mark.slow
 def test_a_larger_schedule_is_refused_only_if_the_store_would_reject_it(project: Project) -> None:
     schedules.add(project.operator, "work", msgspec.structs.replace(DECEMBER, args=[LARGE * 3]), actor=ANN)
     project.trigger()

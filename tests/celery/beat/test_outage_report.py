@@ -102,6 +102,7 @@ def test_only_the_longest_of_many_delays_are_named(stage: Stage) -> None:
     assert advice(stage).endswith("job09 by 20 s and 2 more.")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_led", [True, False], ids=["it led before", "it started in the outage"])
 def test_a_beat_reports_its_outage(stage: Stage, monkeypatch: pytest.MonkeyPatch, has_led: bool) -> None:
     monkeypatch.setattr("jobguard.celery.beat.report.outage_report._DELAY_MIN", timedelta())

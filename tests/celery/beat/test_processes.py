@@ -22,6 +22,8 @@ from tests.harness.clocks import HOUR_S
 from tests.harness.stores import PLUGINS_KINDS, Kind, etcd, running
 from tests.harness.workers import PATIENCE_S, Bench, until
 
+pytestmark = pytest.mark.slow
+
 TTL_S = 4
 LONG_TTL_S = 30
 """Where a lead must end by resignation, or not at all."""

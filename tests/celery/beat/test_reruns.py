@@ -15,7 +15,7 @@ from tests.harness.beats import Beats, beats
 from tests.harness.clocks import HOUR_S
 from tests.harness.workers import Bench, until
 
-pytestmark = pytest.mark.covers("X5", "P1")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("X5", "P1")]
 
 ANN = Actor(by="ann", via="test", reason="not to wait")
 APP = "tests.celery.beat_app"

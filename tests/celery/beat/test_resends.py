@@ -11,6 +11,8 @@ from jobguard.runs.records.run import Open, Verdict
 from tests.harness.beats import Beats, beats
 from tests.harness.workers import Bench, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def stage(bench: Bench) -> Iterator[Beats]:

@@ -38,6 +38,7 @@ def test_making_a_scheduler_touches_nothing(app: Celery, lazy: bool) -> None:
     scheduler.close()
 
 
+@pytest.mark.slow
 @pytest.mark.covers("T1")
 def test_a_tick_without_a_store_ends_in_a_short_pause(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jobguard.celery.beat.scheduler._EXIT_S", 60.0)
@@ -156,6 +157,7 @@ def test_periodic_tasks_are_planned_whatever_they_are_called(app: Celery) -> Non
     assert {"beats.say('a/b \"c\" %2F')", "grüße/täglich"} <= names
 
 
+@pytest.mark.slow
 def test_an_entry_added_later_that_cannot_be_planned_stops_no_other(
     app: Celery, published: list[dict[str, Any]]
 ) -> None:

@@ -91,6 +91,7 @@ def cli(*options: str, **environment: str) -> Result:
 # --- a system that runs -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_project_with_one_of_each_kind_of_worker(bench: Bench) -> None:
     """Call the command as an operator does, with a prefork worker, one in threads, and an unguarded one."""
     of_the_store, sound = ("durability", "connections") if IN_PLACE_OF_OURS else ("quorum", "space")
@@ -150,6 +151,7 @@ def test_without_a_store_everything_else_is_examined(bench: Bench, app: Celery) 
     assert "quorum" not in found
 
 
+@pytest.mark.slow
 def test_a_store_without_a_quorum_is_reported(tmp_path: Path, app: Celery) -> None:
     with running("jobguard", tmp_path, 3) as cluster:
         for node in cluster.nodes[1:]:
@@ -278,6 +280,7 @@ def _ran_for(bench: Bench, job: str, seconds: float) -> None:
     bench.client.put(bench.keys.done(done.occurrence), encode(done))
 
 
+@pytest.mark.slow
 def test_a_running_job_counts_for_the_longest_run(bench: Bench, app: Celery) -> None:
     bench.worker()
     occurrence = bench.plan("digest", "run_once")
@@ -333,6 +336,7 @@ def test_tasks_that_nothing_guards(bench: Bench, app: Celery) -> None:
     assert [each.text.partition(":")[0] for each in found] == ["importer", "importer"]
 
 
+@pytest.mark.slow
 def test_an_app_that_guards_nothing(bench: Bench) -> None:
     with Celery("unguarded", broker=bench.broker, set_as_current=False) as app:
         assert said(find(app, bench), "install")[0] == "fail"
@@ -405,6 +409,7 @@ def test_a_stock_beat_and_a_redbeat_beside_ours(bench: Bench, app: Celery) -> No
     assert ["a stock beat wrote" in found[0].text, "redbeat" in found[1].text] == [True, True]
 
 
+@pytest.mark.slow
 def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jobguard.celery.ask_workers.WORKER_ANSWER_S", 1.0)
     bench.worker()
@@ -432,6 +437,7 @@ def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch
     assert "set differently on w1@test (celery.beat:PersistentScheduler)" in said(found, "schedulers")[1]
 
 
+@pytest.mark.slow
 def test_two_workers_with_one_name_both_count_and_are_named(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -450,6 +456,7 @@ def test_two_workers_with_one_name_both_count_and_are_named(
     assert (status, "celery@test" in text) == ("warn", True)
 
 
+@pytest.mark.slow
 def test_a_worker_of_another_project_needs_no_guard_but_queues_of_its_own(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:

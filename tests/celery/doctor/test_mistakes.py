@@ -65,6 +65,7 @@ def app(tmp_path: Path) -> Iterator[Celery]:
 # --- the store ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_refused_connection_is_reported_at_once() -> None:
     refused = CliRunner().invoke(main, ["doctor", "--endpoints", f"http://127.0.0.1:{refusing_port()}"])
     assert "Connection refused" in refused.stdout
@@ -217,6 +218,7 @@ def test_a_redbeat_whose_lock_is_not_in_the_broker(app: Celery, redis_url: str) 
     assert "cannot find out whether" in said
 
 
+@pytest.mark.slow
 def test_a_redbeat_behind_sentinel(app: Celery, redis_url: str, tmp_path: Path) -> None:
     with redis.Redis.from_url(redis_url) as connection, sentinel(redis_url, tmp_path) as port:
         connection.set("redbeat::lock", "x", ex=60)

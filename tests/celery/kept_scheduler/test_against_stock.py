@@ -12,13 +12,15 @@ import pytest
 from tests.harness import databases
 from tests.harness.stores import Node
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("scheduler", "seed"),
     [
         ("django", 1),
-        pytest.param("narrowing", 2, marks=pytest.mark.long),
-        pytest.param("sqlalchemy", 4, marks=pytest.mark.long),
+        pytest.param("narrowing", 2, marks=pytest.mark.release),
+        pytest.param("sqlalchemy", 4, marks=pytest.mark.release),
     ],
 )
 def test_seeded_rows_are_sent_when_the_stock_beat_sends_them(
@@ -27,7 +29,7 @@ def test_seeded_rows_are_sent_when_the_stock_beat_sends_them(
     compare(store, str(tmp_path / "db.sqlite3"), scheduler, seed)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_rows_of_tenants_are_sent_when_their_stock_beat_sends_them(store: Node) -> None:
     with databases.postgresql() as url:
         compare(store, str(urlsplit(url).port), "tenants", 3)

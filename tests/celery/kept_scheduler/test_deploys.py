@@ -25,7 +25,7 @@ EDITS = (
 )
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_each_item_is_done_once_with_the_same_arguments(project: Callable[..., Project]) -> None:
     with databases.postgresql() as url, psycopg.connect(url.replace("+psycopg", ""), autocommit=True) as sql:
         where = {"HOST": "127.0.0.1", "PORT": sql.info.port, "USER": "postgres", "NAME": "postgres"}

@@ -18,6 +18,8 @@ from jobguard.runs.records.run import Attempt, Verdict
 from tests.celery.kept_scheduler.conftest import Project
 from tests.harness.workers import until
 
+pytestmark = pytest.mark.slow
+
 Make = Callable[..., Project]
 ACTOR = Actor(by="test", via="cli", reason="to see")
 TABLE = "django_celery_beat_periodictask"

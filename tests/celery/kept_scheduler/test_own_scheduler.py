@@ -54,6 +54,7 @@ def test_a_scheduler_whose_sending_cannot_be_stopped_is_refused(kind: type) -> N
         is_kept(kind)
 
 
+@pytest.mark.slow
 def test_beat_and_doctor_say_that_a_scheduler_cannot_be_served(project: Make) -> None:
     shop = project("own_scheduler", CELERY_BEAT_SCHEDULER=f"{MODULE}:LoopingScheduler")
     shop.sql("INSERT INTO jobs (name) VALUES ('work')")
@@ -66,6 +67,7 @@ def test_beat_and_doctor_say_that_a_scheduler_cannot_be_served(project: Make) ->
     assert (code, "is not supported" in said) == (1, True)
 
 
+@pytest.mark.slow
 def test_its_table_its_tick_and_its_receivers_keep_working(project: Make) -> None:
     shop = project("own_scheduler")
     shop.worker()
@@ -86,6 +88,7 @@ def test_its_table_its_tick_and_its_receivers_keep_working(project: Make) -> Non
     assert shop.journal("scheduler") == [{"scheduler": "TableScheduler"}] * 2
 
 
+@pytest.mark.slow
 def test_a_run_is_not_sent_twice_because_that_would_write_a_second_ticket(project: Make) -> None:
     shop = project("own_scheduler")
     shop.sql("INSERT INTO jobs (name) VALUES ('work')")
@@ -112,6 +115,7 @@ def test_a_run_is_not_sent_twice_because_that_would_write_a_second_ticket(projec
     )  # the ticket is not ours to change
 
 
+@pytest.mark.slow
 def test_runs_without_our_header_end_as_unclaimed_and_doctor_says_why(project: Make) -> None:
     shop = project("own_scheduler")
     shop.sql("INSERT INTO jobs (name, how) VALUES ('wrapped', 'wrapped'), ('silent', 'nothing')")
@@ -128,6 +132,7 @@ def test_runs_without_our_header_end_as_unclaimed_and_doctor_says_why(project: M
     assert "TableScheduler sent no message" in said
 
 
+@pytest.mark.slow
 def test_a_slow_sending_is_not_repeated(project: Make) -> None:
     shop = project("own_scheduler")
     shop.sql("INSERT INTO jobs (name, how) VALUES ('work', 'slow')")
@@ -137,6 +142,7 @@ def test_a_slow_sending_is_not_repeated(project: Make) -> None:
     assert len(shop.journal("ticket")) == 1
 
 
+@pytest.mark.slow
 def test_a_sync_that_fails_half_way_withdraws_no_job(project: Make) -> None:
     shop = project("own_scheduler", CELERY_BEAT_SCHEDULER=f"{MODULE}:LoadingScheduler")
     shop.sql("INSERT INTO jobs (name) VALUES ('work')")
@@ -156,6 +162,7 @@ def test_a_method_that_a_tracer_has_wrapped_is_no_override() -> None:
     assert not overrides(type("Mine", (stock,), {}), stock, "apply_entry")
 
 
+@pytest.mark.slow
 def test_an_entry_that_is_sent_once_for_each_tenant_serves_every_tenant(project: Make) -> None:
     shop = project("own_scheduler")
     shop.sql("INSERT INTO jobs (name, how) VALUES ('work', 'tenants')")
@@ -169,6 +176,7 @@ def test_an_entry_that_is_sent_once_for_each_tenant_serves_every_tenant(project:
     assert not shop.concern("sent twice")
 
 
+@pytest.mark.slow
 def test_beats_with_different_schedulers_are_reported(project: Make) -> None:
     shop = project("own_scheduler")
     shop.leading_beat()

@@ -12,6 +12,8 @@ import pytest
 from tests.harness import forked
 from tests.harness.stores import Node
 
+pytestmark = pytest.mark.slow
+
 Played = Callable[[str], dict[str, Any]]
 BOTH_TABLES = pytest.mark.parametrize("scheduler", ["django", "sqlalchemy"])
 

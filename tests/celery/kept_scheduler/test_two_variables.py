@@ -69,6 +69,7 @@ def assert_each_planned_run_started_once(project: Project) -> None:
     assert len(project.bodies("work")) == len(verdicts)
 
 
+@pytest.mark.slow
 def test_a_plain_app_survives_the_death_of_each_beat(project: Make) -> None:
     shop = project("plain")
     shop.worker()
@@ -77,6 +78,7 @@ def test_a_plain_app_survives_the_death_of_each_beat(project: Make) -> None:
     assert not list(shop.bench.directory.glob("stock-schedule*"))
 
 
+@pytest.mark.slow
 def test_django_celery_beat_survives_the_death_of_each_beat_and_its_row_stays_true(project: Make) -> None:
     shop = project("with_django")
     shop.django("add('work', every=1)")
@@ -91,6 +93,7 @@ def test_django_celery_beat_survives_the_death_of_each_beat_and_its_row_stays_tr
     until(lambda: shop.django(ask) in true, f"the row says {true}")
 
 
+@pytest.mark.slow
 def test_a_custom_scheduler_survives_the_death_of_each_beat(project: Make) -> None:
     shop = project("own_scheduler")
     shop.sql("INSERT INTO jobs (name) VALUES ('work')")
@@ -101,6 +104,7 @@ def test_a_custom_scheduler_survives_the_death_of_each_beat(project: Make) -> No
     assert {each["id"] for each in shop.bodies("work")} <= tickets
 
 
+@pytest.mark.slow
 def test_workers_with_an_embedded_beat_survive_the_death_of_each(project: Make) -> None:
     shop = project("plain")
     shop.worker()  # it runs the bodies, because a body that dies with its worker is rightly lost
@@ -108,6 +112,7 @@ def test_workers_with_an_embedded_beat_survive_the_death_of_each(project: Make) 
     assert_each_planned_run_started_once(shop)
 
 
+@pytest.mark.slow
 def test_a_rolling_deploy_of_workers_with_embedded_beats_loses_no_run(project: Make) -> None:
     shop = project("with_django")
     shop.django("add('work', every=1)")
@@ -124,6 +129,7 @@ def test_a_rolling_deploy_of_workers_with_embedded_beats_loses_no_run(project: M
     assert_each_planned_run_started_once(shop)
 
 
+@pytest.mark.slow
 def test_the_embedded_beat_ends_with_its_killed_worker(
     project: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,6 +145,7 @@ def test_the_embedded_beat_ends_with_its_killed_worker(
             os.kill(beat.pid, signal.SIGKILL)
 
 
+@pytest.mark.slow
 def test_the_setting_works_like_the_variable(project: Make) -> None:
     shop = project("plain", JOBGUARD_ENABLED="", TEST_SETTINGS={"jobguard_enabled": True})
     shop.worker()
@@ -146,6 +153,7 @@ def test_the_setting_works_like_the_variable(project: Make) -> None:
     shop.wait_for_runs("work")
 
 
+@pytest.mark.slow
 def test_spawned_pool_processes_guard_their_tasks(project: Make) -> None:
     shop = project("plain", TEST_SPAWN="1", **SPAWNED)
     shop.worker()
@@ -153,6 +161,7 @@ def test_spawned_pool_processes_guard_their_tasks(project: Make) -> None:
     shop.wait_for_runs("work")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scheduler", ["celery.beat:Scheduler", "tests.celery.kept_scheduler.projects.plain:Kept"]
 )
@@ -164,6 +173,7 @@ def test_a_beat_that_gevent_has_patched_resigns_at_sigterm(project: Make, schedu
     assert candidates(shop) == 0
 
 
+@pytest.mark.slow
 def test_under_gevent_sigterm_waits_until_the_running_greenlet_yields(project: Make) -> None:
     """That greenlet may hold a lock of gevent's own, which would block all others forever."""
     shop = project("plain", TEST_GEVENT="1", PYTHONPATH=str(Path(__file__).parents[3]))
@@ -172,6 +182,7 @@ def test_under_gevent_sigterm_waits_until_the_running_greenlet_yields(project: M
     assert "the code that the signal has interrupted continues" in beat.log
 
 
+@pytest.mark.slow
 def test_a_project_that_has_not_opted_in_is_untouched(project: Make) -> None:
     on = {"jobguard_enabled": True}
     shop = project("plain", JOBGUARD_ENABLED="0", JOBGUARD_NO_SUCH_SETTING="1", TEST_SETTINGS=on)
@@ -190,6 +201,7 @@ def test_a_worker_and_a_beat_warn_of_a_typo_that_leaves_jobguard_off(project: Ma
     until(lambda: shop.bodies("work"), "Celery's own beat has sent the job")
 
 
+@pytest.mark.slow
 def test_a_switch_that_is_neither_on_nor_off_stops_the_start(project: Make) -> None:
     beat = project("plain", JOBGUARD_ENABLED="ture").beat()
     assert beat.process.wait(60) == 1
@@ -197,6 +209,7 @@ def test_a_switch_that_is_neither_on_nor_off_stops_the_start(project: Make) -> N
     assert "Traceback" not in beat.log
 
 
+@pytest.mark.slow
 def test_redbeat_is_replaced_and_its_run_time_entries_are_named_until_they_are_imported(
     project: Make, redis_url: str
 ) -> None:
@@ -222,6 +235,7 @@ def test_redbeat_is_replaced_and_its_run_time_entries_are_named_until_they_are_i
     until(lambda: not shop.concern("not sent"), "status is content")
 
 
+@pytest.mark.slow
 def test_doctor_recognises_a_scheduler_and_a_module_that_only_variables_name(project: Make) -> None:
     shop = project("plain", JOBGUARD_ENABLED="0", CELERY_BEAT_SCHEDULER="jobguard")
     shop.worker(JOBGUARD_ENABLED="1")

@@ -19,9 +19,9 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Active, Done, Open
 from tests.celery.scenarios.app import CARELESS
+from tests.harness.patience import PATIENCE_S
 from tests.harness.stores import eventually
 
-PATIENCE_S = 60.0
 ANN = Actor(by="ann", via="test", reason="the scenario asks for it")
 NEVER = datetime(2099, 1, 1, tzinfo=UTC)  # all runs are started by hand
 

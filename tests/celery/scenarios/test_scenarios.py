@@ -24,6 +24,8 @@ from tests.harness.forked import ROOT
 from tests.harness.proxy import Proxy, proxied
 from tests.harness.workers import WORLDS, Bench, directory_of
 
+pytestmark = pytest.mark.slow
+
 APP = "tests.celery.scenarios.app"
 Groups = dict[int, tuple[tuple[Scenario, ...], ...]]  # by the TTL of their leases
 AT_ONCE = 4  # so many scenarios that concern no whole worker
@@ -34,7 +36,7 @@ def expected(groups: Groups, *, on_rabbitmq: bool) -> dict[str, Ending]:
     return {each.name: each.ending(on_rabbitmq=on_rabbitmq) for each in scenarios}
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("broker", ["redis", "amqp"])
 def test_simulated(broker: str) -> None:
     command = [sys.executable, "-m", "tests.simulation.fleet.scenarios", broker]

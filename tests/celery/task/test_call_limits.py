@@ -86,6 +86,7 @@ def send(client: Client, step: Transaction[TurnQueue]) -> TurnQueue:
     return step.send(client)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", [{"lock": ["customer"]}, {"lock": ["customer"], "wait": 0.1}])
 def test_a_message_that_outlived_its_worker_runs(
     stage: Stage, process: PoolProcess, option: dict[str, Any]
@@ -95,6 +96,7 @@ def test_a_message_that_outlived_its_worker_runs(
     assert isinstance(call(process, option).take(), HeldKey)
 
 
+@pytest.mark.slow
 def test_a_second_delivery_is_dropped_while_the_first_ones_worker_lives(
     stage: Stage, process: PoolProcess
 ) -> None:

@@ -19,7 +19,7 @@ from tests.harness.gateway import b64, unb64
 from tests.harness.stores import Node, running
 from tests.harness.workers import Bench, until
 
-pytestmark = pytest.mark.covers("O6")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("O6")]
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from tests.harness.celery_version import needs_celery
 from tests.harness.stores import Node
 from tests.harness.workers import Bench, until
 
-pytestmark = pytest.mark.covers("O6")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("O6")]
 
 
 @pytest.fixture(scope="module")

@@ -22,7 +22,7 @@ from jobguard.runs.records.run import Verdict
 from tests.harness.stores import etcd, nodes
 from tests.harness.workers import PATIENCE_S, Bench, WorkerProcess, until
 
-pytestmark = pytest.mark.covers("P15")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("P15")]
 
 TTL = 5.0  # longer than a host stands still: no body but where a test says so outlives it
 HASTY = {"TEST_TTL": f"{TTL:.0f}", "TEST_CLAIM_TIMEOUT": "5", "TEST_TIMEOUT": "3"}

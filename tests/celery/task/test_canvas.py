@@ -17,7 +17,7 @@ from tests.harness.celery_version import needs_celery
 from tests.harness.workers import PATIENCE_S, Bench, until
 
 # Celery leaves the connection it heard results on to the collector.
-pytestmark = pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")]
 
 
 @pytest.fixture
@@ -206,7 +206,7 @@ def test_autoretry_is_a_retry(bench: Bench, app: Celery) -> None:
 
 @pytest.mark.covers("C2", "P13")
 @pytest.mark.timeout(400)
-@pytest.mark.long
+@pytest.mark.release
 def test_a_thousand_retries_at_once(bench: Bench, app: Celery) -> None:
     """Each retry is published, and taken by another process, long before the retry before it has ended."""
     jobs, times = 10, 100

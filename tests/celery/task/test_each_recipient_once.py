@@ -25,6 +25,8 @@ from tests.harness.beats import beats
 from tests.harness.sample_records import NOW
 from tests.harness.workers import PATIENCE_S, Bench, until
 
+pytestmark = pytest.mark.slow
+
 APP = "tests.celery.recipients_app"
 RECIPIENTS = int(os.environ.get("TEST_RECIPIENTS", "400"))
 MICROSECOND = timedelta(microseconds=1)
@@ -127,7 +129,7 @@ def at_last(ask: Callable[[], Any], what: str) -> Any:
     return until(seldom, what, PATIENCE_S + RECIPIENTS / 10)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(600 + RECIPIENTS // 4)
 @pytest.mark.parametrize("broker_url", ["redis", "rabbitmq"], indirect=True, scope="session")
 def test_after_kills_and_failures_one_repeat_gives_each_recipient_a_mail(
@@ -188,7 +190,7 @@ def test_after_kills_and_failures_one_repeat_gives_each_recipient_a_mail(
     assert subtasks(run).failed == 20
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_subtask_outlives_an_outage_of_the_store_and_keeps_its_key(bench: Bench) -> None:
     worker = bench.worker(app=APP, TEST_TTL="6")
     run, locks = start(bench, "digest", timedelta(), "patient"), bench.keys.prefix("locks")

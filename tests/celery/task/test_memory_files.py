@@ -87,6 +87,7 @@ def test_a_writer_that_stops_at_any_byte_leaves_the_old_or_the_new(
     assert seen == {before, after}
 
 
+@pytest.mark.slow
 def test_processes_and_threads_lose_no_file_and_no_count(
     files: MemoryFiles, fork: Callable[..., int]
 ) -> None:
@@ -111,6 +112,7 @@ def test_processes_and_threads_lose_no_file_and_no_count(
     assert all(files.read(f"own-{each}") == f"own-{each}".encode() for each in files.names("own-"))
 
 
+@pytest.mark.slow
 def test_a_frozen_process_holds_up_only_its_own_name_and_a_dead_one_nothing(
     files: MemoryFiles, fork: Callable[..., int]
 ) -> None:

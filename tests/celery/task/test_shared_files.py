@@ -25,6 +25,7 @@ def test_an_empty_record_is_no_lease(directory: WorkerDirectory) -> None:
     assert not directory.lease_file().read().may_start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("system", ["Linux", "Linux without memfd_create", "macOS"])
 def test_a_spawned_process_reads_what_was_written(
     system: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

@@ -53,6 +53,7 @@ def own(bench: Bench) -> Iterator[Node]:
         yield nodes[0]
 
 
+@pytest.mark.slow
 def test_runs_go_on_without_the_store_and_have_their_verdicts_after(bench: Bench, own: Node) -> None:
     environment = {"JOBGUARD_CLAIM_TIMEOUT": "0.5", "JOBGUARD_TIMEOUT": "0.5"}
     jobs = '{"work": {"no_quorum": "run-unguarded"}}'

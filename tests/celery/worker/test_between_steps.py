@@ -15,6 +15,8 @@ from jobguard.runs.records.run import Verdict
 from tests.harness.clocks import HOUR_S
 from tests.harness.workers import PATIENCE_S, Bench, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.covers("X4")
 def test_the_message_of_a_process_killed_beside_its_claim_is_sent_again_at_once(bench: Bench) -> None:

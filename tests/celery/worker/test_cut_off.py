@@ -1,11 +1,14 @@
 """A worker that reaches the broker but not the store hands runs on, and keeps running other tasks."""
 
+import pytest
 from celery import Celery
 
 from jobguard.doctor import celery_app as doctor
 from jobguard.runs.records.run import Verdict
 from tests.harness.proxy import proxied
 from tests.harness.workers import WORLDS, Bench, until
+
+pytestmark = pytest.mark.slow
 
 CLAIM_TIMEOUT = {"TEST_CLAIM_TIMEOUT": "2"}
 

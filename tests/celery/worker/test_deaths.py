@@ -24,6 +24,8 @@ from tests.harness.redis_broker import is_running
 from tests.harness.stores import Node
 from tests.harness.workers import PATIENCE_S, RESULT_KEY, Bench, WorkerProcess, directory_of, until
 
+pytestmark = pytest.mark.slow
+
 TTL = 4.0  # where the end of a lease is the subject
 SHORT = {"TEST_TTL": f"{TTL:.0f}"}
 ENDLESS = {"TEST_TTL": "600"}  # so claims go because they are freed, and not with their lease

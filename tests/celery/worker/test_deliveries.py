@@ -23,6 +23,7 @@ from tests.harness.workers import Bench, until
 both_stores = pytest.mark.parametrize("store", PLUGINS_KINDS, indirect=True, scope="session")
 
 
+@pytest.mark.promise
 @pytest.mark.covers("T14", "P2")
 @both_stores
 def test_the_same_message_four_times_runs_once(bench: Bench) -> None:
@@ -68,6 +69,7 @@ def _host(bench: Bench, occurrence: Occurrence) -> str:
     return active.host
 
 
+@pytest.mark.slow
 def test_a_retry_begins_when_celery_has_stored_that_its_predecessor_asked_for_it(bench: Bench) -> None:
     """Both write the same result. A retry that ended before RETRY was written lost its result for ever."""
     bench.worker("-c", "2")
@@ -82,6 +84,7 @@ def test_a_retry_begins_when_celery_has_stored_that_its_predecessor_asked_for_it
     until(lambda: bench.state(sent) == "SUCCESS", "the result of the retry is stored")
 
 
+@pytest.mark.slow
 def test_a_retry_that_celery_does_not_publish_is_a_failure(bench: Bench) -> None:
     """If a body calls another task as a function, `self.retry()` there only raises Retry."""
     bench.worker()
@@ -91,6 +94,7 @@ def test_a_retry_that_celery_does_not_publish_is_a_failure(bench: Bench) -> None
     assert (done.verdict, done.error) == (Verdict.FAILED, "Retry: Task can be retried")
 
 
+@pytest.mark.slow
 def test_a_failure_is_a_verdict(bench: Bench) -> None:
     worker = bench.worker()
     occurrence = bench.plan("failing", "fail")
@@ -104,6 +108,7 @@ def test_a_failure_is_a_verdict(bench: Bench) -> None:
     assert [Path(each).name for each in where] == ["trace.py", "worker_app.py"]
 
 
+@pytest.mark.slow
 @pytest.mark.covers("C5", "overlap", "P8", "P10")
 @both_stores
 def test_an_overlapping_occurrence_ends_as_skipped(bench: Bench) -> None:
@@ -123,6 +128,7 @@ def test_an_overlapping_occurrence_ends_as_skipped(bench: Bench) -> None:
     assert bench.verdict(first).verdict is Verdict.RAN
 
 
+@pytest.mark.slow
 def test_one_that_waits_to_run_again_overlaps_too_and_is_not_said_to_run(bench: Bench) -> None:
     worker = bench.worker("-c", "2")
     first, second = bench.plan("lost", "run_once"), bench.plan("lost", "run_once")
@@ -139,6 +145,7 @@ def test_one_that_waits_to_run_again_overlaps_too_and_is_not_said_to_run(bench: 
     until(lambda: f"skipped: {done.reason}" in worker.log, "the log says it, too")  # after the verdict
 
 
+@pytest.mark.slow
 @pytest.mark.covers("P10")
 def test_a_message_that_expired_ends_its_occurrence(bench: Bench) -> None:
     occurrence = bench.plan("expired", "run_once")
@@ -148,6 +155,7 @@ def test_a_message_that_expired_ends_its_occurrence(bench: Bench) -> None:
     assert bench.events(occurrence) == []
 
 
+@pytest.mark.slow
 def test_a_message_found_after_its_deadline_or_after_a_restore_starts_nothing(bench: Bench) -> None:
     """No beat leads, so the worker ends both runs. A run that a backup has open may have run already."""
     late = bench.plan("late", "run_once", deadline=datetime.now(UTC) - timedelta(minutes=1))
@@ -159,6 +167,7 @@ def test_a_message_found_after_its_deadline_or_after_a_restore_starts_nothing(be
     assert bench.events(late) == bench.events(older) == []
 
 
+@pytest.mark.slow
 def test_a_retry_may_come_after_the_deadline_and_so_may_a_copy(bench: Bench) -> None:
     """Only the first try has a latest start. An expiry time on the message would also end retries."""
     bench.worker("-c", "2")
@@ -176,6 +185,7 @@ def test_a_retry_may_come_after_the_deadline_and_so_may_a_copy(bench: Bench) -> 
     assert (done.verdict, done.r) == (Verdict.RAN, 1)
 
 
+@pytest.mark.slow
 def test_a_successor_of_the_tasks_own_making_is_marked(bench: Bench) -> None:
     """Beats know only the call that was planned, so they cannot send this one."""
     bench.worker()
@@ -190,6 +200,7 @@ def test_a_successor_of_the_tasks_own_making_is_marked(bench: Bench) -> None:
         assert waiting.own_call is own_call, task
 
 
+@pytest.mark.slow
 @pytest.mark.covers("T11", "C5")
 def test_a_superseded_attempt_is_revoked(bench: Bench) -> None:
     occurrence = bench.plan("old", "run_once")
@@ -210,6 +221,7 @@ def _reopened(bench: Bench, occurrence: Occurrence) -> bytes:
     return msgspec.json.encode(msgspec.structs.replace(opened, n=2))
 
 
+@pytest.mark.slow
 def test_a_guarded_worker_says_so(bench: Bench) -> None:
     worker = bench.worker("-c", "2", TEST_TTL="600")
     entry = until(lambda: bench.advertised().get("w1@test"), "the worker's entry")
@@ -219,6 +231,7 @@ def test_a_guarded_worker_says_so(bench: Bench) -> None:
     until(lambda: not bench.advertised(), "its lease goes with it")  # by itself it would live on
 
 
+@pytest.mark.slow
 @pytest.mark.covers("C14")
 def test_plain_tasks_never_touch_the_store(bench: Bench) -> None:
     """For a message without our header, a process makes no client, no file and no thread."""
@@ -229,6 +242,7 @@ def test_plain_tasks_never_touch_the_store(bench: Bench) -> None:
     until(lambda: "scheduled tasks wait, others run" in worker.log, "the worker says what it lacks")
 
 
+@pytest.mark.slow
 @pytest.mark.covers("C14")
 @pytest.mark.of_nodes  # Python does not see the sockets of libpq
 def test_plain_tasks_make_no_call_to_a_store_that_is_there(bench: Bench) -> None:

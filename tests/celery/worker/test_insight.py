@@ -17,6 +17,8 @@ from jobguard.runs.records.run import Verdict
 from tests.harness import releases
 from tests.harness.workers import Bench, WorkerProcess, until
 
+pytestmark = pytest.mark.slow
+
 APP = "tests.celery.insight_app"
 
 
@@ -137,7 +139,7 @@ def test_without_the_setting_only_the_arguments_are_stored(bench: Bench) -> None
 
 
 @pytest.mark.parametrize("release", releases.OF_0_1)  # which stored no arguments, and showed no stacks
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.of_nodes  # no release knows PostgreSQL
 @pytest.mark.skipif(urllib3.__version__.startswith("1."), reason="these releases require urllib3 2")
 def test_a_released_worker_is_left_alone_and_its_build_reads_our_records(bench: Bench, release: str) -> None:

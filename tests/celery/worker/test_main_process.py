@@ -142,6 +142,7 @@ def test_a_worker_that_ends_its_last_tasks_is_no_consumer_any_more(bench: Bench,
     assert bench.client.get(bench.keys.worker("w1@test"))  # and guards
 
 
+@pytest.mark.slow
 def test_a_body_is_not_stopped_because_a_node_is_behind(
     bench: Bench, main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,6 +172,7 @@ def test_a_retry_that_another_worker_has_just_begun_is_not_given_back(
     assert bench.client.get(active)
 
 
+@pytest.mark.slow
 def test_a_body_whose_claim_is_gone_is_stopped(bench: Bench, main: MainProcess, report: ReportFile) -> None:
     occurrence = claim(bench, main, report)
     main._audit()
@@ -180,6 +182,7 @@ def test_a_body_whose_claim_is_gone_is_stopped(bench: Bench, main: MainProcess, 
     assert main.shared.directory.asked_to_stop() == ["a" * 32]
 
 
+@pytest.mark.slow
 def test_a_dead_process_is_remembered_until_celery_has_read_its_last_words(
     main: MainProcess, report: ReportFile
 ) -> None:
@@ -203,6 +206,7 @@ def test_a_dead_process_is_remembered_until_celery_has_read_its_last_words(
     assert not directory.is_guarded(pid, "t")
 
 
+@pytest.mark.slow
 def test_a_body_that_ended_since_its_report_was_read_has_lost_nothing(
     main: MainProcess, report: ReportFile
 ) -> None:
@@ -238,6 +242,7 @@ def test_bodies_have_their_grace_when_the_lease_is_lost_while_the_keeper_looks_a
     assert main.keeper._kill_at[before.id] > before.expires_at - 8
 
 
+@pytest.mark.slow
 @pytest.mark.covers("O6")
 def test_the_key_of_a_killed_process_is_free_before_its_message_goes_back(
     bench: Bench, main: MainProcess, report: ReportFile
@@ -261,6 +266,7 @@ def test_the_key_of_a_killed_process_is_free_before_its_message_goes_back(
     until(lambda: held == [None], "the message goes back, and nobody has the key")
 
 
+@pytest.mark.slow
 def test_what_celery_cannot_say_of_a_dead_process_does_not_end_the_worker(
     main: MainProcess, report: ReportFile, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -279,6 +285,7 @@ def test_what_celery_cannot_say_of_a_dead_process_does_not_end_the_worker(
     assert "SystemExit is not JSON" in caplog.text
 
 
+@pytest.mark.slow
 def test_the_caller_of_a_process_that_died_hears_of_it_though_the_event_loop_has_ended(
     main: MainProcess, report: ReportFile
 ) -> None:
@@ -291,6 +298,7 @@ def test_the_caller_of_a_process_that_died_hears_of_it_though_the_event_loop_has
     assert told == [None]
 
 
+@pytest.mark.slow
 def test_the_caller_of_a_process_that_died_hears_of_it_though_the_worker_stops_without_a_store(
     main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -323,6 +331,7 @@ def test_a_worker_does_not_reap_itself(
     assert (killed, deaths(told)) == ([], [None, Death.BEFORE_BODY])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("system", ["Linux", "macOS"])
 def test_a_pool_process_runs_until_it_is_gone(system: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Python has no waitid on macOS before 3.13."""
@@ -335,6 +344,7 @@ def test_a_pool_process_runs_until_it_is_gone(system: str, monkeypatch: pytest.M
         assert not reaper.is_running(process.pid)
 
 
+@pytest.mark.slow
 def test_a_process_of_the_fork_server_is_a_pool_process_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reaper.billiard, "get_start_method", lambda allow_none: "forkserver")
     with subprocess.Popen(["sh", "-c", "sleep 60 & echo $!; wait"], stdout=subprocess.PIPE) as server:
@@ -345,6 +355,7 @@ def test_a_process_of_the_fork_server_is_a_pool_process_too(monkeypatch: pytest.
         until(lambda: not reaper.is_running(pid), "the server has collected it")
 
 
+@pytest.mark.slow
 def test_the_last_report_of_a_process_stays_until_it_is_reaped(
     main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -370,6 +381,7 @@ def test_the_last_report_of_a_process_stays_until_it_is_reaped(
     until(lambda: not main.shared.directory.reports(), "it is forgotten")
 
 
+@pytest.mark.slow
 def test_a_process_is_killed_once_however_long_the_store_is_away(
     main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -391,6 +403,7 @@ def test_a_process_is_killed_once_however_long_the_store_is_away(
     assert killed == [pid]
 
 
+@pytest.mark.slow
 def test_a_process_that_took_another_task_after_a_time_limit_has_lost_that_one_too(
     bench: Bench, main: MainProcess, report: ReportFile
 ) -> None:
@@ -409,6 +422,7 @@ def test_a_process_that_took_another_task_after_a_time_limit_has_lost_that_one_t
     assert deaths(told)[1] is Death.OTHERWISE, "Celery tells the caller that the worker was lost"
 
 
+@pytest.mark.slow
 def test_the_incarnation_of_a_process_that_died_between_deliveries_is_deleted(
     bench: Bench, main: MainProcess, report: ReportFile
 ) -> None:
@@ -436,6 +450,7 @@ def store_away_until_celery_is_told(monkeypatch: pytest.MonkeyPatch) -> list[obj
     return told
 
 
+@pytest.mark.slow
 def test_what_is_left_of_an_attempt_is_told_though_celery_could_not_wait_for_it(
     main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -470,6 +485,7 @@ def test_a_worker_that_never_had_a_lease_also_finds_out_what_is_left_of_an_attem
         main.stop()
 
 
+@pytest.mark.slow
 def test_a_message_goes_out_once_more_only_where_no_body_has_begun(
     bench: Bench, main: MainProcess, report: ReportFile
 ) -> None:
@@ -594,6 +610,7 @@ def test_a_retry_is_not_due_before_its_message_may_run(
     assert (opened.retry_at - datetime.now(UTC)).total_seconds() == pytest.approx(due_s, abs=600)
 
 
+@pytest.mark.slow
 def test_a_retry_that_expires_before_its_attempt_has_handed_over_ends_the_run(
     bench: Bench, main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -628,6 +645,7 @@ def test_a_retry_that_expires_before_its_attempt_has_handed_over_ends_the_run(
     assert bench.client.get(bench.keys.unanswered(task_id(bench.namespace, occurrence, 1)))
 
 
+@pytest.mark.slow
 def test_a_body_that_is_terminated_while_it_runs_without_the_store_has_failed(
     bench: Bench, main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -673,6 +691,7 @@ def test_a_retry_that_is_given_up_is_lost_also_if_the_one_before_ran_without_a_c
     assert lost == Outcome.LOST
 
 
+@pytest.mark.slow
 def test_the_keeper_goes_on_after_a_bug(
     main: MainProcess, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
@@ -683,6 +702,7 @@ def test_the_keeper_goes_on_after_a_bug(
     until(lambda: main.keeper._lease_file.read().expires_at > before, "the next renewal is told")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "refusal", [ServerError(8, "space exceeded"), NotPermitted(3, "invalid password")], ids=str
 )

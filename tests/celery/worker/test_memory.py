@@ -3,7 +3,11 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.harness.workers import Bench
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_collector_leaves_alone_what_pool_processes_inherit_and_still_frees_the_rest(

@@ -131,6 +131,7 @@ def test_the_leading_beat_the_doctor_and_the_overview_name_it(
         assert "sent twice" in {each.state for each in observe.overview(client).attention}
 
 
+@pytest.mark.slow
 @needs_celery(5, 7, "a header on a beat's messages")
 def test_a_stock_beat_that_sends_to_a_guarded_worker_is_noted(bench: Bench) -> None:
     """A real broker and worker see what Celery's own beat puts into its messages."""

@@ -13,6 +13,8 @@ from tests.harness.celery_version import SPAWNED, needs_celery
 from tests.harness.redis_broker import is_running
 from tests.harness.workers import Bench, WorkerProcess, until
 
+pytestmark = pytest.mark.slow
+
 TTL = 4.0  # where it is the subject
 in_each_pool = pytest.mark.parametrize("pool", ["threads", "gevent", "solo"])
 

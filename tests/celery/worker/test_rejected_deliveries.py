@@ -1,6 +1,6 @@
 """Rejected deliveries: the worker drops them, and operators can see them as refusals."""
 
-from datetime import datetime, timedelta
+from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -43,6 +43,7 @@ def rejected_deliveries(bench: Bench, times: int, what: str) -> list[Refusal]:
         return until(ask, what)
 
 
+@pytest.mark.slow
 @both_stores
 def test_the_same_message_three_times_is_one_run_and_two_rejected_deliveries(bench: Bench) -> None:
     worker = bench.worker("-c", "3", TEST_TTL="600")
@@ -68,6 +69,7 @@ def test_the_same_message_three_times_is_one_run_and_two_rejected_deliveries(ben
     until(lambda: not bench.client.prefix(bench.keys.prefix("refusals")).kvs, "they go with its lease")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["solo", "threads"])
 def test_other_pools_report_rejected_deliveries_too(bench: Bench, pool: str) -> None:
     bench.worker("-P", pool)
@@ -80,6 +82,7 @@ def test_other_pools_report_rejected_deliveries_too(bench: Bench, pool: str) -> 
     assert refusal.holder.fencing_token == bench.started(occurrence)["token"]
 
 
+@pytest.mark.slow
 def test_a_storm_leaves_the_last_few_and_stops_nobody(bench: Bench) -> None:
     worker = bench.worker("-c", "2")
     occurrence, gate = bench.plan("digest", "run_once"), bench.gate("digest")
@@ -153,17 +156,15 @@ def test_a_message_that_no_beat_may_send_again_goes_on_to_a_worker_of_its_namesp
     assert [message[1].passed_on for message in sent] == [passed_on + 1] * goes_on
 
 
-@pytest.mark.parametrize(
-    ("passed_on", "due", "goes_on"),
-    [(10, NOW, False), (9, NOW, True), (10, NOW + timedelta(seconds=2), True)],
-)
+@pytest.mark.parametrize(("passed_on", "due_in_s", "goes_on"), [(10, 0, False), (9, 0, True), (10, 2, True)])
 def test_a_run_of_a_store_that_is_gone_does_not_go_round_all_day(
-    monkeypatch: pytest.MonkeyPatch, passed_on: int, due: datetime, goes_on: bool
+    monkeypatch: pytest.MonkeyPatch, passed_on: int, due_in_s: int, goes_on: bool
 ) -> None:
     """These processes began after our store had replaced the other, so they know nothing of it."""
     sent: list[Any] = []
     monkeypatch.setattr(resend, "send", lambda *message, **_: sent.append(message) or True)
     monkeypatch.setattr(rejected, "_report", lambda *_: None)
+    due = NOW + timedelta(seconds=due_in_s)
     said = header("ours", Occurrence("digest", due), 1, identity="gone") | {"passed_on": passed_on}
     request = Context(id="1", retries=0, hostname="w1@test")
     task = Celery(set_as_current=False).task(header, name="t")

@@ -25,7 +25,7 @@ from tests.harness.proxy import proxied
 from tests.harness.stores import Node
 from tests.harness.workers import Bench, until
 
-pytestmark = pytest.mark.covers("on_suspect")
+pytestmark = [pytest.mark.slow, pytest.mark.covers("on_suspect")]
 
 ANN = Actor(by="ann", via="test", reason="not to wait")
 TTL = float(os.environ.get("TEST_TTL", "6"))
@@ -193,7 +193,7 @@ def frequent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jobguard.operate.manual_runs.known_period_s", lambda *_: 1)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("broker_url", ["redis", "rabbitmq"], indirect=True, scope="session")
 @pytest.mark.usefixtures("frequent")
 def test_a_worker_that_shuts_down_without_the_store_finishes_its_jobs(bench: Bench) -> None:

@@ -54,10 +54,12 @@ assert handled() == before
 """
 
 
+@pytest.mark.slow
 def test_a_garbage_collection_at_that_moment_does_not_freeze_the_process() -> None:
     subprocess.run([sys.executable, "-c", COLLECTS_GARBAGE_MEANWHILE], check=True, timeout=60)
 
 
+@pytest.mark.slow
 def test_a_process_offers_its_stack_without_a_signal_handler() -> None:
     subprocess.run([sys.executable, "-c", OFFERS_ITS_STACK], check=True, timeout=60)
 

@@ -19,6 +19,8 @@ from tests.harness.redis_broker import is_running
 from tests.harness.stores import Node
 from tests.harness.workers import Bench, until
 
+pytestmark = pytest.mark.slow
+
 ANN = Actor(by="ann", via="test", reason="not to wait")
 LONG_GRACE = {"TEST_TTL": "14"}  # two seconds between being asked to stop and being killed
 TTL = float(LONG_GRACE["TEST_TTL"])

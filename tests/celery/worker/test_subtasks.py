@@ -22,6 +22,8 @@ from tests.harness.beats import BeatProcess, Beats
 from tests.harness.beats import beats as started_beats
 from tests.harness.workers import PATIENCE_S, Bench, WorkerProcess, directory_of, until
 
+pytestmark = pytest.mark.slow
+
 APP = "tests.celery.subtasks_app"
 GOOD_SHAPES = (
     "plain",
@@ -90,7 +92,6 @@ def test_every_task_that_a_run_sends_counts_once(bench: Bench, pool: str) -> Non
     assert [kv.key for kv in failing] == [bench.keys.failed_subtasks("bad")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_a_subtask_that_did_not_get_its_key_is_no_success(bench: Bench, pool: str) -> None:
     bench.worker("-P", pool, "-c", "2", app=APP)

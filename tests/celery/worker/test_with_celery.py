@@ -261,6 +261,7 @@ def test_an_ordinary_call_starts_as_ever(worker: Worker) -> None:
     assert report.calls == ONCE
 
 
+@pytest.mark.slow
 def test_a_delivery_that_gives_the_recorded_outcome_calls_both_hooks(worker: Worker) -> None:
     report = bracketed(worker)
     run, (headers, body) = worker.planned(report, "died before its result was stored")

@@ -441,6 +441,7 @@ def test_a_misspelt_setting_stops_the_worker() -> None:
         boot(app)
 
 
+@pytest.mark.slow
 def test_a_web_process_starts_nothing() -> None:
     """It imports jobguard, calls install() and defines tasks, and that starts no thread and touches no class.
 

@@ -22,22 +22,22 @@ def play(*scenes: str) -> None:
 
 
 @pytest.mark.covers("B3", "B8", "P5")
-@pytest.mark.long
+@pytest.mark.release
 def test_each_call_hangs_in_the_leader_or_refuses_both_beats() -> None:
     play(*OF_EACH_CALL)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("faulty", ["a", "ab"])
 def test_the_other_cases_of_the_table(faulty: str) -> None:
     play(*(name for name, (row, _) in CASES.items() if row.faulty == faulty and name not in OF_EACH_CALL))
 
 
+@pytest.mark.promise
 @pytest.mark.covers("B8", "P5")
 def test_a_beat_keeps_the_lead_by_working() -> None:
     play(
         "only_the_third_beat_reaches_the_broker",
-        "a_beat_whose_database_is_back_takes_over_again",
         "a_refused_login_shows_in_a_single_job",
         "a_beat_is_no_candidate_while_its_tick_hangs",
         "only_finished_ticks_count",
@@ -45,6 +45,7 @@ def test_a_beat_keeps_the_lead_by_working() -> None:
     )
 
 
+@pytest.mark.promise
 @pytest.mark.covers("B3", "B5")
 def test_a_beat_needs_one_store_and_its_time() -> None:
     play(
@@ -59,5 +60,12 @@ def test_a_beat_needs_one_store_and_its_time() -> None:
     )
 
 
+@pytest.mark.promise
 def test_an_idle_beat_and_worker_write_nothing_and_ask_little() -> None:
     play("an_idle_minute")
+
+
+@pytest.mark.slow
+@pytest.mark.covers("B8", "P5")
+def test_a_beat_of_django_leads_again_when_its_database_is_back() -> None:
+    play("a_beat_whose_database_is_back_takes_over_again")

@@ -25,11 +25,13 @@ def played() -> dict[str, Any]:
     return {told["scene"]: told for told in map(json.loads, out.splitlines())}
 
 
+@pytest.mark.promise
 def test_nothing_is_worse_on_the_days_that_are_written_by_hand(played: dict[str, Any]) -> None:
     """`make sim ARGS="--days --scene NAME"` shows all that was seen."""
     assert {name: told["failure"] for name, told in played.items()} == dict.fromkeys(SCENES, "")
 
 
+@pytest.mark.promise
 def test_each_exception_is_needed(played: dict[str, Any]) -> None:
     assert {name for told in played.values() for name in told["named"]} == {row.name for row in TABLE}
 
@@ -46,7 +48,7 @@ def test_the_exceptions_are_the_rows_of_the_readme_with_their_policies() -> None
             assert json.dumps(value) in remedy
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_planted_bugs_are_found() -> None:
     out = subprocess.run(
         [*COMMAND, "--bug=all"], cwd=ROOT, stdout=subprocess.PIPE, check=True, text=True

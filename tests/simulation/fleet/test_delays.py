@@ -43,7 +43,7 @@ def tries() -> list[dict[str, Any]]:
     return found
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("event", LIMITS_S)
 def test_the_longest_delay_is_within_its_limit(event: str, tries: list[dict[str, Any]]) -> None:
     for each in tries:

@@ -27,7 +27,7 @@ FOUND_EARLY = (
 )
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_no_rule_is_broken_and_the_same_seed_is_the_same_history() -> None:
     """The four histories begin as one, and one of them is also lived alone, with other settings around."""
     other = {**os.environ, "CELERY_BROKER_URL": "memory://", "JOBGUARD_CLAIM_TIMEOUT": "3"}
@@ -52,7 +52,7 @@ def test_each_defect_that_a_seed_has_found_names_its_test() -> None:
         assert f"def {name}(" in (ROOT / file).read_text(), defect
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("name", FOUND_EARLY)
 def test_planted_bugs_are_found(name: str) -> None:
     """`make sim ARGS="--fleet --bug all"` looks for all of them."""

@@ -29,11 +29,13 @@ def played() -> dict[str, Any]:
     return {told["scene"]: told for told in map(json.loads, simulate("--scene=all").splitlines())}
 
 
+@pytest.mark.promise
 def test_jobguard_tells_the_truth_in_the_histories_that_are_written_by_hand(played: dict[str, Any]) -> None:
     """`make sim ARGS="--truth --scene NAME"` shows the ledger, and all that the user saw."""
     assert {name: told["failure"] for name, told in played.items()} == dict.fromkeys(SCENES, "")
 
 
+@pytest.mark.promise
 def test_each_exception_is_needed(played: dict[str, Any]) -> None:
     assert {name for told in played.values() for name in told["named"]} == {each.name for each in EXCEPTIONS}
 
@@ -47,12 +49,12 @@ def test_the_exceptions_are_the_rows_of_the_manual() -> None:
         assert case.startswith(exception.begins)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_jobguard_tells_the_truth_in_drawn_histories() -> None:
     assert simulate("--first=0", "--count=48").startswith("48 histories from seed 0 on, 0 broke")
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_planted_bugs_are_found() -> None:
     assert simulate("--bug=all").count("replay: ") == len(BUGS)
 

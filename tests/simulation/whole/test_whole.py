@@ -31,13 +31,13 @@ def test_answers_to_clients_stay_true() -> None:
 
 
 @pytest.mark.seeded
-@pytest.mark.long
+@pytest.mark.release
 def test_answers_stay_true_in_drawn_histories() -> None:
     for seed in Random(SEED).sample(range(1 << 48), DRAWN):
         live(seed)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_same_seed_is_the_same_history() -> None:
     assert live(1).trace == live(1).trace
 
@@ -72,7 +72,7 @@ CAUGHT: list[tuple[Callable[[], AbstractContextManager[Any]], Temper, int]] = [ 
 @pytest.mark.parametrize(
     ("bug", "temper", "histories"), CAUGHT, ids=lambda value: getattr(value, "__name__", "")
 )
-@pytest.mark.long
+@pytest.mark.release
 def test_a_planted_bug_is_caught(bug: Callable[[], Any], temper: Temper, histories: int) -> None:
     for seed in range(histories):
         try:
@@ -83,7 +83,7 @@ def test_a_planted_bug_is_caught(bug: Callable[[], Any], temper: Temper, histori
     pytest.fail(f"{histories} histories did not show {bug.__name__}")
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_same_faults_break_nothing_without_a_bug() -> None:
     """A member that has lost its data is refused, and replaced."""
     tempers = dict.fromkeys(replace(temper, clients=2, pause=0.2, seconds=5.0) for _, temper, _ in CAUGHT)

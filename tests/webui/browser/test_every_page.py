@@ -11,11 +11,13 @@ from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOT_SOON, done, ended, queue, run_of, worker
 from tests.webui.browser.conftest import signed_in
 
+pytestmark = pytest.mark.slow
+
 ANN = Actor(by="ann", via="test", reason="asked_for_by_all_customers" * 15)
 
 
-@pytest.mark.parametrize("width", [390, pytest.param(1440, marks=pytest.mark.long)])
-@pytest.mark.parametrize("theme", ["light", pytest.param("dark", marks=pytest.mark.long)])
+@pytest.mark.parametrize("width", [390, pytest.param(1440, marks=pytest.mark.release)])
+@pytest.mark.parametrize("theme", ["light", pytest.param("dark", marks=pytest.mark.release)])
 def test_every_page_fits_and_is_accessible(
     client: Client, app: Flask, browser: Browser, theme: str, width: int
 ) -> None:

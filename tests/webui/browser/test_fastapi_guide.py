@@ -31,7 +31,7 @@ from tests.processes.test_django_guide import answers
 from tests.processes.test_the_wheel import Environment, wheel  # noqa: F401 - a fixture
 from tests.webui.test_in_other_sites import FASTAPI
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 CELERY = """
 import os

@@ -20,6 +20,8 @@ from tests.harness.stores import SURVIVES_KILLS, eventually, running
 from tests.webui.browser.conftest import signed_in
 from tests.webui.conftest import TOKEN
 
+pytestmark = pytest.mark.slow
+
 AUCKLAND = ZoneInfo("Pacific/Auckland")
 EVIL = "reports.<script>alert('job')</script>.digest_of_all_customers"
 
@@ -114,7 +116,7 @@ def test_a_release_works_again_by_itself_once_the_store_does(browser: Browser, t
             expect(tab.get_by_text("nightly was released")).to_be_visible()
 
 
-@pytest.mark.parametrize("theme", ["light", pytest.param("dark", marks=pytest.mark.long)])
+@pytest.mark.parametrize("theme", ["light", pytest.param("dark", marks=pytest.mark.release)])
 def test_the_forms_fit_on_every_screen_and_show_names_as_text(
     client: Client, app: Flask, browser: Browser, theme: str
 ) -> None:

@@ -1,10 +1,13 @@
 """An open page must not keep a site's user signed in."""
 
+import pytest
 from playwright.sync_api import Browser, expect
 
 from jobguard import Client
 from jobguard_webui import create_app
 from tests.webui.conftest import TOKEN, served
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_page_asks_nothing_while_its_viewer_is_away(client: Client, browser: Browser) -> None:

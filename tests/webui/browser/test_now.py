@@ -15,6 +15,8 @@ from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
 from tests.harness.stores import eventually
 
+pytestmark = pytest.mark.slow
+
 ANN = Actor(by="ann", via="test", reason="asked for")
 NIGHTLY = schedules.Definition(task="t", cron=NOT_SOON)
 LONG = "reports.monthly.customers." + "x" * 120
@@ -39,7 +41,7 @@ def hang(client: Client, job: str) -> None:
         put(client, key, since, kv.lease)
 
 
-@pytest.mark.parametrize("width", [pytest.param(390, marks=pytest.mark.long), 1440])
+@pytest.mark.parametrize("width", [pytest.param(390, marks=pytest.mark.release), 1440])
 def test_sixty_failed_jobs_run_again_with_two_clicks(client: Client, tab: Page, width: int) -> None:
     fail(client, *(f"job-{number:02}" for number in range(60)), error="OperationalError: connection refused")
     tab.set_viewport_size({"width": width, "height": 900})
@@ -80,9 +82,9 @@ def test_the_page_updates_itself_and_counts_in_the_title(client: Client, tab: Pa
 
 
 @pytest.mark.parametrize(
-    "width", [390, *(pytest.param(each, marks=pytest.mark.long) for each in (820, 1024, 1440))]
+    "width", [390, *(pytest.param(each, marks=pytest.mark.release) for each in (820, 1024, 1440))]
 )
-@pytest.mark.parametrize("theme", ["light", pytest.param("dark", marks=pytest.mark.long)])
+@pytest.mark.parametrize("theme", ["light", pytest.param("dark", marks=pytest.mark.release)])
 def test_it_fits_and_is_accessible_with_any_names(client: Client, tab: Page, theme: str, width: int) -> None:
     fail(client, LONG, error=f"{MARKUP} {'long' * 200}")
     fail(client, MARKUP, *(f"{LONG}{number}" for number in range(12)), error="lost\n  <b>line 2</b>")

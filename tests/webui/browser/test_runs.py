@@ -9,7 +9,9 @@ from jobguard.runs.records.run import Open, Verdict
 from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 
-WIDTHS = (390, *(pytest.param(each, marks=pytest.mark.long) for each in (820, 1024, 1440)))
+pytestmark = pytest.mark.slow
+
+WIDTHS = (390, *(pytest.param(each, marks=pytest.mark.release) for each in (820, 1024, 1440)))
 
 
 @pytest.mark.parametrize("width", WIDTHS)

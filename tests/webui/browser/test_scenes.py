@@ -22,6 +22,8 @@ from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
 from tests.webui.browser.conftest import signed_in
 
+pytestmark = pytest.mark.slow
+
 ANN = Actor(by="ann", via="test", reason="asked for")
 NIGHTLY = schedules.Definition(task="t", cron=NOT_SOON)
 TABS_MAX = 150
@@ -79,8 +81,8 @@ class Operator:
 @pytest.fixture(
     params=[
         "wide",
-        pytest.param("phone", marks=pytest.mark.long),
-        pytest.param("keyboard", marks=pytest.mark.long),
+        pytest.param("phone", marks=pytest.mark.release),
+        pytest.param("keyboard", marks=pytest.mark.release),
     ]
 )
 def operator(

@@ -8,6 +8,8 @@ from tests.harness.browser import overflow, violations
 from tests.webui.test_problems import Scene
 from tests.webui.test_subtasks import fan_out, report
 
+pytestmark = pytest.mark.slow
+
 
 def test_the_failed_subtasks_of_a_run_can_be_read(
     client: Client, tab: Page, monkeypatch: pytest.MonkeyPatch

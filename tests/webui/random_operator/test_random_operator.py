@@ -35,7 +35,7 @@ def play(operator: Operator, *, opening_all: bool = True) -> None:
 
 
 @pytest.mark.seeded
-@pytest.mark.long
+@pytest.mark.release
 def test_every_action_in_any_order_leaves_all_pages_working_and_in_agreement(operator: Operator) -> None:
     changing = {rule.endpoint for rule in operator.rules(changing=True)}
     assert changing == ACTIONS.keys(), "teach the random operator each action, in actions.py"

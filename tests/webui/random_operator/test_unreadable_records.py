@@ -35,7 +35,7 @@ def keys_of_every_kind(world: World, run: Occurrence) -> Iterator[bytes]:
     yield from found.values()
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.seeded
 def test_one_unreadable_record_of_any_kind_takes_no_page_down(operator: Operator, client: Client) -> None:
     world, keys = operator.world, Keys(client.namespace)

@@ -38,7 +38,7 @@ def simulate(*arguments: str) -> str:
     return done.stdout
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("seed", [0, 1, 5, 11])
 def test_people_hear_of_all_that_goes_wrong_in_a_week_and_of_little_else(seed: int) -> None:
     """`make sim ARGS="--truth --weeks 1 --show" SEED=N` shows what happened, and all messages."""
@@ -53,6 +53,7 @@ def test_people_hear_of_all_that_goes_wrong_in_a_week_and_of_little_else(seed: i
     assert int(alarms) <= ALARMS_MAX
 
 
+@pytest.mark.slow
 def test_the_model_has_the_verdicts_and_messages_of_real_beats_and_workers() -> None:
     model, real = json.loads(simulate("--scene"))
     assert (model["verdicts"], model["unfinished"]) == (real["verdicts"], real["unfinished"])
