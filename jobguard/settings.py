@@ -18,6 +18,7 @@ from base64 import b64decode
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields, replace
 from datetime import time
+from functools import cache
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -538,19 +539,34 @@ def current_app() -> Any:
     current, default = getattr(state._tls, "current_app", None), state.default_app
     is_stand_in = default is not None and default.main == "default" and not default.fixups
     chosen = list(dict.fromkeys(filter(None, (current, None if is_stand_in else default))))
-    apps = chosen or [each for each in list(state._apps) if each.set_as_current]
+    # If the project has named a default, no other app has a say.
+    others = [each for each in list(state._apps) if each.set_as_current and (is_stand_in or default is None)]
+    apps = list(dict.fromkeys((*chosen, *sorted(others, key=lambda each: str(each.main)))))
     if len(apps) < 2:
         return apps[0] if apps else default
     # A second app mostly sends tasks to another project, and has no settings of jobguard.
-    configured = [(app, values) for app in apps if (values := _configured(app))]
-    if not chosen and any(values != configured[0][1] for _, values in configured):
-        names = " and ".join(sorted(repr(app.main) for app, _ in configured))
-        raise ConfigurationError(
-            f"the Celery apps {names} have different settings of jobguard, and neither is this thread's: "
-            "call set_default() on the one that applies"
-        )
-    return configured[0][0] if configured else apps[0]
+    if own := next(filter(_has_settings, chosen), None):
+        return own
+    configured = [*filter(_has_settings, apps)]
+    if any(_store_of(each) != _store_of(configured[0]) for each in configured):
+        _warn_of_rivals(" and ".join(repr(each.main) for each in configured))
+        return current or default
+    return (configured or apps)[0]
 
 
-def _configured(app: Any) -> dict[str, Any]:
-    return {name: value for name in _names() if (value := _from_conf(app.conf, name)) is not None}
+def _has_settings(app: Any) -> bool:
+    return any(_from_conf(app.conf, name) is not None for name in _names())
+
+
+def _store_of(app: Any) -> list[Any]:
+    """Return the settings of an app that decide which locks its clients see."""
+    return [_from_conf(app.conf, name) for name in ("config_dir", "endpoints", "namespace")]
+
+
+@cache
+def _warn_of_rivals(names: str) -> None:
+    logger.warning(
+        "the Celery apps %s name different stores or namespaces, so this thread takes the settings of "
+        "jobguard from the environment: call set_default() on the app that applies",
+        names,
+    )

@@ -5,6 +5,7 @@ from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 from weakref import WeakSet
 
 import pytest
@@ -297,10 +298,39 @@ def test_a_later_app_without_settings_does_not_hide_the_default_app() -> None:
 
 
 @pytest.mark.usefixtures("no_apps")
-def test_a_thread_does_not_guess_between_apps_with_different_settings() -> None:
-    one, two = (Celery(name, changes={"jobguard_namespace": name}) for name in ("one", "two"))
+def test_a_later_app_without_settings_does_not_part_its_thread_from_the_others() -> None:
+    with Celery("shop", changes={"jobguard_namespace": "shop"}), Celery("billing"):
+        assert namespace_in_a_thread() == Settings.current().namespace == "shop"
+
+
+@pytest.mark.usefixtures("no_apps")
+def test_the_default_app_does_not_take_the_settings_of_another_app() -> None:
+    with Celery("shop", changes={"jobguard_namespace": "shop"}), Celery("billing") as billing:
+        billing.set_default()
+        assert namespace_in_a_thread() == Settings.current().namespace == "default"
+
+
+@pytest.mark.usefixtures("no_apps")
+def test_apps_that_share_a_store_may_differ_in_their_other_settings() -> None:
+    one, two = (
+        Celery(name, changes={"jobguard_namespace": "shop", "jobguard_jobs": {name: {"overlap": "allow"}}})
+        for name in ("one", "two")
+    )
     with one, two:
-        with pytest.raises(ConfigurationError, match=r"'one' and 'two' have different .* set_default"):
-            namespace_in_a_thread()
+        assert namespace_in_a_thread() == Settings.current().namespace == "shop"
+
+
+@pytest.mark.usefixtures("no_apps")
+def test_a_thread_does_not_guess_between_apps_with_different_stores(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("JOBGUARD_NAMESPACE", "web")
+    # Each warning is logged once in a process, so the names are new.
+    names = [f"{name}-{uuid4().hex}" for name in ("one", "two")]
+    one, two = (Celery(name, changes={"jobguard_namespace": name}) for name in names)
+    with one, two:
+        assert [namespace_in_a_thread(), namespace_in_a_thread()] == ["web", "web"]
+        (warning,) = (each for each in caplog.messages if "set_default()" in each)
+        assert f"{names[0]!r} and {names[1]!r}" in warning
         two.set_default()
-        assert namespace_in_a_thread() == "two"
+        assert namespace_in_a_thread() == names[1]
