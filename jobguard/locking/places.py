@@ -62,7 +62,9 @@ class Places(Block):
         raise NotHolder(f"{self._title} is not held by this object")
 
     def _sessions(self) -> Iterable[Session]:
-        return [each.place.session for each in self._holds.copy()]
+        # A new holder must not hear of a place that a stuck thread had lost before.
+        meant = self._meant()
+        return [each.place.session for each in self._holds.copy() if each in meant or not each.place.is_lost]
 
     # --- taking ---
 

@@ -302,6 +302,21 @@ async def test_a_task_and_its_helper_threads_have_the_tasks_own_token(client: Cl
         await stuck()
 
 
+def test_a_new_holders_callback_is_not_called_for_the_loss_of_a_stuck_thread(
+    client: Client, other: Client
+) -> None:
+    lock, stop, heard = client.lock("x", 600), threading.Event(), threading.Event()
+    with ThreadPoolExecutor(1) as stuck:
+        stuck.submit(lock.acquire).result(30)
+        lose(lock, 0, other)
+        with lock:
+            lock.on_lost(stop.set)
+            stuck.submit(lock.on_lost, heard.set).result(30)
+            assert heard.wait(30)
+            assert not stop.is_set()
+        assert isinstance(stuck.submit(lock.release).exception(30), LockLost)
+
+
 def test_a_pool_thread_may_wait_for_a_block_that_it_began_in_a_generator(client: Client) -> None:
     """FastAPI runs each half of a dependency in any thread of its pool."""
 
