@@ -53,6 +53,8 @@ def jobguard(ctx: click.Context) -> None:
 
     app = ctx.obj.app
     app.set_current()
+    # As in a worker, the settings of another app that the project imports do not count.
+    app.set_default()
     ctx.meta[PROJECT] = CeleryProject(
         zone=lambda: _zone(app),
         knows=lambda task: _knows(app, task),

@@ -320,8 +320,13 @@ def known_task() -> None:
     """The app has the task."""
 
 
-def test_with_a_project_the_answer_has_its_time_zone_and_warns_of_unknown_tasks(client: Client) -> None:
+def test_with_a_project_the_answer_has_its_time_zone_and_warns_of_unknown_tasks(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from jobguard.celery.commands import jobguard
+
+    # The command makes its app the process's default.
+    monkeypatch.setattr("celery._state.default_app", None)
 
     def add(job: str, task: str) -> Result:
         words = ["schedules", "add", job, "--task", task, "--cron", "0 7 * * 1"]

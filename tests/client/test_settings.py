@@ -10,7 +10,9 @@ from weakref import WeakSet
 
 import pytest
 from celery import Celery, _state
+from click.testing import CliRunner
 
+from jobguard.celery import commands
 from jobguard.cli.options import connect
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
@@ -308,6 +310,13 @@ def test_the_default_app_does_not_take_the_settings_of_another_app() -> None:
     with Celery("shop", changes={"jobguard_namespace": "shop"}), Celery("billing") as billing:
         billing.set_default()
         assert namespace_in_a_thread() == Settings.current().namespace == "default"
+
+
+@pytest.mark.usefixtures("no_apps")
+def test_the_commands_of_an_app_do_not_take_the_settings_of_another_app() -> None:
+    with Celery("shop", changes={"jobguard_namespace": "shop"}), Celery("billing") as billing:
+        answer = CliRunner().invoke(commands.jobguard, ["status", "--help"], obj=SimpleNamespace(app=billing))
+        assert (answer.exit_code, Settings.current().namespace) == (0, "default")
 
 
 @pytest.mark.usefixtures("no_apps")
