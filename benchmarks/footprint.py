@@ -1,10 +1,12 @@
 """The memory and the start of a worker and a beat, compared with plain Celery: `make footprint`.
 
 Memory is the proportional set size (PSS) of a process and its pool, after a hundred scheduled runs. It counts
-a shared page once. A start is measured in CPU time, until the process is ready.
+a shared page once. A start is measured in CPU time, until the process is ready. The resident size (RSS) of
+a pool process counts shared pages too, and is what `worker_max_memory_per_child` limits.
 """
 
 import argparse
+import statistics
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -26,14 +28,11 @@ APPS = {
         *("django.contrib.admin", "django.db.migrations", "django.forms", "django.views.generic"),
     ),
 }
+SMALL_WORKERS = {"One pool process": (1, False), "Two pool processes and `-B`": (2, True)}
 PLAIN = System("plain Celery", PlainCelery)
 FROZEN = System("plain Celery with `gc.freeze()`", PlainCelery)
-SYSTEMS = (
-    FROZEN,
-    PLAIN,
-    System("jobguard", JobguardOnPostgresql, nodes=1),
-    System("jobguard with alarms", WithAlarms, nodes=1),
-)
+GUARDED = System("jobguard", JobguardOnPostgresql, nodes=1)
+SYSTEMS = (FROZEN, PLAIN, GUARDED, System("jobguard with alarms", WithAlarms, nodes=1))
 
 
 def measure(system: System, imports: Sequence[str], session: Session) -> Sample:
@@ -56,12 +55,44 @@ def measure(system: System, imports: Sequence[str], session: Session) -> Sample:
         return {"worker": pss_mb(worker.pid), "beat": pss_mb(beat.pid), **starts}
 
 
+def measure_pool(system: System, pool: int, has_beat: bool, session: Session) -> Sample:
+    with ExitStack() as stack:
+        side = system.kind(system, session, stack)
+        assert isinstance(side, PlainCelery)
+        side.configure(jobs=JOBS, imports=APPS["A small app"], every_s=2.0, due=int(time.time()))
+        worker = side.start_worker(pool, *["--beat"] * has_beat)
+        if not has_beat:
+            side.start_scheduler()
+        side.wait(lambda: len(side.scenario.entries()) >= RUNS, f"{RUNS} runs")
+        resident = statistics.median(own_mb(each, "Rss:") for each in children(worker.pid))
+        return {"worker": pss_mb(worker.pid), "pool process": resident}
+
+
 def pss_mb(pid: int) -> float:
     """Return the proportional set size of a process and its descendants."""
+    return own_mb(pid, "Pss:") + sum(map(pss_mb, children(pid)))
+
+
+def own_mb(pid: int, field: str) -> float:
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-    own = next(int(line.split()[1]) for line in lines if line.startswith("Pss:")) * 1024 / 1e6
-    children = " ".join(each.read_text() for each in Path(f"/proc/{pid}/task").glob("*/children"))
-    return own + sum(pss_mb(int(each)) for each in children.split())
+    return next(int(line.split()[1]) for line in lines if line.startswith(field)) * 1024 / 1e6
+
+
+def children(pid: int) -> list[int]:
+    files = Path(f"/proc/{pid}/task").glob("*/children")
+    return [int(child) for each in files for child in each.read_text().split()]
+
+
+def pool_report(turns: Turns) -> str:
+    rows = [
+        (
+            name,
+            *(turns.median(name, "worker"), turns.ratio(name, PLAIN.name, "worker")),
+            turns.median(name, "pool process"),
+        )
+        for name in turns.samples
+    ]
+    return table(("", "worker, MB", "÷ plain", "a pool process's RSS, MB"), rows)
 
 
 def report(turns: Turns) -> str:
@@ -79,14 +110,20 @@ def report(turns: Turns) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=3, help="turns of each system (default: 3)")
+    parser.add_argument("--small", action="store_true", help="measure only the workers with small pools")
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error("--rounds must be at least 1")
     with new_session() as session:
-        for app, imports in APPS.items():
+        for title, pool in SMALL_WORKERS.items():
+            subjects = {each.name: partial(measure_pool, each, *pool, session) for each in (PLAIN, GUARDED)}
+            print(section(title, pool_report(take_turns(subjects, options.rounds))), end="\n\n")
+        for app, imports in () if options.small else APPS.items():
             subjects = {each.name: partial(measure, each, imports, session) for each in SYSTEMS}
             print(section(app, report(take_turns(subjects, options.rounds))), end="\n\n")
-    print(f"Medians of {options.rounds} rounds. A worker has {POOL} pool processes. Starts are CPU time.")
+    print(
+        f"Medians of {options.rounds} rounds. Other workers have {POOL} pool processes. Starts are CPU time."
+    )
 
 
 if __name__ == "__main__":

@@ -189,9 +189,9 @@ class PlainCelery(Deployment):
     def start_scheduler(self) -> Process:
         return self._start("beat", *self.COMMAND, "beat", "--loglevel=WARNING")
 
-    def start_worker(self, concurrency: int) -> Process:
+    def start_worker(self, concurrency: int, *more: str) -> Process:
         options = f"--concurrency={concurrency}", f"--hostname={len(self.processes)}@%h", "--loglevel=WARNING"
-        return self._start("worker", *self.COMMAND, "worker", *options)
+        return self._start("worker", *self.COMMAND, "worker", *options, *more)
 
     def is_ready(self) -> bool:
         return all((self.folder / f"ready-{each.pid}").exists() for each in self.processes)
