@@ -13,32 +13,51 @@ import click
 from jobguard.inputs.harmful_text import escaped, escaped_output
 from jobguard.system.extras import install_command
 
-# For each command: its module, or None if an extra brings the command, and its line in `jobguard --help`.
-COMMANDS = {
-    "acknowledge": ("jobguard.cli.notify", "Acknowledge a problem, so its alarm is not repeated."),
-    "checkpoint": ("jobguard.cli.checkpoint", "Save the progress of a command under `run --once`."),
-    "cluster": ("jobguard.cli.cluster", "Set up the store, check it, and change members and users."),
-    "config": ("jobguard.cli.config", "Read, set and watch the live configuration."),
-    "demo": (None, "Start a store, beats, workers and the web UI, kill some of them, and watch the runs."),
-    "doctor": ("jobguard.cli.doctor", "Diagnose current and upcoming problems, and suggest fixes."),
-    "health": ("jobguard.cli.health", "Check this host's beat, for a liveness probe."),
-    "hold": ("jobguard.cli.hold", "Keep all jobs away from a deploy or a migration."),
-    "jobs": ("jobguard.cli.jobs", "List jobs with their state, last run and next time, or show one job."),
-    "leaders": ("jobguard.cli.locks", "Show who leads each election, since when, and who is on standby."),
-    "locks": ("jobguard.cli.locks", "List who holds each lock, and release a stuck one."),
-    "notify": ("jobguard.cli.notify", "Send a test alarm, and show whether alarms get through."),
-    "pause": ("jobguard.cli.schedules", "Pause a job: short for schedules pause."),
-    "people": ("jobguard.cli.people", "Manage the users of the web UI and the REST API."),
-    "resume": ("jobguard.cli.schedules", "Resume a paused job: short for schedules resume."),
-    "run": ("jobguard.cli.run", "Run any command once across all hosts, or one at a time."),
-    "runs": ("jobguard.cli.runs", "Show how runs ended and why; stop them, or start them again."),
-    "schedules": ("jobguard.cli.schedules", "List and change jobs; pause, resume or start them."),
-    "status": ("jobguard.cli.status", "Show whether everything is healthy, and how to fix what is not."),
-    "store": (None, "Run a node of the store."),
-    "trigger": ("jobguard.cli.schedules", "Start one more run of a job now: short for schedules trigger."),
-    "web": (None, "Serve the web UI and the REST API."),
-    "workers": ("jobguard.cli.status", "List the workers, and what each is running."),
+# The sections of `jobguard --help`. Each command has its module, or None if an extra brings it, and its line.
+_BY_PURPOSE: dict[str, dict[str, tuple[str | None, str]]] = {
+    "See what is happening": {
+        "status": ("jobguard.cli.status", "Show whether everything is healthy, and how to fix what is not."),
+        "jobs": ("jobguard.cli.jobs", "List jobs with their state, last run and next time, or show one job."),
+        "runs": ("jobguard.cli.runs", "Show how runs ended and why; stop them, or start them again."),
+        "workers": ("jobguard.cli.status", "List the workers, and what each is running."),
+        "doctor": ("jobguard.cli.doctor", "Diagnose current and upcoming problems, and suggest fixes."),
+        "health": ("jobguard.cli.health", "Check this host's beat, for a liveness probe."),
+    },
+    "Work with jobs": {
+        "trigger": (
+            "jobguard.cli.schedules",
+            "Start one more run of a job now: short for schedules trigger.",
+        ),
+        "pause": ("jobguard.cli.schedules", "Pause a job: short for schedules pause."),
+        "resume": ("jobguard.cli.schedules", "Resume a paused job: short for schedules resume."),
+        "schedules": ("jobguard.cli.schedules", "List and change jobs; pause, resume or start them."),
+        "hold": ("jobguard.cli.hold", "Keep all jobs away from a deploy or a migration."),
+    },
+    "Alarms": {
+        "acknowledge": ("jobguard.cli.notify", "Acknowledge a problem, so its alarm is not repeated."),
+        "notify": ("jobguard.cli.notify", "Send a test alarm, and show whether alarms get through."),
+    },
+    "Locks, elections and configuration": {
+        "locks": ("jobguard.cli.locks", "List who holds each lock, and release a stuck one."),
+        "leaders": ("jobguard.cli.locks", "Show who leads each election, since when, and who is on standby."),
+        "config": ("jobguard.cli.config", "Read, set and watch the live configuration."),
+    },
+    "Commands without Celery": {
+        "run": ("jobguard.cli.run", "Run any command once across all hosts, or one at a time."),
+        "checkpoint": ("jobguard.cli.checkpoint", "Save the progress of a command under `run --once`."),
+    },
+    "Run the system": {
+        "demo": (
+            None,
+            "Start a store, beats, workers and the web UI, kill some of them, and watch the runs.",
+        ),
+        "store": (None, "Run a node of the store."),
+        "cluster": ("jobguard.cli.cluster", "Set up the store, check it, and change members and users."),
+        "web": (None, "Serve the web UI and the REST API."),
+        "people": ("jobguard.cli.people", "Manage the users of the web UI and the REST API."),
+    },
 }
+COMMANDS = {name: row for section in _BY_PURPOSE.values() for name, row in section.items()}
 
 # The output of these commands is not escaped, because it comes from other programs or is a log.
 _NOT_ESCAPED = ("demo", "run", "store", "web")
@@ -88,8 +107,10 @@ class Commands(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, summary) for name, (_, summary) in sorted(COMMANDS.items())])
+        width = max(map(len, COMMANDS))
+        for purpose, commands in _BY_PURPOSE.items():
+            with formatter.section(purpose):
+                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in commands.items()])
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         # This module is slow to import.
@@ -122,4 +143,8 @@ def _from_extra(name: str) -> object:
 )
 @click.version_option(package_name="jobguard", message="jobguard %(version)s")
 def main() -> None:
-    """Manage Celery jobs that start once: see what is running, and release stuck locks."""
+    """Scheduled Celery jobs that start once, on any number of hosts, and an alarm when one fails.
+
+    jobguard keeps its records in a replicated store, which also has locks, elections and live configuration
+    for your own code. Begin with `jobguard status`.
+    """

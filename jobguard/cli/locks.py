@@ -18,6 +18,8 @@ from jobguard.cli.command import (
 )
 from jobguard.operate import release_holders
 
+_MOST_HOLDERS = 500
+
 
 @click.group()
 def locks() -> None:
@@ -54,13 +56,16 @@ def _print_locks(page: observe.Page[observe.Lock]) -> None:
     print_table(heads, rows, "No lock is held.", page.next_cursor)
 
 
-@command(
-    locks,
-    reads=False,
-    epilog="Example: jobguard locks release --lock-id bG9ja3Mvbmln --revision 4711 --reason 'host is gone'",
+@command(locks, reads=False, epilog="Example: jobguard locks release reports --reason 'its host is gone'")
+@click.argument("name", required=False)
+@click.option(
+    "--token",
+    "--revision",
+    "token",
+    type=click.IntRange(1),
+    help="Release only the holder with this TOKEN in `jobguard locks list`.",
 )
-@click.option("--lock-id", required=True, help="The LOCK ID in `jobguard locks list`.")
-@click.option("--revision", required=True, type=click.IntRange(1), help="The TOKEN in that list.")
+@click.option("--lock-id", help="The LOCK ID in that list, instead of NAME. It needs --token.")
 @ASKED_REASON
 @click.option(
     "--then",
@@ -70,26 +75,51 @@ def _print_locks(page: observe.Page[observe.Lock]) -> None:
     help="For a run: end it with the verdict released, or run it again.",
 )
 @YES
-def release(call: Invocation, lock_id: str, revision: int, reason: str | None, then: str, yes: bool) -> None:
-    """Take a lock from its holder.
+def release(
+    call: Invocation,
+    name: str | None,
+    token: int | None,
+    lock_id: str | None,
+    reason: str | None,
+    then: str,
+    yes: bool,
+) -> None:
+    """Take the lock NAME from its holder.
 
     Only `jobguard run` and prefork workers also stop the code that held it.
 
-    --revision says which holder you mean. If the lock has another holder by now, the command changes nothing.
+    With --token, the command changes nothing if the lock has another holder by now.
     """
-    lock = observe.lock(call.client, lock_id)
-    if lock.revision != revision:
+    if name is not None and lock_id is None:
+        lock = _lock_named(call, name, token)
+    elif name is None and lock_id is not None and token is not None:
+        lock = observe.lock(call.client, lock_id)
+    else:
+        raise click.UsageError("give the lock's NAME, or else --lock-id and --token")
+    if token not in (None, lock.fencing_token):
         raise release_holders.HolderChanged(lock)
     actor = by_cli(reason or ask_reason())
     if not yes:
         _confirm_release(lock, then)
     released = release_holders.release(
-        call.client, lock_id, revision=revision, actor=actor, then=release_holders.Then(then)
+        call.client, lock.id, revision=lock.revision, actor=actor, then=release_holders.Then(then)
     )
     call.answer(
         {"released": released.lock, "audit": released.audit},
         f"{released.lock.name} was taken from {released.lock.where}.",
     )
+
+
+def _lock_named(call: Invocation, name: str, token: int | None) -> observe.Lock:
+    """Return the holder with that token, or else the only one. A semaphore or a job may have several."""
+    held = observe.locks(call.client, name=name, limit=_MOST_HOLDERS).items
+    if not held:
+        raise observe.NotFound(f"no lock named {name!r} is held; `jobguard locks list` shows the names")
+    chosen = [each for each in held if each.fencing_token == token] or held
+    if len(chosen) > 1:
+        holders = ", ".join(f"{each.fencing_token} ({each.where})" for each in chosen)
+        raise click.UsageError(f"{name} has {len(chosen)} holders, so choose one with --token: {holders}")
+    return chosen[0]
 
 
 def _confirm_release(lock: observe.Lock, then: str) -> None:

@@ -49,7 +49,7 @@ class HolderChanged(JobguardError):
         if now.kind == "run":
             super().__init__(f"the run of {now.name} has changed: its latest attempt started on {now.where}")
         else:
-            super().__init__(f"{now.name} is held by {now.where} now, at revision {now.revision}")
+            super().__init__(f"{now.name} is held by {now.where} now, with token {now.fencing_token}")
         self.now = now
 
 

@@ -1,13 +1,14 @@
 """`jobguard locks release` needs the holder that was seen, a reason and a confirmation."""
 
 import json
+import re
 from collections.abc import Callable
 
 import pytest
-from click.testing import Result
+from click.testing import CliRunner, Result
 
-from jobguard import Client, observe
-from jobguard.cli import command
+from jobguard import Client, LockLost, observe
+from jobguard.cli import COMMANDS, command, main
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
@@ -34,6 +35,49 @@ def test_a_release_by_script(client: Client, run: Run) -> None:
         assert only_lock(client).host == "host-1"
         (entry,) = client.prefix(Keys(client.namespace).prefix("audit")).kvs
         assert decode(entry.value, Audit).via == "cli"
+
+
+def test_a_release_by_name_says_whom_it_has_released(client: Client, run: Run) -> None:
+    with queue(client, "nightly", contenders=2), queue(client, "nightly-2"):
+        answer = run("locks", "release", "nightly", "--reason", "stuck", "--yes")
+        assert (answer.exit_code, answer.stdout) == (0, "nightly was taken from host-0 pid 100.\n")
+        assert [each.host for each in observe.locks(client).items] == ["host-1", "host-0"]
+
+
+@pytest.mark.parametrize(
+    ("words", "exit_code"),
+    [(["nightly", "--token", "1"], 4), (["night"], 3), ([], 2), (["--lock-id", "bG9ja3Mvbmln"], 2)],
+)
+def test_another_token_or_name_releases_nothing(
+    client: Client, run: Run, words: list[str], exit_code: int
+) -> None:
+    with queue(client, "nightly"):
+        lock = only_lock(client)
+        assert run("locks", "release", *words, "--reason", "stuck", "--yes").exit_code == exit_code
+        assert only_lock(client).fencing_token == lock.fencing_token
+
+
+def test_the_token_chooses_among_the_holders_of_a_semaphore(client: Client, run: Run) -> None:
+    first, second = (client.semaphore("api", 2, ttl=600) for _ in range(2))
+    with first:
+        second.acquire()
+        kept, stuck = sorted(each.fencing_token for each in observe.locks(client).items)
+        words = "locks", "release", "api", "--reason", "stuck", "--yes"
+        unclear = run(*words)
+        assert unclear.exit_code == 2
+        assert f"choose one with --token: {kept} (" in unclear.stderr
+        assert run(*words, "--token", str(stuck)).exit_code == 0
+        assert only_lock(client).fencing_token == kept
+        with pytest.raises(LockLost):
+            second.release()
+
+
+def test_help_begins_with_status_and_a_commands_own_options() -> None:
+    listed = re.findall(r"^  (\w+)  +[A-Z]", CliRunner().invoke(main, ["--help"]).stdout, re.MULTILINE)
+    assert listed[0] == "status"
+    assert sorted(listed) == sorted(COMMANDS)
+    options = CliRunner().invoke(main, ["locks", "release", "--help"]).stdout
+    assert options.index("--yes") < options.index("--config-dir")
 
 
 def test_without_a_terminal_a_reason_and_yes_are_needed(client: Client, run: Run) -> None:

@@ -59,7 +59,7 @@ def show(id: Id) -> observe.Lock:
 @bp.delete("/<id>")
 @operation(raises=(release_holders.HolderChanged,))
 def release(id: Id, revision: Annotated[int, IfMatch("holder")], asked: Release) -> Released:
-    """Take the lock from the holder that `If-Match` names.
+    """Take the lock from the holder that `If-Match` names by its `fencing_token`, in double quotes.
 
     The holder's `check()` raises within a third of its TTL. If the lock's `pool` is "prefork", the worker
     also stops the task. Otherwise the process keeps running.
