@@ -1,8 +1,7 @@
 """Scheduled Celery jobs that start once, on any number of hosts; and distributed locks and elections.
 
-    app.conf.beat_scheduler = "jobguard"
+    app.conf.jobguard_enabled = True
     app.conf.jobguard_endpoints = ["http://10.0.0.1:2379", "http://10.0.0.2:2379", "http://10.0.0.3:2379"]
-    jobguard.install(app)
 
 The public API is the `__all__` of this package and of these modules, as listed in docs/api.md:
 

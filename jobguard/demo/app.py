@@ -1,4 +1,4 @@
-"""The Celery app of the demonstration: a digest, a job that fans out, and the three lines that add jobguard.
+"""The Celery app of the demonstration: a digest, a job that fans out, and the two lines that add jobguard.
 
 It looks like a user's own module, so it imports neither the store nor the web UI.
 """
@@ -31,9 +31,8 @@ app.conf.jobguard_jobs = {
 }
 app.conf.broker_connection_retry_on_startup = True
 
-app.conf.beat_scheduler = "jobguard"
+app.conf.jobguard_enabled = True
 app.conf.jobguard_endpoints = os.environ.get("JOBGUARD_ENDPOINTS", PROCFILE_STORES).split(",")
-jobguard.install(app)
 
 
 @app.task(name="send_digest")  # type: ignore[untyped-decorator]

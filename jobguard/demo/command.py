@@ -21,6 +21,7 @@ from jobguard.demo.outbox import FIRST_SENDER
 from jobguard.demo.processes import DemoError, DemoSystem, stopped_at_the_end
 from jobguard.demo.report import LiveReport, Say, printer
 from jobguard.demo.scenario import JOB, Scenario, deliver_again, table
+from jobguard.demo.stuck_lock import release_a_stuck_lock
 from jobguard.errors import JobguardError
 from jobguard.system.extras import install_command
 
@@ -39,7 +40,7 @@ def demo(kill: bool, broker: str | None, keep: bool) -> None:
 
     Starts three store nodes, two beats, two prefork workers, the web UI and a broker on free ports of this
     machine. Every ten seconds a digest is due, which slowly sends e-mails into a database. Another job fans
-    out into subtasks. Kill whatever you like. Ctrl-C stops everything.
+    out into subtasks, and a stuck lock is released by REST. Kill whatever you like. Ctrl-C stops everything.
 
     With --exit, the command delivers a message twice, and then does the killing itself. It kills the worker
     that runs the digest, the leading beat, and the store's leader.
@@ -92,6 +93,8 @@ def run(system: DemoSystem, say: Say, kill: bool) -> bool:
                 result = Scenario(system, client, say).play()
                 click.echo("\n" + table(result) + "\n")
                 return not result.faults
+            say("first, a lock is stuck, and an operator releases it by REST")
+            release_a_stuck_lock(system, client, say)
             hint = " ".join(f"{name}={value}" for name, value in system.client_environment.items())
             say(f"try in another shell: {hint} {Path(sys.argv[0]).absolute()} runs list")
             say("kill -9 whatever you like; Ctrl-C here stops everything")

@@ -24,6 +24,7 @@ from jobguard.demo import outbox
 from jobguard.demo.outbox import RECIPIENTS
 from jobguard.demo.processes import BEATS, STORES, WORKERS, DemoError, DemoSystem
 from jobguard.demo.report import Say, title
+from jobguard.demo.stuck_lock import release_a_stuck_lock
 from jobguard.errors import JobguardError
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
@@ -93,6 +94,8 @@ class Scenario:
         self.kill_the_leading_beat()
         self.kill_the_store_leader()
         self.change_the_sender()
+        self.say("step 7: a lock is stuck, and an operator releases it by REST")
+        release_a_stuck_lock(self.system, self.client, self.say)
         self.say("the end: the beats stop, and the open runs finish")
         for beat in BEATS:
             os.kill(self.system.processes[beat].pid, signal.SIGTERM)

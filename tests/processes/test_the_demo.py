@@ -98,15 +98,17 @@ def running() -> Iterator["subprocess.Popen[str]"]:
 def test_ctrl_c_leaves_no_process_behind(running: "subprocess.Popen[str]") -> None:
     assert running.stdout is not None
     folder = hint = ""
-    rejected = False
+    rejected = fenced = False
     for line in running.stdout:
         hint = hint or line.partition("try in another shell: ")[2]
         rejected = rejected or " rejected attempt " in line
+        fenced = fenced or "its write is fenced off" in line
         if found := re.search(r"(/\S*jobguard-demo-\w+)/worker1", line):
             folder = found[1]
         if " ran on " in line and rejected:
             break
     assert folder, "no digest ran"
+    assert fenced
     assert len(pids_with(folder)) >= 9
     elsewhere = {"PATH": "/usr/bin:/bin"}  # where no `jobguard` is on the path
     seen = subprocess.run(hint, shell=True, env=elsewhere, capture_output=True, text=True, check=False)
