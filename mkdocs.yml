@@ -15,22 +15,22 @@ not_in_nav: /docs/decisions/0*.md
 nav:
   - jobguard: README.md
   - Find an answer: docs/index.md
-  - Get started:
+  - The main path:
       - docs/tutorial.md
       - docs/concepts.md
+      - docs/first-project.md
       - docs/containers.md
-      - docs/django.md
-      - docs/django-postgresql.md
+      - docs/alarms.md
+      - docs/locks.md
+  - Go to production:
+      - docs/what-changes.md
       - docs/celery.md
       - docs/your-scheduler.md
-      - examples/README.md
-  - Go to production:
-      - docs/choose-a-store.md
-      - docs/postgresql.md
-      - docs/postgresql-administrators.md
-      - docs/alarms.md
       - docs/web-ui.md
       - docs/security.md
+      - docs/django.md
+      - docs/django-postgresql.md
+      - examples/README.md
   - Work with jobs:
       - docs/schedules.md
       - docs/policies.md
@@ -46,11 +46,14 @@ nav:
   - Without Celery:
       - docs/run.md
       - docs/other-schedulers.md
-      - docs/locks.md
-  - Only with our own store or etcd:
+  - Stores:
+      - docs/choose-a-store.md
+      - docs/store.md
       - docs/production.md
       - docs/platforms.md
       - docs/operations.md
+      - docs/postgresql.md
+      - docs/postgresql-administrators.md
       - docs/etcd-api.md
   - Reference:
       - docs/settings.md
@@ -60,6 +63,7 @@ nav:
       - docs/api.md
       - docs/rest.md
       - docs/limits.md
+      - docs/compatibility.md
       - CHANGELOG.md
   - How it works:
       - docs/performance.md

@@ -94,15 +94,22 @@ WITH_RERUNS = ('jobguard with `"on_lost": "rerun"`', "Procrastinate with a job t
         ("an empty scheduled task", "## Celery tasks", ["jobguard, guarded", "plain Celery"], 1),
     ],
 )
-def test_the_readmes_figures_are_those_of_the_benchmark(
+def test_the_manuals_figures_are_those_of_the_benchmark(
     claim: str, table: str, subjects: list[str], column: int
 ) -> None:
     results = (ROOT / "benchmarks" / "RESULTS.md").read_text().partition(table)[2]
     cells = (results.partition(f"| {row}")[2].split(" | ")[1 + column] for row in subjects)
-    figures = (ROOT / "README.md").read_text().partition("## Figures")[2].partition("\n## ")[0]
+    figures = (DOCS / "performance.md").read_text().partition("## Compared with")[2].partition("\n## ")[0]
     (line,) = (line for line in figures.splitlines() if claim in line)
     figure = re.compile(r" (\d(?:[\d.,]*\d)?)")
     assert figure.findall(line) == [figure.findall(f" {cell}")[0] for cell in cells]
+
+
+def test_the_readmes_figures_are_the_manuals() -> None:
+    (claim,) = re.findall(
+        r"an empty scheduled task takes .*? in plain Celery", (ROOT / "README.md").read_text()
+    )
+    assert claim in (DOCS / "performance.md").read_text()
 
 
 def test_every_page_is_in_the_readme() -> None:

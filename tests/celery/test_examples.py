@@ -37,7 +37,7 @@ ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 # These pages' programs need processes of their own, or other libraries.
-WHOLE_PROGRAMS = ("other-schedulers.md", "tutorial.md", "containers.md")
+WHOLE_PROGRAMS = ("other-schedulers.md", "tutorial.md", "containers.md", "first-project.md")
 
 
 @contextlib.contextmanager
@@ -128,6 +128,7 @@ def test_what_the_pages_show_in_python_runs(
     """One block after the other, as a reader would write them; addresses are those of the test's store."""
     monkeypatch.setenv("JOBGUARD_TOKEN", "7")  # as `jobguard run` sets them
     monkeypatch.setenv("JOBGUARD_CLUSTER_ID", "1")
+    monkeypatch.setenv("JOBGUARD_ENDPOINTS", bench.store.url)
     app = Celery("project", set_as_current=False)
     engine = create_engine(f"sqlite:///{tmp_path / 'outbox.db'}")
     with engine.begin() as tx:
@@ -140,10 +141,13 @@ def test_what_the_pages_show_in_python_runs(
         "jobguard": jobguard,
         "mark_sent": text("insert into sent values ('digest')"),
         "write": lambda token: written.append(token),
+        "write_report": lambda tx: reports.append(tx),
+        "import_next_batch": lambda: scope["election"].resign(),
         "users_after": lambda last: [SimpleNamespace(id=n) for n in (1, 2, 3) if n > (last or 0)],
         "send": lambda user, news_since: None,
     }
     written: list[int] = []
+    reports: list[object] = []
     chosen = {}
     for page in PAGES:
         if page.name in WHOLE_PROGRAMS:
@@ -160,6 +164,8 @@ def test_what_the_pages_show_in_python_runs(
         jobs = app.conf.get("jobguard_jobs", {})
         chosen[page.name] = {name: policy_of(jobs, name) for name in jobs}
 
+    assert app.conf.jobguard_enabled
+    assert len(reports) == 1
     assert app.conf.beat_scheduler == "jobguard"
     assert Settings.from_app(app).endpoints == (bench.store.url,)
     assert chosen["policies.md"]["nightly-digest"].on_lost == 1
@@ -182,7 +188,7 @@ def test_what_the_pages_show_in_python_runs(
     engine.dispose()
     with Client([bench.store.url], timeout=30) as client:
         assert client.get(Keys("default").key("config", "digest", "sender")) is not None
-    scope["election"].resign()
+    scope["config"].close()
     scope["client"].close()
 
 

@@ -14,7 +14,7 @@ from tests.harness.workers import Bench, until
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[2] / "docs/celery.md"
+PAGE = Path(__file__).parents[2] / "docs/settings.md"
 EXISTING = """
 import os
 from celery import Celery
@@ -31,7 +31,9 @@ def digest(self):
 
 def test_they_are_all_that_an_existing_project_needs(bench: Bench, tmp_path: Path) -> None:
     """Written below what is there. Two beats and two workers: each occurrence runs once."""
-    said = re.search(r"\*\*In code\.\*\*.*?```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    said = re.search(
+        r"\*\*Without the `celery` command\*\*.*?```python\n(.*?)```", PAGE.read_text(), re.DOTALL
+    )
     assert said
     lines = said[1].split("\n")
     assert sum(map(bool, lines)) == 4

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness import postgres
-from tests.harness.pages import Shell, blocks, steps
+from tests.harness.pages import Shell, steps
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
 
@@ -75,7 +75,8 @@ class Reader:
     def follow(self, page: str) -> None:
         for name, kind, block in re.findall(r"(?:`(\S+)`:\n\n)?^```(\w*)\n(.*?)^```", page, re.M | re.S):
             if kind == "python":
-                (self.home / "tutorial" / name).write_text(self.moved(block))
+                with (self.home / "tutorial" / name).open("a") as file:
+                    file.write(self.moved(block))
                 continue
             assert kind == "console"
             for command, *lines in steps(self.moved(block)):
@@ -100,7 +101,7 @@ class Reader:
 
 @pytest.fixture(params=["our store", "PostgreSQL"])
 def page(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
-    """The page, for PostgreSQL with the one change that it states."""
+    """The page, for PostgreSQL with the changes that it states."""
     if request.param == "our store":
         yield PAGE
         return
@@ -111,6 +112,7 @@ def page(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     with postgres.server(tmp_path) as server:
         ours = f"guarded:{postgres.PASSWORD}@127.0.0.1:{server.port}/{server.new_database('guarded')}"
         changed = PAGE.replace(replaced, f"$ {change.replace('USER:PASSWORD@HOST/DATABASE', ours)}\n")
+        changed = re.sub(r"app\.conf\.jobguard_endpoints = .*\n", "", changed)
         yield changed.replace(" bash\nManual: ", f" JOBGUARD_USERNAME=guarded bash\n{added}\nManual: ")
 
 
@@ -121,11 +123,3 @@ def test_a_reader_sees_what_the_tutorial_shows(page: str, tmp_path: Path) -> Non
         reader.follow(page)
         eventually(lambda: not reader.shell.running(), 240, "the last step ends every process")
     assert (tmp_path / "tutorial" / "worker.log").read_text().count("Sent the digest to") == 2
-
-
-def test_the_readme_shows_the_status_of_the_tutorials_failed_job() -> None:
-    (shown,) = (
-        each for each in blocks((ROOT / "README.md").read_text(), "console") if "jobguard status" in each
-    )
-    assert "digest failed" in shown
-    assert shown in blocks(PAGE, "console")

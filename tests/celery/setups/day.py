@@ -1,7 +1,7 @@
 """One short ordinary day with real processes, judged by both laws.
 
 Nothing is worse than with plain Celery: each task runs once and to its end, unless its worker is killed or
-the README names the difference. And jobguard says "ran" and "All is well" only if the work was done.
+the manual names the difference. And jobguard says "ran" and "All is well" only if the work was done.
 
 Each step waits for what should follow, so the day is the same on a slow machine.
 """
@@ -29,7 +29,7 @@ APP = "tests.celery.setups.shop"
 ORDERS = 20
 _PATIENCE_S = 300.0  # SQS shows a lost message only after more than a minute
 _OPERATOR = schedules.Actor(by="ann", via="test", reason="an ordinary day")
-# The digest has the README's policies for "the old behaviour". All other jobs have the defaults.
+# The digest has the manual's policies for "the old behaviour". All other jobs have the defaults.
 _POLICIES = {"digest": {"overlap": "allow", "start_deadline": 604800, "catch_up": {"all": 50}}}
 _SOON_LATE = {"poll": {"start_deadline": 8}}  # so that a message with a library's lock is dropped
 

@@ -1,6 +1,6 @@
 """Play ordinary days with plain Celery and with jobguard, and compare them (`make sim ARGS=--days`).
 
-Nothing may be worse with jobguard, except what the README's table names. For each day that breaks this law,
+Nothing may be worse with jobguard, except what the manual's table names. For each day that breaks this law,
 this program prints the command that replays it.
 """
 

@@ -97,7 +97,7 @@ class Day:
 
 # --- drawing a day ---
 
-# The README offers these to keep the old behaviour. A day that has one must do without its exception.
+# The manual offers these to keep the old behaviour. A day that has one must do without its exception.
 _POLICIES = (
     {"overlap": "allow"},
     {"start_deadline": 604800},

@@ -1,4 +1,4 @@
-"""The exceptions to the law that nothing is worse with jobguard: one for each row of the README's table.
+"""The exceptions to the law that nothing is worse with jobguard: one for each row of the manual's table.
 
 An exception decides by what really happened, and only then asks whether the verdict agrees. It covers the
 least that its row can mean. It does not hold on a day that has the policy with which its row can be avoided.
@@ -25,7 +25,7 @@ _BEAT_WITHOUT_STORE = (
 @dataclass(frozen=True)
 class Row:
     name: str
-    begins: str  # in the README
+    begins: str  # in the manual
     avoided_by: Mapping[str, Any]
     covers: Callable[[Seen, Difference], bool]
     covers_anyway: Callable[[Seen, Difference], bool] = lambda *_: False  # also with that policy

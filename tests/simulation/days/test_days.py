@@ -1,4 +1,4 @@
-"""Nothing is worse with jobguard than with plain Celery, except what the README's table names.
+"""Nothing is worse with jobguard than with plain Celery, except what the manual's table names.
 
 `make sim ARGS=--days` plays more days, and tests/celery/test_days.py some with real processes.
 """
@@ -36,9 +36,9 @@ def test_each_exception_is_needed(played: dict[str, Any]) -> None:
     assert {name for told in played.values() for name in told["named"]} == {row.name for row in TABLE}
 
 
-def test_the_exceptions_are_the_rows_of_the_readme_with_their_policies() -> None:
-    section = (ROOT / "README.md").read_text().partition("## What changes for your existing jobs")[2]
-    rows = re.findall(r"^\| (.+) \| (.+) \|$", section.partition("\n## ")[0], re.MULTILINE)[1:]
+def test_the_exceptions_are_the_rows_of_the_manual_with_their_policies() -> None:
+    section = (ROOT / "docs" / "what-changes.md").read_text()
+    rows = re.findall(r"^\| (.+) \| (.+) \|$", section, re.MULTILINE)[1:]
     assert len(rows) == len(TABLE)
     for (change, remedy), row in zip(rows, TABLE, strict=True):
         assert change.startswith(row.begins)
