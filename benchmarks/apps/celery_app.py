@@ -32,7 +32,7 @@ else:
     app.conf.result_expires = None  # or Celery adds a job of its own, at four in the morning
 if scenario.scheduler:
     app.conf.beat_scheduler = scenario.scheduler
-if "beat" in sys.argv:
+if {"beat", "--beat"} & {*sys.argv}:
     app.conf.beat_schedule = {
         f"job {job}": {
             "task": "benchmark.body",
