@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from enum import Enum
 from functools import cached_property
 from importlib import import_module
+from itertools import groupby
 from pathlib import Path
 from textwrap import dedent
 from types import ModuleType
@@ -32,11 +33,32 @@ PUBLIC = (
 )
 """The modules that users may import. The public names of each are its `__all__`."""
 
+EVERYDAY, COORDINATION, LOW_LEVEL = "Everyday", "Coordination", "Low level"
+PARTS = {
+    EVERYDAY: "Read the current run in a task, define and operate jobs, test them, and serve the web UI.",
+    COORDINATION: "Locks, elections, live configuration and fencing, for your own code.",
+    LOW_LEVEL: "The store's keys, transactions, leases and watches, on which the other parts are built.",
+}
+# The names outside the first part. A star stands for the names that only that module has.
+_PLACES = {
+    COORDINATION: """
+        jobguard.client jobguard.Config jobguard.TypedConfig jobguard.Election jobguard.Lock
+        jobguard.Semaphore jobguard.holders jobguard.Fenced jobguard.LockLost jobguard.NotAcquired
+        jobguard.NotHolder jobguard.once.* jobguard.fencing.sqlalchemy.* jobguard.fencing.django.*
+        jobguard.fencing.redis.*
+    """,
+    LOW_LEVEL: """
+        jobguard.Client jobguard.Mirror jobguard.Session jobguard.State jobguard.Watch jobguard.Settings
+        jobguard.Compacted jobguard.LeaseExpired jobguard.ServerError jobguard.WrongCluster
+        jobguard.errors.* jobguard.client.*
+    """,
+}
+
 HEAD = """\
 # Python API
 
-This page lists everything that is public, and later versions keep it working.
-Any other module is internal, even if its name has no underscore.
+This page lists everything that is public. Most projects need only the first of its three parts, but later
+releases [keep all of it working](compatibility.md). Any other module is internal.
 
 <!-- Generated from the docstrings by `make docs`. Change those, not this page. -->
 """
@@ -45,21 +67,33 @@ _CODE = re.compile(r"(`[^`]*`)")
 
 
 def page() -> str:
-    modules = [import_module(name) for name in PUBLIC]
-    seen: set[int] = set()
     described: dict[object, str] = {}
     contents, sections = [], []
-    for module in modules:
-        found = {name: getattr(module, name) for name in module.__all__}
-        new = {name: each for name, each in found.items() if id(each) not in seen}
-        seen.update(map(id, new.values()))
-        links = (f"[{name}](#{_anchor(f'{module.__name__}.{name}')})" for name in new)
-        contents.append(f"| `{module.__name__}` | {', '.join(links)} |")
-        sections.append(f"## {module.__name__}")
-        for name, each in new.items():
-            sections += [f"### {module.__name__}.{name}", *_entry(name, each, described)]
-    table = "\n".join(["| module | names |", "|---|---|", *contents])
+    for part, purpose in PARTS.items():
+        names = [(module, name, each) for module, name, each in _names() if _part_of(module, name) == part]
+        sections += [f"## {part}", purpose]
+        for module, of_module in groupby(names, key=lambda each: each[0]):
+            links = []
+            for _, name, each in of_module:
+                links.append(f"[{name}](#{_anchor(f'{module}.{name}')})")
+                sections += [f"### {module}.{name}", *_entry(name, each, described)]
+            contents.append(f"| {part} | `{module}` | {', '.join(links)} |")
+    table = "\n".join(["| part | module | names |", "|---|---|---|", *contents])
     return "\n\n".join([HEAD.rstrip(), table, *filter(None, sections)]) + "\n"
+
+
+def _names() -> Iterator[tuple[str, str, Any]]:
+    """Yield each public thing with its name, in the first module that has it."""
+    seen: set[int] = set()
+    for module in [import_module(name) for name in PUBLIC]:
+        found = {name: getattr(module, name) for name in module.__all__}
+        yield from ((module.__name__, name, each) for name, each in found.items() if id(each) not in seen)
+        seen.update(map(id, found.values()))
+
+
+def _part_of(module: str, name: str) -> str:
+    spellings = {f"{module}.{name}", f"{module}.*"}
+    return next((part for part, names in _PLACES.items() if spellings & {*names.split()}), EVERYDAY)
 
 
 def _anchor(title: str) -> str:

@@ -29,4 +29,4 @@ def test_what_the_manual_imports_is_public() -> None:
     }
     called = set(re.findall(r"(?<![\w./-])(?<!SELECT )(jobguard\.[\w.]+)\(", pages))
     assert len(imported) > 3
-    assert (imported | called) - listed == set()
+    assert (imported | called) - listed - {*reference.PUBLIC} == set()
