@@ -47,6 +47,13 @@ def test_every_link_leads_somewhere(page: Path) -> None:
     check_links(page)
 
 
+def test_the_pages_and_sections_that_released_messages_name_still_exist() -> None:
+    """Messages of older processes lead into today's manual. tests/alarms checks the sections of alarms."""
+    pages = "alarms api locks operations performance platforms policies production security settings"
+    assert [name for name in pages.split() if not (DOCS / f"{name}.md").exists()] == []
+    assert {"the-store-is-suddenly-empty", "from-one-node-to-three"} <= anchors(DOCS / "operations.md")
+
+
 # Words that nobody would search for, and those to use instead.
 HOME_MADE = {
     r"mend(s|ed|ing)?": "fix",
