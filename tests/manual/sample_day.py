@@ -170,8 +170,8 @@ class Shop(Stage):
     def _publish(self, record: Open, job: Job) -> SendResult:
         queue = "images" if job.name == "thumbnails" else "celery"
         if able := [name for name, consumed in self._workers.items() if consumed == queue]:
-            worker = self._random.choice(able)
-            self._at(self.now + timedelta(milliseconds=40), partial(self._start, record, worker))
+            worker = able[record.n - 1] if record.occurrence == KILLED else self._random.choice(able)
+            self._at(self.now + timedelta(microseconds=41_300), partial(self._start, record, worker))
         return SendResult(Sent.YES, queue=queue)
 
     def _start(self, record: Open, worker: str) -> None:

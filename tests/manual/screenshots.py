@@ -35,7 +35,7 @@ def main() -> None:
         week = shop(client)
         week.play(ONE_PROBLEM)
         with at(ONE_PROBLEM):
-            capture(browser, client, "/", "now", height=760)
+            capture(browser, client, "/", "now", height=790)
             capture(browser, client, f"/runs/{observe.run_id(KILLED)}", "run")
         week.play(TWO_PROBLEMS)
         week.take_locks()

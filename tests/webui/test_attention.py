@@ -16,6 +16,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Done, Open, Verdict
 from jobguard.runs.records.schedule import StoredSchedule, Unsent
+from jobguard_webui.reading import expire_all
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, health, put, run_of, worker
 
 ANN = Actor(by="ann", via="test", reason="asked for")
@@ -237,6 +238,18 @@ def test_the_list_of_jobs_shows_the_error_of_a_failed_one(client: Client, pages:
     ended(client, failed("shop.send_all", 60, "no <route>"))
     page = pages.get("/schedules/").text
     assert ("no &lt;route&gt;" in page, "shop.<wbr>send_<wbr>all" in page) == (True, True)
+
+
+def test_a_run_that_waits_for_its_retry_is_no_stuck_lock(client: Client, pages: FlaskClient) -> None:
+    keys, run = Keys(client.namespace), run_of(client, "digest", lease=client.grant(600).id)
+    (held,) = observe.locks(client).items
+    assert f'"Fencing token" class="num">{held.fencing_token}<' in pages.get("/locks/").text
+    waiting = Open(n=1, r=1, job="digest", nominal=run.nominal, task="t", retry_at=NOW + timedelta(days=2))
+    put(client, keys.open(run), waiting)
+    client.delete(keys.active(run))
+    expire_all(pages.application)
+    page = pages.get("/locks/").text
+    assert ("The run waits for its retry" in page, "pid 4242" in page) == (True, False)
 
 
 def test_changes_are_folded_only_if_they_have_one_reason(client: Client, pages: FlaskClient) -> None:

@@ -74,6 +74,14 @@ def test_the_menu_of_a_hanging_job_leads_to_its_release(client: Client, tab: Pag
     expect(tab.get_by_role("button", name="Stop digest")).to_be_visible()
 
 
+def test_on_a_phone_the_first_problem_comes_before_the_numbers(client: Client, tab: Page) -> None:
+    fail(client, "digest", error="no route to host")
+    tab.set_viewport_size({"width": 360, "height": 640})
+    expect(tab.get_by_role("article", name="digest")).to_be_visible()
+    expect(tab.get_by_role("article").first).to_be_in_viewport(ratio=1)
+    expect(tab.get_by_role("link", name="jobs healthy")).not_to_be_in_viewport()
+
+
 def test_the_page_updates_itself_and_counts_in_the_title(client: Client, tab: Page) -> None:
     expect(tab).to_have_title("Now · jobguard")
     fail(client, "digest", error="no route to host")
