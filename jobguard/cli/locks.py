@@ -117,6 +117,7 @@ def _lock_named(call: Invocation, name: str, token: int | None) -> observe.Lock:
         raise observe.NotFound(f"no lock named {name!r} is held; `jobguard locks list` shows the names")
     chosen = [each for each in held if each.fencing_token == token] or held
     if len(chosen) > 1:
+        chosen.sort(key=lambda each: each.fencing_token)
         holders = ", ".join(f"{each.fencing_token} ({each.where})" for each in chosen)
         raise click.UsageError(f"{name} has {len(chosen)} holders, so choose one with --token: {holders}")
     return chosen[0]
