@@ -1,5 +1,8 @@
 """The first page, Now: what is wrong and what fixes it, what is running, and what is due next."""
 
+from collections.abc import Callable
+from threading import Lock
+
 from flask import Blueprint, current_app, flash, g, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 from markupsafe import Markup
@@ -17,6 +20,8 @@ from jobguard_webui.schedule_form import end_of_silence, in_words, pause_ends
 
 bp = Blueprint("overview", __name__)
 
+_RENDERING = Lock()
+
 
 @bp.get("/")
 def show() -> ResponseReturnValue:
@@ -30,15 +35,28 @@ def _is_new(view: observe.Overview) -> bool:
 
 
 def _content(view: observe.Overview) -> Markup:
-    """Render once what is the same for all visitors with one time zone and the same rights."""
-    about = (request.script_root, stale_because(), viewer_zone(), g.visitor.may_change)
-    last, rendered = current_app.extensions.get("jobguard_first_page", (None, {}))
-    if last is not view:
-        rendered = {}
-        current_app.extensions["jobguard_first_page"] = (view, rendered)
-    if about not in rendered:
+    def content() -> str:
         shown = replace(in_viewer_zone(view), locks=as_shown(view.locks, arguments=g.visitor.may_change))
-        rendered[about] = Markup(render_template("overview_content.html", view=shown, is_new=_is_new(view)))
+        # The timeline is read less often than the rest, and has most of the page's elements.
+        timeline = _shared(
+            "timeline", view.past, lambda: render_template("overview_timeline.html", view=view)
+        )
+        return render_template("overview_content.html", view=shown, is_new=_is_new(view), timeline=timeline)
+
+    # Without the lock, each request that comes during the rendering would render the page again.
+    with _RENDERING:
+        return _shared("first_page", view, content)
+
+
+def _shared(name: str, reading: object, render: Callable[[], str]) -> Markup:
+    """Render a reading once for all visitors with one time zone and the same rights."""
+    about = (request.script_root, stale_because(), viewer_zone(), g.visitor.may_change)
+    last, rendered = current_app.extensions.get(f"jobguard_{name}", (None, {}))
+    if last is not reading:
+        rendered = {}
+        current_app.extensions[f"jobguard_{name}"] = (reading, rendered)
+    if about not in rendered:
+        rendered[about] = render()
     return Markup(rendered[about])
 
 
