@@ -180,7 +180,7 @@ class Model:
         # The store is always healthy, and only the web UI shows leases and the last hours.
         mock.patch.object(overview, "cluster", cache(overview.cluster)).start()
         mock.patch.object(overview, "with_leases", lambda _, each: each).start()
-        mock.patch.object(overview.FirstPage, "_last_hours", lambda *_: None).start()
+        mock.patch.multiple(overview.FirstPage, _last_hours=lambda *_: None).start()
         mock.patch.multiple(Keys, **{name: cache(getattr(Keys, name)) for name in ("key", "parts")}).start()
         # These two watch the store. Instead, the model tells the beat of pauses, and sums up before a look.
         idle = SimpleNamespace(start=lambda *_: None, close=lambda: None, take=tuple, missed_some=bool)
