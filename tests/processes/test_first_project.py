@@ -49,6 +49,20 @@ def release_by_rest(shell: Shell, readme: str) -> None:
     shell.run("kill $!")
 
 
+def kill_the_leading_beat(shell: Shell) -> None:
+    def leader() -> list[str]:
+        return re.findall(r"^beat +\S+ pid (\d+)", shell.run("jobguard leaders")[1], re.MULTILINE)
+
+    def runs() -> int:
+        return shell.run("jobguard runs list")[1].count(" ran ")
+
+    (killed,) = leader()
+    shell.run(f"kill -9 {killed}")
+    eventually(lambda: leader() not in ([], [killed]), 240, "the other beat leads")
+    before = runs()
+    eventually(lambda: runs() > before, 240, "another digest")
+
+
 def test_a_flask_project_gets_three_nodes_two_beats_and_a_released_lock(tmp_path: Path) -> None:
     free = dict(zip(PORTS, map(str, free_ports(len(PORTS))), strict=True))
     page, readme = (
@@ -65,5 +79,6 @@ def test_a_flask_project_gets_three_nodes_two_beats_and_a_released_lock(tmp_path
             follow(shell, block)
         eventually(lambda: "LockLost" in (tmp_path / "import.log").read_text(), 240, "the import ends")
         release_by_rest(shell, readme)
+        kill_the_leading_beat(shell)
         follow(shell, stop)
         eventually(lambda: not shell.running(), 240, "the last step ends every process")
