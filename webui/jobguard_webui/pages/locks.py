@@ -103,7 +103,7 @@ def _page(
 def _command(lock: observe.Lock, then: str) -> str:
     """Return the command that does the same as the form."""
     if lock.nominal_time is None:
-        return f'jobguard locks release --revision {lock.revision} --reason "…" --lock-id {lock.id}'
+        return f'jobguard locks release --token {lock.fencing_token} --reason "…" --lock-id {lock.id}'
     run, rerun = f"{shlex.quote(lock.name)} {stamp(lock.nominal_time)}", " --then rerun" * (then == "rerun")
     return f'jobguard runs stop {run}{rerun} --reason "…"'
 
