@@ -1,4 +1,4 @@
-"""A Celery project with one scheduled job, and the two lines that make it start once."""
+"""A Celery project with one scheduled job, and the line that makes it start once."""
 
 import os
 
@@ -13,8 +13,8 @@ REDIS = os.environ.get("REDIS_URL", "redis://127.0.0.1:6379/0")
 app = Celery("proj", broker=REDIS, backend=REDIS)
 app.conf.beat_schedule = {"digest": {"task": "proj.send_digest", "schedule": 10.0}}
 
+# The store is http://127.0.0.1:2379, unless JOBGUARD_ENDPOINTS or a config folder names another.
 app.conf.jobguard_enabled = True
-app.conf.jobguard_endpoints = os.environ.get("JOBGUARD_ENDPOINTS", "http://127.0.0.1:2379").split(",")
 
 # If the worker dies, start the run again. This is safe, because fencing rejects late writes.
 app.conf.jobguard_jobs = {"digest": {"on_lost": "rerun"}}
