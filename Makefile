@@ -15,8 +15,10 @@ PACK   := $(VENV)/.release
 SCRIPT := $(BIN)/python -m tests.harness.process_tree $(BIN)/python
 PYTEST := $(SCRIPT) -m pytest
 # More would starve the real leases and timeouts of a machine with two cores.
-WORKERS ?= 4
-SIDE_BY_SIDE := --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
+WORKERS = 4
+# The tests of the later tiers wait for most of their time.
+test-slow test-release: WORKERS = 6
+SIDE_BY_SIDE = --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 # CI and make release fail a test that lacks something, instead of skipping it.
 REQUIRE ?=
 ARGS   ?=
