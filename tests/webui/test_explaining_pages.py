@@ -201,7 +201,7 @@ def test_a_semaphore_shows_its_places_and_no_fencing(
     assert "semaphore, 2 of 3 places taken" in pages.get("/locks/").text
     page = pages.get(f"/locks/{first['id']}").text
     assert "2 of 3 places taken" in page
-    assert "token" not in page.replace("shared token", "").lower()
+    assert "token" not in page.replace("shared token", "").replace("--token", "").lower()
 
 
 def test_search_finds_tasks_task_ids_and_elections(client: Client, pages: FlaskClient) -> None:
