@@ -31,6 +31,7 @@ from jobguard.celery.task import rejected
 from jobguard.runs import claims, recovery
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.run import Verdict
+from tests.harness.missing import HAS_PROC
 from tests.simulation.fleet import bugs, fleet, standard_library
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.partings import family
@@ -255,6 +256,6 @@ def _answer(pipe: int, live: Callable[[], list[Told]], bug: bugs.Bug | None, fol
 def _new_folder() -> Path:
     """Return a folder in memory for the files of the workers. Removes those of runs that were killed."""
     for left in Path(_FOLDER).parent.glob(f"{Path(_FOLDER).name}*"):
-        if not Path("/proc", left.name.split("-")[2]).exists():
+        if HAS_PROC and not Path("/proc", left.name.split("-")[2]).exists():
             shutil.rmtree(left, ignore_errors=True)
     return Path(tempfile.mkdtemp(prefix=f"{_FOLDER}{os.getpid()}-"))
