@@ -29,7 +29,6 @@ nav:
       - docs/web-ui.md
       - docs/security.md
       - docs/django.md
-      - docs/django-postgresql.md
       - examples/README.md
   - Work with jobs:
       - docs/schedules.md
@@ -42,15 +41,12 @@ nav:
   - Keep it running:
       - docs/when-an-alarm-comes.md
       - docs/day-two.md
-      - docs/get-help.md
   - Without Celery:
       - docs/run.md
       - docs/other-schedulers.md
   - Stores:
       - docs/choose-a-store.md
-      - docs/store.md
       - docs/production.md
-      - docs/platforms.md
       - docs/operations.md
       - docs/postgresql.md
       - docs/postgresql-administrators.md
@@ -58,6 +54,7 @@ nav:
   - Reference:
       - docs/settings.md
       - docs/policy-reference.md
+      - docs/alarm-reference.md
       - docs/commands.md
       - docs/runs.md
       - docs/api.md

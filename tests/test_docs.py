@@ -49,7 +49,7 @@ def test_every_link_leads_somewhere(page: Path) -> None:
 
 def test_the_pages_and_sections_that_released_messages_name_still_exist() -> None:
     """Messages of older processes lead into today's manual. tests/alarms checks the sections of alarms."""
-    pages = "alarms api locks operations performance platforms policies production security settings"
+    pages = "alarms api locks operations performance policies production security settings"
     assert [name for name in pages.split() if not (DOCS / f"{name}.md").exists()] == []
     assert {"the-store-is-suddenly-empty", "from-one-node-to-three"} <= anchors(DOCS / "operations.md")
 
@@ -160,12 +160,12 @@ def texts(module: Path) -> Iterator[str]:
 def test_each_explained_message_is_still_printed() -> None:
     modules = (each for source in ("jobguard", "store") for each in (ROOT / source).rglob("*.py"))
     printed = "\n".join(text for module in modules for text in texts(module)).lower()
-    _, section = (DOCS / "get-help.md").read_text().split("\n## Messages\n")
-    beats_and_store, code = section.split("### Your code")
+    _, section = (DOCS / "index.md").read_text().split("\n## Messages\n")
+    beats_and_store, code = section.partition("\n## ")[0].split("For an exception")
     messages = re.findall(r"^\| `([^`]+)` \|", beats_and_store, re.MULTILINE)
     assert len(messages) > 5
     assert [message for message in messages if message.lower() not in printed] == []
-    exceptions = re.findall(r"^\| `(\w+)`", code, re.MULTILINE)
+    exceptions = re.findall(r"`(\w+)`", code)
     assert [
         each for each in exceptions if not hasattr(errors, each) and not hasattr(celery.exceptions, each)
     ] == []

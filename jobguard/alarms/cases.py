@@ -1,7 +1,7 @@
 """What `rules` can answer about a problem: which message people get, or why they get none.
 
 The values are the sentences of a job's page. The reasons are in the order of the tables in `rules`, and
-"The rules" in docs/alarms.md has the same words in the same order.
+"The rules" in docs/alarm-reference.md has the same words in the same order.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

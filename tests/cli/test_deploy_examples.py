@@ -173,7 +173,7 @@ def test_compose_builds_once_and_mounts_the_folders_that_init_writes(tmp_path: P
 
 
 def test_pods_can_read_the_secrets_that_the_manual_creates(tmp_path: Path) -> None:
-    page = (DEPLOY.parents[1] / "docs" / "platforms.md").read_text()
+    page = (DEPLOY.parents[1] / "docs" / "production.md").read_text()
     (command,) = re.findall(r"^\$ (jobguard cluster init jobguard-0.*)", page, re.MULTILINE)
     names = set()
     for pod in (each["spec"] for each in pods(kubernetes())):

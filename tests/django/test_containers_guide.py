@@ -28,6 +28,7 @@ pytestmark = pytest.mark.slow
 PAGE = (ROOT / "docs" / "containers.md").read_text()
 REQUIREMENT, ALARM, HOLD = blocks(PAGE, "text")
 (INSTALL, RELEASE, START), CHECKS, (PROBE,) = map(steps, blocks(PAGE, "console"))
+MOUNT = blocks((ROOT / "docs" / "web-ui.md").read_text(), "python")[:2]
 (PROCFILE,) = blocks(PAGE, "procfile")
 REPOSITORY = "git+https://git.example.org/jobguard.git@COMMIT"
 
@@ -157,7 +158,7 @@ def test_a_team_gets_to_an_alarm_the_web_ui_and_a_deploy(wheel: Path, team: Team
 def set_up(team: Team, built: Path) -> None:
     shop = team.shop
     append(shop / "requirements.txt", REQUIREMENT.replace(REPOSITORY, built.as_uri()))
-    for name, lines in zip(("settings.py", "urls.py"), blocks(PAGE, "python")[:2], strict=True):
+    for name, lines in zip(("settings.py", "urls.py"), MOUNT, strict=True):
         append(shop / "shop" / name, lines)
     (variables,) = blocks(PAGE, "ini")
     for example, ours in {

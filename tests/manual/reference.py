@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from enum import Enum
 from functools import cached_property
 from importlib import import_module
-from itertools import groupby
 from pathlib import Path
 from textwrap import dedent
 from types import ModuleType
@@ -57,8 +56,9 @@ _PLACES = {
 HEAD = """\
 # Python API
 
-This page lists everything that is public. Most projects need only the first of its three parts, but later
-releases [keep all of it working](compatibility.md). Any other module is internal.
+This page lists everything that is public. Later releases [keep it working](compatibility.md), and any other
+module is internal. Its parts are [Everyday](#everyday), [Coordination](#coordination) and
+[Low level](#low-level). Most projects need only the first.
 
 <!-- Generated from the docstrings by `make docs`. Change those, not this page. -->
 """
@@ -68,18 +68,13 @@ _CODE = re.compile(r"(`[^`]*`)")
 
 def page() -> str:
     described: dict[object, str] = {}
-    contents, sections = [], []
+    sections = []
     for part, purpose in PARTS.items():
         names = [(module, name, each) for module, name, each in _names() if _part_of(module, name) == part]
         sections += [f"## {part}", purpose]
-        for module, of_module in groupby(names, key=lambda each: each[0]):
-            links = []
-            for _, name, each in of_module:
-                links.append(f"[{name}](#{_anchor(f'{module}.{name}')})")
-                sections += [f"### {module}.{name}", *_entry(name, each, described)]
-            contents.append(f"| {part} | `{module}` | {', '.join(links)} |")
-    table = "\n".join(["| part | module | names |", "|---|---|---|", *contents])
-    return "\n\n".join([HEAD.rstrip(), table, *filter(None, sections)]) + "\n"
+        for module, name, each in names:
+            sections += [f"### {module}.{name}", *_entry(name, each, described)]
+    return "\n\n".join([HEAD.rstrip(), *filter(None, sections)]) + "\n"
 
 
 def _names() -> Iterator[tuple[str, str, Any]]:
@@ -96,12 +91,8 @@ def _part_of(module: str, name: str) -> str:
     return next((part for part, names in _PLACES.items() if spellings & {*names.split()}), EVERYDAY)
 
 
-def _anchor(title: str) -> str:
-    return title.lower().replace(".", "")
-
-
 def _entry(name: str, thing: Any, described: dict[object, str]) -> Iterator[str]:
-    """Yield the paragraphs for one name. A member that is already `described` gets only a link."""
+    """Yield the paragraphs for one name. A member that is already `described` is only named."""
     if isinstance(thing, ModuleType):  # jobguard.client, which can be called
         thing = thing.shared
     if not inspect.isclass(thing):
@@ -110,7 +101,7 @@ def _entry(name: str, thing: Any, described: dict[object, str]) -> Iterator[str]
         return
     bases = ", ".join(base.__name__ for base in thing.__bases__ if issubclass(base, BaseException))
     if bases:
-        yield _code(f"class {name}({bases})")
+        yield f"`{name}({bases})`"
     elif issubclass(thing, Enum):
         yield _code("\n".join(f"{name}.{each.name}" for each in thing))
     else:
@@ -118,7 +109,7 @@ def _entry(name: str, thing: Any, described: dict[object, str]) -> Iterator[str]
     yield _prose(thing)
     members = _members(thing)
     if shared := [described[each] for each in members if each in described]:
-        yield f"It also has {', '.join(f'[{each}](#{_anchor(each)})' for each in shared)}."
+        yield f"It also has {', '.join(f'`{each}`' for each in shared)}."
     for member, value in members:
         if (member, value) in described:
             continue
@@ -129,8 +120,8 @@ def _entry(name: str, thing: Any, described: dict[object, str]) -> Iterator[str]
             spelled = f"{name}.{member}: {ast.unparse(returns)}"
         else:
             function = inspect.unwrap(getattr(value, "__func__", value))
-            spelled = _signature(f"{name}.{member}", function)
-        yield from (f"#### {name}.{member}", _code(spelled), _prose(function))
+            spelled = _signature(f"{name}.{member}", function, wrap=False)
+        yield f"**`{spelled}`**\n{_prose(function)}".rstrip()
 
 
 def _ours(kind: type) -> list[type]:
@@ -177,7 +168,7 @@ def _default(value: ast.expr | None) -> str:
     return "" if value is None else " = ..." if isinstance(value, ast.Call) else f" = {ast.unparse(value)}"
 
 
-def _signature(name: str, function: Any) -> str:
+def _signature(name: str, function: Any, *, wrap: bool = True) -> str:
     definition = _definition(function)
     given = definition.args
     positional = [*given.posonlyargs, *given.args]
@@ -192,7 +183,9 @@ def _signature(name: str, function: Any) -> str:
     start = f"{'await ' * isinstance(definition, ast.AsyncFunctionDef)}{name}("
     end = f") -> {_annotation(definition.returns)}" if definition.returns else ")"
     line = f"{start}{', '.join(parts)}{end}"
-    return line if len(line) <= _WIDTH else "\n".join([start, *(f"    {each}," for each in parts), end])
+    if not wrap or len(line) <= _WIDTH:
+        return line
+    return "\n".join([start, *(f"    {each}," for each in parts), end])
 
 
 def _argument(argument: ast.arg, default: ast.expr | None) -> str:

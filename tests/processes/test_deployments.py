@@ -144,7 +144,7 @@ def test_the_services_of_the_compose_file_start(machine: Machine) -> None:
 
 @pytest.mark.release
 def test_the_manuals_lines_for_compose_start_a_node_with_backups(machine: Machine) -> None:
-    (lines,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs" / "platforms.md").read_text(), re.DOTALL)
+    (lines,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs" / "production.md").read_text(), re.DOTALL)
     lines = re.sub(r"(0\.0\.0\.0|store):2379", f"127.0.0.1:{machine.port}", lines)
     services = yaml.safe_load(lines.replace(" /data", f" {machine.root}/data"))["services"]
     image = machine.install_image()

@@ -26,7 +26,8 @@ from tests.webui.test_behind_nginx import MAIN
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLE = ROOT / "examples" / "django"
-_, TRY, PRODUCTION, WEB_UI, EVERY_DAY = (ROOT / "docs" / "django.md").read_text().split("\n## ")
+_, TRY, BOTH_STORES, WEB_UI, EVERY_DAY, _ = (ROOT / "docs" / "django.md").read_text().split("\n## ")
+PRODUCTION = re.sub(r"### With PostgreSQL.*?(?=###)", "", BOTH_STORES, flags=re.DOTALL)
 OWN_SERVICES = {"shop-worker": "celery -A shop worker -c 1", "shop-beat": "celery -A shop beat"}
 ADD_PEOPLE_AND_BREAK_THE_JOB = """
 from django.contrib.auth.models import Permission, User
@@ -66,6 +67,7 @@ class Server:
     def moved(self, text: str) -> str:
         for there, here in {
             r"(?<![\w/])/(?=(opt|etc|var)/)": f"{self.root}/",
+            r"~/": f"{self.root}/",
             r"sudo -u proj |\.venv/bin/": "",
             r"app1\.example\.org": f"127.0.0.1:{self.store}",
             r"relay\.example\.org:25": f"127.0.0.1:{self.mail.port}",
@@ -91,7 +93,7 @@ class Server:
     def follow(self, block: str) -> None:
         for command, *lines in steps(self.moved(block)):
             match command.split():
-                case ["python3", "-m", "venv", venv]:
+                case ["python3", "-m", "venv", venv, *_]:
                     Path(venv, "share/doc").mkdir(parents=True)
                     Path(venv, "share/doc/jobguard").symlink_to(ROOT)
                     Path(venv, "bin").symlink_to(Path(sys.executable).parent)

@@ -18,7 +18,7 @@ from tests.systemd.container import pristine_root
 from tests.systemd.server import Server, section
 
 pytestmark = pytest.mark.timeout(3600)
-OWN_STORE, POSTGRESQL, DAY_TWO = "operations.md", "django-postgresql.md", "day-two.md"
+OWN_STORE, POSTGRESQL, DAY_TWO = "operations.md", "django.md", "day-two.md"
 
 
 def copy_of(root: Path, to: Path) -> Server:
@@ -133,21 +133,21 @@ def test_a_move_from_postgresql_to_our_own_store_and_back(server: Server) -> Non
 
 
 def go_to_production(server: Server, *, postgresql: bool = False) -> None:
+    production = section("django.md", "Switch your services over")
     if postgresql:
         create = "CREATE ROLE shop LOGIN PASSWORD 'PASSWORD'; CREATE DATABASE shop OWNER shop"
         server.run(f'echo "{create}" | sudo -u postgres psql')
-        production = section(POSTGRESQL, "Set it up")
+        production = production.replace("After=jobguard-store", "After=postgresql")
         production = production.replace("[notify]", "[postgres,notify]")  # this project has no driver
-        server.follow(blocks(production, "console")[0])
+        server.recipe("django.md", "With PostgreSQL")
     else:
-        production = section("django.md", "2. Go to production")
-        server.follow(blocks(production, "console")[0])
+        server.recipe("django.md", "With jobguard's own store")
         server.run("mv /etc/jobguard/admin /root")  # where the recipes have it copied to
     server.append("/etc/jobguard/app/settings.toml", server.filled_in(*blocks(production, "toml")))
     server.append("/root/override", server.filled_in(*blocks(production, "ini")))
     for service in ("shop-worker", "shop-beat"):  # systemctl edit wants a terminal, which `script` gives it
         server.run(f"SYSTEMD_EDITOR='cp /root/override' script -qec 'systemctl edit {service}' /dev/null")
-    server.follow(blocks(production, "console")[1])
+    server.follow(*blocks(production, "console"))
     server.wait_until(server.subjects, "the test mail arrived")
     calls = server.path("/var/log/nginx/access.log")
     server.wait_until(lambda: "GET /ping/jobs" in calls.read_text(), "the heartbeat was called")

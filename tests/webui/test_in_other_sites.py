@@ -25,7 +25,7 @@ from tests.webui.test_run_page import add_job
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).parents[2] / "docs" / "containers.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "web-ui.md").read_text()
 FASTAPI, FLASK = (each for each in blocks(PAGE, "python") if "create_app" in each)
 
 

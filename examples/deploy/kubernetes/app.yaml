@@ -1,5 +1,5 @@
 # Two beats, of which one leads, and two workers. `proj` is your project, in an image of your own. The chart runs the store.
-# docs/platforms.md says how to create the Secret. Its files belong to root, and programs read them through fsGroup.
+# docs/production.md says how to create the Secret. Its files belong to root, and programs read them through fsGroup.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
