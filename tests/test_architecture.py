@@ -76,7 +76,7 @@ jobguard_store.counters
 jobguard_store.machine jobguard_store.raft
 jobguard_store.errors
 
-jobguard_webui.command
+jobguard_webui.command jobguard_webui.in_a_site
 jobguard_webui.app
 jobguard_webui.pages jobguard_webui.api
 jobguard_webui

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from jobguard.inputs.harmful_text import escaped, escaped_output
-from jobguard.system.extras import install_command
+from jobguard.system.extras import OWN_VENV, install_command
 
 # The sections of `jobguard --help`. Each command has its module, or None if an extra brings it, and its line.
 _BY_PURPOSE: dict[str, dict[str, tuple[str | None, str]]] = {
@@ -133,7 +133,7 @@ def _from_extra(name: str) -> object:
         if (missing.name or "").startswith("jobguard"):
             raise
         extra = "ui" if name == "web" else name
-        raise click.ClickException(f"jobguard {name} needs: {install_command(extra)}") from None
+        raise click.ClickException(f"jobguard {name} needs: {install_command(extra)}\n{OWN_VENV}") from None
 
 
 @click.command(

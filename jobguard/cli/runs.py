@@ -306,7 +306,8 @@ def _print_runs(page: observe.Page[observe.Run]) -> None:
 
 
 def _print_run(run: observe.Run) -> None:
-    click.echo(f"{one_line(run.job)} of {stamp(run.nominal_time)}: {run.shown_as}\n{one_line(run.why)}\n")
+    click.echo(f"{one_line(run.job)} of {stamp(run.nominal_time)}: {run.shown_as}\n{one_line(run.why)}")
+    click.echo(f"Where: {one_line(run.failed_in)}\n" if run.failed_in else "")
     if run.progress:
         age = duration((datetime.now(UTC) - run.progress.at).total_seconds())
         click.echo(f"Progress: {one_line(run.progress.text)}. Its last checkpoint is {age} old.\n")

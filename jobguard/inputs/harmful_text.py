@@ -18,6 +18,7 @@ TOO_DEEP = f"nested too deeply: use at most {DEPTH_MAX} levels of lists and obje
 
 # This matches control characters except tab and newline, line separators, and characters that reorder text.
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
+_COLOUR = re.compile(r"\x1b\[[\d;]*[A-Za-z]")
 _OUR_LOGGER = re.compile(r"jobguard(_webui)?(\.|$)")
 
 
@@ -29,6 +30,12 @@ _OUR_LOGGER = re.compile(r"jobguard(_webui)?(\.|$)")
 def escaped(text: str) -> str:
     r"""Write each control character as JSON would, such as \u001b. So a JSON text keeps its meaning."""
     return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
+def without_controls(text: str) -> str:
+    """Drop control characters and a terminal's colour codes. Those that end a line become a newline."""
+    text = _COLOUR.sub("", text).replace("\r\n", "\n")
+    return _CONTROL.sub(lambda found: "\n" if found[0].isspace() else "", text)
 
 
 class _EscapingStream:

@@ -7,18 +7,15 @@ an innocent name, or none, is shown.
 import json
 import re
 import shlex
-import traceback
 from collections.abc import Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import islice
-from types import TracebackType
 from typing import Any
 from uuid import UUID
 
 MASK = "••••••"
 ERROR_TEXT_MAX = 2000
-TRACEBACK_MAX = 4000
 ARGUMENTS_MAX = 500
 
 _DEPTH_MAX = 10
@@ -209,19 +206,6 @@ def _cut(text: str, longest: int) -> str:
 def _storable(text: str) -> str:
     """Escape what UTF-8 cannot hold, such as the undecodable bytes of a file name."""
     return text.encode(errors="backslashreplace").decode()
-
-
-def traceback_text(error: BaseException) -> str:
-    """Return the calls in the task's code that led to an error, with secrets masked, and cut at the start."""
-    calls = error.__traceback__
-    while calls and calls.tb_next and _is_around_task(calls):
-        calls = calls.tb_next
-    text = "".join(traceback.format_exception(type(error), error, calls))
-    return _storable(masked(text[-2 * TRACEBACK_MAX :]))[-TRACEBACK_MAX:]
-
-
-def _is_around_task(calls: TracebackType) -> bool:
-    return str(calls.tb_frame.f_globals.get("__name__")).partition(".")[0] in ("jobguard", "celery")
 
 
 def _masked_item(name: str, value: Any) -> Any:

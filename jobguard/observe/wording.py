@@ -94,12 +94,18 @@ def shell_word(text: str) -> str:
 
 def what_outage_did(outage: Outage) -> str:
     lasted = duration((outage.until - outage.since).total_seconds())
-    text = f"The beat could not use the store from {clock(outage.since)} on, for {lasted}."
-    if delays := [f"{job} by {duration(seconds)}" for job, seconds in outage.delays.items()]:
-        text += f" That delayed {some_of(delays, outage.delayed_count)}."
+    lines = [f"The beat could not use the store from {clock(outage.since)} on, for {lasted}."]
+    lines += [f"That delayed {job} by {duration(seconds)}." for job, seconds in outage.delays.items()]
+    if (more := outage.delayed_count - len(outage.delays)) > 0:
+        lines.append(f"It also delayed {more} more.")
     if outage.dropped:
-        text += f" Runs of {some_of(outage.dropped, outage.dropped_count)} were dropped."
-    return text
+        lines.append(f"Runs of {some_of(outage.dropped, outage.dropped_count)} were dropped.")
+    return as_lines(lines)
+
+
+def as_lines(sentences: Iterable[str]) -> str:
+    """Give each sentence one line, even if it quotes a name or an error that has several."""
+    return "\n".join(" ".join(each.splitlines()) for each in sentences)
 
 
 def some_of(first: list[str], count: int) -> str:

@@ -4,6 +4,8 @@ import shlex
 import sys
 from importlib.util import find_spec
 
+OWN_VENV = "That may upgrade other packages. If this venv is your app's, install jobguard in a second one."
+
 
 def install_command(extra: str) -> str:
     """Return a command that adds the extra's packages to this installation, wherever jobguard came from.

@@ -17,7 +17,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from jobguard.cli import main
-from jobguard.system.extras import install_command
+from jobguard.system.extras import OWN_VENV, install_command
 from tests.harness.stores import Cluster, Kind
 
 pytestmark = pytest.mark.slow
@@ -79,7 +79,8 @@ def help_lines(command: click.Command | None, *words: str) -> Iterator[str]:
 
 
 def needs(command: str, extra: str) -> str:
-    return f"Error: jobguard {command} needs: {install_command(extra)}"
+    warning = "" if extra == "certificates" else f"\n{OWN_VENV}"
+    return f"Error: jobguard {command} needs: {install_command(extra)}{warning}"
 
 
 @pytest.mark.parametrize("extra", ["", *EXTRAS], ids=lambda extra: extra or "none")

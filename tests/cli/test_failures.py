@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from jobguard import cli
-from jobguard.system.extras import install_command
+from jobguard.system.extras import OWN_VENV, install_command
 from tests.harness.ports import free_ports
 
 
@@ -94,7 +94,7 @@ def test_a_missing_extra_is_named(name: str, extra: str, monkeypatch: pytest.Mon
     answer = CliRunner().invoke(cli.main, [name])
     assert (answer.exit_code, answer.stderr) == (
         1,
-        f"Error: jobguard {name} needs: {install_command(extra)}\n",
+        f"Error: jobguard {name} needs: {install_command(extra)}\n{OWN_VENV}\n",
     )
 
 

@@ -74,11 +74,14 @@ def test_a_failed_run_is_shown_with_its_traceback_and_fails_the_doctor(client: C
     for host in "ab":
         client.put(client.key("elections", "beat", "1", host), '{"host":"h"}')
     assert run("doctor").exit_code == 0
-    failed = replace(done("digest", 60, Verdict.FAILED), error="KeyError: 'price'")
+    failed = replace(
+        done("digest", 60, Verdict.FAILED), error="KeyError: 'price'", failed_in="tasks.py:4 in f"
+    )
     traceback = "Traceback:\n  File \"tasks.py\"\nKeyError: 'price'"
     attempt = Attempt(n=1, r=0, host="h", pid=1, nonce="x", since=NOW, traceback=traceback)
     put(client, Keys(client.namespace).attempt(failed.occurrence, 1), attempt)
     ended(client, failed, done("digest", 1, Verdict.SKIPPED))
+    assert "\nWhere: tasks.py:4 in f\n" in run("runs", "show", "digest").stdout
     no_log = "Log lines: Not recorded. To record them, start the workers with JOBGUARD_RECORD_OUTPUT=1."
     assert f"  KeyError: 'price'\n\n{no_log}\n\n{traceback}\n" in run("runs", "show", "digest").stdout
     assert run("doctor").exit_code == 1

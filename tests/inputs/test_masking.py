@@ -10,14 +10,13 @@ import pytest
 from jobguard.inputs.masking import (
     ERROR_TEXT_MAX,
     MASK,
-    TRACEBACK_MAX,
     error_text,
     masked,
     masked_command,
     restored,
-    traceback_text,
     value_text,
 )
+from jobguard.inputs.tracebacks import TRACEBACK_MAX, described
 
 
 @pytest.mark.parametrize(
@@ -86,11 +85,11 @@ def test_a_traceback_begins_in_the_tasks_own_code_and_has_no_secrets() -> None:
     with pytest.raises(ValueError, match="is wrong") as caught:
         ours["call"]()
     caught.value.__traceback__ = caught.tb.tb_next
-    told = traceback_text(caught.value)
+    told, _ = described(caught.value)
     assert "in connect" in told
     assert "in call" not in told
     assert told.endswith(f"ValueError: password={MASK} is wrong\n")
-    assert len(traceback_text(ValueError("x" * 10 * TRACEBACK_MAX))) == TRACEBACK_MAX
+    assert len(described(ValueError("x" * 10 * TRACEBACK_MAX))[0]) <= TRACEBACK_MAX
 
 
 class Hostile(dict[str, int]):

@@ -124,6 +124,8 @@ def test_a_value_is_set_only_with_the_revision_that_the_caller_saw(client: Clien
     again = api.put(path, json={"value": 501}, headers=new)
     assert (again.status_code, again.json["type"]) == (412, "urn:jobguard:problem:value-changed")
     assert again.json["current"]["value"] == 500
+    for malformed in ('""', '"x"'):
+        assert api.put(path, json={"value": 1}, headers={"If-Match": malformed}).status_code == 412
     seen = {"If-Match": made.headers["ETag"]}
     changed = api.put(path, json={"value": {"size": 600}}, headers=seen)
     assert changed.json["value"] == {"size": 600}

@@ -222,6 +222,7 @@ def test_the_timeline_says_what_it_leaves_out(client: Client, pages: FlaskClient
     past = observe.overview(client).past
     assert (len(past.lanes), past.left_out) == (14, 2)
     assert [(len(each.runs), bool(each.drawn_from)) for each in past.lanes[:2]] == [(60, True), (1, False)]
+    assert past.now - past.start < timedelta(hours=4)
     assert "2 more jobs have run in this time." in pages.get("/").text
 
 
@@ -280,3 +281,10 @@ def test_each_number_leads_to_what_it_counts(client: Client, pages: FlaskClient)
     assert "digest" in running
     assert "report" in paused
     assert ">digest</a>" not in paused
+
+
+def test_the_page_of_locks_lists_only_the_applications_elections(client: Client, pages: FlaskClient) -> None:
+    names = ("importer", "jobguard-notify", "jobguard-webhook")
+    for name in names:
+        client.put(client.key("elections", name, "1", "h"), '{"host":"h"}', client.grant(600).id)
+    assert [name for name in names if name in pages.get("/locks/").text] == ["importer"]

@@ -16,12 +16,11 @@ from tests.webui.conftest import OURS, TOKEN
 ANN = Actor(by="ann", via="test", reason="asked for")
 
 
-def failed(client: Client) -> str:
+def failed(client: Client, calls: str = 'File "mail.py", line 7\n<b>smtp</b>.connect()') -> str:
     keys = Keys(client.namespace)
     run = run_of(client, "digest", lease=client.grant(600).id)
     kv = client.get(keys.attempt(run, 1))
     assert kv
-    calls = 'File "mail.py", line 7\n<b>smtp</b>.connect()'
     put(client, kv.key, msgspec.structs.replace(decode(kv.value, Attempt), traceback=calls))
     for key in (keys.open(run), keys.active(run), keys.running(run)):
         client.delete(key)
@@ -39,6 +38,20 @@ def test_the_traceback_and_the_arguments_are_there(client: Client, pages: FlaskC
     assert "&lt;b&gt;smtp&lt;/b&gt;.connect()" in shown
     assert "&#34;to&#34;:&#34;all&#34;" in shown
     assert "Logs of this run" not in shown
+
+
+def test_the_applications_line_is_named_and_the_libraries_are_folded(
+    client: Client, pages: FlaskClient
+) -> None:
+    calls = (
+        '  File "/srv/shop/mail.py", line 41, in send_digest\n    session.commit()\n'
+        '  File "/venv/lib/python3.11/site-packages/sqlalchemy/orm.py", line 9, in commit\n    flush()\n'
+        "OSError: it broke\n"
+    )
+    before, _, rest = pages.get(failed(client, calls)).text.partition("<summary>Library frames: sqlalchemy")
+    folded, _, after = rest.partition("</details>")
+    assert ">shop/mail.py:41 in send_digest<" in before
+    assert ("session.commit()" in before, "flush()" in folded, "it broke" in after) == (True, True, True)
 
 
 def test_the_logs_are_one_click_away(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import requests
 import uvicorn
+from celery import Celery
 from fastapi import FastAPI
 from flask import Flask, abort, current_app, redirect, request
 from werkzeug.local import LocalProxy
@@ -171,3 +172,31 @@ def test_a_wrong_setting_does_not_keep_the_site_from_starting(
     answer = create_app(user=user).test_client().get("/")
     assert (answer.status_code, "NO_SUCH_URL" in answer.text) == (500, False)
     assert "the variable NO_SUCH_URL is not set" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("variables", "others"),
+    [
+        ((), {}),
+        (("endpoints",), {"endpoints": "$NO_SUCH_URL", "namespace": None}),
+        (("endpoints",), {"endpoints": "http://127.0.0.1:1"}),
+        (("namespace",), {"namespace": "other"}),
+        (("endpoints", "namespace"), {"endpoints": "$NO_SUCH_URL", "namespace": "other"}),
+    ],
+)
+def test_the_celery_app_supplies_what_no_variable_does(
+    client: Client, variables: tuple[str, ...], others: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_job(client, 17)
+    right = {"endpoints": client.urls[0], "namespace": client.namespace}
+    monkeypatch.setenv("JOBGUARD_TIMEOUT", "60")
+    for name in variables:
+        monkeypatch.setenv(f"JOBGUARD_{name.upper()}", right[name])
+    browser = create_app(user=lambda _: ("ann", "admin")).test_client()
+    # A site may configure Celery after it has mounted the pages.
+    app = Celery("site", set_as_current=False)
+    app.conf.update({f"jobguard_{name}": value for name, value in (right | others).items()})
+    monkeypatch.setattr("jobguard.settings.current_app", lambda: app)
+    page = browser.get("/schedules/")
+    assert page.status_code == 200
+    assert f">{client.namespace if app.conf.jobguard_namespace else 'default'}<" in page.text

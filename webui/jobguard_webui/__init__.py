@@ -4,7 +4,6 @@ To serve them, run `jobguard web`, or give `jobguard_webui:create_app()` to any 
 """
 
 import inspect
-import logging
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -30,6 +29,7 @@ def create_app(
 
     Without `client`, it uses the store at JOBGUARD_ENDPOINTS. Without `token`, it takes JOBGUARD_WEB_TOKEN.
     JOBGUARD_CONFIG_DIR supplies both. If there is still no token, it generates a token and prints it once.
+    In a site, the Celery app supplies the store and the namespace, unless a variable does.
 
     With `user`, your site's login opens the pages, and tokens open only the REST API and the metrics. That
     function gets Flask's request. It returns None, or a name and a role: "viewer", "operator" or "admin".
@@ -41,8 +41,9 @@ def create_app(
     try:
         from jobguard.errors import ConfigurationError
         from jobguard.settings import Settings, is_switched_off
-        from jobguard_webui.app import alarm_senders, build, send_alarms, send_alarms_once_asked
+        from jobguard_webui.app import alarm_senders, build, send_alarms
         from jobguard_webui.auth import site_login
+        from jobguard_webui.in_a_site import out_of_order, start_once_asked
     except ModuleNotFoundError as missing:
         if missing.name != "flask":
             raise
@@ -53,27 +54,14 @@ def create_app(
     try:
         is_off = is_switched_off(ask_app=False)
         app = build(client, token, site=site_login(user, login_url) if user else None)
-        senders = [] if is_off else alarm_senders(Settings.from_environment(), client)
+        settings = None if is_off and client else Settings.from_environment()
+        senders = alarm_senders(settings, client) if settings and not is_off else []
     except ConfigurationError as error:
         if is_own_server:
             raise SystemExit(f"jobguard web: {error}") from None
-        return _out_of_order(error)
+        return out_of_order(error)
     if is_own_server:
         send_alarms(senders)
     else:
-        send_alarms_once_asked(app, senders)
-    return app
-
-
-def _out_of_order(error: Exception) -> "Flask":
-    """Return an application that only logs the error, because our settings must not keep a site down."""
-    from flask import Flask
-
-    app = Flask(__name__)
-
-    @app.before_request
-    def refuse() -> tuple[str, int]:
-        logging.getLogger(__name__).error("jobguard: %s", error)
-        return "The site's log says what is wrong.\n", 500
-
+        start_once_asked(app, senders, None if client else settings)
     return app

@@ -8,7 +8,6 @@ import gzip
 from collections.abc import Iterable
 from functools import partial
 from importlib.metadata import version
-from threading import Lock
 from typing import Any
 
 from flask import Flask, g, request
@@ -22,7 +21,7 @@ from jobguard.inputs import config_dir
 from jobguard.inputs.variables import misspelt_variable, variable
 from jobguard.jobs.time_zones import zone_name
 from jobguard.postgres.installing import create_only_for_writes
-from jobguard.settings import Settings, is_switched_off
+from jobguard.settings import Settings
 from jobguard_webui import api, auth, charts, errors, formats, monitoring
 from jobguard_webui.auth import People, SiteLogin, Visitor
 from jobguard_webui.outages import Store
@@ -88,7 +87,7 @@ def build(
     app.config.update(MAX_CONTENT_LENGTH=64 * 1024, TRAP_BAD_REQUEST_ERRORS=False)
     known = app.extensions["jobguard_store"] = Store(client or client_for(Settings.from_environment()))
     # Wait for the first request, because a beat or a worker may import the site, too.
-    app.before_request(partial(create_only_for_writes, known.client.urls[0]))
+    app.before_request(lambda: create_only_for_writes(known.client.urls[0]))
     # Each trusted proxy adds an entry to the X-Forwarded headers. Only that many entries are believed.
     if not site and (proxies := _trusted_proxies()):
         app.wsgi_app = ProxyFix(  # type: ignore[method-assign]
@@ -123,6 +122,7 @@ def build(
     ):
         app.register_blueprint(part.bp)
     app.after_request(_compress)
+    app.after_request(formats.drop_controls)
     app.after_request(_add_headers)
     app.after_request(expire_after_change)
     app.context_processor(_values_for_every_page)
@@ -212,18 +212,6 @@ def _may_send(client: Client) -> bool:
     except JobguardError:
         # The sender meets this error, too, and reports the outage.
         return True
-
-
-def send_alarms_once_asked(app: Flask, waiting: Iterable[Sender]) -> None:
-    """Start the senders with the first request, because tests, scripts and workers also import a site."""
-    first = Lock()
-
-    def start() -> None:
-        if first.acquire(blocking=False) and not is_switched_off():
-            send_alarms(waiting)
-
-    # Run this before the login check, which ends most first requests.
-    app.before_request_funcs[None].insert(0, start)
 
 
 def send_alarms(ready: Iterable[Sender]) -> None:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from werkzeug.wrappers import Response
 
 from jobguard.config import editable_text
+from jobguard.inputs.harmful_text import escaped, without_controls
 from jobguard.inputs.masking import MASK, masked
 from jobguard.jobs.policy import ABOUT
 from jobguard.jobs.preview import by_the_clock
@@ -28,6 +29,7 @@ from jobguard_webui.reading import sentence
 
 COOKIE = "jobguard_zone"
 YEAR_S = 365 * 24 * 3600
+_MARKUP = re.compile(r"(<textarea.*?</textarea>|<[^>]*>)", re.DOTALL)
 
 
 def install(app: Flask) -> None:
@@ -65,6 +67,17 @@ def install(app: Flask) -> None:
         app.add_template_filter(each)
     app.add_template_test(hanging)
     app.jinja_env.globals.update(now=now, MASK=MASK, form_key=form_key, ABOUT=ABOUT, about_facts=about_facts)
+
+
+def drop_controls(response: Response) -> Response:
+    """Keep names and errors from reordering a page's text. Forms' values stay, because they are sent back."""
+    if response.mimetype == "text/html" and not response.is_streamed:
+        page = response.get_data(as_text=True)
+        if without_controls(page) != page:
+            pieces = _MARKUP.split(page)
+            pieces[::2] = map(without_controls, pieces[::2])
+            response.set_data("".join(pieces))
+    return response
 
 
 def viewer_zone() -> tzinfo:
@@ -241,7 +254,7 @@ def json(value: object) -> str:
 
 def exactly(name: str) -> str:
     """Return a name in quotes if it has blanks or line ends that a page would not show."""
-    return name if name and name == " ".join(name.split()) and name.isprintable() else json(name)
+    return name if name and name == " ".join(name.split()) and name.isprintable() else escaped(json(name))
 
 
 def unless_secret(entry: ConfigEntry) -> str:

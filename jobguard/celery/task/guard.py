@@ -41,7 +41,7 @@ from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import JobguardError, LockLost, NotGuarded
 from jobguard.etcd.txn import get_prefix_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.inputs.masking import traceback_text
+from jobguard.inputs import tracebacks
 from jobguard.runs import checkpoints, claim_endings
 from jobguard.runs.keys import Keys, Occurrence, cluster_name
 from jobguard.runs.records.encoding import decode
@@ -257,7 +257,11 @@ class ClaimedRun:
                     self.output.returned = end.value
                     result = saved_results.encode_result(self.delivery.task, request, end.value)
                     how |= saved_results.for_verdict(result, self.delivery.header.result_key)
-                traceback = traceback_text(end.value) if end.how is How.RAISED and ended.error else ""
+                traceback = ""
+                if end.how is How.RAISED and ended.error:
+                    traceback, how["failed_in"] = tracebacks.described(
+                        end.value, self.delivery.task.__module__
+                    )
                 is_replaced = end.how is How.IGNORED and notes.body.workflow
                 self._finish(ended.verdict, traceback, is_replaced, **how)
             # The retry may begin only when Celery has finished this delivery.

@@ -121,7 +121,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     "subtasks" or "workflow" if its task has ended, and the run stays open for these. `output` has the last
     lines that a command has printed, and is empty for viewers. If its subtasks made the run fail or be lost,
     `subtasks_at_end` has their counts at that time, in a few words. `own_time_limit_seconds` is like
-    `time_limit_seconds`, but leaves out a limit that the app sets for all tasks.
+    `time_limit_seconds`, but leaves out a limit that the app sets for all tasks. If the task raised the
+    `error`, `failed_in` names the application's last line by file, number and function.
 
     Only a single run has the fields from `history` on. `arguments` are those that it was sent with, like
     JSON. If they were not recorded, they are the job's, or null if that has changed since, and
@@ -156,6 +157,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     time_limit_seconds: float | None = None
     own_time_limit_seconds: float | None = None
     error: str = ""
+    failed_in: str = ""
     output: str = ""
     count: int = 1
     lock_id: str | None = None
@@ -502,6 +504,7 @@ def _ended_run(done: Done) -> Run:
         finished_at=done.finished,
         duration_seconds=duration,
         error=done.error,
+        failed_in=done.failed_in,
         output=done.output,
         count=done.count,
         queue=done.queue,

@@ -17,7 +17,7 @@ from jobguard.observe.health.attention import as_argument
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import Kind
-from jobguard.observe.wording import named
+from jobguard.observe.wording import as_lines, named
 from jobguard.runs.records.schedule import CLEAN_UP, GONE_FOR, Gone
 
 FORGOTTEN_AFTER = timedelta(days=1)
@@ -120,7 +120,7 @@ def _orders(jobs: Iterable[JobHealth], order: Callable[[JobHealth], str]) -> str
         return f"{next(iter(together))}."
     first = [f"{text}: {named(names)}." for text, names in together.items()][:_ORDERS_NAMED]
     others = [name for names in [*together.values()][_ORDERS_NAMED:] for name in names]
-    return " ".join(first) + (f" Also: {named(others)}." if others else "")
+    return as_lines(first) + (f"\nAlso: {named(others)}." if others else "")
 
 
 def _names(jobs: Sequence[str]) -> dict[str, Any]:

@@ -23,7 +23,7 @@ from jobguard.observe.health.lesser_problems import failing_often
 from jobguard.observe.health.store_health import Cluster, store_concerns
 from jobguard.observe.health.undone import undone_runs
 from jobguard.observe.problems import ABSENT, BEATS, RESTORE_FIRST, STORE_FIRST, WORST, Kind
-from jobguard.observe.wording import named, sentence, shell_word, what_outage_did
+from jobguard.observe.wording import as_lines, named, sentence, shell_word, what_outage_did
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.alarm import WEBHOOK
 from jobguard.runs.records.schedule import (
@@ -213,7 +213,7 @@ def _about_runs(job: str, due: datetime, jobs: Sequence[str]) -> dict[str, Any]:
 
 def _held_up(outages: Sequence[Outage]) -> Iterator[Concern]:
     if outages:
-        text = " ".join(map(what_outage_did, outages))
+        text = "\n".join(map(what_outage_did, outages))
         yield system_concern(Kind.HELD_UP, stamp(outages[0].since), since=outages[-1].since, text=text)
 
 
@@ -251,7 +251,7 @@ def _entries(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
         for name, why in unsent.reasons.items():
             by_reason.setdefault(why, []).append(name)
         entries = _shortened(min(unsent.reasons)) if unsent.count == 1 else f"{unsent.count} entries"
-        text = " ".join(f"{named(names)}: {why}." for why, names in by_reason.items())
+        text = as_lines(f"{named(names)}: {why}." for why, names in by_reason.items())
         yield system_concern(Kind.NOT_SENT, jobs=list(unsent.reasons), entries=entries, text=text)
     elif is_read and all(each.job == CLEAN_UP for each in jobs):
         yield system_concern(Kind.EMPTY)

@@ -106,6 +106,7 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
         host=last.host,
         error=last.error or last.reason,
         detail=last.error or last.reason if ground is Ground.SUBTASKS else detail,
+        failed_in=last.failed_in,
         printed=printed,
         subtasks=detail if ground is Ground.SUBTASKS else "",
         route=found,

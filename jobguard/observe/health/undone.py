@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import Kind
-from jobguard.observe.wording import clock, named
+from jobguard.observe.wording import as_lines, clock, named
 from jobguard.runs.setbacks import Setback, What, by_kind
 
 _SHOWN_FOR = timedelta(days=1)
@@ -44,9 +44,9 @@ def undone_runs(jobs: Iterable[JobHealth], now: datetime) -> Iterator[Concern]:
         return
     found.sort(key=lambda each: each[1][-1].at, reverse=True)
     zone = found[0][0].zone
-    text = " ".join(f"{job.job}: {described(each, zone)}." for job, each in found[:_JOBS_DESCRIBED])
+    text = as_lines(f"{job.job}: {described(each, zone)}." for job, each in found[:_JOBS_DESCRIBED])
     if others := [job.job for job, _ in found[_JOBS_DESCRIBED:]]:
-        text += f" Also: {named(others, 10)}."
+        text += f"\nAlso: {named(others, 10)}."
     concern = system_concern(Kind.UNDONE_RUNS, text=text)
     yield replace(concern, fix=_ON_A_HOST) if all(job.by_hosts for job, _ in found) else concern
 

@@ -110,8 +110,7 @@ def last_hours(reader: Reader, concerns: Iterable[Concern], report: HealthReport
     # Jobs with many runs come first. The others follow in the order in which they ran.
     healthy = sorted((each for job in chosen if (each := lane([job])).runs), key=_place)
     lanes = [*(lane(each.jobs, each) for each in problems), *healthy]
-    if not cut:
-        start = max(start, min((_began(run) for run in recent), default=start))
+    start = max(start, min((_began(run) for run in recent), default=start))
     step = next(each for each in _STEPS if each * _TICKS >= now - start)
     return LastHours(
         start=min(max(_floored(start, step), now - BEFORE), now),

@@ -9,6 +9,7 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
 from jobguard.inputs.masking import arguments_text
+from jobguard.inputs.tracebacks import last_place, parsed
 from jobguard.observe.facts.runs import WENT_WRONG, Run, ended_runs, run, unended, with_subtasks
 from jobguard.observe.facts.subtasks import is_redone
 from jobguard.observe.health.check import job_health
@@ -62,8 +63,11 @@ def run_in_full(
     arguments, note = _arguments(attempts, schedule, (*claimed, *opened, *done))
     request = _request(reader, found) if found.trigger in BY_HAND else None
     repeat = latest_repeat(reader, occurrence)
+    # A worker before 0.8.0 stored only the traceback.
+    traceback = attempts[-1].traceback if attempts else ""
     return msgspec.structs.replace(
         full,
+        failed_in=found.failed_in or last_place(parsed(traceback, found.task)),
         repeated=f"as the run of {stamp(repeat.nominal_time)} ({repeat.shown_as})" if repeat else "",
         arguments=arguments,
         arguments_note=note,

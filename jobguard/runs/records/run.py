@@ -306,7 +306,8 @@ class Done(Record, frozen=True, kw_only=True):
     `nonce` identifies the process that wrote the record. `reason` is only for people. Code gets `ground` and
     `detail` through `read_reason`, and they are plain text so that a later build can add a `Ground`.
     `trigger` is copied from `Open`, or is "host" if the hosts start the job themselves. `killed` is copied
-    from there, too. `retried_s` is the time from the run's first retry to its last.
+    from there, too. `retried_s` is the time from the run's first retry to its last. `failed_in` names the
+    application's last line in the traceback of `error`.
 
     `result` is the return value as JSON, kept if another delivery may have to pass it on. If the message has
     a `result_key`, `encrypted_result` is stored instead. A command leaves its last lines in `output`. A run
@@ -349,6 +350,7 @@ class Done(Record, frozen=True, kw_only=True):
     workers: str = ""
     killed: bool = False
     retried_s: float = 0.0
+    failed_in: str = ""
 
     @classmethod
     def new(cls, *, verdict: Verdict, ground: str = "", **fields: Any) -> "Done":

@@ -46,8 +46,8 @@ def test_status_names_the_jobs_and_their_delays_for_a_day_although_they_have_suc
     finish(stage, stage.claim(2, job="alerts"))
     finish(stage, stage.claim(3, job="uptime"))
     assert advice(stage) == (
-        "The beat could not use the store from 2026-11-24 02:01:50 UTC on, for 1 min 12 s. That delayed "
-        "alerts by 1 min 2 s. Runs of uptime were dropped."
+        "The beat could not use the store from 2026-11-24 02:01:50 UTC on, for 1 min 12 s.\nThat delayed "
+        "alerts by 1 min 2 s.\nRuns of uptime were dropped."
     )
     assert [each.kind for each in status_of(stage).attention if each.is_trouble] == []
     stage.now += timedelta(days=1, seconds=1)
@@ -99,7 +99,7 @@ def test_only_the_longest_of_many_delays_are_named(stage: Stage) -> None:
     jobs = [job(f"job{number:02}") for number in range(12)]
     stage.term(*jobs)
     lead(stage, outage(stage, 50, 80), *jobs)
-    assert advice(stage).endswith("job09 by 20 s and 2 more.")
+    assert advice(stage).endswith("job09 by 20 s.\nIt also delayed 2 more.")
 
 
 @pytest.mark.slow

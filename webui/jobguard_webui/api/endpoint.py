@@ -234,7 +234,9 @@ def _read_if_match(mark: IfMatch) -> int | None:
         raise PreconditionRequired(
             f'send If-Match: "<revision>" with the revision of the {mark.noun} you saw{new}'
         )
-    revisions = [int(each) for each in offered.as_set() if each.isdecimal() and len(each) <= REVISION_DIGITS]
+    # Werkzeug reads an empty tag as None.
+    tags = [each or "" for each in offered.as_set()]
+    revisions = [int(each) for each in tags if each.isdecimal() and len(each) <= REVISION_DIGITS]
     # The revision -1 matches nothing, so a malformed header fails the comparison.
     return revisions[0] if len(revisions) == 1 else -1
 

@@ -7,9 +7,11 @@ from flask import Blueprint, flash, g, redirect, render_template, request, url_f
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
+from jobguard.inputs.harmful_text import without_controls
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate import release_holders
 from jobguard.runs.keys import stamp
+from jobguard.runs.records.alarm import NOTIFY, WEBHOOK
 from jobguard_webui.auth import by_form
 from jobguard_webui.hidden_fields import hidden_number
 from jobguard_webui.reading import first_page, read, stale_because, store
@@ -27,7 +29,7 @@ def index() -> ResponseReturnValue:
     elections = [
         each
         for each in read(observe.leaders).items
-        if each.election != "beat" and name.casefold() in each.election.casefold()
+        if each.election not in ("beat", NOTIFY, WEBHOOK) and name.casefold() in each.election.casefold()
     ]
     waiting = {run.id: run for run in read(first_page).open_runs if run.verdict != "running"}
     return render_template(
@@ -79,7 +81,8 @@ def _objection(lock: observe.Lock, form: Mapping[str, str]) -> str:
         return f"{nothing}: a reason is needed."
     if lock.kind == "run" and form.get("then") not in ("end", "rerun"):
         return f"{nothing}: choose whether the run ends or runs again."
-    if lock.liveness not in IDLE and form.get("confirmation", "").strip() != lock.name.strip():
+    typed, shown = (without_controls(each).strip() for each in (form.get("confirmation", ""), lock.name))
+    if lock.liveness not in IDLE and typed != shown:
         return f"{nothing}: the name typed to confirm is not the {noun}'s name."
     return ""
 

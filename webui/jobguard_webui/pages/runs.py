@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import groupby
 from string import Formatter
 from urllib.parse import quote, urlsplit
 
@@ -12,6 +13,7 @@ from werkzeug.exceptions import BadRequest
 
 from jobguard import observe
 from jobguard.errors import ConfigurationError
+from jobguard.inputs import tracebacks
 from jobguard.inputs.variables import variable
 from jobguard.jobs.time_zones import zone_called
 from jobguard.observe.health.concern import Concern
@@ -131,12 +133,14 @@ def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
     run = read(observe.run_in_full, id, output=g.visitor.may_change, health=jobs_health)
     history = sorted(run.history or [], key=lambda attempt: attempt.fencing_token)
     latest, url = history[-1] if history else None, current_app.extensions["jobguard_log_url"]
+    stored = next((each.traceback for each in reversed(history) if each.traceback), "")
+    calls = tracebacks.parsed(stored, run.failed_in or run.task)
     return render_template(
         "runs/show.html",
         run=run,
         went_wrong=run.shown_as in WRONG,
         concern=_problem_of(run),
-        failed=next((each for each in reversed(history) if each.traceback), None),
+        traceback=[[*together] for _, together in groupby(calls, lambda each: each.is_library)],
         fixed_by=read(successful_repeats, [run]).get(run.id) if run.repeated else None,
         stack=stack,
         latest=latest,

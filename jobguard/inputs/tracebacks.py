@@ -1,0 +1,150 @@
+"""Fit a task's traceback into its record, and find the application's own frames in it.
+
+A traceback is stored as Python prints it, so every release can show those of every other.
+
+A frame is a library's if its file is installed with Python or by pip. The application may be installed there,
+too. So the functions take `app`: dotted names or paths that begin with the application's package.
+"""
+
+import os
+import re
+import traceback
+from bisect import bisect_left
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby
+from types import TracebackType
+
+from jobguard.inputs.masking import kept_text
+
+TRACEBACK_MAX = 4000
+_FRAME_MAX, _PLACE_MAX = 600, 200
+# If a traceback is too long, its long messages share this room. None gets less than the minimum.
+_MESSAGES_MAX, _MESSAGE_MIN = 1200, 100
+# Far more is masked than is kept, so that no cut can hide where a secret ends.
+_MASKED_MAX = 10 * TRACEBACK_MAX
+
+# In an exception group, the margin has bars.
+_FRAME = re.compile(
+    r'^(?P<margin>[ |]*  )(?:File "(?P<file>.+)", line (?P<line>\d+), in (?P<function>.+)\n'
+    r"(?:(?P=margin)  .*\n)*|\[\d+ library frames? left out\]\n)",
+    re.MULTILINE,
+)
+_CARETS = re.compile(r"^[ |]*[~^]+\n", re.MULTILINE)
+_INSTALLED = re.compile(r".*/(?:site|dist)-packages/((\w*).*)")
+# A compiled module names its source by a relative path.
+_NO_APPLICATION = re.compile(r"/lib(?:64)?/(?:python|pypy)[\d.]+t?/|^<|\.(?:pyx|pxi|c)$")
+_JOBGUARD = os.path.dirname(os.path.dirname(__file__)) + os.sep
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """A frame, or the text between frames. Only the application's frames have a `place`."""
+
+    text: str
+    margin: str = ""
+    place: str = ""
+    library: str = ""
+
+    @property
+    def is_frame(self) -> bool:
+        return bool(self.margin)
+
+    @property
+    def is_library(self) -> bool:
+        return self.is_frame and not self.place
+
+
+def described(error: BaseException, *app: str) -> tuple[str, str]:
+    """Return an error's traceback as it is stored, with secrets masked, and its `last_place`."""
+    calls = error.__traceback__
+    while calls and calls.tb_next and _is_around_task(calls):
+        calls = calls.tb_next
+    # Python returns a text for each frame and message, so a message that quotes frames stays a message.
+    texts = (kept_text(each, _MASKED_MAX) for each in traceback.format_exception(type(error), error, calls))
+    parts = [_frame(found, app) if (found := _FRAME.fullmatch(each)) else Part(each) for each in texts]
+    return _fitted(parts), last_place(parts)
+
+
+def parsed(text: str, *app: str) -> list[Part]:
+    """Return the parts of a stored traceback."""
+    # Releases before 0.8.0 cut off the start without a mark.
+    if len(text) == TRACEBACK_MAX and "Traceback" not in text.partition("\n")[0]:
+        text = f"…{text}"
+    parts, end = [], 0
+    for found in _FRAME.finditer(text):
+        parts += Part(text[end : found.start()]), _frame(found, app)
+        end = found.end()
+    return [each for each in (*parts, Part(text[end:])) if each.text]
+
+
+def last_place(parts: Sequence[Part]) -> str:
+    """Name the application's last line by file, number and function. Empty if there is none."""
+    return next((each.place for each in reversed(parts) if each.place), "")[:_PLACE_MAX]
+
+
+def _is_around_task(calls: TracebackType) -> bool:
+    return str(calls.tb_frame.f_globals.get("__name__")).partition(".")[0] in ("jobguard", "celery")
+
+
+def _frame(found: re.Match[str], app: Sequence[str]) -> Part:
+    file, packages = found["file"] or "", {re.split(r"[./]", each)[0] for each in app if each}
+    if installed := _INSTALLED.match(file):
+        path, library, is_own = installed[1], installed[2], installed[2] in packages
+    else:
+        names = file.split("/")
+        starts = (at for at, each in enumerate(names) if each.removesuffix(".py") in packages)
+        path, library = "/".join(names[max(starts, default=-2) :]), ""
+        is_own = bool(file) and not _NO_APPLICATION.search(file) and not file.startswith(_JOBGUARD)
+    if is_own:
+        return Part(found[0], found["margin"], place=f"{path}:{found['line']} in {found['function']}")
+    return Part(_CARETS.sub("", found[0]), found["margin"], library=library)
+
+
+def _fitted(parts: Sequence[Part]) -> str:
+    """Shorten the messages if necessary, and then leave out as few parts as possible."""
+    if len(whole := _joined(parts, ())) <= TRACEBACK_MAX:
+        return whole
+    long = sum(len(each.text) > _MESSAGE_MIN and not each.is_frame for each in parts)
+    room = max(_MESSAGES_MAX // max(long, 1), _MESSAGE_MIN)
+    parts = [_shortened(each, _FRAME_MAX if each.is_frame else room) for each in parts]
+    order = _least_useful_first(parts)
+    count = bisect_left(
+        range(len(order)), True, key=lambda n: len(_joined(parts, {*order[:n]})) <= TRACEBACK_MAX
+    )
+    return _joined(parts, {*order[:count]})
+
+
+def _shortened(part: Part, most: int) -> Part:
+    return replace(part, text=f"{part.text[:most]}…\n") if len(part.text) > most else part
+
+
+def _least_useful_first(parts: Sequence[Part]) -> list[int]:
+    """Order the positions: libraries' frames, the application's, messages, and the application's last line.
+
+    Within each kind, the middle goes first.
+    """
+    libraries = [at for at, each in enumerate(parts) if each.is_library]
+    own = [at for at, each in enumerate(parts) if each.place]
+    messages = [at for at, each in enumerate(parts) if not each.is_frame]
+    kinds = libraries, own[:-1], messages, own[-1:]
+    return [
+        at
+        for kind in kinds
+        for _, at in sorted((abs(2 * n - len(kind) + 1), at) for n, at in enumerate(kind))
+    ]
+
+
+def _joined(parts: Sequence[Part], left_out: Collection[int]) -> str:
+    texts = []
+    for is_gap, positions in groupby(range(len(parts)), left_out.__contains__):
+        group = [parts[at] for at in positions]
+        texts += [_gap(group)] if is_gap else [each.text for each in group]
+    return "".join(texts)
+
+
+def _gap(parts: Sequence[Part]) -> str:
+    if not all(each.is_frame for each in parts):
+        return "[frames and messages left out]\n"
+    kind = "library frame" if all(each.is_library for each in parts) else "frame"
+    return f"{parts[0].margin}[{len(parts)} {kind}{'s' * (len(parts) > 1)} left out]\n"
