@@ -78,7 +78,7 @@ class Session:
         # While this compare is set, the session is lost as soon as a renewal finds it false.
         self._holders_key: Compare | None = None
         self._closed = False
-        self._seen_lost = False
+        self._seen_lost = self._renews_when_lost = False
         self.why_lost = ""
         self._revoke_in_background = False
         # `_wake` ends the pause of the renewing thread, and `_changed` that of the watching thread.
@@ -195,9 +195,10 @@ class Session:
 
     def _keep_alive(self) -> None:
         try:
-            if self._renew_until_closed() and self._revoke_in_background:
+            if (self._renew_until_closed() or self._renew_while_lost()) and self._revoke_in_background:
                 self._revoke()
         finally:
+            self._renews_when_lost = False
             # gevent closes a socket only in the thread that has opened it.
             if green():
                 self._renewing_client.close()
@@ -213,6 +214,17 @@ class Session:
             elif not self._renew_and_look():
                 return False
         return True
+
+    def _renew_while_lost(self) -> bool:
+        """Return True if the session was closed meanwhile."""
+        while self._renews_when_lost and not self._closed:
+            try:
+                if not self._renewing_client.keepalive(self.lease_id, timeout=self.ttl / 3):
+                    return False
+                self._wake.wait(self.ttl / 3)
+            except JobguardError:
+                self._wake.wait(min(self.ttl / 20, 0.5))
+        return self._closed
 
     def _renew_and_look(self) -> bool:
         # On an idle PostgreSQL store, the renewal's answer also says that the key is still there.
@@ -267,6 +279,7 @@ class Session:
         # The holder may have deleted the key itself meanwhile.
         if is_there or self._holders_key is not key:
             return True
+        self._renews_when_lost = False
         self._lose(RELEASED)
         return False
 
@@ -316,6 +329,15 @@ def hold_by(session: Session, key: Compare | None) -> None:
     session._holders_key = key
 
 
+def renew_when_lost(session: Session, is_working: bool) -> None:
+    """Keep renewing a lost session while its holder is working. Its state stays LOST.
+
+    After an outage, the store gives each lease a whole TTL. If this one then expired, the next holder would
+    start beside this one, which nothing can stop.
+    """
+    session._renews_when_lost = is_working
+
+
 # --- spare leases -------------------------------------------------------------------------------------------
 # A lock has a lease of its own while it is held or waited for. After the release the lease is kept for one
 # more TTL, and serves the next lock with the same TTL. So lock and unlock take two round trips instead of
@@ -351,6 +373,7 @@ def give_back(session: Session) -> None:
     """Keep the session of a released lock for the next lock. Its lease must have no keys left."""
     # The callbacks and the recovery time belonged to the last holder.
     session._on_suspect, session._on_lost, session._recovery_s = [], [], 0.0
+    renew_when_lost(session, False)
     if session.state is State.LOST:
         session.abandon()
         return

@@ -3,7 +3,7 @@
 import pkgutil
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cache, partial
 from inspect import isgenerator, signature
 from operator import attrgetter
@@ -178,6 +178,15 @@ def finish_reading_before_reset(hub: Any) -> None:
             reset()
 
     hub.reset = finish_and_reset
+
+
+def exit_before_next_task() -> None:
+    """Let this pool process exit when it asks for its next task, as after `worker_max_tasks_per_child`."""
+    from billiard import current_process, pool
+
+    tasks = current_process()._target.inq
+    # In a pool without an event loop, an idle process holds the lock of the shared queue.
+    tasks._rlock, tasks._reader.recv_bytes = nullcontext(), partial(sys.exit, pool.EX_RECYCLE)
 
 
 def give_up_answers(app: Any) -> None:

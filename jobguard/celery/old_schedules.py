@@ -10,7 +10,6 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from hashlib import sha256
 from importlib import import_module
-from pathlib import Path
 from socket import gethostname
 from typing import Any, TypeVar
 
@@ -24,6 +23,7 @@ from jobguard.celery.beat.schedule.schedule_times import named_zone, times_said
 from jobguard.celery.scheduler_tables import RedbeatKeys, django_rows
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
+from jobguard.hosts.command_watchdog import processes
 from jobguard.jobs.policy import Policy
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, cron
@@ -77,7 +77,7 @@ def old_beat(app: Celery, client: Client, scheduler: str, found: Iterable[OldSch
 
 
 def _has_ended(beat: OtherBeat) -> bool:
-    return beat.host == gethostname() and not Path(f"/proc/{beat.pid}").exists()
+    return beat.host == gethostname() and all(each.pid != beat.pid for each in processes())
 
 
 # --- django-celery-beat ---

@@ -89,14 +89,15 @@ class HeldCommand:
     def _has_ended(self) -> bool:
         while self._to_pass_on:
             self._pass_on(self._to_pass_on.pop(0))
-        if (code := self._process.poll()) is None:
+        # This also reaps adopted orphans, because a script may wait until its daemon's process id is gone.
+        self._group.reap()
+        if self._group.status is not None:
+            self._process.returncode = os.waitstatus_to_exitcode(self._group.status)
+        if (code := self._process.returncode) is None:
             return False
         # A script that ends by itself may leave a server running, so do not wait for its children. But do
         # wait if a signal has ended it.
-        if not self._received and code >= 0:
-            return True
-        self._group.reap()
-        return self._group.is_gone()
+        return (not self._received and code >= 0) or self._group.is_gone()
 
     def _pass_on(self, number: int) -> None:
         adopt_orphans()

@@ -22,7 +22,8 @@ import select
 import signal
 import sys
 import time
-from collections.abc import Container
+from collections import namedtuple
+from collections.abc import Container, Iterator
 from contextlib import suppress
 
 GRACE_S = 10.0
@@ -52,6 +53,8 @@ It is started with these signals blocked. If one ended it just after the fork, t
 """
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+
+Process = namedtuple("Process", "pid parent group session start_tick is_zombie")
 
 
 class Group:
@@ -116,7 +119,7 @@ class Group:
     def _note_sessions(self) -> None:
         """Look before a signal ends a parent, because its children would then look like daemons."""
         if self.status is None:
-            self._sessions |= {session for _, _, session in _processes_below(self.leader)}
+            self._sessions |= {each.session for each in _processes_below(self.leader)}
 
     def is_gone(self) -> bool:
         return not self._signal_process_group(0) and not self._members()
@@ -142,7 +145,7 @@ class Group:
         self._note_sessions()
         members = self._members()
         self._signal_process_group(number)
-        _signal_each({pid for pid, group in members.items() if group != self.leader}, number)
+        signal_each({pid for pid, group in members.items() if group != self.leader}, number)
         return {self.leader, *members}
 
     def reap(self) -> int:
@@ -191,7 +194,7 @@ class Group:
         """Send SIGTERM to the processes that have not got it, because many take a second one for SIGKILL."""
         if self._terminated:
             others = self._members().keys() - self._terminated
-            _signal_each(others, signal.SIGTERM)
+            signal_each(others, signal.SIGTERM)
         else:
             others = self.signal_all(signal.SIGTERM)
         self.cut_short |= self.status is not None and bool(others)
@@ -203,7 +206,7 @@ class Group:
             self.stop_at, self.kill_at = stop_at, kill_at
 
 
-def _signal_each(pids: set[int], number: int) -> None:
+def signal_each(pids: set[int], number: int) -> None:
     for pid in pids:
         with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
@@ -213,37 +216,34 @@ def descendants(sessions: Container[int] = ()) -> dict[int, int]:
     """Return the process group of each descendant in this process's session, or in one of the `sessions`."""
     own = os.getsid(0)
     found = _processes_below(os.getpid())
-    return {pid: group for pid, group, session in found if session == own or session in sessions}
+    return {each.pid: each.group for each in found if each.session == own or each.session in sessions}
 
 
-def _processes_below(ancestor: int) -> list[tuple[int, int, int]]:
-    """Return the id, process group and session of each descendant of this process or its child. Needs /proc.
+def processes() -> Iterator[Process]:
+    """Yield the processes of this host. Without /proc, or with another PID namespace's, there are none."""
+    if os.path.realpath("/proc/self") == f"/proc/{os.getpid()}":
+        for name in filter(str.isdigit, os.listdir("/proc")):
+            # The process may have ended since /proc was listed.
+            with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as stat:
+                state, *numbers = stat.read().rpartition(b")")[2].split()
+                yield Process._make((*map(int, (name, *numbers[:3], numbers[18])), state == b"Z"))
 
-    Our own child counts until it is reaped, because it may have forked after /proc was listed.
-    """
-    me = os.getpid()
+
+def _processes_below(ancestor: int) -> list[Process]:
+    """Return the descendants of this process or its child."""
     try:
-        # This /proc belongs to another PID namespace.
-        if os.readlink("/proc/self") != str(me):
-            return []
-        # This raises OSError if there is no child, which saves reading /proc.
+        # This raises OSError if there is no child, which saves reading /proc. macOS may lack the function.
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except OSError:
+    except (OSError, AttributeError):
         return []
-    children: dict[int, list[tuple[int, int, int, bool]]] = {}
-    for name in filter(str.isdigit, os.listdir("/proc")):
-        # The process may have ended since /proc was listed.
-        with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as stat:
-            state, *numbers = stat.read().rpartition(b")")[2].split()[:4]
-            parent, group, session = map(int, numbers)
-            children.setdefault(parent, []).append((int(name), group, session, state != b"Z" or parent == me))
-    found, parents = [], [ancestor]
-    while parents:
-        for pid, group, session, counts in children.pop(parents.pop(), ()):
-            parents.append(pid)
-            if counts:
-                found.append((pid, group, session))
-    return found
+    children: dict[int, list[Process]] = {}
+    for each in processes():
+        children.setdefault(each.parent, []).append(each)
+    found = children.pop(ancestor, [])
+    for each in found:
+        found += children.pop(each.pid, ())
+    # Our own child counts until it is reaped, because it may have forked after /proc was listed.
+    return [each for each in found if not each.is_zombie or each.parent == os.getpid()]
 
 
 def given_environment() -> dict[str, str]:

@@ -23,7 +23,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from threading import Event
 from types import FrameType
 
 import msgspec
@@ -54,8 +53,8 @@ from jobguard.runs import host_runs
 from jobguard.runs.keys import Keys, Occurrence, run_key
 from jobguard.runs.records.run import Done, Ground
 from jobguard.runs.records.schedule import HOSTS
-from jobguard.session import Session, State, borrow, give_back
-from jobguard.system.exits import is_from_signal_handler
+from jobguard.session import Session, State, borrow, give_back, renew_when_lost
+from jobguard.system.exits import is_from_signal_handler, note_signals
 from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.once")
@@ -439,27 +438,13 @@ class Body:
 
     def __enter__(self) -> Turn:
         self._context.enter_context(self._turn.as_current())
-        self._context.callback((ended := Event()).set)
-        self._turn.session.on_lost(partial(self._keep_claim, ended))
+        note_signals()
+        renew_when_lost(self._turn.session, True)
+        self._context.callback(renew_when_lost, self._turn.session, False)
         if self._first:
             nonce = self._turn._me.holder.nonce
             self._context.enter_context(stack_on_request(self._start.client, nonce, self._first))
         return self._turn
-
-    def _keep_claim(self, ended: Event) -> None:
-        """Keep renewing a lost lease until the body has `ended`, because nothing can stop the body.
-
-        After an outage, the store gives each lease a whole TTL. If this one then expired, a standby would run
-        the job beside the body.
-        """
-        session = self._turn.session
-        while not ended.is_set():
-            try:
-                if not session.client.keepalive(session.lease_id, timeout=session.ttl / 3):
-                    return
-                ended.wait(session.ttl / 3)
-            except JobguardError:
-                ended.wait(_PAUSE_S)
 
     def __exit__(self, _kind: object, failure: BaseException | None, *_: object) -> bool:
         self._context.close()

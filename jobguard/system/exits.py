@@ -1,14 +1,50 @@
-"""Tell a body that has called `sys.exit` from one that a signal has ended."""
+"""Tell a body that has called `sys.exit` from one that a signal has ended.
 
-import traceback
-from itertools import pairwise
+Each signal handler is wrapped, and marks the exit that it raises. A body may set its own handlers, so we also
+wrap the two functions below `signal.signal` and `signal.getsignal`. The program never sees a wrapper.
+"""
+
+import _signal  # type: ignore[import-not-found]
+import signal
+from contextlib import suppress
+from typing import Any
+
+_set, _get = _signal.signal, _signal.getsignal
 
 
-def is_from_signal_handler(error: BaseException) -> bool:
-    """Return whether a signal handler has raised `error`, and so has cut the interrupted work short."""
-    for (caller, _), (frame, _) in pairwise(traceback.walk_tb(error.__traceback__)):
-        # A signal handler is recognised by its argument: the frame that it has interrupted.
-        for value in frame.f_locals.values():
-            if any(each is caller for each in (value if type(value) is tuple else (value,))):
-                return True
-    return False
+class _Marking:
+    def __init__(self, handler: Any) -> None:
+        self.handler = handler
+
+    def __call__(self, *args: object) -> None:
+        try:
+            self.handler(*args)
+        except BaseException as error:
+            # An ordinary error, such as Celery's soft time limit, does not end the process.
+            if not isinstance(error, Exception):
+                vars(error)[__name__] = True
+            raise
+
+
+def _unwrapped(handler: Any) -> Any:
+    return handler.handler if isinstance(handler, _Marking) else handler
+
+
+def _set_wrapped(number: int, handler: Any) -> Any:
+    return _unwrapped(_set(number, _Marking(handler) if callable(handler) else handler))
+
+
+def note_signals() -> None:
+    """Wrap this process's signal handlers from now on. Call it before a body."""
+    if _signal.signal is _set:
+        # Only the main thread may set a handler, and no other is interrupted by one.
+        with suppress(ValueError):
+            for number in _signal.valid_signals() - {signal.SIGCHLD}:
+                if callable(handler := _get(number)) and handler is not signal.default_int_handler:
+                    _set_wrapped(number, handler)
+            _signal.signal, _signal.getsignal = _set_wrapped, lambda number: _unwrapped(_get(number))
+
+
+def is_from_signal_handler(error: BaseException | None) -> bool:
+    """Whether a signal handler has raised `error`, or the exit that led to it."""
+    return error is not None and (__name__ in vars(error) or is_from_signal_handler(error.__context__))

@@ -32,6 +32,12 @@ signal.sigwait(ending)
 print("twice" if signal.sigtimedwait(ending, 0.5) else "once", flush=True)
 """
 
+RESTART = """
+import os
+os.system("daemon=$(sleep 600 >&2 & echo $!); kill $daemon; "
+          "for n in $(seq 600); do kill -0 $daemon 2>&- || exec echo gone; sleep 0.1; done")
+"""
+
 
 @dataclass
 class Terminal:
@@ -47,9 +53,11 @@ class Terminal:
 
 
 @pytest.fixture
-def terminal() -> Iterator[Terminal]:
+def terminal(request: pytest.FixtureRequest) -> Iterator[Terminal]:
     ours, theirs = os.openpty()
-    with subprocess.Popen([sys.executable, "-c", HOLD, MIGRATION], stdin=theirs) as hold:
+    with subprocess.Popen(
+        [sys.executable, "-c", HOLD, getattr(request, "param", MIGRATION)], stdin=theirs
+    ) as hold:
         yield Terminal(hold, ours)
         hold.kill()
     os.close(ours)
@@ -64,3 +72,8 @@ def test_a_script_stays_in_its_callers_group_and_gets_a_signal_once(terminal: Te
     else:
         terminal.hold.send_signal(number)
     assert [terminal.line(), terminal.line()] == ["once", f"ended with {-number}"]
+
+
+@pytest.mark.parametrize("terminal", [RESTART], indirect=True, ids=["restart"])
+def test_a_script_sees_that_its_daemon_has_gone(terminal: Terminal) -> None:
+    assert [terminal.line() for _ in range(3)] == ["gone", "next step", "ended with 0"]

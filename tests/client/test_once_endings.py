@@ -104,6 +104,20 @@ def test_an_exit_by_a_signal_handler_is_no_success(client: Client, way: Way, han
     assert verdicts(client) == ["failed"]
 
 
+def test_a_handler_that_the_body_has_set_is_known_too(client: Client) -> None:
+    def body() -> None:
+        before = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
+        try:
+            signal.raise_signal(signal.SIGUSR1)
+        finally:
+            signal.signal(signal.SIGUSR1, before)
+            sys.exit(0)
+
+    with pytest.raises(SystemExit):
+        client.once("report", **YEARLY)(body)()
+    assert verdicts(client) == ["failed"]
+
+
 class Errors(Exception):
     def __len__(self) -> int:
         return 0
@@ -186,6 +200,7 @@ def test_a_body_that_outlives_an_outage_keeps_its_run_from_the_standbys(
     with client.once("report", ttl=3600, **YEARLY) as turn:
         monkeypatch.setattr(client, "keepalive", renew)
         turn.session._lose("no renewal succeeded in time")
+        turn.session._wake.set()
         assert renewed.wait(30)
         assert not turn.is_valid(), "the body cannot know that its claim has lasted"
     assert verdicts(client) == ["ran"]

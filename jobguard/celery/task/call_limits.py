@@ -551,7 +551,7 @@ class _HeldRun:
                 finally:
                     # Giving the key up may take until the lease ends. The run must not count as lost for
                     # that.
-                    process.body_ended(self.stoppable.nonce, lease)
+                    process.body_ended(self.stoppable, lease)
             # Such a subtask may outlive its lease, because the watchdog puts its key on the next one.
             if self.call.within and process.can_be_stopped():
                 comes_again_at = 0.0 if self.call.task.acks_late else math.inf

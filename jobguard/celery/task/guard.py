@@ -387,7 +387,10 @@ class ClaimedRun:
         """Free the claim, and record the attempt as lost. Returns the error that the callers get."""
         keys, run, claim = self.process.keys, self.delivery.occurrence, self.claim
         step = abandoning(keys, run, claim.attempt, claim.token, reason, self.output.log)
-        self.process.send_briefly(self.unsent_name, step, time.monotonic() + 1.0)
+        if self.process.watchdog.is_retiring:
+            self.process.leave_unsent(self.unsent_name, step)
+        else:
+            self.process.send_briefly(self.unsent_name, step, time.monotonic() + 1.0)
         self._log_end(datetime.now(UTC), "stopped", reason, logging.ERROR)
         return LockLost(f"{self.delivery} was stopped: {reason}")
 

@@ -131,6 +131,8 @@ def _record_all(runs: Sequence[BatchedRun], end: BodyEnd) -> None:
             run.record(end)
         except LockLost as lost:
             logger.warning("a run of a batch does not count: %s", lost)
+    if end.how is body_end.How.STOPPED:
+        raise LockLost(f"the batch was stopped, because {end.value}")
 
 
 # --- celery-aio-pool ---

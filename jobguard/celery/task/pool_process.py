@@ -24,7 +24,8 @@ from celery import signals
 from celery.utils.log import get_logger
 from msgspec.structs import replace
 
-from jobguard.celery.task import leftovers, stopping
+from jobguard.celery import compat
+from jobguard.celery.task import stopping
 from jobguard.celery.task.claim_journal import ClaimJournal
 from jobguard.celery.task.shared_files import (
     NOT_SPARED,
@@ -46,6 +47,7 @@ from jobguard.runs.records.failover import JournalEntry
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
 from jobguard.system.clock import boottime
+from jobguard.system.exits import note_signals
 
 T = TypeVar("T")
 logger = get_logger(__name__)
@@ -84,6 +86,7 @@ class PoolProcess:
             stopping.lead_group()
             self.report_file = directory.new_report_file(self.pid)
             self._end_group_with_process()
+        note_signals()
         signum = signal.Signals[settings.abort_signal]
         self.watchdog = Watchdog(directory, signum)
 
@@ -158,17 +161,12 @@ class PoolProcess:
         stops = may_stop and self.can_be_stopped()
         activity = Activity.STOPPABLE if stops else Activity.UNSTOPPABLE
         self.report(activity, body.nonce, lease.id, body.sparing)
-        threads, began = threading.enumerate() if stops else (), boottime()
         if stops:
             self.watchdog.watch(body, lease)
         try:
             yield
         finally:
-            # This comes before the end is recorded, so that no rerun starts beside a pipeline or a thread.
-            if stops and body.flagged and not leftovers.end(threads, began):
-                self.directory.note_kill(self.pid, body.flagged)
-                stopping.kill_group(self.pid)
-            self.body_ended(body.nonce, lease)
+            self.body_ended(body, lease)
 
     def expect_rerun(self, body: StoppableBody) -> None:
         """Note that a rerun may follow a running body, because it has turned out to be resumable."""
@@ -181,11 +179,14 @@ class PoolProcess:
         if now := self.report_file.read() if self.report_file else self._reports.get(body.nonce):
             self.report(now.activity, now.nonce, now.lease, body.sparing)
 
-    def body_ended(self, nonce: str, lease: WorkerLease) -> None:
-        """Tell the watchdog and the main process that the body has ended, so neither kills this process."""
+    def body_ended(self, body: StoppableBody, lease: WorkerLease) -> None:
+        """Tell the watchdog and the main process that the body has ended. Retire if it was stopped."""
         if self.can_be_stopped():
-            self.watchdog.unwatch()
-        self.report(Activity.NOTHING, nonce, lease.id)
+            self.watchdog.unwatch(retires=body.flagged is not None)
+        if self.watchdog.is_retiring:
+            compat.exit_before_next_task()
+            self.directory.note_retiring(self.pid, body.nonce, body.began)
+        self.report(Activity.NOTHING, body.nonce, lease.id)
 
     # --- reports to the main process ---
 

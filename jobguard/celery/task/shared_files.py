@@ -232,6 +232,7 @@ class WorkerDirectory:
     ask-<pid>, dump-<pid>  a request for the stack of the process, and the answer
     log-<pid>              the last log lines of its body
     killed-<pid>           why jobguard has killed it
+    retiring-<pid>         the nonce and start of its stopped body, until it and its programs are gone
     unsent-<nonce>         a transaction that a pool process leaves to the main process to send
     stop-<nonce>           a claim that is gone, so its body shall stop
     subtasks-<run>-<kind>  how many subtasks of one kind the worker has sent for a run
@@ -299,6 +300,16 @@ class WorkerDirectory:
     def why_killed(self, pid: int | None) -> str:
         """Return why jobguard has killed a pool process, or "" if it has not."""
         return (self.files.read(f"killed-{pid}") or b"").decode()
+
+    def note_retiring(self, pid: int, nonce: str, began: float) -> None:
+        self.files.write(f"retiring-{pid}", f"{pid} {nonce} {began}".encode())
+
+    def retiring(self) -> list[tuple[int, str, float]]:
+        notes = filter(None, (self.files.read(f"retiring-{pid}") for pid in self.files.names("retiring-")))
+        return [(int(pid), nonce.decode(), float(began)) for pid, nonce, began in map(bytes.split, notes)]
+
+    def forget_retiring(self, pid: int) -> None:
+        self.files.remove(f"retiring-{pid}")
 
     def mark_guarded(self, pid: int, task: str) -> None:
         self.files.write(f"guards-{pid}-{_digest(task)}")

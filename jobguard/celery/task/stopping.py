@@ -3,8 +3,10 @@
 A thread, the watchdog, looks at the lease. Shortly before the lease expires, it sends the process a signal of
 our own, whose handler raises RunAborted inside the body. It does so again if the body has swallowed that. If
 the body still runs just before the lease expires, the watchdog kills the process. So a body is stopped in
-time even if the main process hangs. leftovers.py ends what a stopped body has left working. A spared body has
-more time: see worker/spared_time.py.
+time even if the main process hangs. A spared body has more time: see worker/spared_time.py.
+
+The process of a stopped body then retires: it lets Celery finish the task, and exits with all its threads.
+The main process kills the body's programs (worker/leftovers.py), and only then frees its claim.
 
 Celery's soft time limit (SIGUSR1) would not do, because a body's `except Exception` catches it.
 
@@ -46,8 +48,8 @@ _QUIET_ROUNDS = 8
 _CLEAN_UP = 0.7
 
 
-class RunAborted(BaseException):
-    """Raised inside a body to stop it. It is a BaseException, so `except Exception` does not catch it."""
+class RunAborted(SystemExit):
+    """Raised inside a body to stop it. At a SystemExit, libraries such as psycopg cancel what they do."""
 
 
 @dataclass(slots=True, eq=False)
@@ -70,6 +72,7 @@ class StoppableBody:
     regained_on: int = 0
     warned: bool = False
     clean_up_s: float = inf
+    began: float = inf
 
     def flag(self, reason: str, at: float) -> None:
         """Mark the body to be stopped. Its attempt then counts as lost, however the body ends."""
@@ -140,11 +143,11 @@ class Watchdog:
         self._stopper = Stopper(signum)
         self._watched: tuple[StoppableBody, WorkerLease] | None = None
         self._wake = threading.Event()
-        self._asleep = True
+        self._asleep, self.is_retiring = True, False
         self._thread: threading.Thread | None = None
 
     def watch(self, body: StoppableBody, lease: WorkerLease) -> None:
-        body.clean_up_s = _CLEAN_UP * lease.grace
+        body.clean_up_s, body.began = _CLEAN_UP * lease.grace, boottime()
         self._stopper.arm(body)
         self._watched = body, lease
         if self._asleep:
@@ -154,9 +157,12 @@ class Watchdog:
             self._thread = threading.Thread(target=self._run, name="jobguard-watchdog", daemon=True)
             start_without_signals(self._thread.start)
 
-    def unwatch(self) -> None:
-        self._watched = None
+    def unwatch(self, *, retires: bool) -> None:
+        """Interrupt no more. A process that retires stays watched, because its threads may still work."""
         self._stopper.disarm()
+        self.is_retiring = retires
+        if not retires:
+            self._watched = None
 
     def _run(self) -> None:
         quiet = 0
@@ -202,7 +208,11 @@ class Watchdog:
         if body.flagged is None:
             return
         self._stopper.interrupt(body)
-        if now - body.flagged_at >= lease.grace and body.frame is not None:
+        is_overdue = now - body.flagged_at >= lease.grace
+        # Celery's hooks may take their time while the lease lives.
+        if self.is_retiring and current.id == lease.id:
+            is_overdue = now >= current.kill_at
+        if is_overdue and (body.frame is not None or self.is_retiring):
             self._directory.note_kill(os.getpid(), body.flagged)
             kill_group(os.getpid())
 

@@ -20,6 +20,7 @@ from jobguard.celery.task.shared_files import (
 )
 from jobguard.celery.task.stopping import kill_group, why_late
 from jobguard.celery.worker.claim_replay import ClaimReplay
+from jobguard.celery.worker.leftovers import end_leftovers
 from jobguard.celery.worker.reaper import is_running
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.spared_time import SparedTime
@@ -87,6 +88,7 @@ class LeaseKeeper:
             try:
                 self._publish_lease()
                 self._kill_late_bodies()
+                end_leftovers(self._shared.directory)
             except Exception as error:  # noqa: BLE001 - without this thread pool processes would see no renewals
                 text = "jobguard: checking the lease failed; trying again"
                 write_log(logger.error, text, exc_info=error)

@@ -18,6 +18,7 @@ from jobguard.celery.task.stacks import stack_of
 from jobguard.celery.worker.claim_audit import compare_claims, regain_claims
 from jobguard.celery.worker.claim_replay import ClaimReplay
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
+from jobguard.celery.worker.leftovers import end_leftovers
 from jobguard.celery.worker.lock_lease import LockLeaseKeeper
 from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.celery.worker.outbox import REJECTED_S, WorkerOutbox
@@ -121,6 +122,7 @@ class MainProcess:
         self.broker_calls.close()
         self.reaper.finish(_STOP_TIMEOUT_S)
         self.keeper.thread.join(_STOP_TIMEOUT_S)
+        end_leftovers(self.shared.directory)
         try:
             self.outbox.send_unsent()
         except JobguardError as error:

@@ -40,6 +40,9 @@ class WorkerOutbox:
         unsent = self._shared.directory.unsent()
         self._kept &= unsent.keys()
         for nonce, request in unsent.items():
+            # A stopped body keeps its claim and its key until its process is gone.
+            if any(nonce.startswith(stopped) for _, stopped, _ in self._shared.directory.retiring()):
+                continue
             step = wire.decode(request, wire.TxnRequest)
             try:
                 self._shared.client.txn_until_known(step.compare, step.success, step.failure)

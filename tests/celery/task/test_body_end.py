@@ -24,6 +24,7 @@ from jobguard.celery.task.stopping import RunAborted
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.errors import LockLost
 from jobguard.runs.records.header import header
+from jobguard.system.exits import note_signals
 from tests.harness.workers import Bench
 
 
@@ -153,13 +154,25 @@ def test_a_body_that_cancels_itself_has_failed_and_gets_no_rerun(bench: Bench, t
     assert "CancelledError: the feed has closed" in done.error
 
 
+def test_a_cancelled_wait_for_a_lock_is_no_signal(bench: Bench) -> None:
+    async def wait() -> None:
+        asyncio.current_task().cancel()
+        async with bench.client.lock("x"):
+            pytest.fail("it was cancelled")
+
+    with pytest.raises(body_end.TaskExited, match="CancelledError"):
+        body_end.failing_at_exit(lambda: asyncio.run(wait()))
+
+
 def test_the_exit_of_a_signal_handler_stays_an_exit() -> None:
     """Celery's pool ends a process like this, whose run is then lost, and may be rerun."""
 
     def handle(_number: int, _frame: object) -> None:
         sys.exit(0)
 
+    note_signals()
     before = signal.signal(signal.SIGUSR2, handle)
+    assert signal.getsignal(signal.SIGUSR2) is handle
     try:
         with pytest.raises(SystemExit):
             body_end.failing_at_exit(lambda: signal.raise_signal(signal.SIGUSR2))

@@ -208,11 +208,11 @@ def test_a_body_stops_before_its_lease_can_pass_on(bench: Bench) -> None:
     sent = [bench.send(each, each.job, 1, str(bench.gate("never"))) for each in both]
     pids = [bench.started(each)["pid"] for each in both]
     with hanging(bench, worker, lambda lease: lease.stop_at):
-        attempts = [freed(bench, each) for each in both]
-        assert all("not renewed in time" in each.error for each in attempts)  # not by the lease's end
-        assert all(map(is_running, pids))
+        until(lambda: {bench.state(each) for each in sent} == {"FAILURE"}, "the attempts failed, and say why")
+    attempts = [freed(bench, each) for each in both]
+    assert all("not renewed in time" in each.error for each in attempts)  # not by the lease's end
+    assert not any(map(is_running, pids))
     assert [bench.events(each) for each in both] == [["started"]] * 2
-    until(lambda: {bench.state(each) for each in sent} == {"FAILURE"}, "the attempts failed, and say why")
     assert all("was stopped" in str(bench.result(each)) for each in sent)
 
 

@@ -18,6 +18,7 @@ from celery.concurrency.base import BasePool
 from kombu.asynchronous.timer import Timer
 
 from jobguard.celery.worker.boot import _MAINTAIN_S
+from jobguard.system.exits import _Marking
 from tests.simulation.fleet import standard_library
 from tests.simulation.fleet.broker import Transport, wait_for_message
 from tests.simulation.fleet.processes import SimProcess
@@ -102,10 +103,10 @@ class Child:
 
     def _live(self) -> None:
         signal.signal(signal.SIGUSR1, _soft_timeout)
-        signal.signal(signal.SIGTERM, _exit)
+        signal.signal(signal.SIGTERM, _Marking(_exit))
         self.pool.app.set_current()
         try:
-            while True:
+            while not self.process.is_retiring:
                 self._run_next_job()
         except SoftTimeLimitExceeded:  # it came right before the task began, or when it had just ended
             raise SystemExit(1) from None
@@ -128,6 +129,10 @@ class Child:
     def read_one(self) -> None:
         if self.told:
             self.told.popleft()()
+
+
+def exit_before_next_task() -> None:
+    standard_library.system.running.is_retiring = True
 
 
 def _soft_timeout(_signum: int, _frame: object) -> None:

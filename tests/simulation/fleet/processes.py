@@ -99,6 +99,7 @@ class SimProcess(Process):
     main: Strand = field(init=False)
     strands: list[Strand] = field(default_factory=list)
     signals: list[int] = field(default_factory=list)
+    is_retiring: bool = False
 
     def activate(self) -> None:
         self.program.load()

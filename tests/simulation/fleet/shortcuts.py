@@ -10,10 +10,13 @@ from celery.utils.collections import ConfigurationView
 from kombu.utils.objects import cached_property
 
 from jobguard.body.stacks import StackRequests
-from jobguard.celery.task import leftovers, pool_process, shared_files, stacks
+from jobguard.celery import compat
+from jobguard.celery.task import pool_process, shared_files, stacks
+from jobguard.celery.worker import leftovers
 from jobguard.etcd import wire
 from jobguard.observe.facts import schedules
 from jobguard.runs.keys import Keys
+from tests.simulation.fleet import pool
 
 
 def install() -> None:
@@ -33,7 +36,10 @@ def install() -> None:
     schedules._due_next, schedules._words = (lambda *_: None), (lambda *_: "")
     # It would act on a real process group, and simulated bodies start no programs.
     pool_process.arm_group_kill = lambda: None
-    leftovers.end = lambda threads_before, began: True
+    leftovers.processes = list
+    # The simulation has its own signals, and its own pool.
+    pool_process.note_signals = lambda: None
+    compat.exit_before_next_task = pool.exit_before_next_task
     # No operator asks for a stack here.
     StackRequests.start = stacks._offer = lambda *_: None
     # Otherwise, each line looks for its place in the code, its thread and its process. We log none of them.

@@ -9,6 +9,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from jobguard.celery.commands import jobguard
 from jobguard.cli import main
 from jobguard.django import project
+from jobguard.system.exits import is_from_signal_handler
 
 
 class Command(BaseCommand):  # type: ignore[misc]
@@ -28,6 +29,8 @@ class Command(BaseCommand):  # type: ignore[misc]
         try:
             _run(list(args))
         except SystemExit as end:
+            if is_from_signal_handler(end):
+                raise
             if end.code:
                 raise CommandError(f"jobguard exited with {end.code}", returncode=end.code) from None
 
