@@ -71,7 +71,8 @@ def parsed(text: str, *app: str) -> list[Part]:
     # Releases before 0.8.0 cut off the start without a mark.
     if len(text) == TRACEBACK_MAX and "Traceback" not in text.partition("\n")[0]:
         text = f"…{text}"
-    parts, end = [], 0
+    parts: list[Part] = []
+    end = 0
     for found in _FRAME.finditer(text):
         parts += Part(text[end : found.start()]), _frame(found, app)
         end = found.end()
@@ -116,7 +117,11 @@ def _fitted(parts: Sequence[Part]) -> str:
 
 
 def _shortened(part: Part, most: int) -> Part:
-    return replace(part, text=f"{part.text[:most]}…\n") if len(part.text) > most else part
+    """Keep the start and the end, because a message that quotes a program's output has the cause last."""
+    if len(part.text) <= most:
+        return part
+    end = part.text[-(most // 4) :] if part.text.endswith("\n") else "\n"
+    return replace(part, text=f"{part.text[: most - len(end)]}…{end}")
 
 
 def _least_useful_first(parts: Sequence[Part]) -> list[int]:

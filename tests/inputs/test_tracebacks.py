@@ -40,7 +40,7 @@ def long_chain():
 def group():
     raise ExceptionGroup("mails", [caught(KeyError(f"user {n} " + "x" * 900)) for n in range(12)])
 def long_message():
-    deep(ValueError("it said password='" + "hunter2 " * 1500 + "' and " + "x" * 20_000))
+    deep(ValueError("it said password='" + "hunter2 " * 1500 + "' and " + "x" * 20_000 + " the end"))
 def quoted_frames():
     raise ValueError('remote:\\n  File "/srv/other.py", line 3, in theirs\\n    pass\\n')
 def commit():
@@ -80,7 +80,7 @@ def failure(root: Path, work: str, folder: str = "srv") -> BaseException:
         ),
         ("long_chain", ["OSError: no route", "[frames and messages left out]", "LookupError: gave up"]),
         ("group", ["ExceptionGroup: mails", *(f"KeyError: 'user {n} " for n in range(12))]),
-        ("long_message", [f"ValueError: it said password={MASK} and xxx", "x…\n"]),
+        ("long_message", [f"ValueError: it said password={MASK} and xxx", "x…x", " the end\n"]),
     ],
 )
 def test_the_tasks_line_and_the_errors_are_kept(

@@ -192,7 +192,7 @@ def test_the_celery_app_supplies_what_no_variable_does(
     monkeypatch.setenv("JOBGUARD_TIMEOUT", "60")
     for name in variables:
         monkeypatch.setenv(f"JOBGUARD_{name.upper()}", right[name])
-    browser = create_app(user=lambda _: ("ann", "admin")).test_client()
+    browser = create_app(token=TOKEN, user=lambda _: ("ann", "admin")).test_client()
     # A site may configure Celery after it has mounted the pages.
     app = Celery("site", set_as_current=False)
     app.conf.update({f"jobguard_{name}": value for name, value in (right | others).items()})
