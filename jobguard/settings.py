@@ -34,7 +34,10 @@ if TYPE_CHECKING:
     from jobguard.etcd.client import EtcdClient
 
 logger = logging.getLogger("jobguard.settings")
+_warn_once = cache(logger.warning)
 
+_RIVALS = "the Celery apps %s name different stores or namespaces: call set_default() on the app that applies"
+_STORE = ("config_dir", "endpoints", "namespace")
 _PREFIX, _NAMESPACE, _DEFAULT = "jobguard_", "JOBGUARD_NAMESPACE", "default"
 _LOGIN = ("cacert", "cert", "key", "username", "password", "password_file")
 _ON, _OFF = ("1", "true", "yes", "on"), ("0", "false", "no", "off")
@@ -396,6 +399,8 @@ def _look_up(name: str, configured: Any) -> tuple[str, Any]:
     is_vetoed = name == "enabled" and (variable(source.upper()) or "").lower() in _OFF
     if configured is not None and not is_vetoed:
         return source, configured
+    if is_vetoed and configured and str(configured).lower() not in _OFF:
+        _warn_once("jobguard is off: JOBGUARD_ENABLED=0 overrides jobguard_enabled in the configuration")
     value = variable(source := source.upper())
     if value is None and name == "allowed_tasks" and source in os.environ:
         # If an empty list counted as unset, it would allow all tasks.
@@ -539,19 +544,23 @@ def current_app() -> Any:
     current, default = getattr(state._tls, "current_app", None), state.default_app
     is_stand_in = default is not None and default.main == "default" and not default.fixups
     chosen = list(dict.fromkeys(filter(None, (current, None if is_stand_in else default))))
-    # If the project has named a default, no other app has a say.
-    others = [each for each in list(state._apps) if each.set_as_current and (is_stand_in or default is None)]
+    # No other app has a say if the project has named a default, or this thread's app has its store.
+    in_environment = any(variable(f"{_PREFIX}{name}".upper()) for name in _STORE)
+    searches = (is_stand_in or default is None) and not (current and in_environment)
+    others = [each for each in list(state._apps) if searches and each.set_as_current]
     apps = list(dict.fromkeys((*chosen, *sorted(others, key=lambda each: str(each.main)))))
     if len(apps) < 2:
         return apps[0] if apps else default
     # A second app mostly sends tasks to another project, and has no settings of jobguard.
     if own := next(filter(_has_settings, chosen), None):
         return own
-    configured = [*filter(_has_settings, apps)]
-    if any(_store_of(each) != _store_of(configured[0]) for each in configured):
-        _warn_of_rivals(" and ".join(repr(each.main) for each in configured))
-        return current or default
-    return (configured or apps)[0]
+    stores = {each: store for each in apps if (store := _store_of(each))}
+    configured = [*filter(_has_settings, stores)]
+    rivals = [each for each in stores if configured and stores[each] != stores[configured[0]]]
+    is_unclear = any(each in configured for each in rivals)
+    if is_unclear or (rivals and in_environment and searches):
+        _warn_once(_RIVALS, " and ".join(repr(each.main) for each in stores))
+    return (current or default) if is_unclear else next(iter(configured or stores), default)
 
 
 def _has_settings(app: Any) -> bool:
@@ -559,14 +568,9 @@ def _has_settings(app: Any) -> bool:
 
 
 def _store_of(app: Any) -> list[Any]:
-    """Return the settings of an app that decide which locks its clients see."""
-    return [_from_conf(app.conf, name) for name in ("config_dir", "endpoints", "namespace")]
-
-
-@cache
-def _warn_of_rivals(names: str) -> None:
-    logger.warning(
-        "the Celery apps %s name different stores or namespaces, so this thread takes the settings of "
-        "jobguard from the environment: call set_default() on the app that applies",
-        names,
-    )
+    """Return the settings that decide which locks an app's clients see, or none if it cannot be loaded."""
+    try:
+        return [_from_conf(app.conf, name) for name in _STORE]
+    except Exception as error:  # noqa: BLE001 - loading a configuration runs the code of an unrelated app
+        logger.debug("the configuration of the Celery app %r cannot be loaded: %r", app.main, error)
+        return []

@@ -1,5 +1,7 @@
 """Settings come from the app, then the environment. Unknown names and unusable values are refused."""
 
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import fields
 from pathlib import Path
@@ -343,3 +345,37 @@ def test_a_thread_does_not_guess_between_apps_with_different_stores(
         assert f"{names[0]!r} and {names[1]!r}" in warning
         two.set_default()
         assert namespace_in_a_thread() == names[1]
+
+
+@pytest.mark.usefixtures("no_apps")
+def test_a_threads_own_app_that_uses_the_environment_decides(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("JOBGUARD_NAMESPACE", "shop")
+    with Celery(uuid4().hex, changes={"jobguard_namespace": "billing"}), Celery("shop"):
+        assert Settings.current().namespace == "shop"
+        assert namespace_in_a_thread() == "billing"
+        assert "set_default()" in caplog.text
+
+
+@pytest.mark.usefixtures("no_apps")
+def test_an_unrelated_app_that_cannot_be_loaded_is_passed_over() -> None:
+    with Celery("billing") as billing, Celery("shop"):
+        billing.config_from_object("billing_has_no_such_module")
+        for _ in range(2):
+            assert namespace_in_a_thread() == Settings.current().namespace == "default"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("configured", [True, False])
+def test_a_process_says_once_that_the_environment_has_switched_it_off(
+    configured: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("JOBGUARD_ENABLED", "0")
+    program = f"""if True:
+        import celery, jobguard.settings
+        app = celery.Celery(changes=dict(jobguard_enabled={configured}))
+        assert not jobguard.settings.is_enabled(app) and jobguard.settings.is_switched_off()
+    """
+    printed = subprocess.check_output([sys.executable, "-c", program], stderr=subprocess.STDOUT, text=True)
+    assert printed.count("JOBGUARD_ENABLED=0 overrides") == int(configured)
