@@ -51,7 +51,7 @@ class Election(Block):
             refuse_endless_wait(self._client, "election", self.name)
 
     def _enter(self, wait: Wait, frame: FrameType) -> Hold:
-        if not self._campaign("", None, wait) or (place := self._elected) is None:
+        if not self._campaign("", wait) or (place := self._elected) is None:
             raise NotHolder(f"not the leader of {self.name!r}: resign() was called during the campaign")
         self._end_block()
         self._block = block = Hold(place, frame)
@@ -83,23 +83,23 @@ class Election(Block):
         """
         if timeout is None:
             self._before_block()
-        return self._campaign(value, timeout, Wait())
+        return self._campaign(value, Wait(timeout))
 
-    def _campaign(self, value: str, timeout: float | None, wait: Wait) -> bool:
+    def _campaign(self, value: str, wait: Wait) -> bool:
         self._after_fork()
         if not self._campaigning.acquire(blocking=False):
             raise RuntimeError(f"election {self.name!r}: this candidate is campaigning already")
         try:
-            return self.is_leader() or self._wait_for_turn(value, timeout, wait)
+            return self.is_leader() or self._wait_for_turn(value, wait)
         finally:
             self._campaigning.release()
 
-    def _wait_for_turn(self, value: str, timeout: float | None, wait: Wait) -> bool:
+    def _wait_for_turn(self, value: str, wait: Wait) -> bool:
         # Any earlier leadership has ended.
         self._waiting, self._elected = wait, None
         contender, place = Contender.ours("election", self.name, value), None
         try:
-            place = take_turn(self._client, contender, self.ttl, timeout, wait, self._earlier_keys)
+            place = take_turn(self._client, contender, self.ttl, wait, self._earlier_keys)
             if place is None:
                 return False
             self._elected = place
@@ -133,8 +133,9 @@ class Election(Block):
 
     def is_leader(self) -> bool:
         """Whether this candidate leads, as of the last renewal. Does not ask the store."""
+        # In a forked child, the parent's place counts as lost.
         place = self._elected
-        return place is not None and self._pid == os.getpid() and not place.is_lost
+        return place is not None and not place.is_lost
 
     def check(self) -> None:
         """Raise NotHolder unless this candidate leads. Does not ask the store."""

@@ -31,8 +31,8 @@ class Lock(Places):
     `with lock:` raises NotAcquired if the lock was not free within `timeout` seconds; by default it waits
     forever. At the end of the block it raises LockLost if the lock was lost meanwhile.
 
-    Threads and tasks that share the object each have their own place in the queue. So if one of them has lost
-    the lock and another holds it, `check()` raises only in the first.
+    Threads and tasks that share the object queue inside their process, and each gets its own token. If one
+    has lost the lock and another holds it, `check()` raises only in the first.
 
     >>> lock = client.lock("reports")
     >>> if lock.acquire(timeout=0):  # only if it is free

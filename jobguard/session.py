@@ -338,6 +338,10 @@ def renew_when_lost(session: Session, is_working: bool) -> None:
     session._renews_when_lost = is_working
 
 
+def is_renewed(session: Session) -> bool:
+    return session.state is not State.LOST or (session._renews_when_lost and session._pid == os.getpid())
+
+
 # --- spare leases -------------------------------------------------------------------------------------------
 # A lock has a lease of its own while it is held or waited for. After the release the lease is kept for one
 # more TTL, and serves the next lock with the same TTL. So lock and unlock take two round trips instead of

@@ -226,7 +226,7 @@ def processes() -> Iterator[Process]:
             # The process may have ended since /proc was listed.
             with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as stat:
                 state, *numbers = stat.read().rpartition(b")")[2].split()
-                yield Process._make((*map(int, (name, *numbers[:3], numbers[18])), state == b"Z"))
+                yield Process._make((int(name), *map(int, numbers[:3]), int(numbers[18]), state == b"Z"))
 
 
 def _processes_below(ancestor: int) -> list[Process]:

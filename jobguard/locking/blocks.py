@@ -8,9 +8,11 @@ import math
 import numbers
 import sys
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial, wraps
 from types import FrameType
@@ -25,11 +27,24 @@ R = TypeVar("R")
 
 
 class Wait:
-    """A wait for a turn, which another thread or a signal handler may cancel."""
+    """A wait for a turn, which another thread or a signal handler may cancel.
 
-    def __init__(self) -> None:
-        self.cancelled = False
+    A wait that `is_patient` and has no timeout outlasts an outage. A wait at a gate is `admitted` by it, and
+    tells it in `on_entry` whether the store has answered.
+    """
+
+    def __init__(self, timeout: float | None = None, on_entry: Callable[[Any], None] | None = None) -> None:
+        self.timeout, self.on_entry = timeout, on_entry or (lambda _: None)
+        self.deadline = math.inf if timeout is None else time.monotonic() + timeout
+        self.cancelled = self.is_patient = False
+        self.admitted: Future[Exception | None] = Future()
+        if on_entry is None:
+            self.admitted.set_result(None)
         self._stop: Callable[[], object] = lambda: None
+
+    def left_s(self, at_most: float = math.inf) -> float | None:
+        left = min(max(self.deadline - time.monotonic(), 0.0), at_most)
+        return left if left < threading.TIMEOUT_MAX else None
 
     def stop_with(self, stop: Callable[[], object]) -> None:
         """Have `cancel` call `stop` from now on, which must make the waiting thread continue."""
@@ -118,6 +133,9 @@ class Block(ABC):
     def _before_block(self) -> None:  # noqa: B027 - a semaphore has nothing to check
         """Raise an exception if the caller must not wait. This runs in the caller's own thread."""
 
+    def _new_wait(self) -> AbstractContextManager[Wait]:
+        return nullcontext(Wait())
+
     @abstractmethod
     def _enter(self, wait: Wait, frame: FrameType) -> Hold:
         """Wait until this is held for the block that `frame` runs. Raises an exception if it is not."""
@@ -137,16 +155,22 @@ class Block(ABC):
 
     def __enter__(self) -> Self:
         self._before_block()
-        return self._hand_out(self._enter(Wait(), sys._getframe(1)))
+        with self._new_wait() as wait:
+            return self._hand_out(self._enter(wait, sys._getframe(1)))
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
         self._leave(failure is not None, sys._getframe(1))
 
     async def __aenter__(self) -> Self:
+        import asyncio
+
         self._before_block()
-        wait, frame = Wait(), sys._getframe(1)
-        enter = partial(self._enter, wait, frame)
-        return self._hand_out(await in_own_thread(enter, wait, undo=lambda _: self._leave(True, frame)))
+        with self._new_wait() as wait:
+            enter = partial(self._enter, wait, frame := sys._getframe(1))
+            # A task needs no thread while it waits at the gate.
+            if not wait.admitted.done():
+                await asyncio.wait([asyncio.wrap_future(wait.admitted)], timeout=wait.left_s())
+            return self._hand_out(await in_own_thread(enter, wait, undo=lambda _: self._leave(True, frame)))
 
     async def __aexit__(self, failure: type[BaseException] | None, *_: object) -> None:
         await in_own_thread(partial(copy_context().run, self._leave, failure is not None, sys._getframe(1)))

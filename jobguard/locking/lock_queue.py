@@ -57,7 +57,7 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
-from jobguard.session import RELEASED, Session, State, borrow, give_back, hold_by
+from jobguard.session import RELEASED, Session, State, borrow, give_back, hold_by, is_renewed
 from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.lock")
@@ -165,7 +165,7 @@ class Place:
     @property
     def is_in_queue(self) -> bool:
         """Whether this place is still in the queue, as far as this process knows."""
-        return not self._leaving.locked() and not self.is_lost
+        return not self._leaving.locked() and is_renewed(self.session)
 
     # --- entering ---
 

@@ -4,6 +4,7 @@ import logging
 import os
 from abc import abstractmethod
 from collections.abc import Iterable
+from contextlib import AbstractContextManager
 from copy import copy
 from types import FrameType
 from typing import ClassVar, Self
@@ -11,10 +12,11 @@ from typing import ClassVar, Self
 from jobguard.errors import LockLost, NotAcquired, NotHolder, OutcomeUnknown, Unavailable
 from jobguard.etcd.client import EtcdClient
 from jobguard.locking.blocks import Block, Wait, check_arguments
+from jobguard.locking.gate import Gate
 from jobguard.locking.holds import Hold, callers_holds
 from jobguard.locking.lock_queue import Contender
 from jobguard.locking.waiting import take_turn
-from jobguard.session import Session
+from jobguard.session import Session, renew_when_lost
 
 log = logging.getLogger("jobguard.lock")
 
@@ -41,6 +43,7 @@ class Places(Block):
         self._timeout = timeout
         # The holds are kept by pid, oldest first, because a forked child holds nothing.
         self._holds_by_pid: dict[int, list[Hold]] = {}
+        self._gates: dict[int, Gate] = {}
         self._copied_for: Hold | None = None
 
     @abstractmethod
@@ -54,6 +57,11 @@ class Places(Block):
     @property
     def _holds(self) -> list[Hold]:
         return self._holds_by_pid.setdefault(os.getpid(), [])
+
+    @property
+    def _gate(self) -> Gate:
+        pid = os.getpid()
+        return self._gates.get(pid) or self._gates.setdefault(pid, Gate(self._contender().most))
 
     def _own(self) -> list[Hold]:
         """Return the holds that are known to be the caller's, newest first."""
@@ -78,8 +86,13 @@ class Places(Block):
 
     # --- taking ---
 
+    def _new_wait(self, timeout: float | None = None) -> AbstractContextManager[Wait]:
+        return self._gate.line(self._timeout if timeout is None else timeout)
+
     def _enter(self, wait: Wait, frame: FrameType) -> Hold:
-        if hold := self._take(self._timeout, wait, frame):
+        if hold := self._take(wait, frame):
+            # Only a block is sure to end. After `acquire`, a program may never release a lost lock.
+            renew_when_lost(hold.place.session, True)
             return hold
         raise NotAcquired(f"{self._title} {self._BUSY} within {self._timeout} s")
 
@@ -92,14 +105,16 @@ class Places(Block):
         return own
 
     def _acquire(self, timeout: float | None) -> bool:
-        if hold := self._take(self._timeout if timeout is None else timeout, Wait()):
-            hold.give_to_caller()
+        with self._new_wait(timeout) as wait:
+            if hold := self._take(wait):
+                hold.give_to_caller()
         return hold is not None
 
-    def _take(self, timeout: float | None, wait: Wait, frame: FrameType | None = None) -> Hold | None:
-        place = take_turn(self._client, self._contender(), self.ttl, timeout, wait)
-        if place is None:
+    def _take(self, wait: Wait, frame: FrameType | None = None) -> Hold | None:
+        place = self._gate.pass_through(wait) and take_turn(self._client, self._contender(), self.ttl, wait)
+        if not place:
             return None
+        self._gate.holders.add(place)
         self._holds.append(hold := Hold(place, frame))
         self._watch_over(place.session)
         return hold
@@ -135,6 +150,8 @@ class Places(Block):
             # After any exception, even a signal handler's, give up the lease, or it would be renewed forever.
             hold.place.discard()
             raise
+        finally:
+            self._gate.forget(hold.place)
         if not left:
             raise LockLost(f"{self._title} was lost before its release; another process may have held it")
 

@@ -5,7 +5,6 @@ keeps trying for as long as the store is unreachable.
 """
 
 import logging
-import math
 import time
 
 from jobguard.errors import LeaseExpired, OutcomeUnknown, Unavailable
@@ -19,30 +18,26 @@ _PAUSE_S = 0.5
 
 
 def take_turn(
-    client: EtcdClient,
-    contender: Contender,
-    ttl: float,
-    timeout: float | None,
-    wait: Wait,
-    earlier_keys: list[str] | None = None,
+    client: EtcdClient, contender: Contender, ttl: float, wait: Wait, earlier_keys: list[str] | None = None
 ) -> Place | None:
-    """Return a place whose turn has come. Returns None after `timeout` seconds, or if cancelled.
+    """Return a place whose turn has come. Returns None at the timeout, or if cancelled.
 
     `earlier_keys` are those of a contender that has been in the queue before: see `Place.enter`. A new
     contender gets Unavailable or OutcomeUnknown if the store does not answer, because its settings may be
     wrong. With a timeout, every contender does, and gets LeaseExpired if its lease ends.
     """
-    deadline = math.inf if timeout is None else time.monotonic() + timeout
-    only_if_free = contender.kind == "lock" and contender.most == 1 and timeout is not None and timeout <= 0
+    only_if_free = contender.kind == "lock" and contender.most == 1 and wait.left_s() == 0
     queue, keys = root(client, contender.kind, contender.name), [] if earlier_keys is None else earlier_keys
-    has_queued, level = bool(keys), logging.WARNING
+    has_queued, level = wait.is_patient or bool(keys), logging.WARNING
     while not wait.cancelled:
         try:
             place = Place.enter(client, queue, contender, ttl, only_if_free=only_if_free, former=keys)
             has_queued, level = True, logging.WARNING
-            return place if place and _wait_in(place, deadline, wait) else None
+            return place if place and _wait_in(place, wait) else None
         except (LeaseExpired, Unavailable, OutcomeUnknown) as error:
-            if timeout is not None or not has_queued:
+            if not isinstance(error, LeaseExpired):
+                wait.on_entry(error)
+            if wait.timeout is not None or not has_queued:
                 raise
             log.log(level, "%s %r: %s; waiting again", contender.kind, contender.name, error)
             level = logging.INFO
@@ -50,10 +45,11 @@ def take_turn(
     return None
 
 
-def _wait_in(place: Place, deadline: float, wait: Wait) -> bool:
+def _wait_in(place: Place, wait: Wait) -> bool:
     try:
+        wait.on_entry(None)
         wait.stop_with(place.cancel)
-        if place.wait(deadline):
+        if place.wait(wait.deadline):
             return True
     except BaseException:
         # After any exception, even a signal handler's, leave the queue, or others would wait for this lease.

@@ -306,3 +306,10 @@ def candidates(client: Client) -> int:
     for queue in holders(client, "beat", kind="election"):
         seats += [queue.holder, *queue.waiters]
     return len(seats)
+
+
+def test_a_forked_child_of_the_leader_does_not_lead(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    with client.election("x", 600) as election, monkeypatch.context() as child:
+        assert election.is_leader()
+        child.setattr(election.session, "_pid", -1)
+        assert not election.is_leader()

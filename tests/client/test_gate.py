@@ -1,0 +1,109 @@
+"""Waiters of one object queue inside their process, and a block keeps its lock through an outage."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+
+from benchmarks.lock_crowd import FORMS, measure
+from jobguard.client import Client
+from jobguard.errors import LockLost, NotAcquired, Unavailable
+from jobguard.lock import holders
+from jobguard.locking.gate import Gate
+from tests.client.test_blocks import lose, waiting
+from tests.harness.missing import HAS_PROC
+from tests.harness.stores import Cluster, eventually
+
+
+@pytest.mark.parametrize("limit", [1, 3])
+async def test_only_the_first_waiters_stand_in_the_stores_queue(
+    client: Client, other: Client, limit: int
+) -> None:
+    shared, order = client.semaphore("x", limit, 600), []
+
+    @shared
+    async def work(number: int) -> None:
+        order.append(number)
+
+    with ExitStack() as elsewhere:
+        for _ in range(limit):
+            elsewhere.enter_context(other.semaphore("x", limit, 600))
+        crowd = asyncio.gather(*map(work, range(10)))
+        await asyncio.to_thread(eventually, lambda: len(holders(other)[0].waiters) >= limit)
+        assert not await asyncio.to_thread(shared.acquire, 0.01)
+        assert len(holders(other)[0].waiters) == limit
+    await crowd
+    assert (order if limit == 1 else sorted(order)) == list(range(10))
+
+
+async def test_a_task_times_out_at_the_gate(client: Client, other: Client) -> None:
+    lock = client.lock("x", 600, timeout=0.01)
+    with ThreadPoolExecutor(1) as pool, other.lock("x", 600):
+        first = pool.submit(lock.acquire, 600)
+        eventually(lambda: waiting(other))
+        with pytest.raises(NotAcquired):
+            await lock.__aenter__()
+    assert first.result()
+    lock.release()
+
+
+def test_a_stuck_holder_that_was_released_delays_no_other(
+    client: Client, other: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.locking.gate._HAND_OVER_S", 3600)
+    lock = client.lock("x", 600)
+    lock.acquire()
+    lose(lock, 0, other)
+    with lock:
+        lock.check()
+
+
+def test_an_outage_refuses_only_those_who_came_while_the_store_did_not_answer() -> None:
+    gate, down = Gate(1), Unavailable("no node answers")
+    with gate.line(None) as first, gate.line(None) as early:
+        first.on_entry(None)
+        first.on_entry(down)
+        with gate.line(None) as late:
+            first.on_entry(down)
+            with pytest.raises(Unavailable, match="no node answers"):
+                gate.pass_through(late)
+        assert (early.is_patient, early.admitted.done()) == (True, False)
+
+
+@pytest.mark.slow
+def test_a_whole_crowd_hears_that_the_store_is_down(own_store: Cluster) -> None:
+    own_store.stop()
+    with Client(own_store.endpoints, timeout=0.2) as client, ThreadPoolExecutor(20) as pool:
+        lock = client.lock("x")
+        crowd = [pool.submit(lock.acquire) for _ in range(20)]
+        assert all(isinstance(each.exception(200), Unavailable) for each in crowd)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not HAS_PROC, reason="This machine has no /proc")
+@pytest.mark.parametrize("form", FORMS)
+def test_a_crowd_needs_few_files_and_threads(store: Cluster, form: str) -> None:
+    used = measure(store.endpoints[0], form, 100)
+    assert used["files"] < 40
+    assert used["threads"] < 20
+
+
+@pytest.mark.slow
+def test_after_an_outage_only_a_locks_block_keeps_its_place(own_store: Cluster) -> None:
+    (node,) = own_store.nodes
+    with Client(own_store.endpoints, timeout=30) as client:
+        # These two have the longer TTL, so the block's lease would expire before theirs.
+        (acquired := client.lock("acquired", 10)).acquire()
+        with client.election("e", 10) as election, client.lock("block", 8) as lock:
+            node.kill()
+            eventually(lambda: not (lock.is_valid() or acquired.is_valid() or election.is_leader()))
+            node.start()
+            own_store.wait_healthy()
+            eventually(lambda: not (holders(client, "acquired") or election.leader()))
+            assert not client.lock("block").acquire(0)
+            with pytest.raises(LockLost):
+                lock.check()
+            with pytest.raises(RuntimeError, match="would wait for itself"):
+                lock.acquire()
+        assert holders(client) == []
