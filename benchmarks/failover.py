@@ -2,6 +2,7 @@
 
     make failover                             # the table of docs/performance.md, about five minutes
     make failover ARGS="--rounds 3 SIGSTOP"   # less of it
+    make failover ARGS="logins --against 11e1b162"   # the locks that 500 clients lose: see lock_holders.py
 
 Three processes of each store with default timeouts are up at once and take turns, so that a machine that
 slows down slows both; only the one whose turn it is has load and faults. etcd comes from the PyPI package
@@ -24,6 +25,7 @@ import asyncio
 import contextlib
 import re
 import signal
+import subprocess
 import sys
 import tempfile
 import threading
@@ -38,11 +40,14 @@ from urllib.parse import urlsplit
 
 import uvloop
 
+from benchmarks.other_builds import built
 from tests.harness.links import Links
+from tests.harness.ports import free_ports
 from tests.harness.stores import KINDS, Cluster, Kind, Node, eventually, leader_of, make
 from tests.processes.chaos import between
 
 CLIENTS = 8
+LOGINS, LOCK_HOLDERS = "logins", 500
 PUT_TIMEOUTS_S = [0.1 + 0.01 * number for number in range(CLIENTS)]
 PAUSE_S = 0.01
 ANSWERS_BEFORE = 500
@@ -56,25 +61,63 @@ def main() -> int:
     parser.add_argument(
         "--rounds", type=int, default=10, help="faults of each kind on each store (default 10)"
     )
-    parser.add_argument("faults", nargs="*", metavar="FAULT", help=f"of {', '.join(FAULTS)}; all by default")
+    parser.add_argument(
+        "faults", nargs="*", metavar="FAULT", help=f"of {', '.join(FAULTS)}, {LOGINS}; all by default"
+    )
+    parser.add_argument("--against", metavar="COMMIT", help=f"run the case {LOGINS} on this build, too")
     options = parser.parse_args()
-    if unknown := set(options.faults) - FAULTS.keys():
+    if unknown := set(options.faults) - {*FAULTS, LOGINS}:
         parser.error(f"no such fault: {', '.join(sorted(unknown))}")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # or the nodes would outlive us
+    cases = options.faults or [*FAULTS, LOGINS]
+    faults = [name for name in cases if name in FAULTS]
+    missed = report_outages(faults, options.rounds) if faults else []
+    missed += report_lost_locks(options.against) if LOGINS in cases else []
+    if missed:
+        print(f"\nmissed: {', '.join(missed)}")
+    return 1 if missed else 0
+
+
+def report_outages(faults: list[str], rounds: int) -> list[str]:
+    """Print the table of these faults, and return those that miss their target."""
     rows, missed = [], []
-    for name in options.faults or FAULTS:
-        gaps = measure(name, options.rounds)
+    for name in faults:
+        gaps = measure(name, rounds)
         target_s = FAULTS[name].target_s
         if median(gaps["jobguard"]) > target_s:
             missed.append(name)
         rows.append(f"| {name} | {spell(gaps['etcd'])} | {spell(gaps['jobguard'])} | {target_s:.1f} |")
-    print(f"\nseconds without a successful put, median (least – most) of {options.rounds}\n")
+    print(f"\nseconds without a successful put, median (least – most) of {rounds}\n")
     print("| the leader's fault | etcd 3.5.1 | jobguard store | to reach |")
     print("|---|---|---|---|")
     print("\n".join(rows))
-    if missed:
-        print(f"\nmissed: {', '.join(missed)}")
-    return 1 if missed else 0
+    return missed
+
+
+def report_lost_locks(against: str | None) -> list[str]:
+    """Print how many locks each fault costs, and return the faults that cost this build any."""
+    missed = []
+    print(f"\nlocks lost, of {LOCK_HOLDERS} clients that log in\n")
+    for fault in ("rolling restart", "kill -9"):
+        if lost := lost_locks(fault, None):
+            missed.append(f"{LOGINS} ({fault})")
+        print(f"{fault}: {lost}", flush=True)
+        if against:
+            print(f"{fault} on {against}: {lost_locks(fault, against)}", flush=True)
+    return missed
+
+
+def lost_locks(fault: str, build: str | None) -> int:
+    with tempfile.TemporaryDirectory(prefix="jobguard-failover-") as folder:
+        path = [f"PYTHONPATH={built(build, Path(folder)).folder}"] if build else []
+        script = Path(__file__).with_name("lock_holders.py")
+        words = script, fault, LOCK_HOLDERS, Path(folder, "cluster"), *free_ports(6)[::2]
+        command = ["env", "PYTHONSAFEPATH=1", *path, sys.executable, *map(str, words)]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+            try:
+                return int(process.communicate()[0])
+            finally:
+                process.terminate()
 
 
 def spell(gaps: list[float]) -> str:

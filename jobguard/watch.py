@@ -227,7 +227,7 @@ class Watch:
             return False
         self._logins += 1
         try:
-            refusal = node.log_in(refused, time.monotonic() + NODE_TIMEOUT_S)
+            refusal = node.log_in(refused, time.monotonic() + max(NODE_TIMEOUT_S, self._client.timeout))
         except NotConnected as error:
             self._logins = 0
             self._leave(node, str(error))

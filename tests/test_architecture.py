@@ -126,7 +126,7 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     (
         "jobguard_store",
         {"time", "datetime"},
-        {"jobguard_store.counters", "jobguard_store.backup.schedule", "jobguard_store.api.date_header"},
+        {"jobguard_store.counters", "jobguard_store.backup.schedule", "jobguard_store.api.common_headers"},
     ),
     ("jobguard_store.raft", CLOCKS_AND_IO | {"msgspec", "secrets", "uuid", "uvicorn"}, set()),
     ("jobguard_store.machine", CLOCKS_AND_IO | {"secrets", "uuid", "uvicorn", "jobguard"}, set()),

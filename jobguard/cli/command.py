@@ -36,8 +36,11 @@ _COLUMN_MAX = 80
 OUTPUT = click.option(
     "-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True
 )
+_STALE_NEEDS_LOGIN = (
+    "--stale cannot help, because a login needs most of the nodes. `jobguard cluster status` needs no login"
+)
 STALE = click.option(
-    "--stale", is_flag=True, help="Allow stale data from one node. This works without a leader."
+    "--stale", is_flag=True, help="Allow stale data from one node. This needs no leader, but a login does."
 )
 REASON = click.option("--reason", default="", help="The reason, for the audit log.")
 ASKED_REASON = click.option(
@@ -105,7 +108,7 @@ def command(
         def run(output: str, stale: bool = False, **given: Any) -> None:
             begin_request()
             options = {name: given.pop(name) for name in list(given) if name.startswith(SETTING)}
-            not_set = ""
+            not_set, login = "", None
             changes = "reason" in given
             try:
                 settings = read_settings(options)
@@ -114,8 +117,12 @@ def command(
                     raise ConfigurationError(NO_NODES)
                 writes = changes or "yes" in given
                 with Client.from_settings(settings) as client, nullcontext() if writes else only_reading():
+                    login = client.endpoints.login if stale and client.endpoints.kind.has_nodes else None
                     function(Invocation(client, settings, output, stale), **given)
             except JobguardError as error:
+                # A node that is cut off cannot know whether the password has been changed.
+                if login and not login.token and type(error) is Unavailable:
+                    error = Unavailable(f"{error}. {_STALE_NEEDS_LOGIN}")
                 print_error_and_exit(error, output, changes=changes, not_set=not_set)
 
         # click keeps parameters in reverse. The command's own come last here, so help shows them first.

@@ -102,7 +102,9 @@ def add_host(word: str, out: Path) -> None:
             folders.end_founding(out / first)
     click.echo(f"{host.name} was added. Copy {out / host.name} to that host, and start the node there:")
     click.echo(f"  {_start_command(out / host.name)}")
-    click.echo(f"{app} now names it, too. Copy that folder to its hosts before their next restart.")
+    click.echo("If that host still has data from before a restore, move it away first.")
+    click.echo(f"{app} now names it, too. Copy that folder to its hosts.")
+    click.echo("Then restart the beats, workers and web UIs, at the latest before you remove a host.")
     if first:
         click.echo(
             f'On the host of {first}, set initial-cluster-state = "existing" in store.toml. No restart is '

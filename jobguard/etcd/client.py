@@ -25,6 +25,7 @@ from contextlib import suppress
 from copy import copy
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import count
 from typing import NamedTuple, Self, TypeVar
 
 import msgspec
@@ -42,7 +43,7 @@ from jobguard.errors import (
 )
 from jobguard.etcd import wire
 from jobguard.etcd.clocks import Clock, StoreClock, our_clock
-from jobguard.etcd.endpoints import Endpoints, Node, classify_error, parse_address, read_error_answer
+from jobguard.etcd.endpoints import MEMBERS, Endpoints, Node, classify_error, parse_address, read_error_answer
 from jobguard.etcd.http import AnswerLost, NotConnected
 from jobguard.etcd.login import Login
 from jobguard.etcd.store_kinds import kind_of
@@ -63,7 +64,6 @@ PAGE = 1000
 """Keys per request when a whole prefix is read."""
 
 STATUS = "/v3/maintenance/status"
-MEMBERS = "/v3/cluster/member/list"
 
 _NO_SPACE = "etcdserver: mvcc: database space exceeded"
 
@@ -192,7 +192,8 @@ class EtcdClient:
         if given.username and given.password is not None:
             login = Login(given.username, given.password)
         parsed = tuple(parse_address(url, self._scheme) for url in given.urls)
-        other._endpoints = Endpoints(parsed, ours.certificates, login)
+        follows = given.urls == self.urls and ours.detour is not None
+        other._endpoints = Endpoints(parsed, ours.certificates, login, follows_members=follows)
         return other
 
     @property
@@ -337,7 +338,12 @@ class EtcdClient:
             try_s = max(min(left, longest_s), 0.001)
             try:
                 response = self._call(
-                    "/v3/kv/txn", request, wire.TxnResponse, repeatable=False, timeout=try_s
+                    "/v3/kv/txn",
+                    request,
+                    wire.TxnResponse,
+                    repeatable=False,
+                    timeout=try_s,
+                    login_by=deadline,
                 )
                 if response.succeeded or request is whole:
                     return Known(response, unknown is not None)
@@ -483,24 +489,36 @@ class EtcdClient:
         *,
         repeatable: bool,
         timeout: float | None = None,
+        login_by: float = 0.0,
     ) -> R:
-        response = self._post(path, request, kind, repeatable, timeout)
+        response = self._post(path, request, kind, repeatable, timeout, login_by)
         self._check_cluster(response)
         return response
 
     def _post(
-        self, path: str, request: wire.Message, kind: type[wire.M], repeatable: bool, timeout: float | None
+        self,
+        path: str,
+        request: wire.Message,
+        kind: type[wire.M],
+        repeatable: bool,
+        timeout: float | None,
+        login_by: float = 0.0,
     ) -> wire.M:
         timeout = self.timeout if timeout is None else timeout
         body, asked, deadline = wire.encode(request), boottime(), time.monotonic() + timeout
-        for others in reversed(range(len(self.endpoints.nodes))):
+        for tries in count(1):
             try:
                 answer = self.endpoints.ask(
-                    path, body, repeatable=repeatable, deadline=deadline, node_timeout=timeout / 3
+                    path,
+                    body,
+                    repeatable=repeatable,
+                    deadline=deadline,
+                    node_timeout=timeout / 3,
+                    login_by=login_by,
                 )
                 break
             except ServerError as error:
-                if not (others and error.text == _NO_SPACE and self._leave_full_disk(deadline)):
+                if not (error.text == _NO_SPACE and self._leave_full_disk(tries, deadline)):
                     raise
         # An answer from memory has no date.
         if answer.date:
@@ -511,11 +529,14 @@ class EtcdClient:
             message = f"{path}: the answer cannot be read: {error}"
             raise (Unavailable if repeatable else OutcomeUnknown)(message) from error
 
-    def _leave_full_disk(self, deadline: float) -> bool:
-        """Turn to another node if the disk of the node that answered last is full. Return whether it is.
+    def _leave_full_disk(self, tries: int, deadline: float) -> bool:
+        """Turn to another node if the disk of the node that answered last is full. Return whether it did.
 
         Only our store reports that, and there a request that was refused for lack of space was not done.
         """
+        untried, detour = len(self.endpoints.nodes) - tries, self.endpoints.detour
+        if untried + bool(detour and detour.announcement.others()) <= 0:
+            return False
         node, _ = self.endpoints.next()
         try:
             report = _status(node, deadline - time.monotonic()).jobguard_node
@@ -524,7 +545,7 @@ class EtcdClient:
         if report is None or not report.disk_full:
             return False
         node.failed()
-        return True
+        return untried > 0 or (detour is not None and detour.wait_for_member(deadline))
 
     def _check_cluster(self, response: wire.Response) -> None:
         header = response.header

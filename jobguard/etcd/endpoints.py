@@ -12,15 +12,16 @@ Each attempt ends in one of these ways:
                                goes to the next node. For any other the caller gets OutcomeUnknown.
 
 The node that answered last is asked first the next time. A node that failed is avoided for a time that
-doubles from 50 ms to 1 s, unless all others failed too.
+doubles from 50 ms to 1 s, unless all others failed too. Then a `Detour` looks for another member.
 
 Invariant: no lock is held during I/O.
 """
 
+import _thread
 import os
 import time
 from collections import deque
-from contextlib import suppress
+from contextlib import closing, suppress
 from enum import Enum, auto
 from math import inf
 from random import SystemRandom
@@ -39,12 +40,14 @@ from jobguard.errors import (
     Unavailable,
 )
 from jobguard.etcd import wire
+from jobguard.etcd.announcements import announcement_for
 from jobguard.etcd.http import AnswerLost, Connection, Endpoint, HttpAnswer, NotConnected
 from jobguard.etcd.login import Login, asks_for_new_token, is_denied
 from jobguard.etcd.store_kinds import StoreKind, kind_of
 from jobguard.etcd.tls import Certificates
 from jobguard.postgres.endpoint import DatabaseEndpoint
 from jobguard.postgres.refusals import StillLoggingIn
+from jobguard.system.threads import start_without_signals
 
 BACKOFF_FIRST = 0.05
 BACKOFF_MAX = 1.0
@@ -54,6 +57,10 @@ HURRY_S = 2.0
 """A request with a shorter timeout keeps it, whatever a database's `connect_timeout` allows."""
 IDLE_MAX = 16
 """Idle connections kept per node. If more threads make calls at once, some open new connections each time."""
+MEMBERS = "/v3/cluster/member/list"
+RETURN_S = 5.0
+"""A client that uses an announced member looks this often whether one of its own endpoints is back."""
+_LOOK_S = 5.0
 
 
 Address = Endpoint | DatabaseEndpoint
@@ -87,23 +94,28 @@ class Node:
         self.certificates = certificates
         self.login = login
         self.not_before = 0.0
-        self._failures = 0
+        self.failures = 0
         # This needs no lock, because append and pop are atomic.
         self._idle: deque[Transport] = deque(maxlen=IDLE_MAX)
 
-    def exchange(self, path: str, body: bytes, deadline: float, connect_by: float = inf) -> HttpAnswer:
-        """Send one request, after a login if the store asks for it. Raises NotConnected or AnswerLost."""
+    def exchange(
+        self, path: str, body: bytes, deadline: float, connect_by: float = inf, login_by: float = 0.0
+    ) -> HttpAnswer:
+        """Send one request, after a login if the store asks for it. Raises NotConnected or AnswerLost.
+
+        A login moves the deadline, as far as `login_by`. A caller that hung up would only queue again.
+        """
         if self.login is None:
             return self._exchange(path, body, "", deadline, connect_by)
         token = self.login.token
         answer = self._exchange(path, body, token, deadline, connect_by)
         if not asks_for_new_token(answer, token):
             return answer
-        began = time.monotonic()
-        refusal = self.log_in(token, deadline + self.login.extra_s)
-        extra_s = min(time.monotonic() - began, self.login.extra_s)
+        began, login_by = time.monotonic(), max(deadline, login_by) + self.login.extra_s
+        refusal = self.log_in(token, login_by)
+        took_s = time.monotonic() - began
         return refusal or self._exchange(
-            path, body, self.login.token, deadline + extra_s, connect_by + extra_s
+            path, body, self.login.token, min(deadline + took_s, login_by), connect_by + took_s
         )
 
     def log_in(self, refused: str, deadline: float) -> HttpAnswer | None:
@@ -160,19 +172,101 @@ class Node:
 
     def worked(self) -> None:
         """End the back-off."""
-        self._failures = 0
+        self.failures = 0
         self.not_before = 0.0
 
     def failed(self) -> None:
         """Start a back-off, or double it."""
-        self._failures += 1
-        pause = min(BACKOFF_FIRST * 2 ** min(self._failures - 1, 10), BACKOFF_MAX)
+        self.failures += 1
+        pause = min(BACKOFF_FIRST * 2 ** min(self.failures - 1, 10), BACKOFF_MAX)
         self.not_before = time.monotonic() + pause * _random.uniform(0.5, 1.0)
 
     def close(self) -> None:
         with suppress(IndexError):
             while True:
                 self._idle.pop().close()
+
+
+class AnnouncedNode(Node):
+    """An address that a member has announced. From this host, it may lead to another store."""
+
+    def __init__(self, cluster: str, endpoint: Endpoint, like: Node) -> None:
+        super().__init__(endpoint, like.certificates, like.login)
+        self._cluster = cluster
+
+    def dial(self, deadline: float) -> Transport:
+        """Open a connection, and check its cluster before any token or password is sent on it."""
+        connection = super().dial(deadline)
+        with suppress(NotConnected, AnswerLost, msgspec.DecodeError):
+            answer = connection.exchange(self.endpoint.request(MEMBERS, b"{}"), deadline)
+            if f"{int(wire.decode(answer.body, wire.MemberListResponse).cluster_id):x}" == self._cluster:
+                return connection
+        connection.close()
+        raise NotConnected(f"{self.endpoint.url}: no node of cluster {self._cluster} answers there")
+
+
+class Detour:
+    """Finds an announced member that serves while all the client's `own` nodes fail, and the way back.
+
+    Each look runs in a thread of its own, so no request waits for an address that cannot be reached.
+    """
+
+    def __init__(self, own: tuple[Node, ...]) -> None:
+        self.announcement = announcement_for(tuple(node.endpoint.url for node in own))
+        self.found: Node | None = None
+        self._own = own
+        self._look_again_at: dict[Address, float] = {}
+
+    def member(self) -> Node | None:
+        """Return the member to ask in place of the own nodes, if one is needed and has been found."""
+        found, is_needed = self.found, all(node.failures for node in self._own)
+        if found and (found.failures or not is_needed):
+            found.close()
+            found = self.found = None
+        if found:
+            for node in self._own:
+                self._start_look(node)
+        elif is_needed:
+            for cluster, endpoint in self.announcement.others():
+                self._start_look(AnnouncedNode(cluster, endpoint, like=self._own[0]))
+        return found
+
+    def wait_for_member(self, deadline: float) -> bool:
+        """Return whether a member is found by the deadline."""
+        while not self.member() and self.announcement.others() and time.monotonic() < deadline:
+            time.sleep(BACKOFF_FIRST)
+        return self.found is not None
+
+    def _start_look(self, node: Node) -> None:
+        if self._look_again_at.get(node.endpoint, 0.0) > time.monotonic():
+            return
+        self._look_again_at[node.endpoint] = time.monotonic() + max(_LOOK_S, RETURN_S)
+        # `threading` takes locks that a thread beside greenlets must not wait for. A process that is ending,
+        # or has too many threads, can start none, and keeps asking its own nodes.
+        with suppress(RuntimeError):
+            start_without_signals(lambda: _thread.start_new_thread(self._look, (node,)))
+
+    def _look(self, node: Node) -> None:
+        serves = _serves(node)
+        now = time.monotonic()
+        if node in self._own:
+            if serves:
+                node.worked()
+            return
+        self._look_again_at[node.endpoint] = now if serves else now + BACKOFF_MAX
+        if serves and self.found is None:
+            self._look_again_at.update({each.endpoint: now + RETURN_S for each in self._own})
+            self.found = node
+
+
+def _serves(node: Node) -> bool:
+    """Whether a node reaches a quorum. A real etcd may ask for a login instead, which counts too."""
+    request, deadline = node.endpoint.request(MEMBERS, b'{"linearizable":true}'), time.monotonic() + _LOOK_S
+    try:
+        with closing(node.dial(deadline)) as connection:
+            return connection.exchange(request, deadline).status < 500
+    except (NotConnected, AnswerLost):
+        return False
 
 
 class Endpoints:
@@ -183,12 +277,15 @@ class Endpoints:
         endpoints: tuple[Address, ...],
         certificates: Certificates | None = None,
         login: Login | None = None,
+        *,
+        follows_members: bool = True,
     ) -> None:
         self.pid = os.getpid()
         self.certificates = certificates
         self.login = login
         self.nodes = tuple(Node(each, certificates, login) for each in endpoints)
         self._preferred = 0
+        self.detour = Detour(self.nodes) if follows_members and endpoints and self.kind.has_nodes else None
 
     @property
     def kind(self) -> StoreKind:
@@ -197,15 +294,24 @@ class Endpoints:
     def after_fork(self) -> "Endpoints":
         """Return the same nodes for a forked child, with connections of its own."""
         login = self.login and self.login.with_own_lock()
-        return Endpoints(tuple(node.endpoint for node in self.nodes), self.certificates, login)
+        endpoints = tuple(node.endpoint for node in self.nodes)
+        return Endpoints(endpoints, self.certificates, login, follows_members=self.detour is not None)
 
     def ask(
-        self, path: str, body: bytes, *, repeatable: bool, deadline: float, node_timeout: float
+        self,
+        path: str,
+        body: bytes,
+        *,
+        repeatable: bool,
+        deadline: float,
+        node_timeout: float,
+        login_by: float = 0.0,
     ) -> HttpAnswer:
         """POST a request to one node after the other, until one accepts it or refuses it for good.
 
         A node has `node_timeout` seconds to connect, and to answer a repeatable request. Other requests may
-        take until the deadline. A login that a database's `connect_timeout` allows moves the deadline.
+        take until the deadline. So may a login, or until `login_by` if that is later. A login that a
+        database's `connect_timeout` allows moves the deadline.
 
         Raises Unavailable if nothing was done by the deadline, ServerError if a node refuses for good, and
         OutcomeUnknown if an unrepeatable request may have been done.
@@ -214,8 +320,9 @@ class Endpoints:
         is_patient = deadline - time.monotonic() >= HURRY_S
         while time.monotonic() < deadline:
             node, limit = self.next()[0], time.monotonic() + node_timeout
+            answer_by = min(deadline, limit) if repeatable else deadline
             try:
-                answer = node.exchange(path, body, min(deadline, limit) if repeatable else deadline, limit)
+                answer = node.exchange(path, body, answer_by, limit, max(deadline, login_by))
             except StillLoggingIn as unfinished:
                 errors.setdefault(node, str(unfinished))
                 if is_patient and unfinished.is_allowed:
@@ -231,6 +338,8 @@ class Endpoints:
             else:
                 if answer.status == 200:
                     self.worked(node)
+                    if self.detour and (answer.members or node in self.nodes):
+                        self.detour.announcement.hear(answer.members)
                     return answer
                 repeat, refusal = read_error_answer(answer)
                 if repeat is Repeat.NEVER:
@@ -247,13 +356,14 @@ class Endpoints:
             self.wait_for_backoff(deadline)
         raise Unavailable(
             "; ".join(errors[node] for node in self.nodes if node in errors)
+            or "; ".join(errors.values())
             or "timed out before the request was sent"
         )
 
     def page(self, path: str, node_timeout: float) -> HttpAnswer:
         """GET a plain page from the first node that answers in `node_timeout` seconds. Raises Unavailable."""
         text = ""
-        for node in self._in_order():
+        for node in filter(None, (self.detour.member() if self.detour else None, *self._in_order())):
             try:
                 return node.page(path, time.monotonic() + node_timeout)
             except StillLoggingIn as unfinished:
@@ -273,6 +383,8 @@ class Endpoints:
 
     def next(self) -> tuple[Node, float]:
         """Return the node to ask next, and how many seconds to wait before asking it."""
+        if self.detour and (member := self.detour.member()):
+            return member, 0.0
         now, preferred = time.monotonic(), self.nodes[self._preferred]
         if preferred.not_before <= now:
             return preferred, preferred.not_before - now
@@ -285,14 +397,15 @@ class Endpoints:
 
     def worked(self, node: Node) -> None:
         node.worked()
-        self.prefer(node)
+        if node in self.nodes:
+            self.prefer(node)
 
     def prefer(self, node: Node) -> None:
         """Ask this node first, until it fails."""
         self._preferred = self.nodes.index(node)
 
     def close(self) -> None:
-        for node in self.nodes:
+        for node in filter(None, (self.detour.found if self.detour else None, *self.nodes)):
             node.close()
 
 

@@ -47,6 +47,8 @@ class HttpAnswer(NamedTuple):
     status: int
     date: bytes
     body: bytes
+    # Only our own store sends this header, which announcements.py reads.
+    members: bytes = b""
 
 
 class _Head(NamedTuple):
@@ -56,6 +58,7 @@ class _Head(NamedTuple):
     length: int | None
     chunked: bool
     closes: bool
+    members: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +158,7 @@ class Connection:
             # Timeouts and TLS failures are OSErrors, too.
             raise self._failure(error) from error
         self.reusable = not head.closes
-        return HttpAnswer(head.status, head.date, body)
+        return HttpAnswer(head.status, head.date, body, head.members)
 
     def open_stream(self, request: bytes, deadline: float) -> HttpAnswer | None:
         """Ask for a stream, which `chunk` then reads. Returns None, or the node's answer if it refuses."""
@@ -338,6 +341,7 @@ def _read_head(head: bytes) -> _Head:
         length=None if length is None else int(length),
         chunked=chunked,
         closes=closes or (length is None and not chunked),
+        members=named.get(b"jobguard-members", b""),
     )
 
 

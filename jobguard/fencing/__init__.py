@@ -42,7 +42,8 @@ def explain_other_cluster(resource: str, guard_cluster: int, holder_cluster: int
     """Explain why a guard refuses a token of another cluster, and which call makes it accept such tokens."""
     return (
         f"{resource!r} is guarded for cluster {guard_cluster:x}, not {holder_cluster:x}: "
-        "the store has been replaced. Once no "
+        "the store has been replaced. If this holder is from the old store, it is rightly refused: change "
+        "nothing. Only if it is from the present store, and no "
         f"holder from the old one is still running, call {move_call}"
     )
 

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import bcrypt
 import pytest
@@ -409,8 +410,8 @@ def test_a_login_compares_again_if_the_user_changed_meanwhile(
     ours = inside.node._replica.passwords
     compare, compared = ours.fits, []
 
-    async def slowly(password: str, hashed: bytes) -> bool:
-        fits = await compare(password, hashed)
+    async def slowly(user: str, password: str, hashed: bytes) -> bool:
+        fits = await compare(user, password, hashed)
         compared.append(fits)
         if len(compared) == 1:
             command = ChangePassword("user", await ours.hash("another"))
@@ -461,20 +462,22 @@ def test_no_secret_is_logged_or_written(
         assert all(needle.encode() not in each for each in files)
 
 
-def test_a_password_is_not_checked_if_its_caller_has_probably_given_up(
-    gateway: Gateway, root: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """On a starved host the queue held only such checks, so no login succeeded any more."""
-    with monkeypatch.context() as patched:
-        patched.setattr(credentials, "_WAIT_MAX_S", -1.0)
-        refusal = gateway.post("/v3/auth/authenticate", {"name": "root", "password": ROOT_PASSWORD}).error
-    assert refusal == (429, 8, "etcdserver: too many requests")
-
-
-def test_a_client_that_tries_thousands_of_passwords_delays_only_itself(
+def test_a_login_that_waits_too_long_is_told_to_ask_again(
     gateway: Gateway, inside: Inside, root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patched:
-        patched.setattr(credentials, "_WAITING_MAX", 0)
+        patched.setattr(credentials, "_WAIT_MAX_S", 0.0)
+        patched.setattr(inside.node._replica.passwords, "_checking", b"another password")
         refusal = gateway.post("/v3/auth/authenticate", {"name": "user", "password": "x"}).error
     assert refusal == (429, 8, "etcdserver: too many requests")
+
+
+@pytest.mark.parametrize("path", ["/v3/maintenance/status", MEMBER + "list"])
+def test_a_node_that_lags_reports_its_state_without_waiting_for_the_callers_token(
+    gateway: Gateway, root: str, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    """Otherwise a node with a full disk answers too late, and is reported as lost."""
+    with monkeypatch.context() as patched:
+        patched.setattr(Node, "read_barrier", catching_up := AsyncMock())
+        assert gateway.post(path, {}, headers=raw("not applied yet")).status == 200
+    catching_up.assert_not_called()

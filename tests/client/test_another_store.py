@@ -25,7 +25,7 @@ class Nodes:
             node.exchange = self._at(number)  # type: ignore[method-assign]
 
     def _at(self, number: int):  # type: ignore[no-untyped-def]
-        def exchange(path: str, body: bytes, deadline: float, connect_by: float = 0) -> HttpAnswer:
+        def exchange(path: str, body: bytes, deadline: float, *_: float) -> HttpAnswer:
             cluster = self.clusters[number]
             if cluster is None:
                 raise NotConnected("refused")

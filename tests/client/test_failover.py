@@ -254,7 +254,7 @@ class Scripted:
         (node,) = client.endpoints.nodes
         node.exchange = self.exchange  # type: ignore[method-assign]
 
-    def exchange(self, path: str, body: bytes, deadline: float, connect_by: float = 0) -> HttpAnswer:
+    def exchange(self, path: str, body: bytes, deadline: float, *_: float) -> HttpAnswer:
         self.asked.append(path)
         return self._answers.pop(0)
 
@@ -308,7 +308,7 @@ def test_an_attempt_that_the_deadline_cut_short_does_not_hide_what_is_wrong(
     (node,) = client.endpoints.nodes
     troubles = iter(["asks for a certificate"])
 
-    def exchange(path: str, body: bytes, deadline: float, connect_by: float = 0) -> HttpAnswer:
+    def exchange(path: str, body: bytes, deadline: float, *_: float) -> HttpAnswer:
         if trouble := next(troubles, ""):
             raise NotConnected(trouble)
         time.sleep(1)

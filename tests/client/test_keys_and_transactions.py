@@ -232,7 +232,7 @@ def offset_read(
     client = Client("http://127.0.0.1:1", timeout=600)
     (node,) = client.endpoints.nodes
 
-    def exchange(path: str, body: bytes, deadline: float, connect_by: float = 0) -> HttpAnswer:
+    def exchange(path: str, body: bytes, deadline: float, *_: float) -> HttpAnswer:
         clocks.now += late_there
         date = formatdate(EPOCH + clocks.now, usegmt=True).encode()
         clocks.now += late_here

@@ -410,3 +410,20 @@ def test_the_web_ui_waits_for_a_slow_login(guarded: Guarded, monkeypatch: pytest
         client.get(client.key("a"))
     assert left["/v3/auth/authenticate"] > STORE_TIMEOUT_S
     assert client_for(replace(settings, timeout=20)).timeout == 20
+
+
+@pytest.mark.parametrize("ask", [Client.ping, Client.txn_until_known])
+def test_a_login_gets_the_calls_whole_timeout(monkeypatch: pytest.MonkeyPatch, ask: Any) -> None:
+    left: dict[str, float] = {}
+
+    def exchange(path: str, body: bytes, token: str, deadline: float, connect_by: float) -> HttpAnswer:
+        left[path] = deadline - time.monotonic()
+        if token or path == AUTHENTICATE:
+            return HttpAnswer(200, b"", b'{"token":"new"}')
+        return HttpAnswer(401, b"", json.dumps({"code": 16, "message": INVALID}).encode())
+
+    client = Client("http://127.0.0.1:1", username="app", password=PASSWORD, timeout=3000)
+    monkeypatch.setattr(client.endpoints.nodes[0], "_exchange", exchange)
+    ask(client)
+    assert 2000 < left.pop(AUTHENTICATE) <= 3000
+    assert max(left.values()) <= 1000, "a node that hangs after the login is still left early"

@@ -62,6 +62,21 @@ def test_what_one_member_acknowledged_counts_at_the_next(gateways: list[Gateway]
         gateway.put("k", "anybody's")
 
 
+def test_a_changed_or_removed_password_stops_working_at_once_on_every_node(gateways: list[Gateway]) -> None:
+    def logins(password: str) -> set[int]:
+        login = {"name": "moving", "password": password}
+        return {each.post("/v3/auth/authenticate", login).status for each in reversed(gateways)}
+
+    root = enable(gateways[0])
+    as_(gateways[0], root, "/v3/auth/user/add", {"name": "moving", "password": "old"})
+    assert logins("old") == {200}
+    as_(gateways[0], root, "/v3/auth/user/changepw", {"name": "moving", "password": "new"})
+    assert (logins("old"), logins("new")) == ({400}, {200})
+    as_(gateways[0], root, "/v3/auth/user/delete", {"name": "moving"})
+    assert logins("new") == {400}
+    disable(gateways[0], root)
+
+
 def test_nobody_else_on_the_host_reads_the_hashes(cluster: Cluster) -> None:
     """Also in a directory that was there before, for others to look into."""
     for node in cluster.nodes:

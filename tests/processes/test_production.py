@@ -62,8 +62,8 @@ class Site:
         self.env = {name: value for name, value in os.environ.items() if not name.startswith("JOBGUARD_")}
         self.running: dict[str, subprocess.Popen[bytes]] = {}
 
-    def jobguard(self, *words: object, user: str = "app") -> Result:
-        env = {"JOBGUARD_CONFIG_DIR": str(self.out / user), "JOBGUARD_TIMEOUT": "30"}
+    def jobguard(self, *words: object, user: str = "app", timeout_s: int = 30) -> Result:
+        env = {"JOBGUARD_CONFIG_DIR": str(self.out / user), "JOBGUARD_TIMEOUT": str(timeout_s)}
         return CliRunner(env=env).invoke(main, list(map(str, words)), catch_exceptions=False)
 
     def succeeds(self, *words: object, user: str = "app") -> str:

@@ -16,8 +16,9 @@ from msgspec.structs import replace
 
 from jobguard.client import Client
 from jobguard.errors import JobguardError, NotPermitted, Unavailable, WrongCluster
-from jobguard.etcd.client import MEMBERS, NodeStatus
+from jobguard.etcd.client import NodeStatus
 from jobguard.etcd.clocks import majority_offset, offset_text
+from jobguard.etcd.endpoints import MEMBERS
 from jobguard.etcd.tls import expiries
 from jobguard.etcd.wire import BackupStatus, MemberListResponse, NodeReport, StatusResponse, decode
 from jobguard.etcd.wire import Member as WireMember

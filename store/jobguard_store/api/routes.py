@@ -96,3 +96,5 @@ RPCS = {
 }
 # Clients keep sending on these paths while they are answered, so such a request is never too slow.
 OPEN_ENDED = [prefix + path for prefix in API_PREFIXES for path in ("/watch", "/lease/keepalive")]
+# A node that lags must say why, so these calls do not wait until it knows the caller's token.
+NEED_NO_LOGIN = frozenset({cluster.status, cluster.member_list})

@@ -23,7 +23,7 @@ import uvicorn
 from jobguard.etcd.tls import Certificates
 from jobguard_store.addresses import address, cannot_listen
 from jobguard_store.api import health, metrics
-from jobguard_store.api.date_header import DatedState
+from jobguard_store.api.common_headers import CommonHeaders
 from jobguard_store.api.grpc_clients import GrpcProcess
 from jobguard_store.api.health import Page
 from jobguard_store.api.http_exchange import (
@@ -38,7 +38,16 @@ from jobguard_store.api.http_exchange import (
     unless,
 )
 from jobguard_store.api.responses import Body
-from jobguard_store.api.routes import API_PREFIXES, OPEN_ENDED, RPCS, STREAMING, UNARY, Streaming, Unary
+from jobguard_store.api.routes import (
+    API_PREFIXES,
+    NEED_NO_LOGIN,
+    OPEN_ENDED,
+    RPCS,
+    STREAMING,
+    UNARY,
+    Streaming,
+    Unary,
+)
 from jobguard_store.config import NodeConfig
 from jobguard_store.counters import Calls, Counts
 from jobguard_store.errors import (
@@ -160,9 +169,10 @@ class Api:
     async def _with_options(self, handler: Unary, body: bytes, options: CallOptions) -> Body:
         if options.requires_leader and not self._node.has_leader:
             raise NoLeader
+        token = None if handler in NEED_NO_LOGIN else options.token
         try:
             async with asyncio.timeout(options.timeout_s):
-                return await handler(await self._guarded(options.token), body)
+                return await handler(await self._guarded(token), body)
         except TimeoutError:
             raise DeadlineExceeded from None
 
@@ -353,11 +363,11 @@ class ClientPorts(NamedTuple):
 class _Uvicorn(uvicorn.Server):
     """Uvicorn's server for plain HTTP, with our own listeners for TLS added."""
 
-    def __init__(self, config: uvicorn.Config, ports: ClientPorts) -> None:
+    def __init__(self, config: uvicorn.Config, ports: ClientPorts, node: Node) -> None:
         super().__init__(config)
         self.listening = asyncio.Event()
         self.stopping = asyncio.Event()
-        self.server_state = DatedState()
+        self.server_state = CommonHeaders(node)
         self._ports = ports
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -462,6 +472,7 @@ async def serve(node: Node, config: NodeConfig, ports: ClientPorts) -> Server:
             timeout_graceful_shutdown=STOP_GRACE_S,
         ),
         ports,
+        node,
     )
     api.grpc.serve_api = server.protocol
     running = asyncio.create_task(server.serve(ports.plain))

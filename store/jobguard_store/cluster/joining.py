@@ -102,6 +102,22 @@ def place_in(config: NodeConfig, roster: Roster) -> Identity | str:
     )
 
 
+async def refuse_former_data(config: NodeConfig, identity: Identity) -> None:
+    """Raise StartupError if another cluster than that of this node's data awaits a new member here.
+
+    That happens after a restore. Two nodes with their former data would bring the former cluster back.
+    """
+    for name, roster in (await ask_others(config)).items():
+        member = _with_our_urls(config, Configuration.decode(roster.configuration))
+        if roster.cluster_id != identity.cluster_id and member is not None and not about(member).name:
+            raise StartupError(
+                f"{config.data_dir.absolute()} has data of cluster {identity.cluster_id:x}, but {name} has "
+                f"added this node to cluster {roster.cluster_id:x}. If {name} was restored or recovered, "
+                f"move that folder away, and start this node again. If {name} has lost its data, keep the "
+                f"folder, and stop {name}."
+            )
+
+
 async def removed(config: NodeConfig, identity: Identity) -> bool:
     """Ask the other members whether this node was removed from the cluster."""
     return any(

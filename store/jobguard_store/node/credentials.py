@@ -6,22 +6,21 @@ A caller sends its password once, and the token with every request after that.
 from __future__ import annotations
 
 import asyncio
+import hmac
 import secrets
 import string
 from collections import OrderedDict
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
-from typing import TypeVar
+from typing import NamedTuple
 
 import bcrypt
 
 from jobguard_store.errors import StoreError, TooManyRequests
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.results import Authenticated, Result
-
-T = TypeVar("T")
 
 # etcd uses the same cost for bcrypt.
 COST = 10
@@ -35,48 +34,79 @@ TOKEN_LIFETIME_S = 300.0
 _TOKEN_LETTERS = 32
 # bcrypt ignores further bytes.
 _PASSWORD_BYTES_MAX = 72
-# About so many passwords can be checked before their callers give up.
-_WAITING_MAX = 100
-# Without this limit, a slow host would check only the passwords of callers that have given up.
+# A caller behind a proxy may have left without a sign, so it has to ask again after this time.
 _WAIT_MAX_S = 3.0
+_PLACES_KEPT = 10_000
+
+
+class _Attempt(NamedTuple):
+    user: str
+    password: bytes
+    hashed: bytes
 
 
 class Passwords:
-    """Hashes and compares passwords on one thread. Raises TooManyRequests if too many wait, or too long.
+    """Hashes and compares passwords on one thread. bcrypt takes some 50 ms on purpose, but releases the GIL.
 
-    bcrypt takes some 50 ms on purpose, but releases the GIL meanwhile. So a caller that tries thousands of
-    passwords holds up other logins, but not the event loop.
+    After a failover, all processes log in at once with the same password. So they share one check, and a
+    password that has fitted is not checked again. Other passwords wait in a queue. A password whose callers
+    have left is skipped, but keeps its place. So a client that asks again is ahead of a flood of guesses.
+
+    Invariant: an attempt's digest covers the stored hash, so it is worthless once the password has changed.
     """
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="passwords")
-        self._waiting = 0
+        self._key = secrets.token_bytes(32)
+        self._fitted_by_user: dict[str, bytes] = {}
+        # For each attempt's digest, this has the callers that still wait.
+        self._queue: dict[bytes, dict[asyncio.Future[bool], _Attempt]] = {}
+        self._checking: bytes | None = None
 
     async def hash(self, password: str) -> bytes:
-        return await self._on_thread(lambda: bcrypt.hashpw(_bytes(password), bcrypt.gensalt(COST)))
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._thread, bcrypt.hashpw, _bytes(password), bcrypt.gensalt(COST))
 
-    async def fits(self, password: str, hashed: bytes) -> bool:
-        return await self._on_thread(lambda: _fits(_bytes(password), hashed))
+    async def fits(self, user: str, password: str, hashed: bytes) -> bool:
+        """Return whether `password` fits the user's hash. Raises TooManyRequests if it waits too long."""
+        attempt = _Attempt(user, _bytes(password), hashed)
+        keyed = hmac.digest(self._key, repr(attempt).encode(), "sha256")
+        if hmac.compare_digest(keyed, self._fitted_by_user.get(user, b"")):
+            return True
+        answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        callers = self._queue.setdefault(keyed, {})
+        callers[answer] = attempt
+        try:
+            self._check_next()
+            await asyncio.wait([answer], timeout=_WAIT_MAX_S)
+            if not answer.done() and self._checking != keyed:
+                raise TooManyRequests
+            return await asyncio.shield(answer)
+        finally:
+            del callers[answer]
 
     def close(self) -> None:
-        self._thread.shutdown(wait=False, cancel_futures=True)
+        self._queue.clear()
+        self._thread.shutdown(wait=False)
 
-    async def _on_thread(self, work: Callable[[], T]) -> T:
-        if self._waiting >= _WAITING_MAX:
-            raise TooManyRequests
-        loop = asyncio.get_running_loop()
-        until = loop.time() + _WAIT_MAX_S
+    def _check_next(self) -> None:
+        if self._checking:
+            return
+        for left in [keyed for keyed, callers in self._queue.items() if not callers][:-_PLACES_KEPT]:
+            del self._queue[left]
+        self._checking = next((keyed for keyed, callers in self._queue.items() if callers), None)
+        if self._checking:
+            user, password, hashed = next(iter(self._queue[self._checking].values()))
+            check = asyncio.get_running_loop().run_in_executor(self._thread, _fits, password, hashed)
+            check.add_done_callback(partial(self._checked, user, self._checking))
 
-        def in_time() -> T:
-            if loop.time() > until:
-                raise TooManyRequests
-            return work()
-
-        self._waiting += 1
-        try:
-            return await loop.run_in_executor(self._thread, in_time)
-        finally:
-            self._waiting -= 1
+    def _checked(self, user: str, keyed: bytes, check: asyncio.Future[bool]) -> None:
+        if check.result():
+            self._fitted_by_user[user] = keyed
+        for answer in self._queue.pop(keyed, ()):
+            answer.set_result(check.result())
+        self._checking = None
+        self._check_next()
 
 
 def _fits(password: bytes, hashed: bytes) -> bool:

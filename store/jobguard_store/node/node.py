@@ -401,17 +401,13 @@ class Node:
         """Check a password, and return a new token. Raises AuthNotEnabled, AuthFailed, NoPasswordUser."""
         await self.read_barrier()
         replica = self._replica
-        # This is the hash that the password is already known to fit.
-        fitting = None
         while True:
             replica.rounds.check_running()
             auth = replica.state.machine.auth
             if not auth.enabled:
                 raise AuthNotEnabled
-            hashed = _hash_of(auth, name)
-            if hashed != fitting and not await replica.passwords.fits(password, hashed):
+            if not await replica.passwords.fits(name, password, _hash_of(auth, name)):
                 raise AuthFailed
-            fitting = hashed
             token = new_token()
             try:
                 await self._propose(Authenticate(name, digest(token), auth.revision), ANONYMOUS)

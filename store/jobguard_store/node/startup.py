@@ -6,7 +6,7 @@ import logging
 from dataclasses import dataclass
 
 from jobguard_store.cluster.identity import NO_CLUSTER, check_same_cluster, founding_identity
-from jobguard_store.cluster.joining import free_place, join
+from jobguard_store.cluster.joining import free_place, join, refuse_former_data
 from jobguard_store.config import NEW, NodeConfig
 from jobguard_store.errors import StartupError
 from jobguard_store.node.journal import Writer
@@ -49,6 +49,8 @@ async def open_file(config: NodeConfig) -> Opened:
             if found.cluster_id != NO_CLUSTER:
                 await writer.call(lambda: database.write_identity(found))
             begins = "new and empty"
+        elif config.initial_cluster_state != NEW:
+            await refuse_former_data(config, identity)
         check_same_cluster(identity, config)
         cluster = "a new cluster" if identity.cluster_id == NO_CLUSTER else f"cluster {identity.cluster_id:x}"
         who = identity.name, cluster, config.data_dir.absolute()

@@ -84,8 +84,9 @@ def explained(path: Path) -> Iterator[None]:
 
 def damaged(path: Path, reason: str) -> DatabaseDamaged:
     return DatabaseDamaged(
-        f"{path} is damaged ({_one_line(reason)}): move it elsewhere, run `jobguard cluster member replace`, "
-        "and start this node again; its peers have the data"
+        f"{path} is damaged ({_one_line(reason)}): move it elsewhere. If other nodes have the data, run "
+        "`jobguard cluster member replace`. If this is the only node, run `jobguard store restore` with its "
+        "newest backup. Only then start this node again"
     )
 
 

@@ -241,7 +241,7 @@ class _Scandir(Iterator[Any], AbstractContextManager[Any]):
 
 def _mmap(descriptor: int, length: int, **options: Any) -> Any:
     """Map a file into memory that all simulated processes share, and no real one. The file stays empty."""
-    if system is None:
+    if system is None or descriptor == -1:
         return _real.mmap(descriptor, length, **options)
     return system.mapped.setdefault(os.fstat(descriptor).st_ino, bytearray(length))
 

@@ -27,7 +27,7 @@ spec:
   selector:
     matchLabels: {app: jobguard-store}
 ---
-# An upgrade replaces one pod at a time, and waits until it is ready, so three nodes never lose their majority.
+# An upgrade replaces one pod at a time, even while another is down. So check `jobguard cluster status` first.
 # Kubernetes refuses to change serviceName, podManagementPolicy, selector and volumeClaimTemplates.
 apiVersion: apps/v1
 kind: StatefulSet

@@ -18,13 +18,13 @@ class DirectClient(Client):
     def clock_offset(self) -> float:
         return 0.0
 
-    def _post(self, path: str, request: Any, kind: Any, repeatable: bool, timeout: float | None) -> Any:
+    def _post(self, path: str, request: Any, kind: Any, *how: Any) -> Any:
         machine = self._store.machine
         if path == "/v3/kv/range":
             result = machine.range(kv.range_command(request))
             return _range(result, self._header())
         if path != "/v3/kv/txn":
-            return super()._post(path, request, kind, repeatable, timeout)
+            return super()._post(path, request, kind, *how)
         command = kv.txn_command(request)
         if writes(command):
             return _txn(store._result(self._store.propose(command)).result, self._header())

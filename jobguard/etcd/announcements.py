@@ -1,0 +1,62 @@
+"""Remember the addresses that a store's members announce.
+
+Our own store names its cluster and these addresses in a header of each answer, so they cost no request.
+
+All clients with the same endpoints share what they have heard, also across forks. A pool process may be idle
+while the store grows, but its worker's main process keeps renewing a lease.
+"""
+
+import mmap
+from collections.abc import Sequence
+from contextlib import suppress
+from zlib import crc32
+
+from jobguard.errors import ConfigurationError
+from jobguard.etcd.http import Endpoint
+from jobguard.inputs.urls import is_loopback
+
+_BYTES_MAX = 4096
+
+
+class Announcement:
+    """The latest header of one store: its cluster's id in hex, and then its members' URLs."""
+
+    def __init__(self, own: Sequence[str]) -> None:
+        self._own = own
+        # A killed process would never release a lock, so a checksum shows whether a write was whole.
+        self._shared = mmap.mmap(-1, _BYTES_MAX)
+
+    def hear(self, header: bytes) -> None:
+        known = self._read()
+        # A lone node names no address, and the client may have reached it through one that it knows.
+        if header not in (known, known.partition(b" ")[0]):
+            line = b"%08x%b\n" % (crc32(header), header)
+            self._shared[: len(line)] = line[:_BYTES_MAX]
+
+    def _read(self) -> bytes:
+        line = self._shared[: max(self._shared.find(b"\n", 0), 0)]
+        return line[8:] if line[:8] == b"%08x" % crc32(line[8:]) else b""
+
+    def others(self) -> list[tuple[str, Endpoint]]:
+        """Return the addresses that a client may use besides its own, each with the cluster to expect."""
+        cluster, *urls = self._read().decode("latin-1").split(" ")
+        has_tls = any(url.startswith("https:") for url in self._own)
+        is_local = any(map(is_loopback, self._own))
+        found = []
+        for url in urls:
+            with suppress(ConfigurationError):
+                found.append(Endpoint.parse(url))
+        return [
+            (cluster, each)
+            for each in found
+            if each.url not in self._own
+            and (each.tls or not has_tls)
+            and (is_local or not is_loopback(each.url))
+        ]
+
+
+_by_endpoints: dict[tuple[str, ...], Announcement] = {}
+
+
+def announcement_for(urls: tuple[str, ...]) -> Announcement:
+    return _by_endpoints.get(urls) or _by_endpoints.setdefault(urls, Announcement(urls))
