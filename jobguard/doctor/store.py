@@ -143,7 +143,7 @@ def _check_urls(client: Client) -> Iterator[Finding]:
         yield warned(
             "endpoints",
             f"this program knows only {len(client.urls)} of the store's {len(voters)} nodes: if "
-            f"{named(client.urls)} fails, it has no store, although the others may serve",
+            f"{named(client.urls)} fails, it has no store after a restart, although the others may serve",
             f"add to jobguard_endpoints: {', '.join(missing)}",
         )
 

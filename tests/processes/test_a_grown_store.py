@@ -1,4 +1,4 @@
-"""A store from `cluster init` grows from one node to three, as docs/operations.md says."""
+"""A store from `cluster init` grows, is restored and moves, as docs/operations.md says."""
 
 import shutil
 from datetime import datetime
@@ -106,3 +106,36 @@ def test_a_node_does_not_bring_back_the_store_from_before_a_restore(site: Site) 
     (data / SECOND).rename(data / "before")
     start(site, SECOND)
     assert "42" in site.succeeds("config", "get", "limit")
+
+
+def test_a_worker_on_the_former_store_stops_the_jobs_only_while_a_beat_is_there(site: Site) -> None:
+    (site.folder / "proj.py").write_text(PROJECT)
+    found(site)
+    backup, old = site.folder / "good.jobguard", site.folder / "old"
+    shutil.copytree(site.out, old)
+
+    def start_services(folder: str) -> None:
+        site.env["JOBGUARD_CONFIG_DIR"] = f"{folder}/app"
+        site.start(f"{folder}-worker", f"celery -A proj worker --concurrency 1 --hostname {folder}@host")
+        site.start(f"{folder}-beat", f"celery -A proj beat --schedule {folder}-beat")
+        del site.env["JOBGUARD_CONFIG_DIR"]
+
+    with redis(site.folder / "redis") as broker:
+        site.env |= {"BROKER": broker.url, "JOBGUARD_ENABLED": "1"}
+        start_services("old")
+        eventually(lambda: "Ran on old@" in site.succeeds("runs", "list"), PATIENCE_S, "the job runs")
+        site.succeeds("store", "backup", backup, user="admin")
+        site.succeeds("cluster", "init", f"{SECOND}:{site.port}", "--out", site.folder / "new")
+        site.out = site.folder / "new"
+        shutil.copy(old / "app" / "password", site.out / "app")
+        data = site.folder / "data" / SECOND
+        site.succeeds("store", "restore", backup, "--config-dir", site.out / SECOND, "--data-dir", data)
+        site.start(SECOND, f"jobguard store --config-dir new/{SECOND} --data-dir {data}")
+        site.logs(SECOND, "ready:")
+        with site.client("app") as app:
+            for beat_in_backup in app.prefix(app.key("elections", "beat")).kvs:
+                app.revoke(beat_in_backup.lease)
+        start_services("new")
+        site.logs("new-beat", "refuses to lead: worker old@host")
+        site.stop("old-beat")
+        eventually(lambda: "Ran on new@" in site.succeeds("runs", "list"), PATIENCE_S, "it runs in the copy")
