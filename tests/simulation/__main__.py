@@ -92,7 +92,8 @@ def replay(seed: int) -> Lived:
 
 
 def main() -> None:
-    for name in ("fleet", "days", "truth"):  # each needs its own process, to replace the standard library
+    # Each of these needs its own process, to replace the standard library.
+    for name in ("fleet", "days", "truth", "owed"):
         if f"--{name}" in sys.argv:
             given = [each for each in sys.argv[1:] if each != f"--{name}"]
             os.execv(sys.executable, [sys.executable, "-m", f"tests.simulation.{name}", *given])
@@ -106,6 +107,7 @@ def main() -> None:
     parser.add_argument("--fleet", action="store_true", help="beats, workers and their broker, not the store")
     parser.add_argument("--days", action="store_true", help="ordinary days, compared with plain Celery")
     parser.add_argument("--truth", action="store_true", help="status and alarms, compared with the work done")
+    parser.add_argument("--owed", action="store_true", help="what operators do, and the work that is owed")
     asked = parser.parse_args()
     if asked.whole:
         logging.disable()  # members log every trouble

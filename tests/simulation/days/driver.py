@@ -38,6 +38,9 @@ class Check(Generic[Script]):
     bugs: Mapping[str, Regression]
     exceptions: Sequence[str]
     live: Callable[..., list[Told]]  # like `histories.live`, but first takes the function from seed to script
+    # With these two, a broken script can be shortened, and replayed from its `repr`.
+    parse: Callable[[str], Script] | None = None
+    simpler: Callable[[Script], Iterable[Script]] = lambda _: ()
 
     def main(self) -> None:
         asked = self._parser().parse_args()
@@ -53,8 +56,9 @@ class Check(Generic[Script]):
             failure = self._find_bugs(play)
         elif asked.scene == "all":
             self._play_scenes(play)
-        elif asked.scene or asked.seed is not None:
-            failure = self._replay(play, self.scenes[asked.scene] if asked.scene else self.draw(asked.seed))
+        elif asked.script or asked.scene or asked.seed is not None:
+            script = asked.script or (self.scenes[asked.scene] if asked.scene else self.draw(asked.seed))
+            failure = self._replay(play, self._shortest(play, script) if asked.shorten else script)
         else:
             failure = self._simulate(play, asked)
         sys.exit(failure or None)
@@ -70,12 +74,17 @@ class Check(Generic[Script]):
         add("--seed", type=int, help="replay this history, and show all of it")
         add("--scene", choices=("all", *self.scenes), metavar="NAME", help="one of scenes.py, or `all`")
         add("--bug", choices=("all", *self.bugs), metavar="NAME", help="plant one of bugs.py, or find `all`")
+        parser.set_defaults(script=None, shorten=False)
+        if self.parse:
+            add("--script", type=self.parse, help="replay a script, as a replay has printed it")
+            add("--shorten", action="store_true", help="before a replay, drop all that its break does not need")
         return parser
 
     def _simulate(self, play: Play, asked: argparse.Namespace) -> str:
         """Play the histories from a seed on, for so long or so many. Says which ones broke."""
         first = secrets.randbelow(1 << 28) * FAMILY if asked.first is None else asked.first
-        flags = shlex.quote(f"{self.flag} --bug {asked.bug}" if asked.bug else self.flag)
+        flag = f"{self.flag} --shorten" if self.parse else self.flag
+        flags = shlex.quote(f"{flag} --bug {asked.bug}" if asked.bug else flag)
         end = time.monotonic() + (math.inf if asked.count else asked.seconds)
         wanted = (seed for seed in itertools.count(first) if asked.event in ("", self._event(seed)))
         seeds = itertools.takewhile(lambda _: time.monotonic() < end, itertools.islice(wanted, asked.count))
@@ -100,6 +109,21 @@ class Check(Generic[Script]):
 
     def _event(self, seed: int) -> str:
         return self.event_of(self.draw(seed))
+
+    def _shortest(self, play: Play, script: Script) -> Script:
+        """Leave out parts of a script for as long as the same rule breaks. A failure begins with its rule."""
+
+        def failure(each: Script) -> str:
+            (told,) = play([0], lambda _: each)
+            return told.failure
+
+        rule, position = failure(script).partition(":")[0], 0
+        while rule and (simpler := list(self.simpler(script))[position:]):
+            if rule in failure(simpler[0]):
+                script = simpler[0]
+            else:
+                position += 1
+        return script
 
     def _replay(self, play: Play, script: Script) -> str:
         """Play one history, and print all that was seen."""

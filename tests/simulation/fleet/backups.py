@@ -10,6 +10,13 @@ if TYPE_CHECKING:
     from tests.simulation.fleet.world import World
 
 
+def backup_of(machine: Machine) -> Machine:
+    backup = Machine()
+    backup.replace_with(machine)
+    backup.keys, backup.leases = machine.keys.copy(), machine.leases.copy()
+    return backup
+
+
 class Backups:
     def __init__(self, world: "World", until: float) -> None:
         self.world, self.until = world, until
@@ -18,9 +25,7 @@ class Backups:
     def restore_backup(self) -> None:
         """Take a backup now. Some time later the store stops, and a new cluster begins with the backup."""
         kernel, store = self.world.kernel, self.world.store
-        backup, taken, before = Machine(), kernel.now, self.restored
-        backup.replace_with(store.machine)
-        backup.keys, backup.leases = store.machine.keys.copy(), store.machine.leases.copy()
+        backup, taken, before = backup_of(store.machine), kernel.now, self.restored
 
         def stop() -> None:
             store.quorum = False
