@@ -18,7 +18,7 @@ from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.ids import occurrence_of
 from jobguard.observe.problems import DISMISSIBLE, STORE, Kind
-from jobguard.runs.keys import REPEATS
+from jobguard.runs.keys import period_of
 from jobguard.runs.records.alarm import Alarm, Sighting
 
 # Two processes agree on the store's time to within this margin.
@@ -130,16 +130,15 @@ def has_recovered(job: JobHealth, seen: Sighting, unended: Container[str]) -> bo
     """Whether the job has no problem now, and is disabled or closed, or has succeeded since the alarm."""
     if job.disabled or is_closed(job, seen.at):
         return not event_of(job)
-    if event_of(job) or not job.last_succeeded:
-        return False
-    if seen.run_id in unended:
+    # `periods.speaks_for_job` has decided which success counts. It remains to see that the success is new.
+    if event_of(job) or not job.last_succeeded or seen.run_id in unended:
         return False
     assert job.last_run
     # Compare planned times, because that needs no clocks that agree. But if the alarm is about a backfill, a
     # run that was due between the alarm's run and the alarm may have succeeded long before, and does not
     # count.
     planned = planned_time(seen.run_id, seen.since) or seen.at
-    if planned <= job.last_run < planned + REPEATS or job.last_run >= max(planned, seen.at):
+    if period_of(job.last_run) <= planned <= job.last_run or job.last_run >= max(planned, seen.at):
         return True
     return job.succeeded_at is not None and job.succeeded_at > seen.at
 

@@ -47,6 +47,7 @@ def account_lines(report: Report, jobs: Jobs, zone: str) -> Iterator[str]:
     for position, each in enumerate(report.accounts[:_COUNTED]):
         causes = [_cause(setback, local, in_full=position < _IN_FULL) for setback in each.setbacks]
         causes += [f"{each.overlapped:,} skipped behind another run"] * bool(each.overlapped)
+        causes += [f"{each.outstanding:,} with subtasks outstanding"] * bool(each.outstanding)
         total = [f"{each.worked:,} of {runs_text(each.due)} succeeded"] * bool(report.period)
         yield f"{_title(each, jobs)}: {'; '.join((*total, *causes))}."
     if others := report.accounts[_COUNTED:]:

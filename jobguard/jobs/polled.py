@@ -9,7 +9,8 @@ question. An answer that was given without reading it is about the present, and 
 
 A schedule may also read both its clock and a database. So the leader notes in the store when the answer was
 last "not due", and its successor continues from there, by asking about that moment again. If the answer has
-changed, it does not depend on the time alone, and counts as timeless too.
+changed, it does not depend on the time alone, and counts as timeless too. If the schedule has been due since,
+the same question shows whether its answers about the past can be believed.
 
 Invariant: an answer about a moment is final, because a database may have changed since.
 """
@@ -63,6 +64,7 @@ class _Answers:
     next: datetime = _NEVER
     timeless: bool = False
     not_due_at: datetime | None = None
+    denied: tuple[datetime, datetime] | None = None
     following: dict[datetime, datetime | None] = field(default_factory=dict)
 
 
@@ -113,11 +115,16 @@ class Polled:
             # Several questions are overdue, so first see whether the last answer still holds.
             found.next = found.not_due_at
         looks = fruitless = 0
+        known, denied = found.times[-1], found.denied
         while found.next <= now and not self.window.has_ended(found.next):
             looks, fruitless = looks + 1, fruitless + 1
             too_many = fruitless > _LOOKS or looks > _LOOKS_IN_ALL
             if self._look(now.replace(microsecond=0) if too_many else found.next, now):
                 fruitless = 0
+        # If an old answer has changed, today's data says nothing about the past. Only the latest time counts.
+        overdue = slice(bisect_right(found.times, known), -1)
+        if found.times[overdue] and denied and self.ask(*denied).due:
+            del found.times[overdue]
         times = found.times[bisect_right(found.times, moment) : bisect_right(found.times, now)]
         return [each for each in times if each in self.window]
 
@@ -134,9 +141,17 @@ class Polled:
         found = self._answers
         return found.not_due_at if found.times[-1:] == [self._not_before_start(last)] else None
 
-    def resume(self, last: datetime, not_due_at: datetime | None) -> None:
+    @property
+    def denied(self) -> tuple[datetime, datetime] | None:
+        """The latest question to which the schedule has answered "not due", after reading its clock."""
+        return self._answers.denied
+
+    def resume(
+        self, last: datetime, not_due_at: datetime | None, denied: tuple[datetime, datetime] | None = None
+    ) -> None:
         """Continue from another beat's `not_due_at`, unless this beat has got further."""
         found = self._since(self._not_before_start(last))
+        found.denied = found.denied or denied
         if not_due_at and not_due_at >= found.next:
             found.next = found.not_due_at = not_due_at
 
@@ -182,6 +197,8 @@ class Polled:
         # If it is due again within the second of the last run, ask again in the next second.
         found.next = at + _SECOND if timeless and answer.due and not due else _following(at, answer)
         found.timeless, found.not_due_at = timeless, None if timeless or answer.due else at
+        if found.not_due_at and at > last:
+            found.denied = last, at
         return due
 
 

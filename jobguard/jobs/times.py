@@ -28,9 +28,9 @@ _MICROSECOND = timedelta(microseconds=1)
 _LEAP_YEAR = 2024
 _DST_SHIFT_MAX = timedelta(hours=3)
 # The newest _KEEP missed runs get a record each. All earlier ones share one record, which has their number if
-# that is at most _COUNTED.
+# that is at most COUNTED.
 _KEEP = 60
-_COUNTED = 5000
+COUNTED = 5000
 # This many results are cached, because thousands of jobs have the same few schedules.
 _SHARED = 2048
 # These appear in the last word of a cron's fingerprint.
@@ -536,8 +536,8 @@ def _missed(
 @lru_cache(maxsize=_SHARED)
 def _count(times: Times, after: datetime, until: datetime) -> int:
     """Count the nominal times in between. Return 0 if there are too many."""
-    count = sum(1 for _ in islice(takewhile(lambda each: each <= until, times.after(after)), _COUNTED + 1))
-    return count if count <= _COUNTED else 0
+    count = sum(1 for _ in islice(takewhile(lambda each: each <= until, times.after(after)), COUNTED + 1))
+    return count if count <= COUNTED else 0
 
 
 def _newest(times: Times, cursor: datetime, now: datetime, want: int) -> tuple[list[datetime], bool]:
@@ -634,7 +634,7 @@ def owed_run(
     # The job has never run, so more likely a mistake in a new job was corrected.
     if not runs and passed <= since and now - passed > DAY:
         return None
-    start = _start_of_period(new, passed)
+    start = start_of_period(new, passed)
     # A day, or a longer period, begins at another moment in the old zone.
     periods = new if new.fields[1:] == ("*",) * 4 else replace(new, zone=old.zone)
     old_start = _same_local_time(start, new.zone, periods.zone)
@@ -665,10 +665,10 @@ def _same_local_time(moment: datetime, here: tzinfo, there: tzinfo) -> datetime:
 def _in_period(times: Cron, periods: Cron, start: datetime) -> list[datetime]:
     """Return the first of the `times` within the period of `periods` that begins at `start`."""
     following = islice(times.after(start - _MICROSECOND), RUNS_COMPARED)
-    return list(takewhile(lambda each: _start_of_period(periods, each) == start, following))
+    return list(takewhile(lambda each: start_of_period(periods, each) == start, following))
 
 
-def _start_of_period(times: Cron, moment: datetime) -> datetime:
+def start_of_period(times: Cron, moment: datetime) -> datetime:
     _, hours, days, months, weekdays = (field != "*" for field in times.fields)
     hour = moment.astimezone(times.zone).replace(minute=0, second=0, microsecond=0)
     day = hour.replace(hour=0, fold=0)

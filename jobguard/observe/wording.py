@@ -132,7 +132,7 @@ def why_open(record: Open, phase: Phase, holder: Active | None) -> str:
         return f"{with_send_error(unclaimed, record)}."
     if record.published:
         return f"Published as {attempt} and not yet started by any worker."
-    if record.overlap == "wait" and not record.claimed and not record.send_error:
+    if record.takes_turns and not record.claimed and not record.send_error:
         return "Waiting for its turn; the leading beat publishes it when the job's earlier runs have ended."
     again = f" after {record.lost} lost" if record.lost else ""
     next_step = "the leading beat publishes it, and keeps trying until the run is late"

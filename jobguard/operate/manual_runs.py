@@ -139,11 +139,9 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
     keys, before = Keys(client.namespace), occurrence_of(run_id)
     while True:
         schedule, now = defined(client, before.job), store_time(client)
-        opened = started_by_hand(schedule.record, _repeat(before).nominal, now, client.cluster_id())
+        opened = _repeating(schedule.record, _repeat(before).nominal, now, client.cluster_id())
         # The run is not late, although it was due long ago.
-        opened = msgspec.structs.replace(
-            opened, not_before=now.replace(microsecond=0), overlap=_overlap(schedule.record)
-        )
+        opened = msgspec.structs.replace(opened, not_before=now.replace(microsecond=0))
         after = opened.occurrence
         unchanged = compare_mod(keys.schedule(before.job), schedule.mod_revision)
         seen = [
@@ -401,12 +399,16 @@ def _shift(client: Client, job: str, nominals: Sequence[datetime]) -> timedelta:
 
 
 def _backfilled(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
+    record = _repeating(schedule, nominal, now, cluster_id)
+    expires = timing_of(schedule.options).planned_expiry(nominal, record.deadline or now)
+    return msgspec.structs.replace(record, trigger="backfill", expires=expires)
+
+
+def _repeating(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
+    """Return a repeat's record. It is late on purpose, so it may wait a day, whatever `start_deadline` says."""
     record = started_by_hand(schedule, nominal, now, cluster_id)
     deadline = max(record.deadline or now, now + DAY)
-    expires = timing_of(schedule.options).planned_expiry(nominal, deadline)
-    return msgspec.structs.replace(
-        record, trigger="backfill", overlap=_overlap(schedule), deadline=deadline, expires=expires
-    )
+    return msgspec.structs.replace(record, overlap=_overlap(schedule), deadline=deadline)
 
 
 def _overlap(schedule: StoredSchedule) -> str:

@@ -5,7 +5,7 @@ The first one keeps the name, and the second one is rejected with an error. A jo
 keeps its name, too, because they would stop running it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from shlex import quote
 from typing import Any
@@ -26,9 +26,11 @@ from jobguard.observe.facts.schedules import defined
 from jobguard.observe.reader import Reader, under
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.definition import Definition
-from jobguard.runs.beat_transactions import keep_for_open_runs
+from jobguard.operate.moved_times import left_behind, owed_by_move, unless_kept_back
+from jobguard.runs.beat_transactions import keep_for_open_runs, put_new_run
+from jobguard.runs.holds import HoldState
 from jobguard.runs.host_runs import OnceJob
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import HOLD, Keys, cluster_name
 from jobguard.runs.records.encoding import decode, decode_if_readable, encode, first_readable, readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Verdict
@@ -38,11 +40,13 @@ from jobguard.runs.records.schedule import (
     MESSAGE_FIELDS,
     NAME_BYTES_MAX,
     RUN_TIME,
+    Control,
     Cursor,
     Deploy,
     Identity,
     StoredSchedule,
 )
+from jobguard.runs.restore import is_from_backup
 from jobguard.runs.transaction_parts import Seen, see
 
 _BEFORE_ALL = datetime(1970, 1, 1, tzinfo=UTC)
@@ -115,13 +119,14 @@ def change(
 
     `changing` is the new definition, or a function that makes it from the present one, such as
     `lambda old: msgspec.structs.replace(old, cron="0 3 * * *")`. New times apply to the runs that start from
-    now on, so none start for the past.
+    now on. One starts at once if a moved crontab would otherwise cost its period a run.
 
     Raises NotFound and ConfigurationError, and ScheduleChanged if the schedule is not at `revision` any more.
     """
     seen, new = _changed(client, job, changing, actor, revision)
     audit = actor.audit("change", f"schedule {job}", before=_text(seen.record), after=_text(new))
-    _write_seen(client, job, seen, [put_op(Keys(client.namespace).schedule(job), encode(new))], audit)
+    writes = [put_op(Keys(client.namespace).schedule(job), encode(new)), *_missed(client, seen.record, new)]
+    _write_seen(client, job, seen, writes, audit)
     return observe.schedule(client, job)
 
 
@@ -290,10 +295,26 @@ def _since_of_new_times(client: Client, old: StoredSchedule, new: StoredSchedule
     """Return when the `new` times begin. In another zone, that is after the local times that have run."""
     since = old.since_of_new_times(now)
     cursor = first_readable([client.get(Keys(client.namespace).cursor(old.job))], Cursor)
+    planned = cursor or Cursor(nominal=old.since, nonce="")
+    if not is_from_backup(planned, cluster_name(client.cluster_id())) and (
+        owed := owed_by_move(client, old, new.times, planned, now)
+    ):
+        since = min(since, owed - owed.resolution)
     # Times that begin in the future are left from an earlier change of the zone.
     if cursor and old.since > now:
         cursor = msgspec.structs.replace(cursor, had_until=old.since)
     return max(since, (cursor and old.had_until(new.times, cursor)) or since)
+
+
+def _missed(client: Client, old: StoredSchedule, new: StoredSchedule) -> Iterator[RequestOp]:
+    """Yield the write of a verdict, if runs of the `old` times were due while no beat planned them."""
+    if new.fingerprint == old.fingerprint:
+        return
+    reader, keys = Reader(client), Keys(client.namespace)
+    cursors, pauses, held = reader.read(keys.cursor(old.job), keys.control(old.job), reader.part(HOLD)).ranges
+    cursor, pause = first_readable(cursors, Cursor), first_readable(pauses, Control) or Control()
+    if found := left_behind(old, new, cursor.nominal if cursor else old.since, client.store_time()):
+        yield put_new_run(keys, unless_kept_back(found, old.delay, pause, HoldState.of(keys, held)))
 
 
 def _made_at_run_time(client: Client, job: str, revision: int | None) -> Seen[StoredSchedule]:

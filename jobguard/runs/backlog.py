@@ -1,18 +1,17 @@
-"""Decide whether a run waits for another run of its job, although its policy `overlap` says to skip it.
+"""Decide whether a new run starts, waits for its turn, or is skipped. `Backlog.admit` has the rules.
 
 A skip is harmless if the run in the way is doing the work that is due now. A repeat, a backfill or a catch-up
 is working on an earlier period, so the new run waits for it. Then the new run starts late, and may be in the
 way of the next run, which waits too. That backlog shrinks as long as runs take less than their period,
 counting their wait for a worker.
 
-A worker begins a backlog when it finds such a run in the way. From then on the leading beat adds each new
+A worker begins a backlog when it finds such a run in the way. From then on the leading beat admits each new
 run, because a message could arrive between two runs of the backlog, and would overtake it.
 
-Invariant: a backlog ends. No run waits behind a late run if the job is too slow to catch up, or if a later
-run has overtaken that one.
+Invariant: a backlog ends. If the job is too slow to catch up, a new run is skipped or keeps its deadline.
 """
 
-from collections.abc import Collection
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -22,11 +21,12 @@ from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import TxnResponse
 from jobguard.jobs.times import DAY
 from jobguard.runs.job_summary import JobSummary, usual
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.keys import Keys
+from jobguard.runs.periods import RunKind, kind_of
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
-from jobguard.runs.state import RunState
+from jobguard.runs.state import RunState, states_of
 from jobguard.runs.transaction_parts import Transaction, kvs
 
 OPEN_MAX = 2000
@@ -37,74 +37,74 @@ _NEXT_TURN_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """A job has this many `open_runs`, and its runs usually take `usual_s` seconds, or 0 if unknown.
+    """A job's open `runs` in their order, each with its start if it has begun. A run takes `usual_s`."""
 
-    `succeeded_for` is the latest planned time that has succeeded.
-    """
-
-    open_runs: int = 0
+    runs: Sequence[tuple[Open, datetime | None]] = ()
     usual_s: float = 0.0
     has_start_deadline: bool = False
-    succeeded_for: datetime | None = None
 
-    def is_joined_behind(self, other: Open, since: datetime, now: datetime) -> bool:
-        """Return whether a new run waits for the `other` run, which starts or started at `since`."""
-        if self.open_runs >= OPEN_MAX:
-            return False
-        has_waited = other.overlap == "wait"
-        # A repeat, a backfill, or one of several runs that catch up.
-        if has_waited and other.trigger != "schedule":
-            return True
-        if not has_waited and other.trigger != "catch-up":
-            return False
-        if other.claimed or (self.succeeded_for and self.succeeded_for > other.nominal):
-            return False
-        # The other run is late. The backlog shrinks only if each turn takes less than a period.
-        queued_s = max((since - (other.published_at or since)).total_seconds(), 0.0)
-        return _NEXT_TURN_S + queued_s + max((now - since).total_seconds(), self.usual_s) < other.period_s
+    def admit(
+        self, run: Open, now: datetime, expires: datetime | None = None, *, is_patient: bool = False
+    ) -> Open | None:
+        """Return a new run as it is, or as one that `takes_turns`. Return None if it is skipped.
 
-    def joined(self, record: Open, now: datetime, expires: datetime | None = None) -> Open:
-        """Return the record of a run that waits for its turn: for a day, or until its message `expires`."""
-        deadline = record.deadline
-        if deadline and not self.has_start_deadline:
-            deadline = record.expires or expires or max(deadline, now + DAY)
-        return replace(record, overlap="wait", deadline=deadline, planner="")
+        A run that takes turns already has the policy queue-one. It `is_patient` if it has a long `expires`.
+        """
+        # A worker without jobguard never reports that the next run may start.
+        ahead = [(e, since) for e, since in self.runs if e.nominal != run.nominal and not e.unguarded]
+        if not ahead:
+            return run
+        (head, since), has_room = ahead[0], len(ahead) < OPEN_MAX
+        waiting = [each for each, began in ahead if not began and kind_of(each) is not RunKind.REPEAT]
+        is_repeat, shrinks = kind_of(head) is RunKind.REPEAT, self._shrinks(head, since or now, now)
+        if run.takes_turns:
+            return run if not waiting or (has_room and ahead[1:] and (is_repeat or shrinks)) else None
+        if any(each.unguarded for each, _ in self.runs):
+            return run
+        catches_up, lined_up = kind_of(head) is RunKind.CATCH_UP, replace(run, overlap="wait", planner="")
+        has_line = head.takes_turns or any(each.takes_turns for each in waiting)
+        overlaps = head.claimed or (since is not None and (now - since).total_seconds() >= head.period_s > 0)
+        if is_patient and (has_line or waiting) and not overlaps:
+            return lined_up
+        if has_room and (
+            is_repeat or (catches_up and head.takes_turns) or (shrinks and (has_line or catches_up))
+        ):
+            if run.deadline is None or self.has_start_deadline:
+                return lined_up
+            return replace(lined_up, deadline=run.expires or expires or max(run.deadline, now + DAY))
+        if not has_line:
+            return run
+        # If the backlog only lacks a worker, the run waits for as long as it would have in the queue.
+        return lined_up if has_room and not since else None
+
+    def _shrinks(self, head: Open, since: datetime, now: datetime) -> bool:
+        """Whether the turn of the first run takes less than a period."""
+        queued_s = max((since - (head.published_at or since)).total_seconds(), 0.0)
+        turn_s = _NEXT_TURN_S + queued_s + max((now - since).total_seconds(), self.usual_s)
+        return turn_s < head.period_s and not head.claimed
 
 
 def is_lined_up(state: RunState) -> bool:
     """Return whether a regular run is waiting for its turn."""
     record = state.open and state.open.record
-    return bool(record and not state.begun and (record.trigger, record.overlap) == ("schedule", "wait"))
+    return bool(record and not state.begun and record.takes_turns and kind_of(record) is RunKind.REGULAR)
 
 
-def head_of(others: Collection[RunState], now: datetime) -> tuple[Occurrence, datetime] | None:
-    """Return which of a job's open runs leads its backlog, and when it started. None without a backlog."""
-    runs = [(each.open.record, each) for each in others if each.open and not each.gave_way]
-    # A worker without jobguard never reports that the next run may start.
-    if not any(is_lined_up(each) for _, each in runs) or any(record.unguarded for record, _ in runs):
-        return None
-    record, state = min(runs, key=lambda each: (not each[1].begun, each[0].nominal))
-    return record.occurrence, state.running.record.since if state.running else now
-
-
-def joined_behind(
-    keys: Keys, other: Occurrence, since: datetime, now: datetime
-) -> Transaction[Backlog | None]:
-    """Read whether a new run waits for the `other` run of its job. The result is None if it does not."""
-
-    def read(answer: TxnResponse) -> Backlog | None:
-        record = first_readable(kvs(answer, 0), Open)
-        schedule = first_readable(kvs(answer, 1), StoredSchedule)
-        summary = first_readable(kvs(answer, 2), JobSummary) or JobSummary()
-        opened = answer.responses[3].response_range
-        found = Backlog(
-            open_runs=int(opened.count) if opened else 0,
+def backlog_of(keys: Keys, job: str) -> Transaction[Backlog]:
+    def read(answer: TxnResponse) -> Backlog:
+        states = states_of(keys, kvs(answer, 0), kvs(answer, 1), unreadable=lambda *_: None).values()
+        schedule = first_readable(kvs(answer, 2), StoredSchedule)
+        summary = first_readable(kvs(answer, 3), JobSummary) or JobSummary()
+        runs = (
+            (e.open.record, e.running.record.since if e.running else None)
+            for e in states
+            if e.open and not e.gave_way
+        )
+        return Backlog(
+            runs=sorted(runs, key=lambda each: (each[1] is None, each[0].nominal)),
             usual_s=usual(summary.took) or 0.0,
             has_start_deadline=schedule is not None and schedule.policy.get("start_deadline") is not None,
-            succeeded_for=summary.succeeded_for,
         )
-        return found if record and found.is_joined_behind(record, since, now) else None
 
-    wanted = keys.open(other), keys.schedule(other.job), keys.summary(other.job)
-    counted = get_prefix_op(keys.prefix("open", other.job), limit=1)
-    return Transaction(compare=(), success=(*map(get_op, wanted), counted), failure=(), read=read)
+    ranges = (get_prefix_op(keys.prefix(part, job)) for part in ("open", "running"))
+    return Transaction((), (*ranges, get_op(keys.schedule(job)), get_op(keys.summary(job))), (), read)

@@ -64,11 +64,11 @@ def plan(
             compare_mod(keys.control(job), control_mod),
             hold.unchanged(keys),
         ],
-        [_unless_ended(keys, each) for each in records],
+        [put_new_run(keys, each) for each in records],
     )
 
 
-def _unless_ended(keys: Keys, record: Open | Done) -> RequestOp:
+def put_new_run(keys: Keys, record: Open | Done) -> RequestOp:
     # While the store is unreachable, a beat may publish a run whose record it or another beat can write only
     # later. By then, the run may have ended. After a failover, a worker may have opened the run again.
     done, opened = keys.done(record.occurrence), keys.open(record.occurrence)
@@ -206,6 +206,7 @@ def install(
     old: Seen[StoredSchedule] | None,
     cursor: Cursor,
     cursor_mod: int,
+    missed: Done | None = None,
     *,
     deploy_mod: int,
     audit: Audit,
@@ -214,7 +215,7 @@ def install(
     """Activate the schedule of one job, in place of the `old` one.
 
     `cursor` records the time up to which the job's runs are planned. If the job's times have changed, this is
-    the time of the change, so that no runs are planned for the past.
+    the time of the change, so that no runs are planned for the past. `missed` accounts for those.
 
     The parameters that end in `_mod` are the mod_revisions that the beat read. If the schedule, the cursor or
     the deployed version has changed since, nothing is written. So a beat cannot install a version that an
@@ -233,6 +234,7 @@ def install(
             put_op(keys.schedule(schedule.job), encode(schedule)),
             put_op(keys.audit(audit.at, nonce), encode(audit)),
             *keep_for_open_runs(keys, old),
+            *([put_new_run(keys, missed)] if missed else []),
         ],
     )
 

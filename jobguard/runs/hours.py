@@ -8,7 +8,8 @@ from datetime import timedelta
 
 import msgspec
 
-from jobguard.runs.records.run import Done, Ground, Verdict
+from jobguard.runs.periods import Work, work_of
+from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.setbacks import KEPT, hour_of, is_overlapped
 from jobguard.system.struct_types import build_decoders, structs_in
 
@@ -32,10 +33,8 @@ class Hours(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def has_worked(done: Done) -> bool:
-    """Whether a run's work is done, as far as anyone can know."""
-    if done.verdict in (Verdict.RAN, Verdict.UNRECORDED):
-        return True
-    return done.read_reason()[0] in (Ground.BROADCAST, Ground.NOT_WANTED)
+    """Whether a run counts as a success. An unrecorded run needs a look, but its body has finished."""
+    return work_of(done) is Work.DONE or done.verdict is Verdict.UNRECORDED
 
 
 def counted(hours: Hours | None, done: Done) -> Hours:

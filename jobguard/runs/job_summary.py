@@ -10,11 +10,13 @@ from math import exp, log
 from statistics import median
 
 import msgspec
+from msgspec.structs import replace
 
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest, int64
 from jobguard.runs.hours import Hours, counted
 from jobguard.runs.keys import Keys
+from jobguard.runs.periods import present_after, speaks_for_job
 from jobguard.runs.records.encoding import Record
 from jobguard.runs.records.run import NOT_STARTED, Done, Ground, Verdict
 from jobguard.runs.setbacks import Recent, after_verdict
@@ -82,7 +84,7 @@ class Blocked(msgspec.Struct, frozen=True, kw_only=True):
 class JobSummary(Record, frozen=True, kw_only=True):
     """The state of a job after its latest verdict, stored under summaries/<job>.
 
-    `last` is the latest verdict that says how the job is doing (see `add`), without its result. Up to it,
+    `last` is the latest verdict that says how the job is doing (see periods.py), without its result. Up to it,
     `bad` runs in a row have ended badly. The first of them ended at `bad_since`, or was due then if it was
     late. `skipped` counts the runs that were skipped since a started run last ended. `ended` counts all the
     job's runs by verdict. `today` is the day of the latest verdict, and `pace` covers the days before it.
@@ -111,6 +113,8 @@ class JobSummary(Record, frozen=True, kw_only=True):
     hours: Hours | None = None
     # When a run was last skipped because the task's option `once` was met already.
     unneeded_at: datetime | None = None
+    # This is the present period. A beat before 0.8.0 drops it.
+    present: datetime | None = None
 
 
 class JobDays(Record, frozen=True, kw_only=True):
@@ -135,7 +139,7 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     pace: Pace | None = None
 
     def plus(self, done: Done, last_ended: datetime) -> "Totals":
-        whole = msgspec.structs.replace(done, finished=max(done.finished, last_ended))
+        whole = replace(done, finished=max(done.finished, last_ended))
         own_s, total_s = _seconds(done), _seconds(whole)
         if own_s is None or total_s is None:
             return self
@@ -171,47 +175,41 @@ class Summarised(Record, frozen=True, kw_only=True):
 
 
 def add(summary: JobSummary, done: Done) -> JobSummary:
-    """Return the summary with one more verdict. Add verdicts in the order of their revisions.
-
-    A skipped run does not become the `last` one, nor does one about which a later run has said more.
-    """
-    today, recent = _add_to_day(summary.today, done), after_verdict(_recent(summary), done)
-    verdict = str(done.verdict)
-    ended = {**summary.ended, verdict: summary.ended.get(verdict, 0) + done.count}
-    counts = {"today": today, "ended": ended, "recent": recent, "hours": counted(summary.hours, done)}
+    """Return the summary with one more verdict. Add verdicts in the order of their revisions."""
+    today, verdict = _add_to_day(summary.today, done), str(done.verdict)
+    summary = replace(
+        summary,
+        today=today,
+        ended={**summary.ended, verdict: summary.ended.get(verdict, 0) + done.count},
+        recent=after_verdict(_recent(summary), done),
+        hours=counted(summary.hours, done),
+        present=present_after(done, summary.present),
+    )
     if done.verdict is Verdict.SKIPPED:
-        return msgspec.structs.replace(
+        return replace(
             summary,
             skipped=summary.skipped + done.count,
             blocked=_blocked(summary.blocked, done),
             unneeded_at=done.finished if done.read_reason()[0] is Ground.NOT_WANTED else summary.unneeded_at,
-            **counts,
         )
-    if summary.last and _came_too_late(done, summary.last):
-        return msgspec.structs.replace(summary, **counts)
-    bad = not done.is_fine
-    ran = done.verdict is Verdict.RAN
+    if done.verdict not in NOT_STARTED:
+        summary = replace(summary, skipped=0, blocked=None)
+    if summary.last and not speaks_for_job(done, summary.last, summary.present):
+        return summary
+    bad, ran = not done.is_fine, done.verdict is Verdict.RAN
     seconds, began = _seconds(done), done.nominal if done.verdict is Verdict.LATE else done.finished
-    return msgspec.structs.replace(
+    error, reason, detail = (each and each[:_TEXT_MAX] for each in (done.error, done.reason, done.detail))
+    return replace(
         summary,
-        last=msgspec.structs.replace(
-            done,
-            result=None,
-            encrypted_result=None,
-            error=done.error[:_TEXT_MAX],
-            reason=done.reason[:_TEXT_MAX],
-            detail=done.detail and done.detail[:_TEXT_MAX],
-        ),
+        last=replace(done, result=None, encrypted_result=None, error=error, reason=reason, detail=detail),
         succeeded_at=done.finished if ran else summary.succeeded_at,
         succeeded_for=max(filter(None, (summary.succeeded_for, done.nominal if ran else None)), default=None),
         bad=summary.bad + done.count if bad else 0,
         bad_since=(summary.bad_since or began) if bad else None,
-        skipped=summary.skipped if done.verdict in NOT_STARTED else 0,
         took=summary.took if seconds is None else [*summary.took, seconds][-LATEST:],
         longest=_longest(summary.longest, today.date, seconds),
         retried=with_retried(summary.retried, done.retried_s) if ran else summary.retried,
         blocked=None,
-        **counts,
     )
 
 
@@ -232,19 +230,7 @@ def _blocked(before: Blocked | None, done: Done) -> Blocked | None:
     if done.read_reason()[0] in (Ground.PAUSED, Ground.HELD, Ground.NOT_WANTED):
         return None
     count, since = (before.count, before.since) if before else (0, done.finished.replace(microsecond=0))
-    return Blocked(
-        count=count + 1, since=since, last=msgspec.structs.replace(done, reason=done.reason[:_TEXT_MAX])
-    )
-
-
-def _came_too_late(done: Done, last: Done) -> bool:
-    """Whether the `last` run was due later, and says more about the job than this verdict.
-
-    It does if this run was only given up. It also does if it has failed, and an earlier day was backfilled.
-    """
-    is_given_up = done.verdict in NOT_STARTED and done.trigger == "schedule"
-    would_hide_failure = done.trigger == "backfill" and last.trigger != "backfill" and not last.is_fine
-    return done.nominal < last.nominal and (is_given_up or would_hide_failure)
+    return Blocked(count=count + 1, since=since, last=replace(done, reason=done.reason[:_TEXT_MAX]))
 
 
 def summed_up(summary: JobSummary, dones: Iterable[Done]) -> tuple[JobSummary, list[Day]]:
@@ -270,7 +256,7 @@ def pace(days: Iterable[Day], today: date) -> Pace | None:
 def with_pace(summary: JobSummary, ended: JobDays) -> JobSummary:
     """Return the summary after a day has ended."""
     assert summary.today
-    return msgspec.structs.replace(summary, pace=pace(ended.days, summary.today.date))
+    return replace(summary, pace=pace(ended.days, summary.today.date))
 
 
 def ended_after(keys: Keys, revision: int, *, limit: int, newest: bool = False) -> RangeRequest:

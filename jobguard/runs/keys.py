@@ -43,7 +43,12 @@ class Occurrence:
     @property
     def original(self) -> "Occurrence":
         """What a run has in common with its repeats: the job, and the millisecond of the planned time."""
-        return Occurrence(self.job, self.nominal.replace(microsecond=self.nominal.microsecond // 1000 * 1000))
+        return Occurrence(self.job, period_of(self.nominal))
+
+
+def period_of(nominal: datetime) -> datetime:
+    """Return the planned time whose work a run does: see periods.py."""
+    return nominal.replace(microsecond=nominal.microsecond // 1000 * 1000)
 
 
 # The keys of one run all need the same stamp, so it is cached.

@@ -191,6 +191,8 @@ class RunFacts:
     pace: ResendPace = PACE
     hold: HoldState = NO_HOLD
     pause: Control | None = None
+    # The job has another task by now, and no worker knows this run's.
+    is_task_gone: bool = False
 
 
 def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
@@ -225,10 +227,13 @@ def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
         return End(Verdict.SKIPPED, facts.pause.skip_reason, ground=Ground.PAUSED)
     if is_parked(record) and facts.hold.keeps_back(now, has_begun=record.claimed):
         return DoNothing()
-    if facts.busy and record.overlap == "wait":
+    if facts.busy and record.takes_turns:
         return _while_job_is_busy(record, workers) if facts.maybe_sent else DoNothing()
     if record.r == 0 and not facts.maybe_sent and not record.unguarded:
         return DoNothing() if facts.behind_lapsed else Publish(first=True)
+    if facts.is_task_gone and workers is Workers.GUARDED and not (record.unguarded or record.own_call):
+        why = f"the job's task was renamed, and no worker knows {record.task!r} any more"
+        return End(Verdict.LOST if record.claimed else Verdict.LATE, why)
     if record.r and record.expires:
         # Workers have postponed the expiry of a retry for as long as a hold kept it back.
         record = replace(record, expires=record.expires + facts.hold.time_held(record.nominal, now))
@@ -311,7 +316,7 @@ def _past_deadline(record: Open, deadline: datetime, facts: RunFacts) -> Recover
 
 def _late(record: Open, workers: Workers) -> RecoveryStep:
     if record.published == 0 and not record.unguarded:
-        if record.overlap == "wait" and not record.send_error:
+        if record.takes_turns and not record.send_error:
             return End(Verdict.LATE, "its turn did not come before its start_deadline")
         why = with_send_error(f"{NOT_PUBLISHED} before its start_deadline", record)
         return End(Verdict.LATE, why, ground=Ground.NOT_PUBLISHED, detail=record.send_error)

@@ -17,7 +17,8 @@ from hashlib import sha256
 import msgspec
 from msgspec.structs import replace
 
-from jobguard.runs.keys import Occurrence
+from jobguard.runs.keys import Occurrence, period_of
+from jobguard.runs.periods import RunKind, kind_of
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.same_error import error_pattern
 from jobguard.system.struct_types import build_decoders, structs_in
@@ -113,7 +114,7 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def has(self, run: Occurrence) -> bool:
         """Whether a run, or the run that it repeats, is among these."""
-        first, planned = Occurrence(run.job, self.due).original.nominal, run.original.nominal
+        first, planned = period_of(self.due), period_of(run.nominal)
         return self.what != What.RERUN and first <= planned <= self.last_due and planned not in self.repeated
 
     def and_then(self, later: "Setback") -> "Setback":
@@ -203,9 +204,8 @@ def is_overlapped(done: Done) -> bool:
     return done.verdict is Verdict.SKIPPED and done.read_reason()[0] in (Ground.IN_THE_WAY, Ground.LOCKED)
 
 
-def is_repeat(done: Done) -> bool:
-    """Whether an operator has started a run to do the work of a planned time that has passed."""
-    return done.occurrence != done.occurrence.original or done.trigger == "backfill"
+def repeats_one_of(setbacks: Sequence[Setback], done: Done) -> bool:
+    return kind_of(done) is RunKind.REPEAT and any(each.has(done.occurrence) for each in setbacks)
 
 
 def made_up(setbacks: Sequence[Setback], repeat: Occurrence) -> list[Setback]:
@@ -222,8 +222,9 @@ def made_up(setbacks: Sequence[Setback], repeat: Occurrence) -> list[Setback]:
 
 def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
     """Return the record with one more verdict."""
+    repeats = recent is not None and repeats_one_of(recent.setbacks, done)
     if done.verdict is Verdict.RAN:
-        recent = after_success(recent, done.finished, done.occurrence if is_repeat(done) else None)
+        recent = after_success(recent, done.finished, done.occurrence if repeats else None)
     if (new := setback_of(done)) is None:
         return recent
     recent = recent or Recent()
@@ -233,9 +234,7 @@ def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
         cause = done.error or detail if ground is Ground.SUBTASKS else detail
         recent = after_failure(recent, done.job, f"{new.what} {cause}", new.error, done.finished)
     # A failed repeat adds no setback, because the run that it repeats is counted already.
-    if is_repeat(done) and any(each.has(done.occurrence) for each in recent.setbacks):
-        return recent
-    return with_setback(recent, new)
+    return recent if repeats_one_of(recent.setbacks, done) else with_setback(recent, new)
 
 
 def after_success(recent: Recent | None, at: datetime, repeat: Occurrence | None) -> Recent | None:

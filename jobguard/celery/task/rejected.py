@@ -26,7 +26,7 @@ from jobguard.celery.task.saved_results import (
 )
 from jobguard.errors import JobguardError
 from jobguard.runs import claims
-from jobguard.runs.backlog import Backlog, joined_behind
+from jobguard.runs.backlog import Backlog, backlog_of
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Attempt, Done, Ground, Open, Outcome, Verdict
@@ -201,13 +201,14 @@ def _is_settled_soon(delivery: Delivery, done: Done) -> bool:
 
 def _backlog_to_join(process: PoolProcess, refused: Rejected) -> Backlog | None:
     """Return the job's backlog if the run in the way belongs to one, so that this run is not skipped."""
-    assert refused.other is not None, "it overlaps with something"
-    assert refused.holder is not None, "which has begun"
-    step = joined_behind(process.keys, refused.other, refused.holder.since, process.client.store_time())
+    assert refused.waiting is not None, "only an open run overlaps"
+    step = backlog_of(process.keys, refused.waiting.record.job)
     try:
-        return step.read(process.client.txn(success=step.success))
+        backlog = step.read(process.client.txn(success=step.success))
     except JobguardError:
         return None
+    admitted = backlog.admit(refused.waiting.record, process.client.store_time())
+    return backlog if admitted and admitted.takes_turns else None
 
 
 def _running_instead(process: PoolProcess, refused: Rejected) -> tuple[str, str] | None:
@@ -256,7 +257,7 @@ def _wait_for_turn(
         if opened.record.published > delivery.header.published + 1:
             return
         expires = maybe_iso8601(getattr(delivery.request, "expires", None))
-        joined = backlog.joined(opened.record, process.client.store_time(), expires) if backlog else None
+        joined = backlog.admit(opened.record, process.client.store_time(), expires) if backlog else None
         opened = process.send_briefly(delivery.nonce, claims.wait(process.keys, opened, joined), until)
 
 

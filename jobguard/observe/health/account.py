@@ -24,8 +24,8 @@ from jobguard.runs.setbacks import (
     by_kind,
     hour_of,
     is_overlapped,
-    is_repeat,
     made_up,
+    repeats_one_of,
     setback_of,
 )
 
@@ -44,6 +44,8 @@ class Account:
     worked: int
     overlapped: int
     setbacks: Sequence[Setback]
+    # These runs still have subtasks to do, so they have neither worked nor gone wrong.
+    outstanding: int = 0
 
     @property
     def undone(self) -> int:
@@ -51,7 +53,7 @@ class Account:
 
     @property
     def due(self) -> int:
-        return self.worked + self.undone
+        return self.worked + self.outstanding + self.undone
 
     @property
     def rank(self) -> tuple[float, int, str]:
@@ -62,7 +64,7 @@ class Account:
     def is_harmless(self, *, has_problem: bool, recurs: bool) -> bool:
         """Whether these runs need no daily report. Overlaps need none if other runs do the work."""
         harmless = [What.HELD] * (self.due >= FREQUENT) + [What.STOPPED] * (not recurs)
-        if self.overlapped and (has_problem or not self.worked):
+        if self.overlapped and (has_problem or self.due == self.undone):
             return False
         return all(each.what in harmless and not each.interrupted for each in self.setbacks)
 
@@ -74,6 +76,7 @@ def account_of(
     verdicts: Sequence[Done],
     since: datetime,
     until: datetime,
+    with_subtasks_left: Container[datetime] = (),
 ) -> Account:
     """Add up the runs that ended from `since` on and before `until`. `verdicts` has the oldest first."""
     hours = summary.hours or Hours()
@@ -93,7 +96,10 @@ def account_of(
     subtasks = _within(of_subtasks, since, until)
     earlier = {each.nominal for each in verdicts if each.finished < since}
     worked = _worked(ended, worked_by_hour, subtasks, earlier)
-    return Account(job, worked, overlapped, by_kind([*_within(own, since, until), *subtasks]))
+    left = (each for each in ended if has_worked(each) and each.nominal in with_subtasks_left)
+    outstanding = sum(not any(each.has(done.occurrence) for each in subtasks) for done in left)
+    setbacks = by_kind([*_within(own, since, until), *subtasks])
+    return Account(job, worked - outstanding, overlapped, setbacks, outstanding)
 
 
 def _within(setbacks: Sequence[Setback], since: datetime, until: datetime) -> list[Setback]:
@@ -134,7 +140,7 @@ def _undone(earlier: list[Setback], verdicts: Sequence[Done]) -> list[Setback]:
     """Return the `earlier` setbacks and those of the verdicts, without the runs that repeats have done."""
     setbacks = earlier
     for done in verdicts:
-        repeats = is_repeat(done) and any(each.has(done.occurrence) for each in setbacks)
+        repeats = repeats_one_of(setbacks, done)
         if repeats and done.verdict is Verdict.RAN:
             setbacks = made_up(setbacks, done.occurrence)
         elif not repeats and (new := setback_of(done)):

@@ -1,6 +1,6 @@
 """Find the problem of a job whose last runs have ended badly, were skipped, or have left subtasks undone."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 
 from msgspec.structs import replace
@@ -13,6 +13,7 @@ from jobguard.observe.problems import KINDS, Kind
 from jobguard.observe.wording import clock, why_dropped, why_ended
 from jobguard.runs.job_summary import Blocked
 from jobguard.runs.keys import Occurrence
+from jobguard.runs.periods import Work, work_of
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.subtasks import Failing
 from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
@@ -24,37 +25,30 @@ _PRINTED_MAX = 300
 _BY_GROUND = {Ground.NOT_PUBLISHED: Kind.NEVER_SENT, Ground.RESTORED: Kind.RESTORED}
 
 
-def problem_of_ended_runs(
+def problems_of_ended_runs(
     job: JobHealth, facts: JobFacts, find: FindRoute, now: datetime
-) -> JobHealth | None:
+) -> Iterator[JobHealth]:
     last = facts.summary.last
-    if last and not last.is_fine:
-        return _after_bad_run(job, last, facts, find, now)
-    if due := _left_by_hosts(facts):
+    if last and work_of(last) is Work.OWED:
+        found = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
+        is_replaced = _is_replaced(found, last, facts, now)
+        yield replace(found.having(Kind.REPLACED, found.why), state=found.state) if is_replaced else found
+        # If the run has failed by its subtasks, they are no second problem.
+        if found.subtasks:
+            return
+    elif due := _left_by_hosts(facts):
         why = (
             f"No host started the run due at {clock(due, job.zone)}, and a beat took the job over only later."
         )
-        return job.having(Kind.NO_HOST, why, since=due, nominal_time=due)
-    if (skips := facts.summary.blocked) and _is_blocked(job, skips, facts.runs):
+        yield job.having(Kind.NO_HOST, why, since=due, nominal_time=due)
+    elif (skips := facts.summary.blocked) and _is_blocked(job, skips, facts.runs):
         why = f"The last {skips.count} runs were skipped. {why_ended(skips.last, job.zone)}"
-        return job.having(Kind.BLOCKED, why, skips.last.occurrence, since=skips.since)
+        yield job.having(Kind.BLOCKED, why, skips.last.occurrence, since=skips.since)
     if facts.failing:
-        return _subtasks_undone(job, facts.failing)
-    if last and last.killed and last.verdict is Verdict.RAN:
+        yield _subtasks_undone(job, facts.failing)
+    elif last and last.killed and last.verdict is Verdict.RAN:
         why = why_ended(last, job.zone)
-        return job.having(Kind.AFTER_KILL, why, last.occurrence, since=last.finished, last_succeeded=False)
-    return None
-
-
-def _after_bad_run(job: JobHealth, last: Done, facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
-    found = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
-    if _is_replaced(found, facts, now):
-        found = replace(found.having(Kind.REPLACED, found.why), state=found.state)
-    # A problem that raises no alarm must not hide failed subtasks, which may raise one.
-    is_quiet = found.kind is Kind.REPLACED or (found.has_routine_failure and not found.subtasks)
-    if is_quiet and facts.failing:
-        return _subtasks_undone(job, facts.failing)
-    return found
+        yield job.having(Kind.AFTER_KILL, why, last.occurrence, since=last.finished, last_succeeded=False)
 
 
 def _left_by_hosts(facts: JobFacts) -> datetime | None:
@@ -64,11 +58,13 @@ def _left_by_hosts(facts: JobFacts) -> datetime | None:
     return None if has_run_of_beat else facts.left_by_hosts
 
 
-def _is_replaced(job: JobHealth, facts: JobFacts, now: datetime) -> bool:
+def _is_replaced(job: JobHealth, last: Done, facts: JobFacts, now: datetime) -> bool:
     """Whether the job's last runs were only dropped, and a newer one can start before the job is overdue."""
-    # The beat that is back catches up, and reports the outage as a whole.
+    # The beat that is back catches up, and reports the outage as a whole. After a change of the times, the
+    # next run takes the place of that catch-up.
     if job.kind is Kind.MISSED:
-        return bool(facts.runs) and not job.by_hosts
+        is_moved = last.read_reason()[0] is Ground.OTHER and is_due_soon(facts, last.nominal)
+        return bool(facts.runs or is_moved) and not job.by_hosts
     if job.kind not in (Kind.LATE, Kind.EXPIRED) or job.since is None:
         return False
     if job.running:

@@ -1,16 +1,15 @@
 """Decide whether a job is healthy, from the facts that `check` has read.
 
-A job shows only the first of its problems. `judge` has their order: a run that has not ended, then how the
-last runs have ended, then advice. Whatever these find, a job that has `stopped` is not well.
+A job may have several problems, and shows one. `_problems` lists them, and `_weight` chooses.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 
 from msgspec.structs import replace
 
 from jobguard.jobs.policy import NOTHING, About
-from jobguard.observe.health.ended_run_problems import problem_of_ended_runs
+from jobguard.observe.health.ended_run_problems import problems_of_ended_runs
 from jobguard.observe.health.episode import Episode, episode_of
 from jobguard.observe.health.job_health import FindRoute, JobFacts, JobHealth
 from jobguard.observe.health.lateness import Late
@@ -27,28 +26,50 @@ from jobguard.runs.setbacks import Setback
 
 
 def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
-    """Return how a job stands, with the first of its problems. `find` says who can start a run."""
+    """Return how a job stands, with its weightiest problem. `find` says who can start a run."""
     about = facts.definition.about if facts.definition else NOTHING
     overdue = [each for each in facts.late if is_overdue(each, about, find, facts)]
     job = _without_problem(facts, about, overdue, now)
-    found = problem_of_open_runs(job, facts, overdue, find, now)
+    problems = (
+        replace(each, episode=_episode_of_subtasks(facts, now)) if each.kind in CLOSABLE else each
+        for each in filter(None, _problems(job, facts, overdue, find, now))
+    )
+    found = max(problems, key=_weight, default=job)
+    if stop := stopped(facts, now):
+        found = replace(
+            max(found, _having_stopped(job, found, stop), key=_weight), must_alarm=stop.must_alarm
+        )
+    return _idle_clean_up(found) if job.job == CLEAN_UP else found
+
+
+def _problems(
+    job: JobHealth, facts: JobFacts, overdue: Sequence[Late], find: FindRoute, now: datetime
+) -> Iterator[JobHealth | None]:
+    """Yield a job's problems. Of two with the same weight, the first is shown."""
+    retries = retrying(job, facts)
+    yield problem_of_open_runs(job, facts, overdue, find, now)
+    # Subtasks may retry for weeks, so only a run's own retries come before what later runs have done.
+    yield retries if retries and retries.kind is not Kind.SUBTASKS_KEEP_RETRYING else None
     # A disabled job gets no further run that could end these problems, so they are not reported.
     if not job.disabled:
-        found = found or problem_of_ended_runs(job, facts, find, now) or lesser_problem(job, facts, find, now)
-    found = _with_retries(job, facts, found) or job
-    if found.kind in CLOSABLE:
-        found = replace(found, episode=_episode_of_subtasks(facts, now))
-    if job.job == CLEAN_UP:
-        return _idle_clean_up(found)
-    return _having_stopped(job, found, stop) if (stop := stopped(facts, now)) else found
+        yield from problems_of_ended_runs(job, facts, find, now)
+        yield lesser_problem(job, facts, find, now)
+    yield retries
+
+
+def _weight(job: JobHealth) -> int:
+    """Rank a problem by what it leads to, so that none hides a louder one.
+
+    4 raises an alarm, 3 only if the job `must_alarm`, and 2 makes `status` fail. The rest is advice.
+    """
+    if job.kind is None or job.kind.row.level is ADVICE:
+        return job.kind is Kind.WAITING
+    if job.kind is Kind.STOPPED:
+        return 3 if job.must_alarm else 2
+    return 2 if not job.kind.row.event else 3 if job.has_routine_failure else 4
 
 
 def _having_stopped(job: JobHealth, found: JobHealth, stop: Stopped) -> JobHealth:
-    """Keep the problem that was `found` if it makes `status` fail, and raises an alarm when one is due."""
-    fails_status = found.kind is not None and found.kind.row.level is not ADVICE
-    can_alarm = found.kind is not None and bool(found.kind.row.event)
-    if fails_status and (can_alarm or not stop.must_alarm):
-        return replace(found, must_alarm=stop.must_alarm)
     cause = (
         "All its subtasks were skipped, because another call holds their lock." if stop.is_locked_out else ""
     )
@@ -149,15 +170,6 @@ def _setbacks(facts: JobFacts) -> list[Setback]:
         return own
     unclosed = (each for each in facts.of_subtasks.setbacks if not facts.closed or each.at > facts.closed.at)
     return sorted((*own, *unclosed), key=lambda each: each.at)
-
-
-def _with_retries(job: JobHealth, facts: JobFacts, found: JobHealth | None) -> JobHealth | None:
-    """Return the job with its retries as its problem, unless the problem that was `found` matters more."""
-    case = retrying(facts.runs, facts.summary.retried, facts.accounts, facts.hold)
-    if case is None or (found and not case.comes_before(found.kind, is_quiet=found.has_routine_failure)):
-        return found
-    error = case.retries.error
-    return job.having(case.kind, case.why, case.run, since=case.retries.since, error=error, detail=error)
 
 
 def _idle_clean_up(job: JobHealth) -> JobHealth:

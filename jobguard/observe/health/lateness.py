@@ -239,7 +239,7 @@ def _ready_to_start(
         if state.open is None or state.was_claimed or state.open.record.waiting:
             continue
         record = state.open.record
-        waits_for_turn = record.overlap == "wait" and not state.begun
+        waits_for_turn = record.takes_turns and not state.begun
         is_untried = not (record.planner or record.send_error)
         # If its job is gone, no beat may be able to send it, and no other run of the job will show that.
         will_be_sent = record.job in sent or record.job in planned_jobs
@@ -279,7 +279,7 @@ def _could_start(record: Open) -> datetime:
 
     For any other run, only the planned time counts. Otherwise it would look punctual when it is published.
     """
-    waited = record.overlap == "wait" or (record.trigger in BY_HAND and record.requested_at is None)
+    waited = record.takes_turns or (record.trigger in BY_HAND and record.requested_at is None)
     first_sent = record.published_at if record.published == 1 else None
     return first_sent if waited and first_sent else record.nominal
 

@@ -23,7 +23,7 @@ _CHOSEN = (What.STOPPED, What.REFUSED)
 _PHRASES: dict[str, str] = {
     What.FAILED: "{runs} failed",
     What.LOST: "{runs} {were} lost",
-    What.DROPPED: "{runs} {were} dropped, because no worker started {them} in time",
+    What.DROPPED: "{runs} {were} dropped, because {they} could not start in time",
     What.MISSED: "{runs} {were} missed",
     What.PAUSED: "{runs} {were} skipped in a pause",
     What.HELD: "{runs} {were} skipped while a deploy held all jobs",
@@ -70,7 +70,7 @@ def _phrase(setback: Setback, zone: str) -> str:
     text = _PHRASES.get(setback.what, "{runs} went wrong").format(
         runs=f"the run due at {due}" if is_one else several,
         were="was" if setback.runs == 1 and not setback.is_more else "were",
-        them="it" if is_one else "them",
+        they="it" if is_one else "they",
         subtasks=f"{setback.subtasks:,} subtask{'s' * (setback.subtasks != 1)}",
     )
     return f"{text} ({'' if is_one else 'last: '}{setback.error})" if setback.error else text

@@ -13,7 +13,7 @@ from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done
 from jobguard.runs.records.schedule import CLEAN_UP
-from jobguard.runs.records.subtasks import FailedDays
+from jobguard.runs.records.subtasks import FailedDays, OpenAccount
 
 _JOBS_READ, _VERDICTS_READ = 50, 1500
 """Only this many jobs and verdicts are read, because an outage may concern 100,000 jobs. The summaries have
@@ -44,10 +44,15 @@ def accounts(
             break
     found = summaries.found(snapshot.ranges[0])
     of_subtasks = {job: each.recent.setbacks for job, each in days.records.items() if each.recent}
+    unsettled: dict[str, set[datetime]] = {}
+    for opened in reader.records("open-accounts", OpenAccount):
+        unsettled.setdefault(opened.job, set()).add(opened.origin.occurrence.nominal)
 
     def account(job: str, since: datetime, until: datetime, kvs: KeyValues = ()) -> Account:
         summary, verdicts = found.get(job, JobSummary()), _verdicts(kvs, period)
-        return account_of(job, summary, of_subtasks.get(job, ()), verdicts, since, until)
+        return account_of(
+            job, summary, of_subtasks.get(job, ()), verdicts, since, until, unsettled.get(job, ())
+        )
 
     names = {job for job, each in found.items() if each.recent or each.skipped}.union(of_subtasks) - {
         CLEAN_UP

@@ -109,6 +109,11 @@ class Open(Record, frozen=True, kw_only=True):
         """Whether a worker has claimed an earlier attempt or retry of this run."""
         return self.n > 1 or self.r > 0
 
+    @property
+    def takes_turns(self) -> bool:
+        """Whether it is sent only when the job's earlier runs have ended. backlog.py decides that."""
+        return self.overlap == "wait"
+
     def expiry_lasting(self, until: datetime) -> datetime | None:
         """Return `expires` if it is not before `until`. With None, the next message gets a new expiry."""
         return self.expires if self.expires and self.expires >= until else None

@@ -411,6 +411,8 @@ class Cursor(Record, frozen=True, kw_only=True):
     nonce: str
     cluster: str = ""
     not_due_at: datetime | None = None
+    # See `Polled.denied`. Builds before 0.8.0 drop it.
+    denied: tuple[datetime, datetime] | None = None
     # A beat without jobguard sent the runs up to this time, so they have no verdicts. Older builds drop it.
     sent_by_other: datetime | None = None
     # The crontab's zone was changed, and its local times up to this moment have had their runs in the former

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobguard.runs.keys import REPEATS, Occurrence
+from jobguard.runs.keys import Occurrence, period_of
 from jobguard.runs.records.subtasks import AllSkipped, Cause, Failing, Tally, Undone
 from jobguard.runs.setbacks import (
     Recent,
@@ -164,7 +164,7 @@ def cured(was: Failing | None, nominal: datetime, tally: Tally) -> Failing | Non
         return was
     runs, has_succeeded = [], False
     for each in runs_of(was):
-        is_repeat = each.nominal < nominal < each.nominal + REPEATS
+        is_repeat = period_of(nominal) <= each.nominal < nominal
         left = left_undone(each, tally, is_repeat=is_repeat)
         has_succeeded |= left != each.tasks and tally.last_ended > was.at
         # The run itself is no cure, and neither is a backfill of an earlier day.

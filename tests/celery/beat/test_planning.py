@@ -11,7 +11,7 @@ from jobguard.celery.beat.leader_store import Stale
 from jobguard.celery.beat.plan.planner import Planner
 from jobguard.jobs.message_times import Timing
 from jobguard.runs import claims
-from jobguard.runs.backlog import Backlog, joined_behind
+from jobguard.runs.backlog import backlog_of
 from jobguard.runs.claims import Claimed
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Ground, Verdict
@@ -68,12 +68,8 @@ def test_a_run_that_has_joined_a_backlog_is_sent_in_its_turn_and_is_no_problem(s
     stage.at(60 * 180)
     leader.plan_due()
     refused = stage.reject(180)
-    assert refused.other
-    assert refused.holder
     assert refused.waiting
-    backlog = joined_behind(stage.keys, refused.other, refused.holder.since, stage.now).send(stage.client)
-    assert backlog == Backlog(open_runs=3)
-    joined = backlog.joined(refused.waiting.record, stage.now)
+    joined = backlog_of(stage.keys, hourly.name).send(stage.client).admit(refused.waiting.record, stage.now)
     claims.wait(stage.keys, refused.waiting, joined).send(stage.client)
     for minute, following in ((205, 120), (238, 180)):
         stage.at(60 * minute)
@@ -99,7 +95,8 @@ def line_up_behind_a_catch_up(stage: Stage, **how: Any) -> tuple[Planner, Claime
     leader.plan_due()
     waiting = stage.reject(180).waiting
     assert waiting
-    claims.wait(stage.keys, waiting, Backlog().joined(waiting.record, stage.now)).send(stage.client)
+    joined = backlog_of(stage.keys, hourly.name).send(stage.client).admit(waiting.record, stage.now)
+    claims.wait(stage.keys, waiting, joined).send(stage.client)
     stage.sent.clear()
     return leader, claimed
 

@@ -77,7 +77,11 @@ class Check(Generic[Script]):
         parser.set_defaults(script=None, shorten=False)
         if self.parse:
             add("--script", type=self.parse, help="replay a script, as a replay has printed it")
-            add("--shorten", action="store_true", help="before a replay, drop all that its break does not need")
+            add(
+                "--shorten",
+                action="store_true",
+                help="before a replay, drop all that its break does not need",
+            )
         return parser
 
     def _simulate(self, play: Play, asked: argparse.Namespace) -> str:

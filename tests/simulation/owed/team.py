@@ -39,7 +39,9 @@ class Team:
         self._script, self._ledger = application.script, application.ledger
         self._client, self._numbers = Client([store.URL]), count(1)
         # Two acts of one kind take turns.
-        self._turns = {each: threading.Lock() for each in ("beat", "workers", "store", "pause", "hold", "edit")}
+        self._turns = {
+            each: threading.Lock() for each in ("beat", "workers", "store", "pause", "hold", "edit")
+        }
         if self._script.source == "run time":
             schedules.add(self._client, application.job, application.definition(), actor=_ANN)
         own_schedulers.Reads.table = application.entries()

@@ -75,7 +75,9 @@ class Work:
         """Return until when a call's run counts as running, which includes the wait for its next call."""
         if run.how in ("done", "sent", "failed"):
             return run.ended + 1
-        later = (e for e in self.runs if (e.due, e.is_repeat) == (run.due, run.is_repeat) and e.began > run.began)
+        later = (
+            e for e in self.runs if (e.due, e.is_repeat) == (run.due, run.is_repeat) and e.began > run.began
+        )
         if (run.how == "retry" or "on_lost" in self.script.policy) and (following := next(later, None)):
             return following.began
         return self.calm_after(run.ended, 1.5 * LOSS_S if run.how == "retry" else LOSS_S, *DELAYS)
@@ -90,7 +92,9 @@ class Work:
     def turn_of(self, due: float) -> float:
         """Return when the job was first idle and free to start, after a planned time."""
         spans = [(each.since, each.until) for each in self.ledger.spans if each.what in DELAYS]
-        spans += [(e.began, e.ended if e.piece else self.occupies_until(e)) for e in self.calls if e.due != due]
+        spans += [
+            (e.began, e.ended if e.piece else self.occupies_until(e)) for e in self.calls if e.due != due
+        ]
         for since, until in sorted(spans):
             due = max(due, until) if since < due + 5 else due
         return due
@@ -99,8 +103,12 @@ class Work:
         """Whether another call was doing the present work, so that the manual lets this work be skipped."""
         others = [each for each in self.calls if each.due != due and not each.is_repeat]
         if own := self.of(due):
-            holders = (e for e in others if e.piece and e.began < self.turn_of(due) and own[0].began < e.ended)
+            holders = (
+                e for e in others if e.piece and e.began < self.turn_of(due) and own[0].began < e.ended
+            )
             return self.excused(Excuse.LOCKED, "locked" in self.script.shape and any(holders))
+        if self.calm_after(due, 0, "no beat", "hold") > due + self.script.every:
+            return False
         runs, turn = [each for each in others if not each.piece], self.turn_of(due)
         is_delayed = self.meets(due - LOSS_S, turn + 1, *DELAYS) or self.pieces != {0}
         arrives = turn + LOSS_S if is_delayed else due + 2

@@ -24,13 +24,14 @@ from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, Stale,
 from jobguard.celery.beat.plan import planning
 from jobguard.celery.beat.plan.planning import JobFacts
 from jobguard.celery.beat.schedule.definitions import READ_TOGETHER, Definitions, Installation, Planned
-from jobguard.celery.beat.schedule.job import Job, occurrence_text
+from jobguard.celery.beat.schedule.job import occurrence_text
 from jobguard.celery.beat.send.dispatcher import Dispatcher
 from jobguard.errors import ServerError
 from jobguard.etcd.txn import put_op
 from jobguard.inputs.masking import error_text
 from jobguard.jobs.times import next_look
-from jobguard.runs import backlog, beat_transactions
+from jobguard.runs import beat_transactions
+from jobguard.runs.backlog import Backlog, backlog_of
 from jobguard.runs.holds import HoldPhase, HoldState
 from jobguard.runs.keys import HOLD
 from jobguard.runs.records.encoding import encode, readable
@@ -39,7 +40,6 @@ from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import Control, Cursor
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.restore import is_from_backup, may_have_run_until
-from jobguard.runs.state import RunState, states_of
 from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Written, only_if
 
 logger = get_logger("jobguard.beat")
@@ -273,10 +273,10 @@ class Planner:
         found, following = planning.find_due(facts)
         if following == facts.cursor and not is_from_backup(facts.cursor, facts.cluster):
             return None
-        others = self._open_runs(name) if planning.needs_open_runs(facts.job, found) else ()
-        opens, dones = planning.records(facts, found, others)
-        if name in self._lined_up:
-            opens = [self._behind_backlog(facts.job, each, now) for each in opens]
+        backlog = Backlog()
+        if planning.needs_backlog(facts.job, found, is_lined_up=name in self._lined_up):
+            backlog = backlog_of(self.store.keys, name).send(self.store.client)
+        opens, dones = planning.records(facts, found, backlog)
         if found.starts:
             self._starving.discard(name)
         following = msgspec.structs.replace(following, nonce=secrets.token_hex(8), cluster=facts.cluster)
@@ -293,12 +293,6 @@ class Planner:
             hold=self.definitions.hold,
         )
         return Plan(name, following, opens, dones, step, now)
-
-    def _behind_backlog(self, job: Job, run: Open, now: datetime) -> Open:
-        """Return a new run as one that waits for its turn, if it joins its job's backlog."""
-        head = run.overlap == "skip" and not run.published and backlog.head_of(self._open_runs(run.job), now)
-        joined = head and backlog.joined_behind(self.store.keys, *head, now).send(self.store.client)
-        return joined.joined(run, now, job.timing.expiry(now)) if joined else run
 
     def _facts(self, planned: Planned, now: datetime, intent: str) -> JobFacts:
         name, cursor, client = planned.job.name, planned.cursor.record, self.store.client
@@ -331,11 +325,6 @@ class Planner:
         if installation := self.definitions.reconcile(name, now):
             self.definitions.install([installation])
 
-    def _open_runs(self, name: str) -> Collection[RunState]:
-        opened = self.store.client.prefix(self.store.keys.prefix("open", name)).kvs
-        running = self.store.client.prefix(self.store.keys.prefix("running", name)).kvs
-        return states_of(self.store.keys, opened, running, unreadable=lambda *_: None).values()
-
     def _write(self, plans: Sequence[Plan]) -> list[Seen[Open]]:
         try:
             outcomes = self.store.send_all([plan.step for plan in plans])
@@ -367,7 +356,7 @@ class Planner:
         return [
             Seen(record, revision, revision)
             for record in plan.opens
-            if record.overlap != "wait" and not record.published
+            if not record.takes_turns and not record.published
         ]
 
 

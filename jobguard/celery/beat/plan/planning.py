@@ -13,11 +13,12 @@ from msgspec.structs import replace
 from jobguard.celery.beat.schedule.job import Job
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.times import Due, Missed, next_look, period_after
+from jobguard.operate.moved_times import unless_kept_back
+from jobguard.runs.backlog import Backlog
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor
 from jobguard.runs.restore import RESTORED, is_from_backup
-from jobguard.runs.state import RunState
 from jobguard.runs.transaction_parts import TOGETHER
 
 _PERIOD_MIN = timedelta(seconds=2)
@@ -26,6 +27,7 @@ _PERIOD_MIN = timedelta(seconds=2)
 The leader publishes at most two waiting runs of a job per second, so a faster job would never catch up.
 """
 _QUEUED = "another run of the job is waiting already; overlap is queue-one"
+_BEHIND = "the job is still working off earlier runs, too slowly to catch up"
 _OTHER_ZONE = "the job has had the run of this local time, before its time zone was changed"
 _FAULTY = "planning the job failed when it was due, and the leading beat's log has the error"
 
@@ -77,7 +79,7 @@ def find_due(facts: JobFacts) -> tuple[Due, Cursor]:
             cursor = replace(cursor, sent_by_other=after)
     polled = job.times if isinstance(job.times, Polled) else None
     if polled:
-        polled.resume(after, cursor.not_due_at)
+        polled.resume(after, cursor.not_due_at, cursor.denied)
     # Each run that was sent without the store gets a record of its own, and one transaction has room for only
     # TOGETHER of them.
     sent = heapq.nsmallest(TOGETHER, (each for each in facts.sent_offline if each > after))
@@ -86,7 +88,9 @@ def find_due(facts: JobFacts) -> tuple[Due, Cursor]:
         # Plan only up to the end of the pause. The next plan has the rest.
         found = job.due(after, facts.control.until - timedelta.resolution)
     reached = found.upto or after
-    following = replace(cursor, nominal=reached, not_due_at=polled.not_due_at(reached) if polled else None)
+    following = replace(cursor, nominal=reached)
+    if polled:
+        following = replace(following, not_due_at=polled.not_due_at(reached), denied=polled.denied)
     return found.not_started(RESTORED, unsure_until) if unsure_until else found, following
 
 
@@ -98,23 +102,24 @@ def _spans_end_of_pause(job: Job, found: Due, control: Control) -> bool:
     )
 
 
-def needs_open_runs(job: Job, found: Due) -> bool:
-    """Return whether `records` depends on the job's open runs. Most plans do not, which saves two reads."""
+def needs_backlog(job: Job, found: Due, *, is_lined_up: bool) -> bool:
+    """Return whether `records` depends on the job's open runs. Most plans do not, which saves a read."""
     if job.policy.overlap == "queue-one":
         return bool(found.starts)
-    return len(found.starts) == 1 and _keeps_backlog(job, found.starts[0])
+    is_one = len(found.starts) == 1 and job.policy.overlap == "skip"
+    return is_one and (is_lined_up or _is_patient(job, found.starts[0]))
 
 
-def records(facts: JobFacts, found: Due, others: Collection[RunState]) -> tuple[list[Open], list[Done]]:
-    """Return the records of the due runs that start, and of those that do not. `others` are the open runs."""
+def records(facts: JobFacts, found: Due, backlog: Backlog) -> tuple[list[Open], list[Done]]:
+    """Return the records of the due runs that start, and of those that do not."""
     made = [_missed(facts, each) for each in found.missed]
-    made += [_started(facts, each, found, others) for each in found.starts]
+    made += [_started(facts, each, found, backlog) for each in found.starts]
     opens = [replace(each, cluster=facts.cluster) for each in made if isinstance(each, Open)]
     return opens, [each for each in made if isinstance(each, Done)]
 
 
 def _missed(facts: JobFacts, missed: Missed) -> Open | Done:
-    job, control = facts.job, facts.control
+    job = facts.job
     done = job.missed(missed, facts.now, facts.nonce)
     # A run that a restore has ruled out stays missed. The old store may have had it, or may have ended its
     # pause, and this store would not know.
@@ -122,36 +127,33 @@ def _missed(facts: JobFacts, missed: Missed) -> Open | Done:
         return done
     if missed.count == 1 and missed.nominal in facts.sent_offline:
         return job.opened_offline(missed.nominal, facts.now, facts.nonce)
-    if control.skips(missed.until + job.delay):
-        return replace(
-            done, verdict=Verdict.SKIPPED, reason=control.skip_reason, ground=Ground.PAUSED, detail=None
-        )
     if facts.has_had(missed.until):
         return replace(
             done, verdict=Verdict.SKIPPED, reason=_OTHER_ZONE, ground=Ground.NOT_WANTED, detail=None
         )
-    if facts.hold.covers(missed.nominal + job.delay, missed.until + job.delay):
-        reason = f"{facts.hold.skip_reason}, and its catch_up policy does not include this run"
-        return replace(done, verdict=Verdict.SKIPPED, reason=reason, ground=Ground.HELD, detail=None)
-    return replace(done, reason=_FAULTY, ground=Ground.NOT_PLANNED, detail=None) if facts.was_faulty else done
+    if facts.was_faulty:
+        done = replace(done, reason=_FAULTY, ground=Ground.NOT_PLANNED, detail=None)
+    return unless_kept_back(done, job.delay, facts.control, facts.hold)
 
 
-def _started(facts: JobFacts, nominal: datetime, found: Due, others: Collection[RunState]) -> Open | Done:
+def _started(facts: JobFacts, nominal: datetime, found: Due, backlog: Backlog) -> Open | Done:
     job, now, several = facts.job, facts.now, len(found.starts) > 1
     if nominal in facts.sent_offline:
         return job.opened_offline(nominal, now, facts.nonce)
-    behind = not several and _keeps_backlog(job, nominal) and _joins_backlog(job, nominal, now, others)
     starves = facts.starves and nominal == found.starts[0]
-    run = job.opened(nominal, now, several=several, planner=facts.intent, behind=behind, starves=starves)
-    if objection := _why_not_started(facts, run, others):
+    run = job.opened(nominal, now, several=several, planner=facts.intent, starves=starves)
+    if objection := _why_not_started(facts, run):
         verdict, ground, reason = objection
         return run.ended(verdict, reason=reason, ground=ground, finished=now, nonce=facts.nonce)
-    return run
+    if admitted := backlog.admit(run, now, job.timing.expiry(now), is_patient=_is_patient(job, nominal)):
+        return admitted
+    reason = _QUEUED if run.takes_turns else _BEHIND
+    return run.ended(
+        Verdict.SKIPPED, reason=reason, ground=Ground.IN_THE_WAY, finished=now, nonce=facts.nonce
+    )
 
 
-def _why_not_started(
-    facts: JobFacts, run: Open, others: Collection[RunState]
-) -> tuple[Verdict, Ground, str] | None:
+def _why_not_started(facts: JobFacts, run: Open) -> tuple[Verdict, Ground, str] | None:
     """Return the verdict, its ground and its reason if a due run does not start; None if it does."""
     job, control, now = facts.job, facts.control, facts.now
     if control.skips(run.nominal + job.delay):
@@ -166,15 +168,7 @@ def _why_not_started(
                 f"{facts.hold.skip_reason}, and its start_deadline has passed",
             )
         return Verdict.MISSED, Ground.NO_BEAT, "no beat led before its start_deadline"
-    if job.policy.overlap == "queue-one" and _has_waiting_run(others):
-        return Verdict.SKIPPED, Ground.IN_THE_WAY, _QUEUED
     return None
-
-
-def _has_waiting_run(others: Collection[RunState]) -> bool:
-    unstarted = [each for each in others if not each.begun and not each.gave_way]
-    # A worker without jobguard claims nothing, so a run that it may have taken does not count as waiting.
-    return any(not (each.open and each.open.record.unguarded) for each in unstarted)
 
 
 # --- backlogs: how a new run waits if no worker was free for the earlier runs of its job ---
@@ -188,27 +182,6 @@ def _has_waiting_run(others: Collection[RunState]) -> bool:
 # such jobs (`OpenRuns.starving`).
 
 
-def _keeps_backlog(job: Job, nominal: datetime) -> bool:
+def _is_patient(job: Job, nominal: datetime) -> bool:
     """Return whether runs of this job line up while no worker starts them."""
-    return (
-        job.policy.overlap == "skip"
-        and job.outwaits_period(nominal)
-        and period_after(job.times, nominal) >= _PERIOD_MIN
-    )
-
-
-def _joins_backlog(job: Job, nominal: datetime, now: datetime, others: Collection[RunState]) -> bool:
-    """Return whether the run that is due at `nominal` waits for `others`, the open runs of its job."""
-    period, behind = period_after(job.times, nominal), False
-    for each in others:
-        if each.open is None or each.gave_way:
-            continue
-        record = each.open.record
-        if record.unguarded:
-            # A worker without jobguard never reports that the next run may start.
-            return False
-        if record.claimed or (each.running and now - each.running.record.since >= period):
-            # The runs really overlap. If they lined up, the backlog of a slow job would grow without end.
-            return False
-        behind = behind or not each.begun or record.overlap == "wait"
-    return behind
+    return job.outwaits_period(nominal) and period_after(job.times, nominal) >= _PERIOD_MIN

@@ -54,9 +54,9 @@ class OpenRuns:
         return found
 
     @cached_property
-    def lined_up(self) -> set[str]:
-        """The jobs that have a backlog: see runs/backlog.py."""
-        return {each.job for each, state in self.states.items() if is_lined_up(state)}
+    def lined_up(self) -> Counter[str]:
+        """How many runs of each job wait in a backlog: see runs/backlog.py."""
+        return Counter(each.job for each, state in self.states.items() if is_lined_up(state))
 
     def is_behind_lapsed(self, record: Open) -> bool:
         """Return whether a worker would skip this run because of another run whose lease has expired."""

@@ -28,6 +28,7 @@ from jobguard.celery.beat.schedule.job import Job, occurrence_text
 from jobguard.celery.beat.send.dispatcher import Dispatcher
 from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import KeyValue
+from jobguard.observe.facts.workers import route
 from jobguard.runs import beat_transactions, checkpoints
 from jobguard.runs.backlog import is_lined_up
 from jobguard.runs.keys import Occurrence
@@ -121,7 +122,7 @@ class Recovery:
         self.open_runs = runs.opened.keys()
         self.definitions.originals.forget_closed(runs.opened.values())
         self.dispatcher.forget_closed(runs.opened.values())
-        self.starving, self.lined_up = runs.starving(self.lost_messages.is_held_up, now), runs.lined_up
+        self.starving, self.lined_up = runs.starving(self.lost_messages.is_held_up, now), {*runs.lined_up}
         self._set_aside = {each: until for each, until in self._set_aside.items() if until > now}
         self._received_at = {each: at for each, at in self._received_at.items() if each in runs.opened}
         for position, occurrence in enumerate(self._in_order(runs)):
@@ -187,11 +188,14 @@ class Recovery:
         if workers is Workers.RECEIVED:
             self._received_at[run] = now
         control = self.definitions.controls.get(record.job)
-        is_in_backlog = job is not None and job.policy.overlap == "skip" and is_lined_up(state)
+        is_in_backlog = job is not None and is_lined_up(state)
+        # With queue-one, the one waiting run counts as queued. More than one are a backlog.
+        if job and job.policy.overlap != "skip":
+            is_in_backlog &= runs.lined_up[record.job] > 1
         return RunFacts(
             now=now,
             from_backup=is_from_backup(record, store.cluster),
-            busy=record.overlap == "wait" and runs.must_wait(run),
+            busy=record.takes_turns and runs.must_wait(run),
             maybe_sent=self.dispatcher.maybe_sent(record),
             workers=workers,
             received_at=self._received_at.get(run),
@@ -207,7 +211,12 @@ class Recovery:
             pace=self.pace,
             hold=self.definitions.hold,
             pause=control.record if is_in_backlog and control and control.record.pauses(now) else None,
+            is_task_gone=workers is Workers.GUARDED and job is not None and self._is_task_gone(job),
         )
+
+    def _is_task_gone(self, original: Job) -> bool:
+        is_renamed = self.definitions.jobs.get(original.name, original).task != original.task
+        return is_renamed and route(original.task, "", self._listed_workers()).problem == "unknown task"
 
     def _listed_workers(self) -> list[Worker]:
         if self._listed is None:
@@ -273,7 +282,7 @@ class Recovery:
         record, job = opened.record, self._job(opened)
         noted = msgspec.structs.replace(record, unguarded=self._unguarded_workers(opened))
         extended = job and record.trigger != "manual" and job.outwaits_period(record.nominal)
-        if record.deadline and job and (record.overlap == "wait" or extended or record.trigger == "schedule"):
+        if record.deadline and job and (record.takes_turns or extended or record.trigger == "schedule"):
             # Later runs of the job may wait until this one ends, and an unguarded worker never reports that.
             start = max(self.store.clock(), record.eta or record.nominal)
             deadline = min(record.deadline, job.latest_start(record.nominal, start))

@@ -19,21 +19,22 @@ from celery.utils.log import get_logger
 
 from jobguard.celery.beat.leader_store import Stale
 from jobguard.celery.beat.namespace import Registration, replaces_all
+from jobguard.celery.beat.schedule import former_beat
 from jobguard.celery.beat.schedule.job import Job, stored_job
 from jobguard.celery.beat.schedule.original_jobs import OriginalJobs
 from jobguard.celery.beat.schedule.scheduler_rows import SchedulerRows
 from jobguard.errors import ServerError
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.jobs.times import RUNS_COMPARED, Cron, owed_run, within
-from jobguard.observe.reader import Reader, under
+from jobguard.jobs.times import within
+from jobguard.operate.moved_times import left_behind, owed_by_move, unless_kept_back
 from jobguard.runs import beat_transactions
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Open
+from jobguard.runs.records.run import Done, Ground, Open
 from jobguard.runs.records.schedule import CODE, Control, Cursor, StoredSchedule
-from jobguard.runs.restore import first_cursor, is_from_backup, start_of_new_times
+from jobguard.runs.restore import RESTORED, first_cursor, is_from_backup, start_of_new_times
 from jobguard.runs.transaction_parts import Led, Seen, Transaction, Written, first, see
 
 logger = get_logger("jobguard.beat")
@@ -380,26 +381,32 @@ class Definitions:
             # The policy `spread` is still holding back a run of the old times.
             if (held := old.record.since_of_new_times(change)) < change:
                 since = min(since, held)
-            job = replace(job, owed=self._owed_run(job, old.record, cursor.record, now))
+            job = replace(
+                job, owed=owed_by_move(self.store.client, old.record, job.times, cursor.record, now)
+            )
         start = max(cursor.record.nominal, since) if cursor else since
         # The job has had no run since the owed one, so the cursor may go back.
         if job.owed:
             since = start = min(start, job.owed - timedelta(microseconds=1))
         return job, since, start
 
-    def _owed_run(self, job: Job, old: StoredSchedule, cursor: Cursor, now: datetime) -> datetime | None:
-        """Return the time of a run that the job would lose because its crontab was moved."""
-        before = old.times
-        if old.disabled or not isinstance(before, Cron) or not isinstance(job.times, Cron):
-            return None
-        asked = [under(self.store.keys.prefix(part, job.name)) for part in ("open", "done")]
-        newest = {"limit": RUNS_COMPARED, "sort_order": "DESCEND", "keys_only": True}
-        asked = [msgspec.structs.replace(each, **newest) for each in asked]
-        found = Reader(self.store.client).read(*asked).ranges
-        times = (self.store.keys.occurrence(kv.key).nominal for kvs in found for kv in kvs)
-        # A time with microseconds belongs to a run that an operator started.
-        planned = [each for each in times if not each.microsecond]
-        return owed_run(before, job.times, planned, since=old.since, cursor=cursor.nominal, now=now)
+    def _left_behind(
+        self,
+        new: StoredSchedule,
+        old: Seen[StoredSchedule] | None,
+        cursor: Seen[Cursor] | None,
+        now: datetime,
+    ) -> Done | None:
+        """Return a verdict for the runs that were due before a job's `new` times, and were never planned."""
+        own, pause, found = self.code.get(new.job), self.controls[new.job], None
+        if own and own.last_sent and not (cursor or own.row):
+            found = former_beat.unsent(new, own.last_sent, now)
+        elif own and old and cursor and not own.is_planned_as(old.record) and new.since != old.record.since:
+            planned = max(cursor.record.nominal, own.last_sent or cursor.record.nominal)
+            found = left_behind(old.record, new, planned, now)
+            if found and is_from_backup(cursor.record, self.store.cluster):
+                return msgspec.structs.replace(found, reason=RESTORED, ground=Ground.RESTORED)
+        return found and unless_kept_back(found, new.delay, pause.record if pause else Control(), self.hold)
 
     def _install_step(
         self,
@@ -412,7 +419,8 @@ class Definitions:
         """Return the transaction that replaces `old` and `cursor` by `new` and `following`."""
         keys, fence, cursor_mod = self.store.keys, self.store.fence, cursor.mod_revision if cursor else 0
         audited = self._audited(new.job, now, old.record if old else None, new)
-        return beat_transactions.install(keys, fence, new, old, following, cursor_mod, **audited)
+        missed = self._left_behind(new, old, cursor, now)
+        return beat_transactions.install(keys, fence, new, old, following, cursor_mod, missed, **audited)
 
     def install(self, installations: Sequence[Installation]) -> None:
         """Write up to TOGETHER definitions in one transaction. Raises Stale if the store has changed."""

@@ -1,14 +1,16 @@
 """Find out when Celery's own beat, or redbeat's, last sent each entry of `beat_schedule`.
 
 A team may switch jobguard off during a long outage of the store. When it is switched on again, the runs that
-the other beat has sent meanwhile must not be caught up.
+the other beat has sent meanwhile must not be caught up. And at the first switch, a run may be due between
+that beat's end and our start.
 """
 
 import dbm
 import shelve
 import sys
 from collections.abc import Iterator
-from datetime import datetime
+from dataclasses import replace
+from datetime import datetime, timedelta
 from typing import Any
 
 from celery import Celery
@@ -16,8 +18,14 @@ from celery.utils.log import get_logger
 from celery.utils.time import maybe_make_aware
 
 from jobguard.celery.scheduler_tables import RedbeatKeys
+from jobguard.jobs.times import DAY, Every
+from jobguard.operate.moved_times import due_between, missed
+from jobguard.runs.records.run import Done
+from jobguard.runs.records.schedule import StoredSchedule
 
 logger = get_logger("jobguard.beat")
+
+_IN_THE_SWITCH = "it was due while jobguard was being switched on, and the former beat has not recorded it"
 
 
 def last_sent(app: Celery, schedule_filename: str | None) -> dict[str, datetime]:
@@ -35,6 +43,20 @@ def last_sent(app: Celery, schedule_filename: str | None) -> dict[str, datetime]
                 error,
             )
     return {name: moment for moment, name in sorted(sent)}
+
+
+def unsent(job: StoredSchedule, sent: datetime, now: datetime) -> Done | None:
+    """Return a verdict for the runs of a new job that were due since the former beat last `sent` it.
+
+    They are not caught up, because that beat may have been killed before it saved them, or another host's
+    beat may have sent them. If the first is over a day old, the record is taken for a leftover.
+    """
+    times = job.times
+    # Celery counts an interval from the last run.
+    if isinstance(times, Every):
+        times = replace(times, offset=timedelta(seconds=int(sent.timestamp())) % times.period)
+    due = due_between(times, sent, job.since)
+    return missed(job, due, _IN_THE_SWITCH, now) if due and now - due[0] < DAY else None
 
 
 def _in_file(schedule_filename: str | None) -> Iterator[Any]:

@@ -126,20 +126,12 @@ class Job:
         )
 
     def opened(
-        self,
-        nominal: datetime,
-        now: datetime,
-        *,
-        several: bool,
-        planner: str,
-        behind: bool = False,
-        starves: bool = False,
+        self, nominal: datetime, now: datetime, *, several: bool, planner: str, starves: bool = False
     ) -> Open:
         """Return the record of a new run, planned for `nominal`.
 
         `planner` identifies the leading beat if it publishes the message at once, and is empty otherwise.
-        `several` says that more than one missed run is started now. `behind` makes the run wait for earlier
-        runs, which are waiting for a worker. `starves` is explained in planning.py.
+        `several` says that more than one missed run is started now. `starves` is explained in planning.py.
         """
         overlap, released = self.policy.overlap, nominal + self.delay
         # Several missed runs run one after the other. The policy `skip` would drop all but the first.
@@ -150,9 +142,6 @@ class Job:
         expires = self.timing.planned_expiry(nominal, deadline)
         if self._extension:
             deadline = max(deadline, expires or now + self._extension)
-        # Set this after the deadline, because a run in a backlog keeps its usual deadline.
-        if behind:
-            overlap = "wait"
         return Open(
             n=1,
             r=0,

@@ -158,7 +158,7 @@ class Dispatcher:
             case Sent.FORBIDDEN | Sent.UNSENDABLE:
                 self._end(planned, Verdict.FAILED, reason="its message was not sent", error=result.why)
             # A run that has begun, or that waits for its turn, waits for the lock as well.
-            case Sent.LOCKED if not (record.claimed or record.overlap == "wait" or self.maybe_sent(record)):
+            case Sent.LOCKED if not (record.claimed or record.takes_turns or self.maybe_sent(record)):
                 self._end(planned, Verdict.SKIPPED, reason=result.why, ground=Ground.LOCKED)
             case Sent.NO | Sent.REJECTED | Sent.MAYBE | Sent.LOCKED | Sent.UNSEEN:
                 self._note_failure(planned, result.why)

@@ -593,15 +593,14 @@ class Model:
     def _waits_for_turn(self, rejected: claims.Rejected) -> bool:
         """Leave a run to the beat if it is not to be skipped, as `celery/task/rejected.py` does."""
         record, at = rejected.waiting.record, datetime.now(UTC)
-        if not find_spec("jobguard.runs.backlog"):
+        if not find_spec("jobguard.runs.periods"):
             return False
-        from jobguard.runs.backlog import joined_behind  # release 0.6.0 has none
+        from jobguard.runs.backlog import backlog_of  # releases before 0.8.0 have none
 
         if record.overlap == "skip":
-            backlog = joined_behind(KEYS, rejected.other, rejected.holder, at).send(self._client)
-            if backlog is None:
+            record = backlog_of(KEYS, record.job).send(self._client).admit(record, at)
+            if record is None or not record.takes_turns:
                 return False
-            record = backlog.joined(record, at)
         claims.wait(KEYS, rejected.waiting, record).send(self._client)
         self._with_backlog.add(record.job)
         return True

@@ -1,0 +1,68 @@
+"""Say which period a run serves, and whether that period's work is done, owed or given up. Pure.
+
+jobguard records runs, but its promises are about work. Each planned time begins a *period*, which has one
+piece of work. Most runs do the present period's. A repeat or a backfill does that of the run that it repeats.
+
+A job's summary keeps the one verdict that `speaks_for_job`. Health, `status` and alarms go by that verdict.
+
+Invariant: owed work stays its job's problem until a run has done that work, or the present period's.
+"""
+
+from datetime import datetime
+from enum import Enum, IntEnum, auto
+
+from jobguard.runs.keys import period_of
+from jobguard.runs.records.run import NOT_STARTED, Done, Ground, Open, Verdict
+
+
+class RunKind(Enum):
+    """Why a run exists. Each run of a backfill is a REPEAT."""
+
+    REGULAR = auto()
+    CATCH_UP = auto()
+    TRIGGERED = auto()
+    REPEAT = auto()
+
+
+class Work(IntEnum):
+    """What has become of a period's work, the best first. Only a person's stop or policy gives work up."""
+
+    DONE = auto()
+    GIVEN_UP = auto()
+    OWED = auto()
+
+
+def kind_of(run: Open | Done) -> RunKind:
+    if run.trigger == "catch-up":
+        return RunKind.CATCH_UP
+    if run.trigger == "backfill" or (run.trigger != "schedule" and run.nominal != period_of(run.nominal)):
+        return RunKind.REPEAT
+    return RunKind.TRIGGERED if run.trigger == "manual" else RunKind.REGULAR
+
+
+def work_of(done: Done) -> Work:
+    if done.verdict is Verdict.RAN or done.read_reason()[0] in (Ground.BROADCAST, Ground.NOT_WANTED):
+        return Work.DONE
+    return Work.GIVEN_UP if done.is_fine else Work.OWED
+
+
+def present_after(done: Done, present: datetime | None) -> datetime | None:
+    """Return the job's present period after a verdict. Runs that an operator starts begin none."""
+    if kind_of(done) in (RunKind.TRIGGERED, RunKind.REPEAT):
+        return present
+    return max(done.nominal, present or done.nominal)
+
+
+def speaks_for_job(done: Done, last: Done, present: datetime | None) -> bool:
+    """Whether a verdict says how its job is doing, in place of the `last` one that did."""
+    work, before = work_of(done), work_of(last)
+    # A stop does no work. So a job stays failed if an operator repeats its failed run, and stops the repeat.
+    if work is Work.GIVEN_UP:
+        return before is not Work.OWED
+    # A triggered run has a time of its own, but serves the present period.
+    is_earlier = period_of(done.nominal) < period_of(min(last.nominal, present or last.nominal))
+    # A repeat of Monday's run does not do Tuesday's work. If that is undone, only worse news counts.
+    if kind_of(done) is RunKind.REPEAT and is_earlier:
+        return before is Work.DONE or work > before
+    # A run that never started is no news once a later run has ended.
+    return not (done.trigger == "schedule" and done.verdict in NOT_STARTED and done.nominal < last.nominal)
