@@ -354,6 +354,12 @@ class Kind(StrEnum):
         fix="start all beats with the same scheduler and the same JOBGUARD_ENABLED",
         check="entries",
     )
+    DIFFERENT_SCHEDULES = KindRow(
+        "different schedules", BEATS, URGENT, "The beats have different schedules",
+        text="Only the leading beat's entries run, and it lacks these entries of {beats}: {names}.",
+        fix="give all beats the same beat_schedule, and restart them",
+        check="entries",
+    )
     NO_WORKER = KindRow(
         "no worker", WORKERS, ADVICE, "No worker is connected",
         text="No worker with jobguard is connected. A Celery job that becomes due waits for one, unless a "

@@ -10,6 +10,7 @@ from jobguard.client import Client
 from jobguard.jobs.times import COUNTED, RUNS_COMPARED, Cron, Times, owed_run, start_of_period
 from jobguard.observe.reader import Reader, under
 from jobguard.runs.holds import HoldState
+from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 
@@ -17,15 +18,15 @@ _LEFT_BEHIND = "no beat led when it was due, and the job's times have changed si
 
 
 def owed_by_move(
-    client: Client, old: StoredSchedule, new: Times | None, cursor: Cursor, now: datetime
+    client: Client, keys: Keys, old: StoredSchedule, new: Times | None, cursor: Cursor, now: datetime
 ) -> datetime | None:
     """Return the time of a run that the job would lose because its crontab is moved."""
     before, reader = old.times, Reader(client)
     if old.disabled or not isinstance(before, Cron) or not isinstance(new, Cron):
         return None
     newest = {"limit": RUNS_COMPARED, "sort_order": "DESCEND", "keys_only": True}
-    asked = (replace(under(reader.keys.prefix(part, old.job)), **newest) for part in ("open", "done"))
-    times = (reader.keys.occurrence(kv.key).nominal for kvs in reader.read(*asked).ranges for kv in kvs)
+    asked = (replace(under(keys.prefix(part, old.job)), **newest) for part in ("open", "done"))
+    times = (keys.occurrence(kv.key).nominal for kvs in reader.read(*asked).ranges for kv in kvs)
     # A time with microseconds belongs to a run that an operator started.
     planned = [each for each in times if not each.microsecond]
     return owed_run(before, new, planned, since=old.since, cursor=cursor.nominal, now=now)

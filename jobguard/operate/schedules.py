@@ -293,12 +293,11 @@ def _changed(
 
 def _since_of_new_times(client: Client, old: StoredSchedule, new: StoredSchedule, now: datetime) -> datetime:
     """Return when the `new` times begin. In another zone, that is after the local times that have run."""
-    since = old.since_of_new_times(now)
-    cursor = first_readable([client.get(Keys(client.namespace).cursor(old.job))], Cursor)
+    keys, since = Keys(client.namespace), old.since_of_new_times(now)
+    cursor = first_readable([client.get(keys.cursor(old.job))], Cursor)
     planned = cursor or Cursor(nominal=old.since, nonce="")
-    if not is_from_backup(planned, cluster_name(client.cluster_id())) and (
-        owed := owed_by_move(client, old, new.times, planned, now)
-    ):
+    is_in_doubt = is_from_backup(planned, cluster_name(client.cluster_id()))
+    if not is_in_doubt and (owed := owed_by_move(client, keys, old, new.times, planned, now)):
         since = min(since, owed - owed.resolution)
     # Times that begin in the future are left from an earlier change of the zone.
     if cursor and old.since > now:
@@ -313,7 +312,7 @@ def _missed(client: Client, old: StoredSchedule, new: StoredSchedule) -> Iterato
     reader, keys = Reader(client), Keys(client.namespace)
     cursors, pauses, held = reader.read(keys.cursor(old.job), keys.control(old.job), reader.part(HOLD)).ranges
     cursor, pause = first_readable(cursors, Cursor), first_readable(pauses, Control) or Control()
-    if found := left_behind(old, new, cursor.nominal if cursor else old.since, client.store_time()):
+    if found := left_behind(old, new, cursor.nominal if cursor else old.since, store_time(client)):
         yield put_new_run(keys, unless_kept_back(found, old.delay, pause, HoldState.of(keys, held)))
 
 

@@ -29,8 +29,8 @@ _TEXT_MAX = 500
 _STEPS = 10
 """Durations of one day are counted in steps of 10 %: e^(1/10)."""
 _WEEK, _MONTH = timedelta(days=7), timedelta(days=30)
-# With eight days, the last weekly peak is still known when the next one comes.
-_LONGEST_KEPT = timedelta(days=8)
+# With these, the last weekly and the last monthly peak are still known when the next one comes.
+EACH_DAY_KEPT, _PEAKS_KEPT = timedelta(days=8), timedelta(days=35)
 # A `Pace` needs this many days with runs, both in the week and in the month.
 _ENOUGH = 3
 _Date = date
@@ -297,7 +297,11 @@ def _seconds(done: Done) -> float | None:
 
 
 def _longest(before: dict[date, float], today: date, seconds: float | None) -> dict[date, float]:
-    kept = {day: took for day, took in before.items() if today - day <= _LONGEST_KEPT}
+    """Keep each recent day's longest run, and an older day's until a later run has taken as long."""
+    kept, later = {}, 0.0
+    for day, took in sorted(before.items(), reverse=True):
+        if today - day <= (_PEAKS_KEPT if took > later else EACH_DAY_KEPT):
+            kept[day], later = took, max(took, later)
     return kept if seconds is None else {**kept, today: max(seconds, kept.get(today, 0.0))}
 
 

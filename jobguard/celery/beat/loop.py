@@ -151,7 +151,10 @@ class Loop:
         term = self.term if decided.action in (Action.LEAD, Action.HOLD) else None
         job_count = len(term.definitions.planned) if term else 0
         clash = objection if isinstance(objection, SharedNamespace) else ""
-        self.status = Status(decided, term.store if term else None, job_count, self._ticks_led, clash)
+        entries = self.source.reading.jobs if self.source.name == CODE else {}
+        self.status = Status(
+            decided, term.store if term else None, job_count, self._ticks_led, clash, entries
+        )
         if not self._has_started:
             self._has_started = True
             for service in self._services:

@@ -5,9 +5,10 @@ long it waits.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Protocol
 
 from celery import Celery
@@ -19,8 +20,10 @@ from jobguard.celery.beat.leader_store import LeadershipEnded, LeaderStore
 from jobguard.celery.beat.recover.callers import CALLERS_S, CallerNotifier
 from jobguard.celery.beat.recover.subtask_watch import SubtaskWatch
 from jobguard.celery.beat.report import heartbeat, overdue_log
-from jobguard.celery.beat.report.clash import ClashReport
+from jobguard.celery.beat.report.clash import ClashReport, LeasedRecord
+from jobguard.celery.beat.report.own_entries import OwnEntriesReport
 from jobguard.celery.beat.role import Action, Role
+from jobguard.celery.beat.schedule.job import Job
 from jobguard.client import Client
 from jobguard.history.budget import Budget
 from jobguard.history.trim import HistoryLimits, Trimmer
@@ -37,6 +40,7 @@ class Status:
 
     `store` is that of its term, while it leads. `ticks_led` counts the ticks that it has finished as a
     healthy leader. `clash` says why it refuses to lead, if another project or environment has its namespace.
+    `entries` are the jobs of its own `beat_schedule`.
     """
 
     role: Role = field(default_factory=Role)
@@ -44,6 +48,7 @@ class Status:
     job_count: int = 0
     ticks_led: int = 0
     clash: str = ""
+    entries: Mapping[str, Job] = field(default_factory=dict)
     at: float = field(default_factory=lambda: time.monotonic())
 
 
@@ -62,6 +67,8 @@ def services(app: Celery, settings: Settings, status: Callable[[], Status]) -> l
     budget, trimmer = Budget(), Trimmer(client, HistoryLimits.of(settings))
     log, callers = overdue_log.OverdueLog(client), CallerNotifier(app)
     subtasks = SubtaskWatch(app, all_guarded=settings.all_workers_guarded)
+    ttl = 3 * overdue_log.OVERDUE_CHECK_S
+    own_entries = OwnEntriesReport(LeasedRecord(client, "own-entries", ttl), settings.schedule_version)
 
     def as_leader(work: Callable[[LeaderStore], float | None]) -> Callable[[], float | None]:
         def if_leading() -> float | None:
@@ -72,16 +79,21 @@ def services(app: Celery, settings: Settings, status: Callable[[], Status]) -> l
         return if_leading
 
     def look_around() -> None:
-        if status().store:
+        seen = status()
+        if seen.store:
             log.look_for_other_beats()
-        elif status().role.action is Action.FOLLOW:
+        elif seen.role.action is Action.FOLLOW:
             log.look_for_late_jobs()
+        entries = seen.entries if seen.role.action is Action.FOLLOW else {}
+        own_entries.look(entries, log.lateness.jobs.schedules.revisions, datetime.now(UTC))
 
     store_work = BackgroundWork("store").every(overdue_log.OVERDUE_CHECK_S, look_around)
     store_work.every(1.0, lambda: budget.keep(client))
     store_work.every(1.0, as_leader(lambda store: trimmer.round(store.fence, status().job_count)))
     alarms = senders(settings, BEAT, may_send=lambda: status().role.state != "stands back")
-    clash = ClashReport(client, [each.channel for each in alarms], settings.session_ttl)
+    clash = ClashReport(
+        LeasedRecord(client, "clashes", settings.session_ttl), [each.channel for each in alarms]
+    )
     store_work.every(1.0, lambda: clash.look(status().clash))
     found: list[Service] = [
         store_work,

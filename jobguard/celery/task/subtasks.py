@@ -7,6 +7,9 @@ Invariant: nothing here talks to the store, and no fault here keeps a task from 
 """
 
 import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -17,7 +20,7 @@ from celery.states import SUCCESS
 from celery.utils.log import get_logger
 from msgspec.structs import replace
 
-from jobguard.body.current import RUN, ParentRun
+from jobguard.body.current import RUN, ParentRun, within
 from jobguard.celery import compat
 from jobguard.celery.ask_workers import queue_of_message
 from jobguard.celery.compat import Context, Task
@@ -51,6 +54,8 @@ logger = get_logger(__name__)
 _SECOND = timedelta(seconds=1)
 # These failures count unless a chord's callback is published. The keys are the ids of the sending tasks.
 _unpublished: dict[str, SubtaskEnd] = {}
+# This holds the request of a run or a subtask for as long as its task is running.
+_SENDER: ContextVar[list[Context | None]] = ContextVar("jobguard_sender")
 
 
 class Counter(Record, frozen=True, kw_only=True):
@@ -81,13 +86,29 @@ def parent_run() -> ParentRun:
     in tasks that it calls directly or eagerly, it is that task's own run. Raises NotGuarded in any other
     task, and in the subtasks of a job with `"subtasks": "ignore"`.
     """
-    request = compat.delivered_request()
+    request = _sender()
     if subtask := request and read_subtask(getattr(request, SUBTASK, None), request.id):
         run = subtask.origin.occurrence
         return ParentRun(job=run.job, nominal_time=run.nominal, key=run_key(subtask.origin.ns, run))
     if own := RUN.get(None):
         return ParentRun(job=own.job, nominal_time=own.nominal_time, key=own.key)
     raise NotGuarded("no scheduled run has sent this task: catch NotGuarded if it is also called by hand")
+
+
+@contextmanager
+def sending() -> Iterator[None]:
+    """Also count what the task sends under `async_to_sync` or `asyncio.to_thread`, which copy its context."""
+    sender = [_sender()]
+    try:
+        with within(_SENDER, sender):
+            yield
+    finally:
+        # A thread or a coroutine may keep its copy of the context, and later work for other tasks.
+        sender[0] = None
+
+
+def _sender() -> Context | None:
+    return compat.delivered_request() or _SENDER.get([None])[0]
 
 
 def follow_sent_tasks() -> None:
@@ -130,7 +151,7 @@ def opened_account(notes: Notes) -> OpenAccount | None:
 
 
 def _mark(headers: dict[str, Any], **message: Any) -> None:
-    request = compat.delivered_request()
+    request = _sender()
     # Version 1 of Celery's message protocol has no id in the headers.
     if request is None or "id" not in headers:
         return

@@ -12,6 +12,7 @@ Invariant: a task that cannot be guarded is an error, and the worker does not st
 
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial, partialmethod
 from types import TracebackType
 from typing import Any
@@ -120,10 +121,11 @@ def _wrapped_call(cls: type) -> Method:
             return other_libraries.call_with_request(self, left, lambda: __call__(self, *args, **kwargs))
         header, option = getattr(request, HEADER, None), getattr(self, "_jobguard_option", None)
         # Plain and eager calls pass, because no message was delivered. A message without our header, for a
-        # task without our option, passes after three look-ups.
+        # task without our option, passes after four look-ups.
         if (header is None and option is None) or not request or request.called_directly or request.is_eager:
             try:
-                return previous(self, *args, **kwargs)
+                with subtasks.sending() if hasattr(request, SUBTASK) else nullcontext():
+                    return previous(self, *args, **kwargs)
             except Ignore as ignored:
                 subtasks.explain(ignored, request)
                 raise
@@ -142,11 +144,14 @@ def _wrapped_call(cls: type) -> Method:
             return call_limits.run(guard.own_process(), option, self, request, key, body)
 
         try:
-            if header is None or notes.passed:
-                return call_body()
-            notes.passed = True
-            hide_from_subtasks(request)
-            return held_hooks.with_paired_hooks(notes, partial(guard.run, self, request, header, call_body))
+            with subtasks.sending():
+                if header is None or notes.passed:
+                    return call_body()
+                notes.passed = True
+                hide_from_subtasks(request)
+                return held_hooks.with_paired_hooks(
+                    notes, partial(guard.run, self, request, header, call_body)
+                )
         except Exception as error:
             error.__traceback__ = _traceback_of_body(error)
             subtasks.explain(error, request)

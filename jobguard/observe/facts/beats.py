@@ -11,7 +11,7 @@ from jobguard.jobs.times import DAY, Every
 from jobguard.observe.facts.locks import contender
 from jobguard.observe.reader import Reader
 from jobguard.observe.wording import named
-from jobguard.runs.records.clash import Clash
+from jobguard.runs.records.clash import Clash, OwnEntries
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.schedule import CODE, Obstacle, StoredSchedule, Unfit, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
@@ -36,6 +36,7 @@ class Schedulers:
     unfit: Unfit | None = None
     unfit_standbys: tuple[tuple[str, Unfit], ...] = ()
     clashes: tuple[Clash, ...] = ()
+    own_entries: tuple[OwnEntries, ...] = ()
 
     @property
     def is_kept(self) -> bool:
@@ -57,8 +58,8 @@ class Schedulers:
 def schedulers(client: Client, *, stale: bool = False) -> Schedulers:
     reader = Reader(client, stale)
     reports = reader.keys.unsent(), reader.keys.unfit(), reader.part("unfit-standbys")
-    parts = reader.part("elections", "beat"), reader.part("clashes")
-    candidates, refusing, unsent, unfit, standbys = reader.read(*parts, *reports).ranges
+    parts = reader.part("elections", "beat"), reader.part("clashes"), reader.part("own-entries")
+    candidates, refusing, differing, unsent, unfit, standbys = reader.read(*parts, *reports).ranges
     clashes = tuple(readable(refusing, Clash))
     queue = sorted(candidates, key=lambda kv: kv.create_revision)
     if not queue:
@@ -72,7 +73,8 @@ def schedulers(client: Client, *, stale: bool = False) -> Schedulers:
     if report.unreadable:
         fault = fault or Unfit(leader=term, obstacle=Obstacle.SCHEDULER, error=report.unreadable)
     named = tuple((reader.keys.parts(kv.key)[1], each) for kv in standbys for each in readable([kv], Unfit))
-    return Schedulers(leading, tuple(sorted(set(others) - {leading})), report, fault, named, clashes)
+    own = tuple(readable(differing, OwnEntries))
+    return Schedulers(leading, tuple(sorted(set(others) - {leading})), report, fault, named, clashes, own)
 
 
 # --- beats without jobguard -----------------------------------------------------------------------

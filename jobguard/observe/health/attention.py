@@ -246,6 +246,11 @@ def _schedulers(found: Schedulers, held_up: Sequence[JobHealth]) -> Iterator[Con
 def _entries(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
     unsent = found.unsent
     is_read = bool(found.leading) and not found.unfit
+    # A report may be some seconds old, and the leader may have its own reason to leave an entry out.
+    lacking = {name for each in found.own_entries for name in each.jobs} - unsent.reasons.keys()
+    if lacking and not found.others and (lacking := lacking - {each.job for each in jobs}):
+        beats = named(each.beat for each in found.own_entries)
+        yield system_concern(Kind.DIFFERENT_SCHEDULES, names=named(lacking), beats=beats)
     if unsent.count:
         by_reason: dict[str, list[str]] = {}
         for name, why in unsent.reasons.items():
@@ -438,10 +443,7 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
 
 def _fix_route(route: Route, *, of_one_job: bool, is_urgent: bool) -> str:
     if route.problem == "unknown task":
-        return (
-            "correct the job's task name, or import the task's module in the workers and restart them. If a "
-            "deploy has renamed the task, stop this run: it keeps the old name, and may hold up later runs"
-        )
+        return "correct the job's task name, or import the task's module in the workers and restart them"
     if route.problem:
         is_one_queue = route.queue and (of_one_job or route.problem == "no consumer")
         option = f" with -Q {shell_word(route.queue)}" if is_one_queue else ""

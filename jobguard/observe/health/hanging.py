@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 from jobguard.jobs.policy import WAIT_MIN_S
 from jobguard.observe.facts.runs import Run
-from jobguard.runs.job_summary import JobSummary, usual
+from jobguard.runs.job_summary import EACH_DAY_KEPT, JobSummary, usual
 from jobguard.runs.records.schedule import StoredSchedule
 
 KNOWN_MIN = 3
@@ -46,7 +46,8 @@ def far_longer(summary: JobSummary) -> timedelta:
 
 def far_longer_than_most_days(summary: JobSummary) -> timedelta:
     """The same without the job's slowest day, on which a run may have hung and then succeeded."""
-    *other_days, _ = sorted((0.0, *summary.longest.values()))
+    recent = (took for day, took in summary.longest.items() if max(summary.longest) - day <= EACH_DAY_KEPT)
+    *other_days, _ = sorted((0.0, *recent))
     return max(timedelta(seconds=FAR_LONGER * max((usual(summary.took) or 0.0, *other_days))), SHORTEST_HANG)
 
 

@@ -159,18 +159,18 @@ class Lateness:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._jobs = PlannedJobs(Keys(client.namespace))
+        self.jobs = PlannedJobs(Keys(client.namespace))
         # This says where the leading beat was at the last look.
         self.leader = ""
 
     def look(self, *, stale: bool = False) -> Page[Late]:
         reader = Reader(self._client, stale)
         parts = map(reader.part, ("open", "running", "elections", HOLD))
-        snapshot = read_again(reader, self._jobs.records, *parts)
-        self._jobs.update_times()
+        snapshot = read_again(reader, self.jobs.records, *parts)
+        self.jobs.update_times()
         opened, running, elections, held = snapshot.ranges
         now, hold = self._client.store_time(), HoldState.of(reader.keys, held)
-        found = late_runs(reader.keys, self._jobs, opened, running, elections, now=now, hold=hold)
+        found = late_runs(reader.keys, self.jobs, opened, running, elections, now=now, hold=hold)
         self.leader = found.leader
         return reader.page(found.late, snapshot.revision)
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from datetime import datetime
+from math import inf
 
 from msgspec.structs import replace
 
@@ -82,10 +83,27 @@ def is_overdue(late: Late, about: About, find: FindRoute, facts: JobFacts | None
     if about.alert_if_waiting:
         return late.waited_seconds > about.alert_if_waiting
     if late.allowed_seconds is not None:
+        if (
+            facts
+            and late.waited_seconds > _without_workers_s(late, facts)
+            and find(late.task, late.queue).problem
+        ):
+            return True
         has_successor = facts is not None and is_due_soon(facts, late.nominal_time)
         if late.waited_seconds <= late.allowed_seconds or not has_successor:
             return late.waited_seconds > late.allowed_seconds
     return late.waited_seconds > patience_s(find(late.task, late.queue))
+
+
+def _without_workers_s(late: Late, facts: JobFacts) -> float:
+    """Return how long a run with `expires` may lack a worker. The alarm must come before it has expired."""
+    if late.allowed_seconds is None or (facts.definition and facts.definition.policy.get("start_deadline")):
+        return inf
+    # Workers that start on demand have let the last run wait, too.
+    last = facts.summary.last
+    usual_s = (last.started - last.nominal).total_seconds() if last and last.started else 0.0
+    half_s = 0.0 if is_due_soon(facts, late.nominal_time) else late.allowed_seconds / 2
+    return max(NO_WORKER_S, half_s, 2 * usual_s)
 
 
 def is_due_soon(facts: JobFacts, moment: datetime) -> bool:

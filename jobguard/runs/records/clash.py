@@ -1,4 +1,4 @@
-"""Define the record which says that two projects or environments use one namespace."""
+"""Define the records which say that the beats of one namespace do not belong together."""
 
 from jobguard.runs.records.encoding import Record
 from jobguard.system.struct_types import build_decoders
@@ -11,4 +11,11 @@ class Clash(Record, frozen=True, kw_only=True):
     objection: str
 
 
-build_decoders(Clash)
+class OwnEntries(Record, frozen=True, kw_only=True):
+    """The first few `jobs` that only a standby has, stored under own-entries/<beat> on a lease."""
+
+    beat: str
+    jobs: list[str]
+
+
+build_decoders(Clash, OwnEntries)

@@ -11,7 +11,7 @@ from jobguard import Client, observe
 from jobguard.alarms.notify import Notify
 from jobguard.celery.beat.namespace import SharedNamespace
 from jobguard.celery.beat.report import clash
-from jobguard.celery.beat.report.clash import ClashReport
+from jobguard.celery.beat.report.clash import ClashReport, LeasedRecord
 from jobguard.cli import main
 from jobguard.jobs import host_times
 from jobguard.observe.problems import Kind
@@ -31,7 +31,7 @@ def alarms() -> Iterator[Receiver]:
 def report(client: Client, alarms: Receiver, request: pytest.FixtureRequest) -> Iterator[ClashReport]:
     with Client(client.urls, namespace=request.node.name, timeout=60) as own:
         settings = Settings(notify=(alarms.url.replace("http", "json"),))
-        yield ClashReport(own, [Notify(settings, own)], ttl=3600)
+        yield ClashReport(LeasedRecord(own, "clashes", 3600), [Notify(settings, own)])
 
 
 def look(report: ClashReport, objection: str) -> None:

@@ -93,7 +93,8 @@ def test_a_job_that_is_slower_than_its_period_still_skips_runs(stage: Stage) -> 
     stage.at(130)
     stage.claim(1)
     lead(stage, leader, 3, 4, 5)
-    assert [each.overlap for each in stage.open()] == ["skip", "wait", "wait", "skip", "skip"]
+    assert [each.overlap for each in stage.open()] == ["skip", "wait", "wait"]
+    assert [each.verdict for each in stage.done()] == [Verdict.SKIPPED] * 2
 
 
 @pytest.mark.parametrize(

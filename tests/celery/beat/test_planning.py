@@ -113,13 +113,17 @@ def test_a_run_that_is_due_between_two_runs_of_a_backlog_does_not_overtake_it(st
     assert ([time[:2] for time, _, _ in stage.sent], problems_of_jobs(stage)) == (["05", "06"], [])
 
 
-def test_no_run_joins_a_backlog_that_no_worker_takes(stage: Stage) -> None:
+def test_a_backlog_that_no_worker_takes_does_not_grow(stage: Stage) -> None:
     leader, claimed = line_up_behind_a_catch_up(stage)
     finish(stage, claimed)
     stage.recover(leader)
     stage.at(60 * 240)
     leader.plan_due()
-    assert [each.overlap for each in stage.open()] == ["wait", "skip"]
+    assert [each.overlap for each in stage.open()] == ["wait", "wait"]
+    stage.at(60 * 301)
+    leader.plan_due()
+    stage.recover(leader)
+    assert [each.nominal.hour for each in stage.open()] == [5, 7]
 
 
 def test_a_run_waits_in_a_backlog_only_until_its_message_would_expire(stage: Stage) -> None:

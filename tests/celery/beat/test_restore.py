@@ -8,6 +8,8 @@ import pytest
 from jobguard import observe, schedules
 from jobguard.celery.beat import namespace
 from jobguard.client import Client
+from jobguard.runs.backlog import backlog_of
+from jobguard.runs.keys import Keys
 from jobguard.operate import release_holders
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Verdict
@@ -217,13 +219,12 @@ def test_a_run_that_is_being_planned_while_the_store_is_restored_counts_as_from_
     """Another beat may have led there since the backup, and have started this run."""
     leader = stage.term(job(overlap="queue-one"))
     stage.at(60)
-    look = leader._open_runs
 
-    def find_a_restored_store(name: str) -> object:
+    def find_a_restored_store(keys: Keys, name: str) -> object:
         monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
-        return look(name)
+        return backlog_of(keys, name)
 
-    monkeypatch.setattr(leader, "_open_runs", find_a_restored_store)
+    monkeypatch.setattr("jobguard.celery.beat.plan.planner.backlog_of", find_a_restored_store)
     leader.plan_due()
     stage.recover(leader)
     (missed,) = stage.done()

@@ -22,7 +22,7 @@ class IdleTime:
         self._real_until = 0.0
         self._sleepers: dict[threading.Event, float] = {}
         # A client would compare its clock with the store's last answer.
-        mock.patch.object(clocks.Clock, "ahead_of", lambda *_: 0.0).start()
+        mock.patch.object(clocks.Clock, "ahead_of", lambda *_: 0.0).start()  # noqa: PT008 - a mock is slow
 
     def sleep(self, seconds: float) -> None:
         """Sleep by the calendar, in a simulated process."""

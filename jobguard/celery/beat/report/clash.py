@@ -15,22 +15,42 @@ from jobguard.celery.beat.role import FAULT_AFTER_S
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.clash import Clash
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import Record, encode
+
+
+@dataclass
+class LeasedRecord:
+    """What this beat says about itself under <part>/<beat>. The record goes when the beat does."""
+
+    client: Client
+    part: str
+    ttl: float
+    _lease: int = 0
+    _written: Record | None = None
+
+    def keep(self, record: Record | None) -> None:
+        """Store or renew the record, or remove it. Call this several times in each TTL."""
+        client = self.client
+        if record and not (self._lease and client.keepalive(self._lease)):
+            self._lease, self._written = client.grant(self.ttl).id, None
+        if record and record != self._written:
+            client.put(Keys(client.namespace).key(self.part, beat_name()), encode(record), self._lease)
+            self._written = record
+        elif self._lease and not record:
+            lease, self._lease = self._lease, 0
+            client.revoke(lease)
 
 
 @dataclass
 class ClashReport:
-    client: Client
+    stored: LeasedRecord
     channels: Sequence[Channel]
-    ttl: float
     _since: float | None = None
     _is_reported: bool = False
-    # The record of the clash is stored on this lease.
-    _lease: int = 0
 
     def look(self, objection: str) -> None:
         """Report a lasting `objection`, or that it is over. Call this several times in each TTL."""
-        now, client = time.monotonic(), self.client
+        now = time.monotonic()
         self._since = None if not objection else now if self._since is None else self._since
         # A busy worker may fail to answer once, and then seems to be on another broker.
         is_lasting = self._since is not None and now - self._since >= FAULT_AFTER_S
@@ -38,10 +58,4 @@ class ClashReport:
             self._is_reported = is_lasting
             for channel in self.channels:
                 channel.report_clash(beat_name(), objection)
-        if is_lasting and not (self._lease and client.keepalive(self._lease)):
-            lease, record = client.grant(self.ttl).id, Clash(beat=beat_name(), objection=str(objection))
-            client.put(Keys(client.namespace).key("clashes", record.beat), encode(record), lease)
-            self._lease = lease
-        elif self._lease and not is_lasting:
-            lease, self._lease = self._lease, 0
-            client.revoke(lease)
+        self.stored.keep(Clash(beat=beat_name(), objection=str(objection)) if is_lasting else None)

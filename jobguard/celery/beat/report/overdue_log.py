@@ -16,7 +16,7 @@ _NAMED_MAX = 10
 class OverdueLog:
     def __init__(self, client: Client) -> None:
         self.client = client
-        self._lateness = Lateness(self.client)
+        self.lateness = Lateness(self.client)
         self._reported: set[tuple[str, str]] = set()
         self._leader = ""
         self._here = beat_name()
@@ -35,8 +35,8 @@ class OverdueLog:
 
     def look_for_late_jobs(self) -> None:
         """As a standby, log each new leader. Log each overdue job once, and again when its state changes."""
-        found = {(each.job, each.state): each for each in reversed(self._lateness.look().items)}
-        leader = self._lateness.leader
+        found = {(each.job, each.state): each for each in reversed(self.lateness.look().items)}
+        leader = self.lateness.leader
         # This beat may itself be first in the queue, if its leadership has just ended or is about to begin.
         if leader not in ("", self._leader, self._here):
             self._leader = leader

@@ -381,9 +381,8 @@ class Definitions:
             # The policy `spread` is still holding back a run of the old times.
             if (held := old.record.since_of_new_times(change)) < change:
                 since = min(since, held)
-            job = replace(
-                job, owed=owed_by_move(self.store.client, old.record, job.times, cursor.record, now)
-            )
+            owed = owed_by_move(self.store.client, self.store.keys, old.record, job.times, cursor.record, now)
+            job = replace(job, owed=owed)
         start = max(cursor.record.nominal, since) if cursor else since
         # The job has had no run since the owed one, so the cursor may go back.
         if job.owed:
@@ -401,7 +400,7 @@ class Definitions:
         own, pause, found = self.code.get(new.job), self.controls[new.job], None
         if own and own.last_sent and not (cursor or own.row):
             found = former_beat.unsent(new, own.last_sent, now)
-        elif own and old and cursor and not own.is_planned_as(old.record) and new.since != old.record.since:
+        elif own and old and cursor and new.since != old.record.since:
             planned = max(cursor.record.nominal, own.last_sent or cursor.record.nominal)
             found = left_behind(old.record, new, planned, now)
             if found and is_from_backup(cursor.record, self.store.cluster):
