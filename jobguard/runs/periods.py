@@ -40,6 +40,13 @@ def kind_of(run: Open | Done) -> RunKind:
     return RunKind.TRIGGERED if run.trigger == "manual" else RunKind.REGULAR
 
 
+def is_other_work(one: datetime, other: datetime) -> bool:
+    """Whether one of two runs repeats a period that the other does not serve, by their planned times alone."""
+    # An odd interval has microseconds, too. So only the repeat of a whole second can be told by its time.
+    has_repeat = any(each.microsecond and not period_of(each).microsecond for each in (one, other))
+    return has_repeat and period_of(one) != period_of(other)
+
+
 def work_of(done: Done) -> Work:
     if done.verdict is Verdict.RAN or done.read_reason()[0] in (Ground.BROADCAST, Ground.NOT_WANTED):
         return Work.DONE

@@ -1,5 +1,6 @@
 """Scheduled tasks that send other tasks, in each way that Celery has. They join the worker tests' app."""
 
+import asyncio
 import os
 import signal
 import time
@@ -38,6 +39,8 @@ def step(self: Any, how: str = "works") -> object:
             raise Ignore
         case ["sends", *then]:
             step.delay(" ".join(then))
+        case ["awaits", *then]:
+            asyncio.run(asyncio.to_thread(step.delay, " ".join(then)))
         case ["pages", "1"]:
             raise ValueError("the last page")
         case ["pages", left]:

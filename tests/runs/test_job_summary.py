@@ -154,3 +154,10 @@ def test_the_last_bad_run_of_an_older_build_stays_undone_after_a_success() -> No
     recent = add(older, ended(Verdict.RAN, 1)).recent
     assert recent
     assert [(each.what, each.due) for each in recent.setbacks] == [("failed", NIGHT)]
+
+
+@pytest.mark.parametrize(("days", "longest_s"), [(31, 900), (36, 1)])
+def test_the_run_of_a_months_end_is_remembered_until_the_next(days: int, longest_s: int) -> None:
+    summary = after(*(ended(Verdict.RAN, day * 1440, 1 if day else 900) for day in range(days + 1)))
+    assert max(summary.longest.values()) == longest_s
+    assert len(summary.longest) <= 10

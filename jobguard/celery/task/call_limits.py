@@ -10,6 +10,7 @@ If a call cannot have the key, one of these follows:
     another delivery of this call has the key, or waits for it     Ignore: the result belongs to that delivery
     an earlier retry of this call still has the key                wait until it has given the key up
     this call has completed, and its result is not stored          return the result that was kept
+    a subtask of another period has the `lock`, as in a backfill   send this call again, to run later
     another call has the key, or completed in the `once` window    skip this call
 
 A skipped call returns None, because `Ignore` would leave chords and callers waiting. If the store does not
@@ -45,6 +46,7 @@ from jobguard.locking.lock_queue import RECORD_TURN_S, SHORT_WAIT_S, wait_in_que
 from jobguard.runs import call_limits, lock_leases
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed, QueuedTurn, Turn, TurnQueue
 from jobguard.runs.keys import Occurrence, stamp, task_id
+from jobguard.runs.periods import is_other_work
 from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.records.run import Ground
 from jobguard.runs.records.subtasks import SUBTASK, read_subtask
@@ -55,7 +57,7 @@ from jobguard.watch import Watch
 logger = get_logger(__name__)
 
 POSTPONED = "jobguard_postponed"
-"""The header of a call that a worker has sent again, because the store did not answer."""
+"""The header of a call that a worker has sent again, because it could not have its key yet."""
 
 _PAUSE_FIRST_S = 0.005
 _PAUSE_MAX_S = 0.25
@@ -68,6 +70,7 @@ _APART_MIN_S, _APART_MAX_S = 0.04, 1.0
 _POSTPONED_MAX_S = 900.0
 # The store counts as unreachable if the worker has waited this long for a lease or its renewal.
 _OVERDUE_S = 2.0
+_AFTER_OTHER_WORK_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +149,7 @@ class LimitedCall:
                     continue
                 full = len(line.turns) >= self.option.at_most
                 if (full and not self._follows_itself(line, lease)) or time.monotonic() >= began + longest_s:
-                    raise Skipped(self._taken_by(line.turns))
+                    raise self._refusal(line.turns)
             time.sleep(pause)
             pause = min(2 * pause, _PAUSE_MAX_S)
 
@@ -188,6 +191,7 @@ class LimitedCall:
             raise
 
     def _turn(self) -> Turn:
+        sender = _sending_run(self.process, self.request)
         return Turn(
             name=self.name,
             host=HOST,
@@ -198,6 +202,7 @@ class LimitedCall:
             task_id=self.request.id,
             r=self.r,
             most=self.option.at_most,
+            sent_by=sender.nominal if sender else None,
         )
 
     def _look(self, lease: WorkerLease) -> TurnQueue:
@@ -380,6 +385,21 @@ class LimitedCall:
             notes_of(self.request).body.skip_ground = Ground.NOT_WANTED
         raise Skipped(f"{self.name} was completed by {by} at {stamp(when)}{window}")
 
+    def _refusal(self, stood: tuple[QueuedTurn, ...]) -> Exception:
+        """Skip this call, or postpone it if no call at its lock does the work of its period."""
+        why, ours = self._taken_by(stood), self._turn().sent_by
+        theirs = [each.turn.sent_by if each.turn else None for each in stood]
+        is_owed = ours and theirs and all(each and is_other_work(ours, each) for each in theirs)
+        if (
+            is_owed
+            and self.unscheduled
+            and self.option.kind == "lock"
+            and _postpone(self, _AFTER_OTHER_WORK_S)
+        ):
+            logger.info("%s is sent again, to run later: %s", self, why)
+            return Dropped(f"sent again, to run later: {why}")
+        return Skipped(why)
+
     def _taken_by(self, stood: tuple[QueuedTurn, ...]) -> str:
         waited = f", after {self.option.wait:g} s" if self.option.wait else ""
         if not stood:
@@ -434,7 +454,8 @@ def run(
     notes = notes_of(request)
     stoppable = notes.claimed[0] if notes.claimed else StoppableBody(secrets.token_hex(16))
     nonce = stoppable.nonce + KEY_OF_RUN if notes.claimed else stoppable.nonce
-    within = _sending_run(process, request) if option.per_run else None
+    sender = _sending_run(process, request) if option.per_run else None
+    within = sender.original if sender else None
     name = f"{key} in {within.job} {within.stamp}" if within else key
     call = LimitedCall(
         process, option, task, request, name, nonce, unscheduled=notes.claimed is None, within=within
@@ -451,7 +472,7 @@ def run(
 def _sending_run(process: PoolProcess, request: Context) -> Occurrence | None:
     subtask = read_subtask(getattr(request, SUBTASK, None), request.id)
     is_ours = subtask and subtask.origin.ns == process.keys.namespace
-    return subtask.origin.occurrence.original if subtask and is_ours else None
+    return subtask.origin.occurrence if subtask and is_ours else None
 
 
 def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:

@@ -251,3 +251,41 @@ def test_no_period_gets_more_runs_than_the_old_or_the_new_crontab_gives_it(
 ) -> None:
     for seed in seeds:
         change_at_random(stage, seed)
+
+
+def test_the_days_without_a_beat_are_missed_although_the_job_has_moved(stage: Stage) -> None:
+    deploy(stage, "0 3 * * *", 2)
+    deploy(stage, "0 4 * * *", 48 + 12)
+    (missed,) = stage.done()
+    assert (missed.verdict, missed.count, missed.nominal.day, missed.until.day) == (Verdict.MISSED, 2, 24, 25)
+    assert [f"{each.nominal:%d %H:%M}" for each in stage.open()] == ["26 04:00"]
+
+
+def test_a_run_that_was_due_in_the_deploy_is_not_missed_if_its_day_gets_another(stage: Stage) -> None:
+    deploy(stage, "0 3 * * *", 2)
+    deploy(stage, "0 4 * * *", 3.1, until=4)
+    assert (sent(stage), stage.done()) == (["04:00"], [])
+
+
+@pytest.mark.parametrize(
+    ("fields", "sent_hours_ago", "problems"),
+    [
+        ("50 1 * * *", 24, ["missed"]),
+        ("50 1 * * *", 0.1, []),
+        ("50 1 * * *", 24 * 30, []),
+        ("", 23, []),
+        ("", 24.1, ["missed"]),
+    ],
+    ids=["due", "sent", "a leftover file", "an interval counts from its last run", "a due interval"],
+)
+def test_a_run_that_is_due_during_the_first_switch_is_missed(
+    stage: Stage, fields: str, sent_hours_ago: float, problems: list[str]
+) -> None:
+    daily = replace(job(every_s=24 * HOUR), last_sent=START - timedelta(hours=sent_hours_ago))
+    stage.term(replace(daily, times=cron(fields)) if fields else daily).plan_due()
+    assert (sent(stage), problems_of_jobs(stage)) == ([], problems)
+
+
+def test_the_first_switch_raises_no_alarm_for_a_frequent_job(stage: Stage) -> None:
+    stage.term(replace(job(), last_sent=START - timedelta(seconds=200)))
+    assert ([each.count for each in stage.done()], problems_of_jobs(stage)) == ([3], ["replaced"])

@@ -63,7 +63,9 @@ def test_whether_a_run_must_wait_follows_the_plain_rule_in_every_case() -> None:
 def test_a_run_that_has_lost_its_turn_is_sent_again_when_the_job_is_free(stage: Stage) -> None:
     """A planned run was faster. The pauses between copies grow, and the job may be busy each time."""
     leader = stage.term()
-    backfilled = Open(n=1, r=0, job="work", nominal=START, task="tasks.work", overlap="wait", trigger="backfill")
+    backfilled = Open(
+        n=1, r=0, job="work", nominal=START, task="tasks.work", overlap="wait", trigger="backfill"
+    )
     stage.client.put(stage.keys.open(backfilled.occurrence), encode(backfilled))
     stage.recover(leader)
     for minute in (1, 2, 3):

@@ -8,9 +8,9 @@ import pytest
 from jobguard import observe, schedules
 from jobguard.celery.beat import namespace
 from jobguard.client import Client
+from jobguard.operate import release_holders
 from jobguard.runs.backlog import backlog_of
 from jobguard.runs.keys import Keys
-from jobguard.operate import release_holders
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import Identity

@@ -1,5 +1,6 @@
 """What a task writes into the messages of its subtasks, and into its worker's counters."""
 
+from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from unittest.mock import patch
@@ -72,3 +73,14 @@ def test_the_queue_of_a_topic_exchange_is_known_only_if_it_is_bound_to_the_key(
     declared = Queue("mail", Exchange("tasks", type="topic"), routing_key="mail.#")
     send(exchange="tasks", routing_key=routing_key, declare=[declared])
     assert [each.queue for each in counted(directory)] == [queue]
+
+
+def test_a_copy_of_the_context_counts_subtasks_only_while_its_task_runs(
+    directory: WorkerDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with subtasks.sending():
+        monkeypatch.setattr(compat, "delivered_request", lambda: None)
+        copy = copy_context()
+        assert SUBTASK in copy.run(send)
+    assert SUBTASK not in copy.run(send)
+    assert [each.sent for each in counted(directory)] == [1]

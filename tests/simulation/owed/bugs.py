@@ -1,1 +1,40 @@
-BUGS = {}
+"""Faults that jobguard has had. The judge must find each again, so its excuses cannot grow unnoticed."""
+
+from tests.simulation.days.regression import Regression
+from tests.simulation.fleet.bugs import Bug
+
+
+def _bug(scene: str, rule: str, place: str, right: str, wrong: str) -> tuple[str, Regression]:
+    module, function = place.split()
+    return scene, Regression(
+        Bug(scene, "", "", f"jobguard.{module}", function, f"-{right}\n+{wrong}"), scene, rule
+    )
+
+
+_SPEAKS, _ADMIT = "runs.periods speaks_for_job", "runs.backlog Backlog.admit"
+BUGS = dict(
+    [
+        _bug("stopped_repeat", "status_fails", _SPEAKS, "before is not Work.OWED", "True"),
+        _bug("repeat_of_an_earlier_day", "true_recovery", _SPEAKS, "work > before", "True"),
+        _bug("repeat_after_a_failed_trigger", "quiet_if_done", _SPEAKS, "present or last.", "last."),
+        _bug(
+            "backfill_with_queue_one", "due_work_starts", _ADMIT, "run if not waiting or", "run if False and"
+        ),
+        _bug("backlog_on_a_busy_queue", "in_order", _ADMIT, "if not has_line:", "if True:"),
+        _bug(
+            "backfill_with_locks",
+            "asked_work_starts",
+            "runs.periods is_other_work",
+            "has_repeat and",
+            "False and",
+        ),
+        _bug("moved_without_a_beat", "not_all_well", "operate.moved_times missed", "if not due:", "if True:"),
+        _bug(
+            "retry_of_a_renamed_task",
+            "due_work_starts",
+            "runs.recovery decide",
+            "facts.is_task_gone",
+            "False",
+        ),
+    ]
+)

@@ -9,7 +9,6 @@ from enum import Enum
 class Excuse(Enum):
     OVERLAP = "Another run of the job was still running"
     ONE_WAITS = "only one run may wait"
-    SLOW_BACKLOG = "A slow job would never catch up."
     ALLOWED = 'With `"overlap": "allow"`, every run starts on time.'
     PAUSED = "A run that is due during the pause is *skipped*"
     HELD = "Afterwards, each job catches up by its"
