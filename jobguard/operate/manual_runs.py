@@ -405,7 +405,7 @@ def _backfilled(schedule: StoredSchedule, nominal: datetime, now: datetime, clus
 
 
 def _repeating(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
-    """Return a repeat's record. It is late on purpose, so it may wait a day, whatever `start_deadline` says."""
+    """Return a repeat's record. It is late on purpose, so it may wait for at least a day."""
     record = started_by_hand(schedule, nominal, now, cluster_id)
     deadline = max(record.deadline or now, now + DAY)
     return msgspec.structs.replace(record, overlap=_overlap(schedule), deadline=deadline)

@@ -84,7 +84,7 @@ class Blocked(msgspec.Struct, frozen=True, kw_only=True):
 class JobSummary(Record, frozen=True, kw_only=True):
     """The state of a job after its latest verdict, stored under summaries/<job>.
 
-    `last` is the latest verdict that says how the job is doing (see periods.py), without its result. Up to it,
+    `last` is the latest verdict that speaks for the job (see periods.py), without its result. Up to it,
     `bad` runs in a row have ended badly. The first of them ended at `bad_since`, or was due then if it was
     late. `skipped` counts the runs that were skipped since a started run last ended. `ended` counts all the
     job's runs by verdict. `today` is the day of the latest verdict, and `pace` covers the days before it.

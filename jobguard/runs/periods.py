@@ -41,7 +41,7 @@ def kind_of(run: Open | Done) -> RunKind:
 
 
 def is_other_work(one: datetime, other: datetime) -> bool:
-    """Whether one of two runs repeats a period that the other does not serve, by their planned times alone."""
+    """Whether one of two runs repeats a period that the other does not serve, by their planned times."""
     # An odd interval has microseconds, too. So only the repeat of a whole second can be told by its time.
     has_repeat = any(each.microsecond and not period_of(each).microsecond for each in (one, other))
     return has_repeat and period_of(one) != period_of(other)

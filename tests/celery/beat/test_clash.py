@@ -41,7 +41,7 @@ def look(report: ClashReport, objection: str) -> None:
 
 
 def is_shown(report: ClashReport) -> bool:
-    status = observe.status(report.client)
+    status = observe.status(report.stored.client)
     found = [each for each in status.attention if each.kind is Kind.SHARED_NAMESPACE]
     assert all(OBJECTION in each.text and status.state == "trouble" for each in found)
     return bool(found)
@@ -74,7 +74,7 @@ def test_a_command_that_may_have_run_in_the_other_environment_is_no_success(
     report: ClashReport, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def backup(environment: str) -> Result:
-        store = ["--endpoints", report.client.urls[0], "--namespace", report.client.namespace]
+        store = ["--endpoints", report.stored.client.urls[0], "--namespace", report.stored.client.namespace]
         line = ["run", *store, "--once", "backup", "--cron", "* * * * *", "--zone", "UTC"]
         return CliRunner().invoke(main, [*line, "--", "touch", str(tmp_path / environment)])
 

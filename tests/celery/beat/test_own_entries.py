@@ -1,5 +1,6 @@
 """A standby reports the entries that the leader lacks, once a deploy can no longer explain that."""
 
+from collections.abc import Iterator
 from datetime import timedelta
 
 import pytest
@@ -12,9 +13,15 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.clash import OwnEntries
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Deploy
-from tests.celery.stage import START, job
+from tests.celery.stage import START, Stage, job, operators
 
 OWN = {"often": job("often", 3), "nightly": job("nightly", 86400), "shared": job("shared", 3)}
+
+
+@pytest.fixture
+def client(stage: Stage) -> Iterator[Client]:
+    with operators(stage) as client:
+        yield client
 
 
 def reported(report: OwnEntriesReport, seconds: int, *planned: str) -> list[str]:
@@ -32,9 +39,7 @@ def test_an_entry_is_reported_after_ten_minutes_or_ten_times_until_it_is_planned
 
 
 @pytest.mark.parametrize(("version", "counts"), [(40, False), (41, True), (42, False), (43, True)])
-def test_a_version_that_is_older_or_rolled_back_is_no_news(
-    client: Client, version: int, counts: bool
-) -> None:
+def test_an_outdated_version_is_no_news(client: Client, version: int, counts: bool) -> None:
     client.put(Keys(client.namespace).deploy(), encode(Deploy(version=41, over=42, registered=START)))
     report = OwnEntriesReport(LeasedRecord(client, "own-entries", 3600), version)
     assert (reported(report, 0), bool(reported(report, 600))) == ([], counts)

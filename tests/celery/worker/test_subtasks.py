@@ -76,7 +76,7 @@ def test_every_task_that_a_run_sends_counts_once(bench: Bench, pool: str) -> Non
     bench.worker("-P", pool, "-c", "2", app=APP, TEST_JOBS=json.dumps({"ignored": {"subtasks": "ignore"}}))
     ignored = start(bench, "ignored", "fan_out", "fails")
     ways = start(bench, "ways", "in_every_way")
-    good = start(bench, "good", "fan_out", "retries works", "sends sends works", "becomes works")
+    good = start(bench, "good", "fan_out", "retries works", "sends awaits works", "becomes works")
     bad = start(bench, "bad", "fan_out", "fails for 1", "fails for 2", "retries fails", "rejects", "gives up")
     assert counted(bench, ways, succeeded=13).last_ended_at
     counted(bench, good, succeeded=6)

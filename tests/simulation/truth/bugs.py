@@ -256,7 +256,7 @@ _REGRESSIONS = [
             "The next run sends nothing, and the job recovers.",
             _ACCOUNTS,
             "jobguard.observe.health.ended_run_problems",
-            "problem_of_ended_runs",
+            "problems_of_ended_runs",
             r"""
 -    if facts.failing:
 +    if facts.failing and not (last and last.nominal > facts.failing.nominal):

@@ -39,7 +39,7 @@ class OwnEntriesReport:
         self.stored.keep(OwnEntries(beat=beat_name(), jobs=names[:_NAMED_MAX]) if is_news else None)
 
     def _is_outdated(self) -> bool:
-        """Whether the team has said, by a version or a roll-back, that this beat's schedule does not count."""
+        """Whether a newer version or a roll-back says that this beat's schedule does not count."""
         client = self.stored.client
         active = first_readable([client.get(Keys(client.namespace).deploy())], Deploy)
         return active is not None and active.version != self.version <= max(active.version, active.over)
