@@ -12,9 +12,15 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from celery.worker import WorkController
+
 from tests.celery.worker_app import app, note, wait_for
 
 kept_loop, kept_threads = cache(asyncio.new_event_loop), cache(ThreadPoolExecutor)
+
+# Some brokers have no event loop.
+if os.environ.get("TEST_NO_EVENT_LOOP"):
+    WorkController.should_use_eventloop = lambda _: False
 
 
 def append(path: str, line: object) -> None:

@@ -6,7 +6,7 @@ the body still runs just before the lease expires, the watchdog kills the proces
 time even if the main process hangs. A spared body has more time: see worker/spared_time.py.
 
 The process of a stopped body then retires: it lets Celery finish the task, and exits with all its threads.
-The main process kills the body's programs (worker/leftovers.py), and only then frees its claim.
+The main process kills the body's programs (worker/reaper.py), and only then frees its claim.
 
 Celery's soft time limit (SIGUSR1) would not do, because a body's `except Exception` catches it.
 
@@ -143,15 +143,14 @@ class Watchdog:
         self._stopper = Stopper(signum)
         self._watched: tuple[StoppableBody, WorkerLease] | None = None
         self._wake = threading.Event()
-        self._asleep, self.is_retiring = True, False
+        self.is_retiring = False
         self._thread: threading.Thread | None = None
 
     def watch(self, body: StoppableBody, lease: WorkerLease) -> None:
         body.clean_up_s, body.began = _CLEAN_UP * lease.grace, boottime()
         self._stopper.arm(body)
         self._watched = body, lease
-        if self._asleep:
-            self._asleep = False
+        if not self._wake.is_set():
             self._wake.set()
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="jobguard-watchdog", daemon=True)
@@ -172,7 +171,10 @@ class Watchdog:
             # Sleep only when no body has come for a while. To wake this thread for every body would cost each
             # of them a switch of threads.
             if quiet > _QUIET_ROUNDS:
-                self._sleep_until_next_body()
+                # Clear it before the last look, so that a body that begins now either wakes us or is seen.
+                self._wake.clear()
+                if self._watched is None:
+                    self._wake.wait()
                 quiet = 0
             elif watched is None:
                 time.sleep(RESEND_S)
@@ -180,13 +182,6 @@ class Watchdog:
                 body, lease = watched
                 self._look(body, lease)
                 time.sleep(min(RESEND_S, lease.ttl / 40))
-
-    def _sleep_until_next_body(self) -> None:
-        self._wake.clear()
-        # Set this before the last look, so that a body that begins now either wakes us or is seen.
-        self._asleep = True
-        if self._watched is None:
-            self._wake.wait()
 
     def _look(self, body: StoppableBody, lease: WorkerLease) -> None:
         """Stop the body if its lease or claim is lost. Kill the process if the body does not stop in time."""

@@ -20,8 +20,7 @@ from jobguard.celery.task.shared_files import (
 )
 from jobguard.celery.task.stopping import kill_group, why_late
 from jobguard.celery.worker.claim_replay import ClaimReplay
-from jobguard.celery.worker.leftovers import end_leftovers
-from jobguard.celery.worker.reaper import is_running
+from jobguard.celery.worker.reaper import end_leftovers, is_running
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.spared_time import SparedTime
 from jobguard.celery.worker.worker_entry import WorkerEntry

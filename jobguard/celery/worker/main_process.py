@@ -18,12 +18,11 @@ from jobguard.celery.task.stacks import stack_of
 from jobguard.celery.worker.claim_audit import compare_claims, regain_claims
 from jobguard.celery.worker.claim_replay import ClaimReplay
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
-from jobguard.celery.worker.leftovers import end_leftovers
 from jobguard.celery.worker.lock_lease import LockLeaseKeeper
 from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.celery.worker.outbox import REJECTED_S, WorkerOutbox
 from jobguard.celery.worker.pool_logins import PoolLogins
-from jobguard.celery.worker.reaper import Reaper
+from jobguard.celery.worker.reaper import Reaper, end_leftovers
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.spared_time import Beats, Regained
 from jobguard.celery.worker.subtasks import REPORT_S, SubtaskReports

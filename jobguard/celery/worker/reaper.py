@@ -21,7 +21,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.task.delivery import Delivery
 from jobguard.celery.task.message_fate import Death
 from jobguard.celery.task.pool_process import HOST
-from jobguard.celery.task.shared_files import Activity, ActivityReport
+from jobguard.celery.task.shared_files import Activity, ActivityReport, WorkerDirectory
 from jobguard.celery.task.stopping import kill_group
 from jobguard.celery.task.without_store import WITHOUT_STORE
 from jobguard.celery.worker.claim_audit import free_places
@@ -31,6 +31,7 @@ from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.unclaimed_runs import UnclaimedRuns
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import delete_op
+from jobguard.hosts.command_watchdog import processes, signal_each
 from jobguard.runs.records.run import Verdict
 from jobguard.system.clock import boottime
 from jobguard.system.threads import AGAIN_S
@@ -40,6 +41,8 @@ logger = get_logger(__name__)
 _EXIT_TIMEOUT_S = 2.0
 _EXIT_PAUSE_S = 0.01
 _STOP_PAUSE_S = 0.02
+# A program may start another one just before it is killed, so we look again.
+_KILL_ROUNDS = 20
 
 # This is None if the store has not answered, or if the task was not a scheduled run.
 Found = tuple[Death, Delivery] | None
@@ -219,6 +222,27 @@ def end_process_group(pid: int) -> bool:
         # A process group outlives its leader, so kill the rest of it.
         os.killpg(pid, signal.SIGKILL)
     return True
+
+
+def end_leftovers(directory: WorkerDirectory) -> None:
+    """Kill the programs of each stopped body whose process is gone, so that no thread can start another."""
+    for pid, _, began in directory.retiring():
+        if not is_running(pid):
+            for _round in range(_KILL_ROUNDS):
+                if not (programs := _programs_since(pid, began)):
+                    break
+                signal_each(programs, signal.SIGKILL)
+            directory.forget_retiring(pid)
+
+
+def _programs_since(group: int, began: float) -> set[int]:
+    """Return the members of a process group, except the older ones and all that these have started."""
+    members = [each for each in processes() if each.group == group and not each.is_zombie]
+    # Some sandboxes give 0 as the start of every process.
+    older = {each.pid for each in members if 0 < each.start_tick < int(began * os.sysconf("SC_CLK_TCK"))}
+    while children := {each.pid for each in members if each.parent in older} - older:
+        older |= children
+    return {each.pid for each in members} - older
 
 
 def is_running(pid: int) -> bool:

@@ -20,8 +20,8 @@ pytestmark = pytest.mark.slow
 Database = psycopg.Connection[Any]
 
 
-def start(bench: Bench, *options: str) -> WorkerProcess:
-    return bench.worker(*options, app="tests.celery.stops_app", TEST_TTL=str(HOUR_S))
+def start(bench: Bench, *options: str, **environment: str) -> WorkerProcess:
+    return bench.worker(*options, app="tests.celery.stops_app", TEST_TTL=str(HOUR_S), **environment)
 
 
 def begin(bench: Bench, task: str, *args: object) -> tuple[Occurrence, int]:
@@ -113,6 +113,16 @@ def test_a_released_call_with_an_idle_thread_fails_and_does_not_start_again(
     following = bench.send_plain(1)
     until(lambda: bench.state(following) == "SUCCESS", "the next task has run")
     assert (lines(path), is_running(int(pid))) == ([pid], False)
+
+
+@pytest.mark.parametrize("pool", ["TEST_SPAWN", "TEST_NO_EVENT_LOOP"])
+def test_a_process_retires_beside_an_idle_one_in_other_prefork_pools(bench: Bench, pool: str) -> None:
+    start(bench, "-c", "2", **{pool: "1"})
+    run, pid = begin(bench, "run_once", str(bench.gate("never")))
+    stop(bench, pid)
+    assert "jobguard stopped it" in freed(bench, run).error
+    assert not is_running(pid)
+    assert bench.run(bench.plan("next", "run_once"), "run_once").verdict == "ran"
 
 
 def test_a_stop_cancels_a_statement_of_psycopg(bench: Bench, database: Database) -> None:

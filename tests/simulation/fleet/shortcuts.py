@@ -12,7 +12,7 @@ from kombu.utils.objects import cached_property
 from jobguard.body.stacks import StackRequests
 from jobguard.celery import compat
 from jobguard.celery.task import pool_process, shared_files, stacks
-from jobguard.celery.worker import leftovers
+from jobguard.celery.worker import reaper
 from jobguard.etcd import wire
 from jobguard.observe.facts import schedules
 from jobguard.runs.keys import Keys
@@ -36,7 +36,7 @@ def install() -> None:
     schedules._due_next, schedules._words = (lambda *_: None), (lambda *_: "")
     # It would act on a real process group, and simulated bodies start no programs.
     pool_process.arm_group_kill = lambda: None
-    leftovers.processes = list
+    reaper.processes = list
     # The simulation has its own signals, and its own pool.
     pool_process.note_signals = lambda: None
     compat.exit_before_next_task = pool.exit_before_next_task
