@@ -20,7 +20,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 from jobguard.errors import ConfigurationError, Skipped
 from jobguard.etcd.client import EtcdClient
-from jobguard.hosts.start import Body, Ended, Start, Turn, work_digest
+from jobguard.hosts.start import Body, Ended, Start, Turn, is_skip, work_digest
 from jobguard.jobs import host_times
 from jobguard.jobs.policy import NOTHING
 from jobguard.locking.blocks import check_arguments, in_own_thread, refuse_generator
@@ -109,12 +109,14 @@ class Once:
         return found
 
     def _new_start(self, function: str, work: str) -> "_ClockStart":
+        at, planned = datetime.now(UTC), self.due()
         return _ClockStart(
             job=self,
-            at=datetime.now(UTC),
+            at=at,
             client=self.client,
             name=self.name,
-            planned=self.due(),
+            planned=planned,
+            offset_s=max(int((at - planned).total_seconds()), 0) if self._has_period else 0,
             times=self._times.text,
             fingerprint=self._times.fingerprint,
             zone=self._zone,
@@ -211,12 +213,11 @@ class Once:
 class _ClockStart(Start):
     """A start whose planned time comes from this host's clock. It warns if the two do not fit.
 
-    `at` is when the start was made, by this host's clock. The job `was_expected` if it had an earlier run.
+    `at` is when the start was made, by this host's clock.
     """
 
     job: Once
     at: datetime
-    was_expected: bool = False
 
     def take(self) -> Turn | Ended:
         self.again, self.start_over = self.job.again, self.job.start_over
@@ -224,20 +225,7 @@ class _ClockStart(Start):
         self.job.again = False
         if isinstance(found, Turn) and not self.again and (misfit := self._misfit()):
             found.warning = f"{misfit}. It counts as the run of {stamp(self.planned)}"
-        elif isinstance(found, Turn) and self._is_off_its_period():
-            found.warning = (
-                f"{self.name!r} was reported as late, because --every counts from midnight, and expected "
-                f"it at {stamp(self.planned)}. If its line always starts later, name those times with --cron"
-            )
         return found
-
-    def _is_off_its_period(self) -> bool:
-        """Whether a command with `every` has started a run first, and so late that it was reported."""
-        allowed = timedelta(seconds=self.about.alert_if_waiting or 0) or 2 * host_times.CLOCK_OFF_MAX
-        is_first = self.was_expected and not (self.again or self.stood_by)
-        return (
-            bool(self.job.command and self.job._has_period and is_first) and self.at - self.planned > allowed
-        )
 
     def _misfit(self) -> str:
         if host_times.fits(self.job._times, self.planned, self.at):
@@ -248,7 +236,6 @@ class _ClockStart(Start):
         )
 
     def _run_to_join(self, now: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
-        self.was_expected |= now.job is not None and now.job.record.latest_run < self.planned
         known = now.job.record.zone if now.job else self.zone
         if not same_zone(known, self.zone) and not self.job._zone_chosen:
             raise ConfigurationError(
@@ -298,7 +285,7 @@ class _ClockStart(Start):
 
 def _take(start: Start) -> Turn | Ended:
     found = start.take()
-    if found.warning:
+    if found.warning and not is_skip(found):
         log.warning("%s", found.warning)
     if isinstance(found, Ended):
         log.info("%s: nothing to do here: %s", start.name, found.why)

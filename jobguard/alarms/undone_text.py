@@ -134,8 +134,7 @@ def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:
         return
     (job, first), *others = left
     name, due = as_argument(job), stamp(first.due)
-    # No beat can repeat a run that hosts start.
-    if all(jobs[each].by_hosts for each, _ in left):
+    if all(jobs[each].needs_a_call for each, _ in left):
         steps = "start the work again on a host, a command with --again"
     elif others or not first.is_one:
         name = name if len(undone) == 1 else "JOB"

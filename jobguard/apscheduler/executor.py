@@ -16,20 +16,24 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import chain
 from queue import SimpleQueue
 from typing import Any
 
 from apscheduler import events
 from apscheduler.executors.base import BaseExecutor
+from apscheduler.util import asbool
 
+from jobguard.apscheduler.attendance import Attendance
 from jobguard.apscheduler.known_jobs import KnownJob, KnownJobs, Timetable, Work
+from jobguard.body.current import HandedOver
 from jobguard.client import Client, shared
-from jobguard.errors import ConfigurationError, JobguardError
+from jobguard.errors import ConfigurationError, JobguardError, OutcomeUnknown, Unavailable
 from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs, has_ended
-from jobguard.hosts.start import Body, Ended, Start, Turn, is_clean_exit, work_digest
+from jobguard.hosts.start import Body, Ended, Start, Turn, is_clean_exit
 from jobguard.jobs.times import At
 from jobguard.locking.blocks import check_arguments
 from jobguard.runs import host_runs
@@ -43,6 +47,7 @@ log = logging.getLogger("jobguard.apscheduler")
 # Processes that ask for a run at start-up within this time of each other get the same run.
 _TOGETHER = timedelta(minutes=1)
 _FORGET_EVERY_S = 3600.0
+_ATTEND_S = 5.0
 _LOOK_S = 0.05
 # The threads of a pool have this name.
 _POOL = "jobguard-pool"
@@ -83,13 +88,14 @@ class _Due(Start):
             ttl=ttl,
             started_by="apscheduler",
             task=f"{work.module}.{work.function}",
-            work=work_digest(work.module, work.arguments),
+            work=work.digest,
+            attended=self.following is not None,
             queues=queues,
         )
 
     def take(self) -> Turn | Ended:
         """Take the run unless it is too late. `undone` says that no process did it."""
-        if (late := datetime.now(UTC) - self.fired) > self._grace and not self.former:
+        if (late := datetime.now(UTC) - self.fired) > self._grace and not (self.former or self.seen):
             now = self.read(self.planned)
             has_begun = now.holder_of(self.planned) or (now.done and now.done.verdict is Verdict.RAN)
             return Ended(f"this process missed it by {late}", undone=not has_begun)
@@ -142,7 +148,7 @@ class _Due(Start):
             return Ended(why, left.done, undone=True)
         verdict = left.done.verdict if left.done else None
         # The process in which a run fails reports that itself.
-        undone = verdict not in (Verdict.RAN, Verdict.FAILED)
+        undone = verdict not in (Verdict.RAN, Verdict.FAILED) and not left.is_running
         return Ended(f"the run of {stamp(self.joined or self.planned)}: {left.why}", left.done, undone=undone)
 
 
@@ -179,16 +185,39 @@ def _serve(inbox: SimpleQueue[Callable[[], None] | None]) -> None:
             work()
 
 
+_started: set["OnceExecutor"] = set()
+
+
+@atexit.register
+def _wait_for_jobs() -> None:
+    for executor in list(_started):
+        executor._wait_at_exit()
+
+
+# The last handler runs first. So register it again when the main thread ends, and no other handler removes
+# what a job needs. To wait at that moment would stop a scheduler that outlives the main thread.
+with suppress(RuntimeError):
+    threading._register_atexit(atexit.register, _wait_for_jobs)  # type: ignore[attr-defined]
+
+
 class OnceExecutor(BaseExecutor):  # type: ignore[misc]
     """Runs each planned time of a job in one of all the processes that schedule it.
 
     Functions run in threads, at most `max_workers` at a time. Coroutines run in the loop of an
     AsyncIOScheduler. If a process dies, another one takes over its runs after `ttl` seconds. `client` and
-    `ttl` come from jobguard's settings by default.
+    `ttl` come from jobguard's settings by default. Without `stand_by`, only runs with a checkpoint are
+    taken over.
     """
 
-    def __init__(self, client: Client | None = None, max_workers: int = 10, ttl: float | None = None) -> None:
+    def __init__(
+        self,
+        client: Client | None = None,
+        max_workers: int = 10,
+        ttl: float | None = None,
+        stand_by: bool = True,
+    ) -> None:
         super().__init__()
+        self._stands_by = asbool(stand_by)
         self._client = client or shared()
         self._ttl = Settings.current().session_ttl if ttl is None else float(ttl)
         check_arguments("executor", "jobguard", self._ttl)
@@ -207,7 +236,30 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         self._pid = os.getpid()
         self._stopping.clear()
         self._jobs = KnownJobs(scheduler, alias)
-        atexit.register(self._wait_at_exit)
+        _started.add(self)
+        threading.Thread(target=self._attend, args=[self._jobs], name="jobguard-look", daemon=True).start()
+
+    def _attend(self, jobs: KnownJobs) -> None:
+        attendance = Attendance(self._client, jobs)
+        while not self._stopping.wait(_ATTEND_S) and jobs is self._jobs:
+            try:
+                self._adopt_runs(attendance)
+            except JobguardError as error:
+                log.debug("The store will be asked again for open runs: %s", error)
+            # The program's job store may raise any error.
+            except Exception:
+                log.exception("Open runs could not be taken up; trying again")
+
+    def _adopt_runs(self, attendance: Attendance) -> None:
+        joined = {(due.job_id, due.joined or due.planned) for due in chain(*self._threads.copy().values())}
+        for job, planned, resumes in attendance.look(joined):
+            known = KnownJob(self._jobs.get(job).name, None)
+            due = _Due(self._client, job, known, planned, queues=False, ttl=self._ttl)
+            # A start that has `seen` its run is never too late, and does not open the run again.
+            due.joined, due.seen = planned, True
+            with self._lock:
+                if not self._stopping.is_set():
+                    self._start_thread([due], stands_by=resumes)
 
     def shutdown(self, wait: bool = True) -> None:
         """Stop standing by. Coroutines are cancelled, and left to a process that stands by."""
@@ -216,7 +268,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         # The loop must keep running for its coroutines to end, and a job or listener cannot wait for itself.
         if wait and self._loop is None and threading.current_thread().name != _POOL:
             self._wait_at_exit()
-            atexit.unregister(self._wait_at_exit)
+            _started.discard(self)
 
     def _stop(self) -> list[threading.Thread]:
         with self._lock:
@@ -257,7 +309,12 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         instances = sum(due.job_id == job.id for due, *_ in self._threads.values())
         queues = job.max_instances > 1 and instances < job.max_instances
         runs = [_Due(self._client, job, known, fired, queues=queues, ttl=self._ttl) for fired in run_times]
-        thread = threading.Thread(target=self._run_all, args=[runs], name=f"jobguard-{job.id}", daemon=True)
+        self._start_thread(runs, stands_by=self._stands_by)
+
+    def _start_thread(self, runs: list[_Due], *, stands_by: bool) -> None:
+        for due in runs:
+            due.stands_by = stands_by
+        thread = threading.Thread(target=self._run_all, args=[runs], name=f"jobguard-{due.name}", daemon=True)
         thread.start()
         self._threads[thread] = runs
 
@@ -304,7 +361,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
                     return
                 self._logger.info("%s executed successfully", job)
                 self._notify(event(events.EVENT_JOB_EXECUTED, retval=result))
-            elif not found.undone:
+            elif not found.undone or due.seen:
                 self._logger.info("%s is left to another process: %s", job, found.why)
             else:
                 self._logger.warning("%s did not run: %s", job, found.why)
@@ -313,7 +370,12 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
                     self._notify(events.JobSubmissionEvent(code, due.job_id, due.jobstore, [due.fired]))
                 else:
                     self._notify(event(events.EVENT_JOB_MISSED))
+        except HandedOver:
+            self._logger.info("%s has stopped at a checkpoint, where another process continues it", job)
         except BaseException as error:
+            # The next look finds the run again.
+            if due.seen and not due.former and isinstance(error, Unavailable | OutcomeUnknown):
+                return
             self._logger.exception("%s %s: %s", job, "failed" if due.former else "did not run here", error)
             calls = "".join(traceback.format_tb(error.__traceback__))
             self._notify(event(events.EVENT_JOB_ERROR, exception=error, traceback=calls))
@@ -322,7 +384,9 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         """Call the job. If it is resumable and has lost its claim, its run is not over."""
         first = None if inspect.iscoroutinefunction(due.call) else sys._getframe()
         try:
-            with Body(turn, first, resumes=True, interruptions=Interrupted):
+            with Body(turn, first, resumes=True, interruptions=(Interrupted,)), ExitStack() as ending:
+                if due.attended:
+                    turn.progress.after_resumable = partial(self._leave_if_stopping, ending)
                 if not turn.is_valid():
                     raise Interrupted("its lease ended while it waited for a thread")
                 result = due.call()
@@ -333,6 +397,13 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         except SystemExit as ending:
             if not is_clean_exit(ending):
                 raise
+
+    def _leave_if_stopping(self, ending: ExitStack) -> None:
+        # In a thread that the job has started, the exception would end only that thread.
+        if self._stopping.is_set() and threading.current_thread().name == _POOL:
+            # Raise it again at the job's end, in case the job catches it.
+            ending.callback(self._leave_if_stopping, ExitStack())
+            raise HandedOver
 
     def _await(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine in the scheduler's loop. At a shutdown, cancel it and raise Interrupted.

@@ -22,10 +22,12 @@ from types import ModuleType
 from typing import Any
 
 from apscheduler import events
+from apscheduler.schedulers.base import STATE_RUNNING
 from apscheduler.triggers.date import DateTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
 from jobguard.errors import ConfigurationError
+from jobguard.hosts.start import work_digest
 from jobguard.jobs.times import Every
 from jobguard.jobs.window import utc_text
 
@@ -206,6 +208,7 @@ class Work:
         if self.function.endswith("<lambda>"):
             given.append(function.__code__.co_names)
         self.arguments = [self._plain(each) for each in given]
+        self.digest = work_digest(self.module, self.arguments)
 
     def _plain(self, value: object, depth: int = 0) -> object:
         if value is None or type(value) in (str, bytes, int, bool):
@@ -239,12 +242,17 @@ class KnownJob:
     """What this process remembers of a job. Its name stays, even if the job changes its own arguments.
 
     `first` is the job's next_run_time when it was added, and `latest` is the latest planned time for which it
-    has fired.
+    has fired. It has had its `times` here `since` then, and `is_stored` says that the store has had them too.
+    `times` is empty while the program pauses the job. `work` is the digest of its arguments.
     """
 
     name: str
     first: datetime | None
     latest: datetime | None = None
+    times: str = ""
+    since: datetime = _EPOCH
+    is_stored: bool = False
+    work: str = ""
 
     def run_of(self, fired: datetime, timetable: Timetable, *, catches_up: bool) -> tuple[datetime, bool]:
         """Return the planned time of the run that is meant, and whether the program asked for it at start-up.
@@ -292,6 +300,19 @@ class KnownJobs:
             self._by_id[job.id] = known
         return known
 
+    def active(self) -> dict[str, KnownJob]:
+        """Return the recurring jobs that this process would start, by their ids. It reads no job store."""
+        jobs = self._by_id.copy() if self._scheduler.state == STATE_RUNNING else {}
+        return {job_id: known for job_id, known in jobs.items() if known.times}
+
+    def present(self, job_id: str) -> Any:
+        """Read a job again, since another process may change a shared job store. None if it is not active."""
+        with self._scheduler._jobstores_lock:
+            if (job := self._scheduler.get_job(job_id)) is None:
+                self._by_id.pop(job_id, None)
+            self._follow(job, None)
+        return job if job_id in self.active() else None
+
     def _on_event(self, event: Any) -> None:
         # Hold the lock, so that a job cannot be paused between reading it and moving it.
         with self._scheduler._jobstores_lock:
@@ -310,16 +331,21 @@ class KnownJobs:
 
     def _follow(self, job: Any, fired: datetime | None) -> None:
         if job is None or job.executor != self._alias or _is_one_off(job.trigger):
+            if job and job.id in self._by_id:
+                self._by_id[job.id].times = ""
             return
         now = datetime.now(UTC)
         try:
             trigger = anchored(job.trigger, now, job.next_run_time)
             timetable = Timetable(trigger, now)
-            self.get(job)
+            known = self.get(job)
         except ConfigurationError as error:
             # Each run of the job raises this error again.
             log.error("%s", error)
             return
+        known.work, times = Work(job).digest, timetable.text if job.next_run_time else ""
+        if known.times != times:
+            known.since, known.times, known.is_stored = now, times, False
         if not isinstance(trigger, IntervalTrigger):
             return
         if trigger.start_date > job.trigger.start_date and not _has_default_start(job.trigger, now):

@@ -22,7 +22,7 @@ OUR_FAILURE = 125
 
 CUT_SHORT = (
     "the command left processes behind, which had to be stopped: let it `wait` for them, or start a daemon "
-    "with `setsid -f`"
+    "with `setsid -f`. If it uses ssh through a proxy, set ControlPersist=no"
 )
 
 ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)

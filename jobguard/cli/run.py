@@ -31,6 +31,7 @@ from jobguard.cli.options import about_options, read_settings, store_options
 from jobguard.client import Client
 from jobguard.errors import JobguardError, LeaseExpired, LockLost, NotAcquired, OutcomeUnknown, Unavailable
 from jobguard.hosts.leased_command import CommandEnded
+from jobguard.hosts.start import is_skip
 from jobguard.jobs.host_times import seconds_in
 from jobguard.jobs.policy import NOTHING, About
 from jobguard.lock import Lock, holders
@@ -264,7 +265,7 @@ def _run_once(
         if found.done and found.done.verdict is Verdict.RELEASED:
             say(f"{job.name!r} was {found.done.reason}")
         return failed
-    if found.warning:
+    if found.warning and not is_skip(found):
         say(found.warning)
     # Say this only on a terminal, because cron would send it as a mail from each host.
     elif sys.stderr.isatty():
@@ -290,7 +291,9 @@ def _finish(
         failure = "; ".join(filter(None, (failure, CUT_SHORT)))
         ended = replace(ended, exit_code=OUR_FAILURE, signal=0)
     elif not failure and signal.SIGTERM in foreground.ending_signals:
-        say("the command exited with 0 after SIGTERM: check that its work is complete")
+        # Another try could do finished work twice, so leave that to a person.
+        failure, final = "the command exited with 0 after SIGTERM: check that its work is complete", True
+        say(failure)
     output, stays = ended.output.decode(errors="replace"), not foreground.ending_signals
     # With an `error`, the exit code is ours and not the command's.
     ground = Ground.OTHER if ended.error else Ground.EXIT_CODE

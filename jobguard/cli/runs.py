@@ -24,7 +24,7 @@ from jobguard.cli.command import (
 from jobguard.cli.schedule_options import read_moment, read_start
 from jobguard.inputs.masking import arguments_text
 from jobguard.observe import run_id
-from jobguard.observe.facts.schedules import defined
+from jobguard.observe.facts.schedules import defined, is_attended
 from jobguard.observe.facts.skipped_runs import skipped_by_pause
 from jobguard.observe.facts.subtasks import RunSubtasks
 from jobguard.observe.health.check import job_health
@@ -235,6 +235,10 @@ def again(
         started = next_repeat(call.client, which, actor=by_cli(reason), start_over=start_over)
         last = observe.run(call.client, run_id(started)).progress
         resumes = f" It resumes where it stopped, {last.text}." if last and last.resumable else ""
+        if is_attended(call.client, job):
+            text = f"{job} runs again, as the run of {started.stamp}, once one of its processes can take it."
+            call.answer(_as_json(started), text + resumes)
+            return
         now = defined(call.client, job).record
         arguments = arguments_text(now.args, now.kwargs)
         uses = f" It uses the job's current arguments: {arguments}" if arguments else ""
@@ -276,7 +280,8 @@ def _in_the_way(call: Invocation, repeat: Occurrence) -> observe.Run | None:
 
 def _latest_bad_run(call: Invocation, job: str) -> str:
     # For an unknown job, this raises NotFound and suggests another name.
-    defined(call.client, job)
+    if not is_attended(call.client, job):
+        defined(call.client, job)
     found = bad_runs(call.client, Wanted(job=job))
     if found.runs:
         return found.runs[0].run_id

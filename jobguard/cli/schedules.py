@@ -473,6 +473,7 @@ def _daemon() -> Daemon:
 
 def _notes(crontab: str, daemon: Daemon) -> Iterator[str]:
     settings = setting_names(crontab)
+    yield "Each converted line now runs on only one host. Keep the original of a line that each host needs."
     if count := count_not_converted(crontab):
         yield f"Lines not converted: {count}. They still run on each host, and a comment above each says why."
     if "TZ" in settings and daemon.zone:

@@ -5,11 +5,13 @@ Invariant: a converted line does in cron what it did before. If that is in doubt
 
 import re
 import shlex
+from collections import Counter
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import dropwhile
 from pathlib import PurePath
+from zlib import crc32
 
 from jobguard.jobs.host_times import host_times
 
@@ -31,7 +33,10 @@ _QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|`[^`]*`""")
 _COMMENT = re.compile(r"[ \t]+#")
 _BACKGROUND = re.compile(r"(?<![&<>|])&(?![&>])")
 _SHELL = re.compile(r"[|&;<>()$`\"'*?\[#~=\\{!]")
-_OF_EACH_HOST = re.compile(r"\brun-parts\b.*/etc/(cron\.|periodic/)")
+_OF_EACH_HOST = re.compile(r"\brun-parts\b.*/etc/(cron\.|periodic/)|\b(logrotate|certbot|tmpreaper)(\s|$)")
+_TEST = r"(?:\[\[ .*? \]\]|\[ [^&;]*? \]|(?:/usr/bin/)?test (?:(?!\|\|)[^&;])*?)"
+_TESTS = re.compile(rf"(?P<tests>{_TEST}(?:\s*&&\s*{_TEST})*)\s*(?P<then>&&|\|\|)\s*")
+_GROUP = re.compile(r"\([^()]*\)|\{[^{}]*\}")
 _OF_THE_SYSTEM = re.compile(r"(^|/)(etc/crontab|cron\.d/[^/]+)$")
 _USER = re.compile(r"[a-zA-Z_][\w.-]*")
 _SHELL_WORDS = frozenset(
@@ -43,13 +48,16 @@ _SHELL_WORDS = frozenset(
 )
 # This finds the opening of a subshell, or of the script of `sh -c`.
 _OPENING = re.compile(r"""^\(|\s-l?c\s+['"]""")
-_PREPARATION = re.compile(r"(?:^|(?<=[;&]))\s*(?:cd|source|\.|export|eval)\s[^;&]+(?:&&|;)")
-_WRAPPER_WITH_NAME = re.compile(r"(?<!\S)(?:\S*/)?(?:flock(?:\s+(?:-\S+|\d+))*|sudo\s+-u)\s+\S+")
+_PREPARATION = re.compile(r"(?:^|(?<=[;&]))\s*(?:cd|sleep|source|\.|export|eval)\s[^;&]+(?:&&|;)")
+_WRAPPER_WITH_NAME = re.compile(
+    r"(?<!\S)(?:\S*/)?(?:flock(?:\s+(?:-\S+|\d+))*|sudo\s+-u|envdir|(?:poetry|pipenv|uv|npm)(?=\s+run))\s+\S+"
+)
 _BEFORE_PROGRAM = _SHELL_WORDS.union(
     ("env", "nice", "ionice", "nohup", "sudo", "timeout", "sh", "bash"),
     ("bundle", "node", "perl", "php", "python", "python3", "ruby"),
+    ("chronic", "cronic", "run-one", "setsid", "stdbuf", "xvfb-run", "npx"),
 )
-_OPTION_OR_VALUE = re.compile(r"-.*|.*=.*|\d+[smhd]?")
+_OPTION_OR_VALUE = re.compile(r"-.*|.*=.*|\d+[smhd]?|\"?\$\{?\w+\}?\"?|(.*/)?(python|php)[\d.]+")
 _SUBCOMMAND = re.compile(r"[A-Za-z][\w:-]*")
 
 
@@ -75,7 +83,24 @@ def converted(crontab: str, *, users: bool = False, daemon: Daemon | None = None
     A line that cannot be converted stays as it is, below a comment that says why. `users` says that each line
     names a user before its command, as in /etc/crontab.
     """
-    names = dict.fromkeys(_NAMED.findall(crontab), 1)
+    taken = Counter(_NAMED.findall(crontab))
+    wanted = taken.copy()
+    # The first pass counts how many lines want each name.
+    _rewritten(crontab, lambda stem, _: _numbered(stem, wanted), users, daemon)
+
+    def choose(stem: str, line: str) -> str:
+        # No line gets a name that several want, so a name never depends on the order of the lines.
+        return _numbered(stem if wanted[stem] == 1 else f"{stem}-{crc32(ascii(line).encode()):08x}", taken)
+
+    return _rewritten(crontab, choose, users, daemon)
+
+
+def _numbered(name: str, taken: Counter[str]) -> str:
+    taken[name] += 1
+    return name if taken[name] == 1 else f"{name}-{taken[name]}"
+
+
+def _rewritten(crontab: str, names: Callable[[str, str], str], users: bool, daemon: Daemon | None) -> str:
     settings: dict[str, str] = {}
     lines = []
     for line in _lines(crontab):
@@ -152,7 +177,11 @@ def _line(line: str) -> re.Match[str] | None:
 
 
 def _converted(
-    line: re.Match[str], names: dict[str, int], settings: dict[str, str], daemon: Daemon, users: bool
+    line: re.Match[str],
+    names: Callable[[str, str], str],
+    settings: dict[str, str],
+    daemon: Daemon,
+    users: bool,
 ) -> str | None:
     """Return the new line, or None if it has `jobguard run` already. Raises _NotConverted."""
     user, command = "", line["command"]
@@ -176,7 +205,9 @@ def _converted(
     command = _in_foreground(command, shell)
     if not command.strip() or command.startswith(("-", "#")):
         raise _NotConverted("it has no command")
-    said = f'jobguard run --once {shlex.quote(_name(command, names))} --cron "{times}"'
+    command, work = _with_if(command)
+    name = names(_name(work), " ".join(line[0].split()))
+    said = f'jobguard run --once {shlex.quote(name)} --cron "{times}"'
     said += f" --zone {zone}" if (zone := _zone(settings, daemon)) else ""
     if _SHELL.search(command) or command.split()[0] in _SHELL_WORDS:
         command = f"{shell} -c {shlex.quote(command)}"
@@ -253,24 +284,28 @@ def _in_foreground(command: str, shell: str) -> str:
     raise _NotConverted("it leaves work in the background, which would be stopped: end it with `wait`")
 
 
+def _with_if(command: str) -> tuple[str, str]:
+    """Rewrite `TEST && WORK`, so that a false test is no failure. Return the command, and its work."""
+    if not (found := _TESTS.match(_bare(command))):
+        return command, command
+    tests, work = command[: found.end("tests")], command[found.end() :].rstrip(_BLANKS)
+    outer = _GROUP.sub("_", _bare(work))
+    # What follows one of these also runs if the test is false, and gives the exit code.
+    if found["then"] == "||" or ";" in outer or "||" in outer or _BACKGROUND.search(outer):
+        return command, work
+    return f"if {tests}; then {work}; fi", work
+
+
 def _is_before_program(word: str) -> bool:
     return (PurePath(word).name or word) in _BEFORE_PROGRAM or bool(_OPTION_OR_VALUE.fullmatch(word))
 
 
-def _name(command: str, taken: dict[str, int]) -> str:
-    """Name a job after its program and subcommand, with a number if another line has the same.
-
-    `taken` has the last number that was tried for each name.
-    """
+def _name(command: str) -> str:
+    """Name a job after its script and subcommand."""
     command = _PREPARATION.sub(" ", _OPENING.sub(" ; ", command))
     words = [word for word in _WRAPPER_WITH_NAME.sub("", command).rstrip(")'\"").split() if word != ";"]
     program, argument, *_ = (*dropwhile(_is_before_program, words), "", "")
     stem = re.sub(r"[^\w.-]", "", PurePath(program).stem).lstrip("-") or "job"
     if _SUBCOMMAND.fullmatch(argument) and not program.endswith(";"):
         stem += f"-{argument.replace(':', '-')}"
-    name = stem = stem[:_NAME_MAX]
-    while name in taken:
-        taken[stem] += 1
-        name = f"{stem}-{taken[stem]}"
-    taken[name] = 1
-    return name
+    return stem[:_NAME_MAX]

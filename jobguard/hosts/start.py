@@ -23,6 +23,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
+from threading import Event
 from types import FrameType
 
 import msgspec
@@ -50,8 +51,8 @@ from jobguard.jobs.host_times import CLOCK_OFF_MAX
 from jobguard.jobs.policy import NOTHING, About
 from jobguard.locking.blocks import Wait, in_own_thread
 from jobguard.runs import host_runs
-from jobguard.runs.keys import Keys, Occurrence, run_key
-from jobguard.runs.records.run import Done, Ground
+from jobguard.runs.keys import Keys, Occurrence, cluster_name, run_key
+from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.session import Session, State, borrow, give_back, renew_when_lost
 from jobguard.system.exits import is_from_signal_handler, note_signals
@@ -83,12 +84,18 @@ class Ended:
     undone: bool = False
 
 
+def is_skip(found: "Turn | Ended") -> bool:
+    """Whether a pause, a hold or an overlap has skipped the run. cron would mail a warning from each host."""
+    done = found.done if isinstance(found, Ended) and not found.undone else None
+    return done is not None and done.verdict is Verdict.SKIPPED
+
+
 @dataclass(kw_only=True, eq=False)
 class Start(ABC):
     """One start of a job in this process, over all its tries. Subclasses say how it fits the job's times.
 
     `times` is the schedule as people read it, and `task` is the command or function. `work` is explained in
-    `OnceRun`, and the fields from `queues` to `start_over` in `Candidate`.
+    `OnceRun`, the fields from `queues` to `seen` in `Candidate`, and the next two in `OnceJob`.
     """
 
     client: EtcdClient
@@ -106,6 +113,9 @@ class Start(ABC):
     tries: int = 1
     again: bool = False
     start_over: bool = False
+    seen: bool = False
+    attended: bool = False
+    offset_s: int = 0
     about: About = NOTHING
     time_limit_s: float | None = None
 
@@ -121,8 +131,9 @@ class Start(ABC):
         self.other_work = ""
         # `former` is the nonce of this process's previous try. It has `survived` if it lost that try, and the
         # store does not know that yet.
-        self.former = ""
+        self.former = self._began_in = ""
         self.survived = False
+        self._was_cut_off = Event()
 
     @abstractmethod
     def _run_to_join(self, now: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
@@ -150,6 +161,7 @@ class Start(ABC):
             except (Unavailable, OutcomeUnknown):
                 if not self._asks_again(time.monotonic() - began):
                     raise
+                self._was_cut_off.set()
                 time.sleep(_PAUSE_S)
 
     def _check_clock(self) -> None:
@@ -163,7 +175,7 @@ class Start(ABC):
             )
 
     def _take_on_a_lease(self) -> "Turn | Ended":
-        seen, found = False, None
+        seen, found = self.seen, None
         while found is None:
             session = borrow(self.client, self.ttl)
             try:
@@ -180,7 +192,8 @@ class Start(ABC):
 
     def _candidate(self, lease: int, seen: bool) -> host_runs.Candidate:
         host, nonce, now = socket.gethostname(), secrets.token_hex(8), self.client.store_time()
-        planned = self.joined or self.planned
+        planned, cluster = self.joined or self.planned, cluster_name(self.client.cluster_id())
+        self._began_in = self._began_in or cluster
         return host_runs.Candidate(
             host_runs.OnceJob(
                 job=self.name,
@@ -193,6 +206,9 @@ class Start(ABC):
                 source=HOSTS,
                 about=self.about,
                 started_by=self.started_by,
+                attended=self.attended,
+                offset_s=self.offset_s,
+                cluster=cluster,
                 since=planned,
                 policy={"overlap": "queue-one" if self.queues else "skip"},
             ),
@@ -209,6 +225,7 @@ class Start(ABC):
             stands_by=self.stands_by,
             tries=self.tries,
             seen=seen,
+            began_in=self._began_in,
             former=self.former,
             survived=self.survived,
             work=self.work,
@@ -218,6 +235,7 @@ class Start(ABC):
 
     def _wait_for_turn(self, me: host_runs.Candidate, session: Session) -> "Turn | Ended":
         answered, told_of = False, ""
+        session.on_suspect(self._was_cut_off.set)
         while not self.wait.cancelled:
             session.check()
             try:
@@ -225,6 +243,11 @@ class Start(ABC):
                 if (other := self._run_to_join(now, me)) and not self.joined:
                     self.joined = other
                     me = self._candidate(me.lease, me.seen)
+                    continue
+                if self._was_cut_off.is_set() and now.lapsed not in ("", self.former, me.nonce):
+                    # The store may have hung for all. Give a running function time to claim its run again.
+                    self._was_cut_off.clear()
+                    time.sleep(0 if self.started_by == "command" else self.ttl / 2)
                     continue
                 holder = msgspec.structs.replace(me.holder, since=self.client.store_time())
                 me = replace(me, seen=me.seen or now.has_open(me.nominal), holder=holder)
@@ -349,6 +372,29 @@ class Turn:
         self.progress.commits.close()
         self.session.close()
 
+    def _hand_over(self) -> None:
+        """Offer the run to the other processes. If that fails, they still continue it, as a lost one."""
+        start = self._start
+        with suppress(JobguardError):
+            at = start.client.store_time()
+            while step := host_runs.hand_over(start.keys, start.read(self.planned), self._me, at):
+                step.send(start.client)
+
+    def _keep_claim(self, ended: Event) -> None:
+        """Claim the run again until its body has `ended`. After a hang, the store ends leases at once."""
+        start, me = self._start, self._me
+        with ExitStack() as sessions:
+            while not ended.wait(_PAUSE_S):
+                with suppress(JobguardError):
+                    now = start.read(self.planned)
+                    if now.lapsed == me.nonce:
+                        sessions.close()
+                        lease = sessions.enter_context(Session(start.client, start.ttl)).lease_id
+                        host_runs.reclaim(start.keys, now, me, lease).send(start.client)
+                    elif not now.holder or now.holder.record.nonce != me.nonce:
+                        return
+                    ended.wait(start.ttl / 10)
+
     def finish(
         self,
         *,
@@ -419,7 +465,7 @@ class Body:
 
     Operators can read its stack from the frame `first` on. If the caller `retries`, a failure that leaves
     another try is logged instead of raised. If it only `resumes`, that holds only after a checkpoint has
-    found the claim lost. One of the `interruptions` leaves the run without a verdict.
+    found the claim lost. HandedOver or one of the `interruptions` leaves the run without a verdict.
     """
 
     def __init__(
@@ -429,18 +475,18 @@ class Body:
         *,
         retries: bool = False,
         resumes: bool = False,
-        # HandedOver comes from a Celery task around the block.
-        interruptions: type[BaseException] = HandedOver,
+        interruptions: tuple[type[BaseException], ...] = (),
     ) -> None:
         self._turn, self._start, self._first = turn, turn._start, first
         self._retries, self._resumes, self._interruptions = retries, resumes, interruptions
-        self._context = ExitStack()
+        self._context, self._ended = ExitStack(), Event()
 
     def __enter__(self) -> Turn:
         self._context.enter_context(self._turn.as_current())
         note_signals()
         renew_when_lost(self._turn.session, True)
         self._context.callback(renew_when_lost, self._turn.session, False)
+        self._turn.session.on_lost(partial(self._turn._keep_claim, self._ended))
         if self._first:
             nonce = self._turn._me.holder.nonce
             self._context.enter_context(stack_on_request(self._start.client, nonce, self._first))
@@ -448,9 +494,17 @@ class Body:
 
     def __exit__(self, _kind: object, failure: BaseException | None, *_: object) -> bool:
         self._context.close()
+        try:
+            return self._record(failure)
+        finally:
+            self._ended.set()
+
+    def _record(self, failure: BaseException | None) -> bool:
         if failure is None or is_clean_exit(failure):
             return self._turn.finish()
-        if isinstance(failure, self._interruptions):
+        if isinstance(failure, (HandedOver, *self._interruptions)):
+            if self._start.attended and isinstance(failure, HandedOver):
+                self._turn._hand_over()
             self._turn.lose()
             return False
         goes_on = self._retries or (self._resumes and self._turn.progress.is_interrupted)

@@ -26,7 +26,7 @@ from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.message_times import timing_of
 from jobguard.jobs.times import DAY, known_period_s, times_of
 from jobguard.observe.facts.runs import WENT_WRONG, RunProgress
-from jobguard.observe.facts.schedules import defined
+from jobguard.observe.facts.schedules import defined, is_attended
 from jobguard.observe.facts.subtasks import is_redone
 from jobguard.observe.health.attention import causes_of
 from jobguard.observe.health.check import job_health
@@ -37,6 +37,7 @@ from jobguard.observe.reader import Reader
 from jobguard.observe.views.run_in_full import latest_repeat
 from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
 from jobguard.operate.schedules import record_at
+from jobguard.runs import host_runs
 from jobguard.runs.keys import Keys, Occurrence, cluster_name, stamp
 from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.run import Checkpoint, Done, Open, Verdict
@@ -103,7 +104,7 @@ def next_repeat(client: Client, run_id: str, *, actor: Actor, start_over: bool =
     Raises NotFound if the run is not known, or if its last repeat has succeeded.
     """
     last = latest_repeat(Reader(client), occurrence_of(run_id))
-    if last and not last.ended:
+    if last and not (last.ended or last.abandoned):
         return occurrence_of(last.id)
     if (
         last
@@ -125,7 +126,8 @@ def repeat_of(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
     if started := run_again(client, run_id, actor=actor, start_over=start_over):
         return started
     keys, repeat = Keys(client.namespace), _repeat(occurrence_of(run_id))
-    if client.get(keys.open(repeat)) or client.get(keys.done(repeat)):
+    at_hosts = host_runs.read(keys, repeat.job, repeat.nominal).send(client).has_open(repeat.nominal)
+    if at_hosts or client.get(keys.open(repeat)) or client.get(keys.done(repeat)):
         return repeat
     raise NotFound("this run has not ended yet, or is not known any more")
 
@@ -137,6 +139,8 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
     started again before, or is not known any more. Raises NotFound if the job is gone, and CannotResume.
     """
     keys, before = Keys(client.namespace), occurrence_of(run_id)
+    if is_attended(client, before.job):
+        return _offer_to_hosts(client, before, actor, start_over=start_over)
     while True:
         schedule, now = defined(client, before.job), store_time(client)
         opened = _repeating(schedule.record, _repeat(before).nominal, now, client.cluster_id())
@@ -166,6 +170,18 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
             return None
 
 
+def _offer_to_hosts(client: Client, run: Occurrence, actor: Actor, *, start_over: bool) -> Occurrence | None:
+    keys, after = Keys(client.namespace), _repeat(run)
+    audit = actor.audit("run again", f"schedule {run.job}", before=run.stamp, after=after.stamp)
+    while True:
+        now, at = host_runs.read(keys, run.job, run.nominal).send(client), store_time(client)
+        step = host_runs.offer_repeat(keys, now, run.nominal, after, at, start_over=start_over)
+        if step is None or client.get(keys.done(after)):
+            return None
+        if commit(client, audit, step.compare, step.success):
+            return after
+
+
 def _check_same_call(client: Client, run: Occurrence, last: Checkpoint, present: StoredSchedule) -> None:
     keys = Keys(client.namespace)
     # A copied checkpoint has no `opened`, and was written when its run was opened. One of release 0.2.0 has
@@ -186,13 +202,13 @@ def resumable(client: Client, run_ids: Sequence[str], *, stale: bool = False) ->
 
 
 def _checkpoints(reader: Reader, runs: Sequence[Occurrence]) -> Iterator[Checkpoint | None]:
-    """Yield for each run its checkpoint, if it is resumable and has ended without success."""
+    """Yield for each run its checkpoint, if it is resumable and has not succeeded."""
     found = list(
         reader.read_each(of(run) for run in runs for of in (reader.keys.done, reader.keys.checkpoint))
     )
     for verdicts, checkpoints in zip(found[::2], found[1::2], strict=True):
         done, last = first_readable(verdicts, Done), first_readable(checkpoints, Checkpoint)
-        yield last if done and done.verdict is not Verdict.RAN and last and last.resumable else None
+        yield last if not (done and done.verdict is Verdict.RAN) and last and last.resumable else None
 
 
 def _repeat(run: Occurrence) -> Occurrence:
@@ -255,12 +271,12 @@ class BadRuns(msgspec.Struct, frozen=True, kw_only=True):
 def bad_runs(client: Client, wanted: Wanted, *, stale: bool = False) -> BadRuns:
     """Find the jobs whose latest run ended badly. If a job has succeeded since, it needs no other run.
 
-    Jobs that hosts start themselves are left out, because no beat can start them.
+    Jobs that only a call on a host can start are left out.
     """
     report = job_health(client, stale=stale)
-    found = [each for each in report.items if not each.by_hosts and wanted.has(each)]
+    found = [each for each in report.items if not each.needs_a_call and wanted.has(each)]
     found.sort(key=lambda each: each.job)
-    unended = {run.job for run in report.runs}
+    unended = {run.job for run in report.runs if not run.abandoned}
     ready = [each for each in found if each.job not in unended]
     runs = [
         BadRun(

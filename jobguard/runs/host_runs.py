@@ -34,12 +34,14 @@ from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.inputs.masking import masked_command
 from jobguard.jobs.times import FromMidnight, due, times_of, upcoming
 from jobguard.runs.holds import NO_HOLD, Hold, HoldState
-from jobguard.runs.keys import HOLD, Keys, Occurrence, stamp
-from jobguard.runs.records.encoding import Record, encode, first_readable
+from jobguard.runs.keys import HOLD, Keys, Occurrence, cluster_name, stamp
+from jobguard.runs.periods import Work, work_of
+from jobguard.runs.records.encoding import Record, encode, first_readable, readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Checkpoint, Done, Ground, Verdict, released_by
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import RESUMES_MAX
+from jobguard.runs.restore import RESTORED
 from jobguard.runs.transaction_parts import Ops, Seen, Transaction, first, kvs, only_if, see
 from jobguard.system.struct_types import build_decoders, structs_in
 
@@ -52,6 +54,10 @@ STOPPED_MAX = 10
 _CLOCKS_APART = timedelta(minutes=2)
 """How far two hosts' clocks may be apart: each may be a minute off the store's."""
 
+HOSTS_GRACE = timedelta(minutes=2)
+"""How late hosts may start or continue a run: their clocks may be a minute off, and cron takes its time."""
+
+_NO_HOST = "no host started it, or none could reach the store"
 _OTHER_CHECKPOINT = (
     "the run's checkpoint belongs to another command or other arguments: repeat the original call, or start "
     "from scratch with --start-over (in Python: start_over)"
@@ -66,6 +72,9 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     If the holder `gave_up`, it reported its own failure, so that try was not lost. `survived` is how many of
     the hosts that lost the run have come back. `error` and `ground` describe the last failure. For a Python
     call, `work` is a digest of the script and the arguments, which the job's `task` does not show.
+
+    An operator, or a process that stopped at a checkpoint, has `offered` the run to the job's processes.
+    `cluster` is the store in which it was last offered or taken. Hosts before 0.8.0 drop both.
     """
 
     nominal: datetime
@@ -77,6 +86,8 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     error: str = ""
     ground: str = ""
     work: str = ""
+    offered: datetime | None = None
+    cluster: str = ""
 
     @property
     def tries(self) -> int:
@@ -98,11 +109,22 @@ class OnceJob(StoredSchedule, frozen=True, kw_only=True):
 
     `latest` is `latest_run` plus the margin that `_lead` explains. `runs` are in the order of their arrival.
     `started_by` is a `StartedBy`, or is empty if release 0.1.0 wrote the record.
+
+    The processes of an `attended` job also take runs between its planned times. If a job has only a period,
+    its latest run began `offset_s` into it. `cluster` is that run's store. Hosts before 0.8.0 drop these.
     """
 
     latest: datetime
     runs: tuple[OnceRun, ...] = ()
     started_by: str = ""
+    attended: bool = False
+    offset_s: int = 0
+    cluster: str = ""
+
+    @property
+    def patience(self) -> timedelta:
+        """How long after its planned time a start is late."""
+        return timedelta(seconds=self.about.alert_if_waiting or self.offset_s + HOSTS_GRACE.total_seconds())
 
     @property
     def latest_run(self) -> datetime:
@@ -163,7 +185,7 @@ class Candidate:
 
     The process has `seen` its run if it has found it without a verdict before. `former` is the nonce of its
     previous, failed try. It has `survived` if it had the run, stopped because it lost its lease, and came
-    back. `token` is its fencing token while it has the run.
+    back. `token` is its fencing token while it has the run. It `began_in` the store of that name.
     """
 
     job: OnceJob
@@ -178,6 +200,7 @@ class Candidate:
     again: bool = False
     start_over: bool = False
     token: int = 0
+    began_in: str = ""
     work: str = ""
 
     @property
@@ -194,7 +217,8 @@ class Situation:
     """What the store says about a job and one of its runs at `revision`.
 
     `waiting` has the run's stamp and the nonce of each waiting process. `is_planned` says that a beat plans a
-    job of this name, and `cursor` says how far a beat has planned it.
+    job of this name, and `cursor` says how far a beat has planned it. `resumable` has the planned times
+    of the job's runs that can continue at a checkpoint.
     """
 
     revision: int
@@ -207,9 +231,34 @@ class Situation:
     checkpoint: Seen[Checkpoint] | None = None
     cursor: Cursor | None = None
     hold: HoldState = NO_HOLD
+    resumable: frozenset[datetime] = frozenset()
+    cluster: str = ""
+
+    @property
+    def runs(self) -> tuple[OnceRun, ...]:
+        return self.job.record.runs if self.job else ()
+
+    @property
+    def lapsed(self) -> str:
+        """The nonce of the process whose lease has ended while it had the first run, if there is one."""
+        return self.runs[0].holder if self.runs and not (self.holder or self.runs[0].gave_up) else ""
+
+    def is_from_backup(self, record: OnceJob | OnceRun) -> bool:
+        return record.cluster not in ("", self.cluster)
+
+    def is_wanted(self, nominal: datetime, work: str, at: datetime) -> bool:
+        """Whether a process with this `work` should take up an open run for which it was not started."""
+        run = self.open_run(nominal)
+        if run is None or run.work not in ("", work) or self.is_from_backup(run) or self.is_planned:
+            return False
+        is_paused = self.control and self.control.pauses(at)
+        return bool(run.offered) or (nominal in self.resumable and not is_paused)
+
+    def open_run(self, nominal: datetime) -> OnceRun | None:
+        return next((run for run in self.runs if run.nominal == nominal), None)
 
     def has_open(self, nominal: datetime) -> bool:
-        return self.job is not None and any(run.nominal == nominal for run in self.job.record.runs)
+        return self.open_run(nominal) is not None
 
     def holder_of(self, nominal: datetime) -> OnceHolder | None:
         return self.holder.record if self.holder and self.holder.record.nominal == nominal else None
@@ -238,9 +287,8 @@ class Situation:
 
     def other_work(self, me: Candidate) -> str:
         """If another process has used this run for a different command or call, describe that work."""
-        if self.job and self.job.record.latest_run == me.nominal and self.has_open(me.nominal):
-            task, host = self.job.record.task, self.job.record.by
-            work = next(run.work for run in self.job.record.runs if run.nominal == me.nominal)
+        if self.job and self.job.record.latest_run == me.nominal and (run := self.open_run(me.nominal)):
+            task, host, work = self.job.record.task, self.job.record.by, run.work
         elif self.done and (self.done.started or self.checkpoint):
             task, host, work = self.done.task, self.done.host, self.done.work
         else:
@@ -311,6 +359,7 @@ HostStep = Proceed | Write | StandBy | Held | Leave | Refuse
 
 def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
     def situation(answer: TxnResponse) -> Situation:
+        saved = {keys.occurrence(kv.key).nominal: kv for kv in kvs(answer, 6)}
         return Situation(
             answer.revision,
             see(first(answer, 0), OnceJob),
@@ -319,15 +368,17 @@ def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
             done.record if (done := see(first(answer, 3), Done)) else None,
             first(answer, 4) is not None,
             control.record if (control := see(first(answer, 5), Control)) else None,
-            see(first(answer, 6), Checkpoint),
+            see(saved.get(nominal), Checkpoint),
             first_readable(kvs(answer, 7), Cursor),
             HoldState.of(keys, kvs(answer, 8)),
+            frozenset(run for run in saved for last in readable([saved[run]], Checkpoint) if last.resumable),
+            cluster_name(answer.cluster_id),
         )
 
     asked = [keys.once(job), holder_key(keys, job), keys.done(Occurrence(job, nominal)), keys.schedule(job)]
     runs, holder, done, planned = map(get_op, asked)
     waiting = get_prefix_op(keys.prefix("once-hosts", job, "waiting"))
-    control, checkpoint = get_op(keys.control(job)), get_op(keys.checkpoint(Occurrence(job, nominal)))
+    control, checkpoint = get_op(keys.control(job)), get_prefix_op(keys.prefix("checkpoints", job))
     cursor, hold = get_op(keys.cursor(job)), get_prefix_op(keys.prefix(HOLD))
     reads = runs, holder, waiting, done, planned, control, checkpoint, cursor, hold
     return Transaction((), reads, (), situation)
@@ -347,12 +398,12 @@ def _during_hold(keys: Keys, now: Situation, me: Candidate) -> Write | None:
     """Skip a new run if its job is paused or is due again. So only the latest run waits for a hold's end."""
     if me.again or now.done or now.has_open(me.nominal):
         return None
-    known, times = now.job.record if now.job else None, me.job.times
+    times = me.job.times
     if now.control and now.control.skips(me.nominal):
-        return Write(_skip(keys, now, known, me, reason=now.control.skip_reason, ground=Ground.PAUSED))
+        return _skip(keys, now, me, reason=now.control.skip_reason, ground=Ground.PAUSED)
     if times and (following := next(times.after(me.nominal), None)) and following <= me.holder.since:
         reason = f"{now.hold.skip_reason}, until its next run was due"
-        return Write(_skip(keys, now, known, me, reason=reason, ground=Ground.HELD))
+        return _skip(keys, now, me, reason=reason, ground=Ground.HELD)
     return None
 
 
@@ -367,13 +418,16 @@ def _unheld_step(keys: Keys, now: Situation, me: Candidate) -> HostStep:
     is_resumable = now.checkpoint and now.checkpoint.record.resumable and not now.holder
     if is_resumable and me.again and not (me.start_over or me.former) and now.other_work(me):
         return Refuse(_OTHER_CHECKPOINT)
-    known = now.job.record if now.job else None
-    mine = next((run for run in known.runs if run.nominal == me.nominal), None) if known else None
+    known, mine = now.job.record if now.job else None, now.open_run(me.nominal)
     if known is None or mine is None:
         return _arrive(keys, now, known, me)
     head = known.runs[0]
     if now.holder is None:
-        if head is not mine and not _awaited(now, head):
+        # A process that began before a restore would have seen the run's end.
+        is_in_doubt = now.is_from_backup(head) and head.cluster != me.began_in and not me.again
+        if head is mine and is_in_doubt:
+            return Leave(RESTORED)
+        if head is not mine and not _awaited(now, head, me):
             return Write(_end_as_lost(keys, now, known, me))
         if head is mine and not (head.holder == me.former != "" and _others_wait(now, me)):
             # An operator may start a run from scratch that its host has left open.
@@ -414,31 +468,37 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
     if known and not me.again and me.nominal <= known.refuses_until:
         return Leave(f"a later run has begun, {stamp(known.latest_run)}")
     if now.control and now.control.skips(me.nominal) and not me.again:
-        return Write(_skip(keys, now, known, me, reason=now.control.skip_reason, ground=Ground.PAUSED))
+        return _skip(keys, now, me, reason=now.control.skip_reason, ground=Ground.PAUSED)
+    # A host cannot tell when the store was restored. But only a late start can have had a twin before that.
+    if known and now.is_from_backup(known) and me.holder.since - me.nominal > known.patience and not me.again:
+        return _skip(keys, now, me, Verdict.MISSED, reason=RESTORED, ground=Ground.RESTORED)
     if known is None or not known.runs:
         # A holder without an open run comes from a restored backup, and stays until its lease ends.
         if now.holder:
             return StandBy(now.holder.record)
         return Write(_take(keys, now, _admitted(known, me), me, *_from_scratch(keys, now, me)))
     head = known.runs[0]
-    if not now.holder and not _awaited(now, head):
+    if not now.holder and not _awaited(now, head, me):
         return Write(_end_as_lost(keys, now, known, me))
-    if me.queues:
+    # A run that has yet to be taken up is not running, so it costs no other run.
+    if me.queues or not (now.holder or now.waiting):
         return Write(_change(keys, now, _admitted(known, me), *_from_scratch(keys, now, me)))
     where = f"running on {now.holder.record.where}" if now.holder else "waiting for another host"
     reason = f"{stamp(head.nominal)} is {where}"
     if me.again:
         return Leave(reason)
     why = {"reason": reason, "ground": Ground.IN_THE_WAY, "detail": where, "blocked_by": head.nominal}
-    return Write(_skip(keys, now, known, me, **why))
+    return _skip(keys, now, me, Verdict.SKIPPED, **why)
 
 
 def _name_is_taken(me: Candidate) -> Refuse:
     return Refuse(f"a Celery beat plans a job called {me.job.job!r}: choose another name")
 
 
-def _awaited(now: Situation, run: OnceRun) -> bool:
-    return any(nominal == stamp(run.nominal) for nominal, _ in now.waiting)
+def _awaited(now: Situation, run: OnceRun, me: Candidate) -> bool:
+    """Whether a process waits for the run, or this process will take it up at its next look."""
+    is_wanted = me.job.attended and now.is_wanted(run.nominal, me.work, me.holder.since)
+    return is_wanted or any(nominal == stamp(run.nominal) for nominal, _ in now.waiting)
 
 
 def _waits(now: Situation, me: Candidate) -> bool:
@@ -460,7 +520,7 @@ def _verdict_text(done: Done) -> str:
 
 
 def _admitted(known: OnceJob | None, me: Candidate) -> OnceJob:
-    runs = (*(known.runs if known else ()), OnceRun(nominal=me.nominal, work=me.work))
+    runs = (*(known.runs if known else ()), OnceRun(nominal=me.nominal, work=me.work, cluster=me.job.cluster))
     return msgspec.structs.replace(_with_my_times(known, me), runs=runs)
 
 
@@ -475,7 +535,8 @@ def _with_my_times(known: OnceJob | None, me: Candidate) -> OnceJob:
     latest = max(known.latest_run if known else me.nominal, me.nominal) + _lead(me.job.fingerprint)
     if known is None:
         return msgspec.structs.replace(me.job, latest=latest)
-    return msgspec.structs.replace(me.job, since=known.since, latest=latest, runs=known.runs)
+    kept = known.offset_s if me.again or me.nominal <= known.latest_run else me.job.offset_s
+    return msgspec.structs.replace(me.job, since=known.since, latest=latest, runs=known.runs, offset_s=kept)
 
 
 def _with_survivor(now: Situation, job: OnceJob, me: Candidate) -> OnceJob:
@@ -505,20 +566,22 @@ def _passed_over(keys: Keys, now: Situation, job: OnceJob) -> Iterator[RequestOp
     known = now.job.record if now.job else None
     if known is None or not known.times or job.refuses_until <= (after := known.owes_after(now.cursor)):
         return
-    reason = "no host started it, or none could reach the store"
+    reason = _NO_HOST
     if job.started_by == "apscheduler" and known.text == job.text:
         # The record of such a job has only its next time.
         reason += f". The job's next run was that of {stamp(job.latest_run)}"
     elif known.fingerprint != job.fingerprint:
         return
     for each in due(known.times, after, job.refuses_until).not_started(reason, job.refuses_until).missed:
-        if not (now.control and now.control.skips(each.nominal)):
-            how = {
-                "reason": reason,
-                "count": each.count,
-                "until": None if each.until == each.nominal else each.until,
-            }
-            yield _put_verdict(keys, job, each.nominal, Verdict.MISSED, "", job.latest_run, **how)
+        how = {"count": each.count, "until": None if each.until == each.nominal else each.until}
+        yield from _missed(keys, now, job, each.nominal, job.latest_run, reason=reason, **how)
+
+
+def _missed(keys: Keys, now: Situation, job: OnceJob, nominal: datetime, at: datetime, **how: Any) -> Ops:
+    if now.job and now.is_from_backup(now.job.record):
+        how |= {"reason": RESTORED, "ground": Ground.RESTORED}
+    is_paused = now.control and now.control.skips(nominal)
+    return () if is_paused else (_put_verdict(keys, job, nominal, Verdict.MISSED, "", at, **how),)
 
 
 def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate, *more: RequestOp) -> Transaction[bool]:
@@ -528,9 +591,11 @@ def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate, *more: Reques
     if _is_given_up(now, run, me):
         return _end_as_lost(keys, now, job, me)
     ours = msgspec.structs.replace(run, holder=me.nonce, gave_up=False, lost=run.lost_by_now)
+    ours = msgspec.structs.replace(ours, work=run.work or me.work, offered=None, cluster=now.cluster)
     holder = msgspec.structs.replace(me.holder, n=ours.tries + 1)
-    # Only the latest run can be started again. So a job keeps one checkpoint, and needs no beat to trim them.
-    every, own = keys.prefix("checkpoints", job.job), keys.checkpoint(Occurrence(job.job, run.nominal))
+    # A job keeps no checkpoint of earlier runs, unless they are open, and so needs no beat to trim them.
+    every = keys.prefix("checkpoints", job.job)
+    own = min(keys.checkpoint(Occurrence(job.job, each.nominal)) for each in job.runs)
     return _change(
         keys,
         now,
@@ -562,6 +627,10 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
     lost, verdict = run.lost_by_now, Verdict.LOST
     if is_given_up := _is_given_up(now, run, me):
         reason = f"{lost} hosts died or lost their lease while they had it"
+    elif now.is_from_backup(run):
+        reason = RESTORED
+    elif run.offered:
+        reason = "no process took it up"
     elif run.gave_up:
         verdict, reason = Verdict.FAILED, "no host was left to try again"
     elif run.holder:
@@ -578,9 +647,9 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
     return replace(ended, compare=(*ended.compare, compare_none(waiting, prefix_end(waiting))))
 
 
-def _skip(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate, **why: Any) -> Transaction[bool]:
-    done = _put_verdict(keys, me.job, me.nominal, Verdict.SKIPPED, me.nonce, me.holder.since, **why)
-    return _change(keys, now, _with_my_times(known, me), done)
+def _skip(keys: Keys, now: Situation, me: Candidate, verdict: Verdict = Verdict.SKIPPED, **why: Any) -> Write:
+    done = _put_verdict(keys, me.job, me.nominal, verdict, me.nonce, me.holder.since, **why)
+    return Write(_change(keys, now, _with_my_times(now.job.record if now.job else None, me), done))
 
 
 def _put_verdict(
@@ -656,8 +725,10 @@ def release(keys: Keys, now: Situation, by: Audit, *, end: bool) -> Transaction[
     if end:
         how = {"n": holder.record.n, "lost": run.lost, "token": int(holder.create_revision)}
         how |= _ran_on(holder.record) | {"work": run.work} | released_by(by)
-        # It has no nonce, because no process may take this verdict for its own.
-        writes.append(_put_verdict(keys, known, run.nominal, Verdict.RELEASED, "", by.at, **how))
+        # A stop does no work. So a run that was started `again` keeps the verdict by which its work is owed.
+        if run.failed or not (now.done and work_of(now.done) is Work.OWED):
+            # It has no nonce, because no process may take this verdict for its own.
+            writes.append(_put_verdict(keys, known, run.nominal, Verdict.RELEASED, "", by.at, **how))
     else:
         rest.insert(0, msgspec.structs.replace(run, gave_up=True, error=released_by(by)["reason"], ground=""))
     return _change(keys, now, msgspec.structs.replace(known, runs=tuple(rest)), *writes)
@@ -670,6 +741,51 @@ def end_waiting(keys: Keys, now: Situation, nominal: datetime, by: Audit) -> Tra
     rest = tuple(run for run in known.runs if run.nominal != nominal)
     verdict = _put_verdict(keys, known, nominal, Verdict.RELEASED, "", by.at, **released_by(by))
     return _change(keys, now, msgspec.structs.replace(known, runs=rest), verdict)
+
+
+def reclaim(keys: Keys, now: Situation, me: Candidate, lease: int) -> Transaction[bool]:
+    """Claim a `lapsed` run again, because its body is still running."""
+    claim = put_op(holder_key(keys, me.job.job), encode(me.holder), lease)
+    return only_if(_unchanged(keys, now, me.job.job), claim)
+
+
+def hand_over(keys: Keys, now: Situation, me: Candidate, at: datetime) -> Transaction[bool] | None:
+    """Offer this process's run to the others, so that it does not count as lost. None if it has no run."""
+    if not (now.job and now.runs and now.runs[0].holder == me.nonce):
+        return None
+    runs = msgspec.structs.replace(now.runs[0], holder="", offered=at), *now.runs[1:]
+    left = delete_op(holder_key(keys, me.job.job))
+    return _change(keys, now, msgspec.structs.replace(now.job.record, runs=runs), left)
+
+
+def offer_repeat(
+    keys: Keys, now: Situation, nominal: datetime, repeat: Occurrence, at: datetime, *, start_over: bool
+) -> Transaction[bool] | None:
+    """Open the repeat of the run that was read. If that is abandoned, end it. None if it has not ended."""
+    run = now.open_run(nominal)
+    is_busy = run and (now.holder or now.waiting)
+    if not now.job or not (original := run or now.done) or is_busy or now.has_open(repeat.nominal):
+        return None
+    known, writes, work = now.job.record, [], ""
+    if run:
+        how = {"reason": "no process had it when it was repeated", "lost": run.lost_by_now, "work": run.work}
+        writes.append(_put_verdict(keys, known, nominal, Verdict.LOST, "", at, **how))
+    if now.checkpoint and now.checkpoint.record.resumable and not start_over:
+        copy, work = msgspec.structs.replace(now.checkpoint.record, lost=0), original.work
+        writes.append(put_op(keys.checkpoint(repeat), encode(copy)))
+    opened = OnceRun(nominal=repeat.nominal, work=work, offered=at, cluster=now.cluster)
+    runs = *(each for each in now.runs if each is not run), opened
+    return _change(keys, now, msgspec.structs.replace(known, runs=runs), *writes)
+
+
+def retime(
+    keys: Keys, now: Situation, text: str, fingerprint: str, missed: datetime | None, at: datetime
+) -> Transaction[bool]:
+    """Store a job's new times. `missed` is the run that was read, if it was due while the old times held."""
+    assert now.job, "the job is known"
+    job = msgspec.structs.replace(now.job.record, text=text, fingerprint=fingerprint)
+    verdicts = _missed(keys, now, job, missed, at, reason=_NO_HOST) if missed and not now.done else ()
+    return _change(keys, now, job, *verdicts)
 
 
 def holder_key(keys: Keys, job: str) -> bytes:

@@ -5,22 +5,26 @@ import pickle
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from threading import Event, Thread, current_thread
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from apscheduler import events
 from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
+from click.testing import CliRunner
 
 import jobguard
 from jobguard import schedules
 from jobguard.apscheduler import Interrupted, OnceExecutor
+from jobguard.apscheduler.attendance import Attendance
 from jobguard.body import stacks
+from jobguard.cli import main
 from jobguard.client import Client
 from jobguard.errors import Unavailable
 from jobguard.history.one_offs import forget_ended_jobs
@@ -475,7 +479,7 @@ def test_status_says_how_to_start_a_failed_job_again(processes: Processes) -> No
     job = processes.with_job(lambda: 1 / next(outcomes), id="digest", next_run_time=now(), **YEARLY)
     assert processes.settle() == [ERROR]
     (failed,) = status(processes.client).attention
-    assert "job.modify(next_run_time=now)" in failed.fix
+    assert "jobguard runs again digest" in failed.fix
     job.modify(next_run_time=now())
     assert processes.settle() == [ERROR, EXECUTED]
     assert status(processes.client).state == "well"
@@ -565,3 +569,106 @@ def test_apscheduler_4_is_refused_in_a_sentence(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "import jobguard.apscheduler"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert "needs APScheduler 3" in ended.stderr.splitlines()[-1]
+
+
+# --- between a job's planned times ---
+
+
+@pytest.fixture
+def quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobguard.apscheduler.executor._ATTEND_S", 0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_looks")
+@pytest.mark.parametrize("way", ["command", "all of them", "page", "api"])
+def test_an_operator_repeats_a_failed_run_from_its_checkpoint(processes: Processes, way: str) -> None:
+    def fails_once() -> None:
+        if jobguard.current().last_checkpoint is None:
+            jobguard.current().checkpoint(1)
+            raise ValueError
+
+    client = processes.client
+    processes.with_job(fails_once, id="digest", next_run_time=now().replace(microsecond=0), count=2, **YEARLY)
+    assert processes.settle() == [ERROR]
+    (failed,), pages = runs(client).items, create_app(client, token="a token for tests").test_client()
+    if way == "page":
+        pages.post("/sign-in", data={"token": "a token for tests", "name": "ada"}, headers=OURS)
+        assert all("Run it again" in pages.get(each).text for each in ("/", f"/runs/{failed.id}"))
+        assert pages.post("/again/", data={"run": failed.id}, headers=OURS).status_code == 303
+    elif way == "api":
+        pages.environ_base["HTTP_AUTHORIZATION"] = "Bearer a token for tests"
+        answers = [pages.post(f"/api/v1/runs/{failed.id}/again", json={"reason": "fixed"}) for _ in range(2)]
+        assert len({each.json["run_id"] for each in answers}) == 1
+    else:
+        env = {"JOBGUARD_ENDPOINTS": ",".join(client.urls), "JOBGUARD_NAMESPACE": client.namespace}
+        which = "digest" if way == "command" else "--confirm=1"
+        answer = CliRunner().invoke(main, ["runs", "again", which], env=env)
+        assert answer.exit_code == 0, answer.output
+    eventually(lambda: processes.verdicts() == ["failed", "ran"])
+    assert (processes.settle(), status(client).attention) == ([ERROR, EXECUTED], [])
+
+
+@pytest.mark.slow
+def test_only_a_process_that_would_start_the_same_call_continues_it(
+    processes: Processes, gate: Event
+) -> None:
+    def catches_everything(_tenant: str) -> None:
+        with suppress(BaseException):
+            held(gate)
+            jobguard.current().checkpoint(jobguard.current().last_checkpoint)
+
+    def runs_found(tenant: str, *, paused: bool = False, **how: Any) -> int:
+        scheduler = processes.new()
+        scheduler.add_job(work, args=[tenant], id="digest", **YEARLY, **how)
+        with patch.object(OnceExecutor, "_attend"):
+            scheduler.start(paused=paused)
+        return len(list(Attendance(processes.client, processes.executors[-1]._jobs).look(())))
+
+    processes.with_job(catches_everything, args=["north"], id="digest", next_run_time=now(), **YEARLY)
+    eventually(lambda: DONE)
+    processes.schedulers[0].shutdown(wait=False)
+    gate.set()
+    assert (processes.settle(), processes.verdicts()) == ([], ["waiting"])
+    assert (
+        runs_found("south")
+        == runs_found("north", paused=True)
+        == runs_found("north", next_run_time=None)
+        == 0
+    )
+    assert runs_found("north") == 1
+    assert status(processes.client).attention == []
+    with patch.object(Client, "store_time", return_value=now() + 200 * SECOND):
+        assert [each.kind for each in status(processes.client).attention] == ["abandoned"]
+
+
+def test_processes_with_other_times_do_not_take_turns(processes: Processes) -> None:
+    client = processes.client
+    with patch.object(OnceExecutor, "_attend"):
+        processes.with_job(id="digest", next_run_time=now(), **YEARLY)
+        processes.with_job(id="digest", trigger="cron", month=7)
+    processes.settle()
+    old, new = (Attendance(client, each._jobs) for each in processes.executors)
+    assert [*old.look(()), *new.look(())] == []
+    with patch.object(client, "txn", wraps=client.txn) as requests:
+        assert [*old.look(()), *new.look(()), *old.look(())] == []
+    assert requests.call_count == 3
+    assert b"month='7'" in client.get(Keys(client.namespace).once("digest")).value
+
+
+@pytest.mark.slow
+def test_a_job_ends_before_any_exit_handler_runs(processes: Processes) -> None:
+    program = """if True:
+        import atexit, sys, threading, jobguard
+        from apscheduler.schedulers.background import BackgroundScheduler
+        from jobguard.apscheduler import OnceExecutor
+        executor = OnceExecutor(jobguard.Client(sys.argv[1:], namespace="exit handler", timeout=30))
+        scheduler, begun = BackgroundScheduler(executors={"default": executor}), threading.Event()
+        work = lambda: (begun.set(), executor._stopping.wait(), print("job"))
+        scheduler.add_job(work, id="last", misfire_grace_time=None)
+        scheduler.start()
+        atexit.register(print, "handler")
+        begun.wait()
+    """
+    command = [sys.executable, "-c", program, *processes.client.urls]
+    assert subprocess.check_output(command, text=True, timeout=120).split() == ["job", "handler"]

@@ -18,6 +18,7 @@ from jobguard.runs import host_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Ground
+from jobguard.runs.records.schedule import Control
 from tests.harness.commands import Start, start
 from tests.harness.missing import HAS_PROC
 from tests.harness.ports import free_ports
@@ -131,12 +132,19 @@ def test_an_evicted_pod_leaves_its_run_to_the_next_one(
 
 
 @on_our_store
-def test_a_command_that_succeeds_after_sigterm_has_run(client: Client, jobguard_run: Start) -> None:
+def test_a_command_that_exits_with_0_after_sigterm_has_failed(client: Client, jobguard_run: Start) -> None:
     process = begun(jobguard_run(*NIGHTLY, "--", "sh", "-c", "trap 'exit 0' TERM; echo begun; sleep 600"))
     process.terminate()
     code, _, told = end_of(process)
     assert (code, "check that its work is complete" in told) == (0, True)
-    assert [each.verdict for each in runs(client).items] == ["ran"]
+    assert end_of(jobguard_run(*NIGHTLY, "--tries=3", "--", "echo", "again"))[:2] == (125, "")
+    assert [each.verdict for each in runs(client).items] == ["failed"]
+
+
+@on_our_store
+def test_a_paused_line_gives_cron_nothing_to_mail(client: Client, jobguard_run: Start) -> None:
+    client.put(Keys(client.namespace).control(NIGHTLY[1]), encode(Control(paused=True)))
+    assert end_of(jobguard_run(*NIGHTLY, "--", "echo", "ran")) == (0, "", "")
 
 
 @on_our_store

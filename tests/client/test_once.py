@@ -406,16 +406,16 @@ def test_other_work_under_the_same_name_is_not_run_but_warned_of(
         others()
 
 
-def test_a_line_that_always_starts_late_in_its_period_is_told_to_name_its_times(client: Client) -> None:
-    """The line `0 2 * * * jobguard run --every 1d` would be reported as late from midnight until 02:00."""
-    warnings = []
-    for day in (1, 2):
-        with time_machine.travel(datetime(2020, 1, day, 2, tzinfo=UTC)), patch.object(Start, "_check_clock"):
-            job = client.once("backup", every="1d", zone="UTC")
-            job.command = "./backup"
-            with job as turn:
-                warnings.append(turn.warning)
-    assert (warnings[0], "name those times with --cron" in warnings[1]) == ("", True)
+def test_a_line_that_starts_late_in_its_period_is_expected_as_late_again(client: Client) -> None:
+    """The line is `0 2 * * * jobguard run --every 1d`."""
+
+    def state_at(minute: int) -> str:
+        with patch.object(Client, "store_time", return_value=datetime(2020, 1, 2, 2, minute, tzinfo=UTC)):
+            return job_health(client).items[0].state
+
+    with time_machine.travel(datetime(2020, 1, 1, 2, tzinfo=UTC)), patch.object(Start, "_check_clock"):
+        client.once("backup", every="1d", zone="UTC")(lambda: None)()
+    assert (state_at(1), state_at(5)) == ("well", "not started")
 
 
 def test_a_start_long_after_the_one_that_ran_says_so(client: Client) -> None:

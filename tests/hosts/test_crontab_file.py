@@ -1,5 +1,7 @@
 """A crontab is rewritten so that each line runs once across all hosts."""
 
+import subprocess
+
 import pytest
 
 from jobguard.hosts.crontab_file import COMMAND_MAX, Daemon, converted, names_users
@@ -40,10 +42,11 @@ def test_lines_that_only_cron_can_start_stay_and_say_why() -> None:
     assert reboot.endswith("\n@reboot ./warm-up\n")
 
 
-def test_two_lines_with_one_program_have_two_names() -> None:
-    both = converted("0 2 * * * backup --all\n0 3 * * * backup --logs\n")
-    assert "--once backup " in both
-    assert "--once backup-2 " in both
+def test_a_new_line_gives_no_name_to_another_command() -> None:
+    lines, commands = [f"0 2 * * * backup --{each}\n" for each in ("all", "logs", "mail")], {}
+    for first in (2, 1, 0):
+        for line in converted("".join(lines[first:])).splitlines():
+            assert commands.setdefault(line.split()[8], line) == line
 
 
 @pytest.mark.parametrize(
@@ -55,7 +58,7 @@ def test_a_job_has_the_name_of_the_program_that_matters(test: str) -> None:
 
 def test_names_that_the_crontab_has_already_are_taken() -> None:
     old = '0 5 * * * jobguard run --once backup --cron "0 5 * * *" -- ./old'
-    assert "--once backup-2 " in converted(f"0 2 * * * ./backup\n{old}\n")
+    assert "--once backup-a19272bf " in converted(f"0 2 * * * ./backup\n{old}\n")
 
 
 def test_the_lines_below_a_time_zone_name_it() -> None:
@@ -69,7 +72,7 @@ def test_the_lines_below_a_time_zone_name_it() -> None:
 def test_the_crontabs_own_shell_runs_its_lines() -> None:
     lines = converted("0 1 * * * a; b\nSHELL=/bin/bash\n0 2 * * * [[ -e c ]] && d\n").splitlines()
     assert lines[0].endswith(" -- sh -c 'a; b'")
-    assert lines[2].endswith(" -- /bin/bash -c '[[ -e c ]] && d'")
+    assert lines[2].endswith(" -- /bin/bash -c 'if [[ -e c ]]; then d; fi'")
 
 
 def test_a_converted_crontab_stays_as_it_is() -> None:
@@ -186,6 +189,9 @@ def test_only_a_newline_ends_a_comment(gap: str) -> None:
         ("/usr/bin/flock -w 10 /tmp/a.lock ./sync all", "sync-all"),
         ("nice -n 10 timeout 30m node sync.js all", "sync-all"),
         ("sudo -u www-data php occ preview:generate", "occ-preview-generate"),
+        ("$PY manage.py clearsessions", "manage-clearsessions"),
+        ("sleep 30; chronic poetry run python3.12 sync.py all", "sync-all"),
+        (r'[ "$(date -d tomorrow +\%d)" = 01 ] && ./close month', "close-month"),
         ("./manage.py export all; ./upload", "manage-export"),
     ],
 )
@@ -208,4 +214,28 @@ def test_the_zone_is_the_one_that_cron_uses() -> None:
 def test_many_equal_lines_get_their_names_without_a_search() -> None:
     """Trying each number from 2 for each line would take minutes."""
     lines = converted("* * * * * a\n" * 20_000).splitlines()
-    assert "--once a-20000 " in lines[-1]
+    assert "-20000 --cron" in lines[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "code", "output"),
+    [
+        ('[ "$(echo 02)" = 01 ] && echo ran', 0, ""),
+        ("test -d / && [ -f / ] && echo ran", 0, ""),
+        ("[ -f / ] && { echo ran; false; }", 0, ""),
+        ("[ $(echo 01) = 01 ] && echo ran && exit 3", 3, "ran\n"),
+        ("[ -f / ] && echo ran || echo other", 0, "other\n"),
+        ("test -f / && echo ran; echo always", 0, "always\n"),
+        ("[ -f / ] || echo ran", 0, "ran\n"),
+    ],
+)
+def test_a_false_test_is_no_failure(command: str, code: int, output: str) -> None:
+    line = converted(f"0 2 28-31 * * {command}\n").partition(" -- ")[2]
+    done = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (code, output)
+
+
+def test_log_rotation_stays_on_each_host() -> None:
+    line = "0 2 * * * /usr/sbin/logrotate shop.conf\n"
+    assert converted(line).endswith(f"each host needs\n{line}")

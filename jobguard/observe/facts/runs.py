@@ -25,8 +25,8 @@ from jobguard.observe.ids import NotFound, occurrence_of, run_id
 from jobguard.observe.paging import Page
 from jobguard.observe.reader import KeyOrRange, KeyValues, Reader, last_keys, under
 from jobguard.observe.wording import clock, why_ended, why_open
-from jobguard.runs.host_runs import OnceHolder, OnceJob, OnceRun, holder_key
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.host_runs import HOSTS_GRACE, OnceHolder, OnceJob, OnceRun, holder_key
+from jobguard.runs.keys import Keys, Occurrence, cluster_name
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import (
     FINE,
@@ -376,7 +376,7 @@ def open_runs(reader: Reader, ranges: Sequence[KeyValues]) -> list[Run]:
             states[run] = states[run].with_attempt(next(iter(attempt), None))
     found = [
         *(_open_run(keys, state, state.open.record) for state in states.values() if state.open),
-        *_runs_of_hosts(keys, hosts, once),
+        *_runs_of_hosts(reader, hosts, once),
     ]
     return sorted(_with_progress(reader, found), key=lambda run: (run.nominal_time, run.job), reverse=True)
 
@@ -428,22 +428,28 @@ def _own_time_limit_s(holder: Active) -> float | None:
     return holder.time_limit_s if holder.own_time_limit_s is None else holder.own_time_limit_s or None
 
 
-def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValue]) -> Iterator[Run]:
+def _runs_of_hosts(reader: Reader, hosts: Iterable[KeyValue], once: Iterable[KeyValue]) -> Iterator[Run]:
     """Yield the open runs in the records of jobs that hosts start. `hosts` has the keys of those hosts."""
-    places = {kv.key: kv for kv in hosts}
+    keys, places = reader.keys, {kv.key: kv for kv in hosts}
     with_hosts = {keys.parts(key)[1] for key in places}
     for job in readable(once, OnceJob):
         # Only the first of a job's runs can be held.
         held = places.get(holder_key(keys, job.job))
         for run in job.runs:
-            yield _run_of_host(keys, job, run, held if run is job.runs[0] else None, job.job in with_hosts)
+            yield _run_of_host(reader, job, run, held if run is job.runs[0] else None, job.job in with_hosts)
 
 
-def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None, has_hosts: bool) -> Run:
-    holder = first_readable([held], OnceHolder)
-    abandoned = bool(not holder and run.holder and not run.gave_up and not has_hosts)
+def _run_of_host(reader: Reader, job: OnceJob, run: OnceRun, held: KeyValue | None, has_hosts: bool) -> Run:
+    keys, holder = reader.keys, first_readable([held], OnceHolder)
+    is_ignored = run.offered and reader.client.store_time() - run.offered > HOSTS_GRACE
+    abandoned = bool(not holder and (run.holder or is_ignored) and not run.gave_up and not has_hosts)
     if holder:
         why = f"{holder.where} has been running it since {clock(holder.since)}."
+    elif run.cluster not in ("", cluster_name(reader.client.known_cluster_id)):
+        why = "The store was restored to an older state, so this run may have finished."
+    elif run.offered:
+        why = "No process has taken it up yet."
+        why += " If the job's arguments have changed, it has to start over." * (abandoned and bool(run.work))
     elif abandoned:
         why = "Its host died or was shut down, and no other host stood by."
     elif run.holder:
@@ -534,7 +540,7 @@ def _mentioning(run: Run, subtasks: RunSubtasks) -> Run:
 
 def _with_progress(reader: Reader, runs: Sequence[Run]) -> list[Run]:
     """Return the runs with their last checkpoints. The store is asked only about those that may have one."""
-    begun = [run for run in runs if run.started_at or run.attempts > 1 or run.trigger == "manual"]
+    begun = [run for run in runs if run.started_at or run.attempts > 1 or run.trigger in ("manual", "host")]
     checkpoints = reader.read_each(reader.keys.checkpoint(run.occurrence) for run in begun)
     found = {run.id: _progress(run, kvs) for run, kvs in zip(begun, checkpoints, strict=True)}
     return [replace(run, progress=found[run.id]) if found.get(run.id) else run for run in runs]

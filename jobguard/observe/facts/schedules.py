@@ -24,6 +24,7 @@ from jobguard.observe.ids import NotFound, job_id
 from jobguard.observe.paging import Page, cut
 from jobguard.observe.reader import Reader
 from jobguard.observe.wording import duration
+from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, decode_if_readable, first_readable, readable
 from jobguard.runs.records.operator import Audit
@@ -165,6 +166,13 @@ def defined(client: Client, job: str) -> Seen[StoredSchedule]:
     if kv is None:
         raise no_such_job(Reader(client), job)
     return Seen(_definition(job, kv), kv.mod_revision)
+
+
+def is_attended(client: Client, job: str, *, stale: bool = False) -> bool:
+    """Whether hosts start the job, and take up the repeats that operators ask for."""
+    reader = Reader(client, stale)
+    planned, of_hosts = reader.read(reader.keys.schedule(job), reader.keys.once(job)).ranges
+    return not planned and any(each.attended for each in readable(of_hosts, OnceJob))
 
 
 def no_such_job(reader: Reader, job: str) -> NotFound:

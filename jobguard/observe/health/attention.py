@@ -291,7 +291,7 @@ def narrowed(concern: Concern, jobs: Sequence[JobHealth]) -> Concern:
 
 def cause_of(job: JobHealth) -> str:
     """Return the key that jobs share if their problem has one cause. Alarms are stored under it."""
-    return digest(job.by_hosts, job.started_by, *_cause(job))
+    return digest(job.needs_a_call, job.started_by, *_cause(job))
 
 
 def causes_of(job: JobHealth) -> set[str]:
@@ -398,7 +398,7 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
     run = f"{name} {stamp(job.nominal_time) if alone and job.nominal_time else 'DUE'}"
     show = f"jobguard runs show {run if alone else name}"
     is_repeating = alone and job.nominal_time is not None and job.is_repeating(job.nominal_time)
-    if job.by_hosts:
+    if job.needs_a_call:
         again = _AGAIN_ON_A_HOST.get(job.started_by, "start it again on a host, a command with --again")
         again = again if alone else f"for each job, {again}"
     elif is_repeating:
@@ -414,7 +414,7 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
     elif alone:
         repeat = f"{details}\nanother run is in progress now" if job.running else f"{details}\nthen {again}"
     else:
-        repeat = f"{details}\n{again}" if job.by_hosts else again
+        repeat = f"{details}\n{again}" if job.needs_a_call else again
     if job.dead_queue:
         repeat = f"start a worker with -Q {shell_word(job.dead_queue)}; "
         repeat += "waiting subtasks then run, unless they have expired"
@@ -424,7 +424,7 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
         no_host = (
             "check that cron or its scheduler runs on its hosts. If they no longer start it, or you have "
         )
-        no_host += "changed its times, remove it until its next start:\n"
+        no_host += "changed its line or times, remove it until its next start:\n"
         no_host += f"  jobguard schedules remove {name}"
     else:
         no_host = f"wait for its next run, or start one now:\n  jobguard trigger {name}"

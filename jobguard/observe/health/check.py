@@ -201,6 +201,7 @@ class HealthCheck:
                     *own,
                     by_hosts=by_hosts,
                     started_by=at_hosts.started_by if at_hosts else "",
+                    attended=bool(at_hosts and at_hosts.attended),
                     left_by_hosts=jobs.left_by_hosts(job),
                     control=jobs.controls.records.get(job, _NO_CONTROL),
                     runs=runs.get(job, []),

@@ -90,6 +90,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         state="well" if summary.succeeded_at else "new",
         by_hosts=facts.by_hosts,
         started_by=facts.started_by,
+        needs_a_call=facts.by_hosts and not facts.attended,
         about=about,
         running=len(running),
         running_since=longest_running.started_at if longest_running else None,

@@ -30,9 +30,6 @@ from jobguard.runs.state import RunState, states_of
 GRACE = timedelta(seconds=30)
 """How late a run may be. A takeover takes that long, and then an unclaimed message is sent again."""
 
-HOSTS_GRACE = timedelta(minutes=2)
-"""How late hosts may start a job themselves: their clocks may be a minute off, and cron takes its time."""
-
 LATE = ("not planned", "not published", "not started")
 """A late run is in one of these states."""
 
@@ -118,10 +115,9 @@ class PlannedJobs:
                 if (due := self._unpaused(schedule, planned)) and now - due > GRACE + schedule.delay:
                     yield _late(Occurrence(job, due), Kind.NOT_PLANNED, why, now - due)
         for job, (_, planned) in self._at_hosts.items():
-            if planned and (due := self._unpaused(self.of_hosts.records[job], planned)):
-                chosen = self.of_hosts.records[job].about.alert_if_waiting
-                if now - due > (timedelta(seconds=chosen) if chosen else HOSTS_GRACE):
-                    yield _late(Occurrence(job, due), Kind.NO_HOST, "no host has started it", now - due)
+            due = planned and self._unpaused(self.of_hosts.records[job], planned)
+            if due and now - due > self.of_hosts.records[job].patience:
+                yield _late(Occurrence(job, due), Kind.NO_HOST, "no host has started it", now - due)
 
     def _due_at_beats(self, job: str) -> datetime | None:
         definition, cursor = self.schedules.records.get(job), self.cursors.records.get(job)

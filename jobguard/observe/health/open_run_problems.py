@@ -15,6 +15,7 @@ from jobguard.observe.health.lateness import Late
 from jobguard.observe.health.retrying import held_up_until
 from jobguard.observe.problems import Kind
 from jobguard.observe.wording import duration, sentence, the_run
+from jobguard.runs.host_runs import HOSTS_GRACE
 from jobguard.runs.job_summary import JobSummary, usual
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
@@ -30,7 +31,7 @@ def problem_of_open_runs(
 ) -> JobHealth | None:
     summary = facts.summary
     # A run of hosts gets its verdict only from the next start, which may be a month away.
-    if not job.paused and (run := next((each for each in facts.runs if each.abandoned), None)):
+    if not job.paused and (run := next((each for each in facts.runs if _is_left(each, facts, now)), None)):
         return job.having(Kind.ABANDONED, run.why, run.occurrence, error=run.why, detail=Kind.ABANDONED.value)
     running = (each for each in facts.runs if each.is_at_work)
     for run in sorted(running, key=lambda each: each.started_at or now):
@@ -46,6 +47,12 @@ def problem_of_open_runs(
         why = f"{run.lost} attempts of its run were lost.{progress}"
         return job.having(Kind.CRASHING, why, run.occurrence)
     return None
+
+
+def _is_left(run: Run, facts: JobFacts, now: datetime) -> bool:
+    """Whether a run is abandoned, and no process of a deploy is about to continue it."""
+    has_just_stopped = run.progress and run.progress.resumable and now - run.progress.at <= HOSTS_GRACE
+    return run.abandoned and not (facts.attended and (has_just_stopped or facts.hold.active(now)))
 
 
 def _hanging(job: JobHealth, summary: JobSummary, run: Run, now: datetime) -> JobHealth:

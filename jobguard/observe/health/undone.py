@@ -48,7 +48,7 @@ def undone_runs(jobs: Iterable[JobHealth], now: datetime) -> Iterator[Concern]:
     if others := [job.job for job, _ in found[_JOBS_DESCRIBED:]]:
         text += f"\nAlso: {named(others, 10)}."
     concern = system_concern(Kind.UNDONE_RUNS, text=text)
-    yield replace(concern, fix=_ON_A_HOST) if all(job.by_hosts for job, _ in found) else concern
+    yield replace(concern, fix=_ON_A_HOST) if all(job.needs_a_call for job, _ in found) else concern
 
 
 def _not_shown(job: JobHealth, now: datetime) -> list[Setback]:

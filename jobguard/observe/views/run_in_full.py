@@ -49,8 +49,10 @@ def run_in_full(
     full = msgspec.structs.replace(
         found, hanging=_hanging(reader, found, health), output=found.output if output else ""
     )
+    repeat = latest_repeat(reader, occurrence)
+    repeated = f"as the run of {stamp(repeat.nominal_time)} ({repeat.shown_as})" if repeat else ""
     if found.trigger == "host":
-        return full
+        return msgspec.structs.replace(full, repeated=repeated) if repeated else full
     claimed, opened, done, schedule = reader.read(
         under(keys.attempts(occurrence)),
         keys.open(occurrence),
@@ -62,13 +64,12 @@ def run_in_full(
     last = attempts[-1] if attempts and output else None
     arguments, note = _arguments(attempts, schedule, (*claimed, *opened, *done))
     request = _request(reader, found) if found.trigger in BY_HAND else None
-    repeat = latest_repeat(reader, occurrence)
     # A worker before 0.8.0 stored only the traceback.
     traceback = attempts[-1].traceback if attempts else ""
     return msgspec.structs.replace(
         full,
         failed_in=found.failed_in or last_place(parsed(traceback, found.task)),
-        repeated=f"as the run of {stamp(repeat.nominal_time)} ({repeat.shown_as})" if repeat else "",
+        repeated=repeated,
         arguments=arguments,
         arguments_note=note,
         started_by=request.by if request else "",

@@ -29,7 +29,7 @@ from jobguard.errors import ConfigurationError, LockLost, OutcomeUnknown, Unavai
 from jobguard.observe.ids import run_id
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.header import header
+from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Checkpoint, Verdict
 from tests.harness.workers import Bench
 
@@ -386,3 +386,18 @@ def test_without_the_store_a_first_attempt_works_and_a_later_one_does_not_start_
     with pytest.raises(Unavailable, match="runs without the store, which has its last checkpoint"):
         run_unguarded(2)
     assert (steps, worker.stored(occurrence)) == ([1, 2, 3], None)
+
+
+def test_a_window_skips_no_run_that_was_planned_a_whole_window_later(bench: Bench, worker: Worker) -> None:
+    worker.task.jobguard, ran = {"once": [], "window": 600}, []
+    option, first = read_option(worker.task), bench.plan("digest", "t").nominal
+
+    def body(seconds: int, _: jobguard.Run) -> None:
+        request, run = worker.task.request, Occurrence("digest", first + timedelta(seconds=seconds))
+        setattr(request, HEADER, header(bench.namespace, run, 1))
+        call_limits.run(worker.process, option, worker.task, request, "digest", lambda: ran.append(seconds))
+
+    for seconds in (0, 599, 600):
+        with suppress(Ignore):
+            worker.deliver(bench.plan(f"after {seconds}", "t"), partial(body, seconds))
+    assert ran == [0, 600]

@@ -39,7 +39,7 @@ def _preview_one(run: observe.Run) -> str:
         error=run.error or run.reason,
         repeat_warning=run.subtasks.repeat_warning if run.subtasks else "",
     )
-    return _page(run.job, ended, [ended] if run.ended else [])
+    return _page(run.job, ended, [ended] if run.ended or run.abandoned else [])
 
 
 @bp.post("/")

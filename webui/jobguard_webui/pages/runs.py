@@ -16,6 +16,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.inputs import tracebacks
 from jobguard.inputs.variables import variable
 from jobguard.jobs.time_zones import zone_called
+from jobguard.observe.facts.schedules import is_attended
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard.operate import stacks
@@ -147,6 +148,7 @@ def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
         began=history[0].started_at if history and run.started > 1 else run.started_at,
         logs=_log_link(url, run, latest) if url and latest else "",
         schedule=_schedule(run.job),
+        attended=run.trigger == "host" and read(is_attended, run.job),
         beside=read(observe.runs_beside, id),
         steps=steps(run, datetime.now(UTC)),
     )

@@ -1,0 +1,61 @@
+"""Attend to a scheduler's jobs between their planned times, as a beat does for Celery's.
+
+Each look asks only for the records that have changed since the last one. A job is read in full only if it
+has an open run that this process takes no part in, or other times than here.
+
+A process stores its times once. It stores them again only if the other times have passed without a start.
+So the old and new processes of a deploy do not take turns, and those that remain have the last word.
+"""
+
+from collections.abc import Container, Iterator
+from datetime import datetime
+from typing import Any
+
+from jobguard.apscheduler.known_jobs import KnownJob, KnownJobs, Timetable
+from jobguard.client import Client
+from jobguard.jobs.host_times import CLOCK_OFF_MAX
+from jobguard.jobs.times import At
+from jobguard.observe.reader import Reader
+from jobguard.observe.records_by_job import RecordsByJob, read_again
+from jobguard.runs import host_runs
+from jobguard.runs.host_runs import OnceJob
+from jobguard.runs.keys import Keys
+
+
+class Attendance:
+    def __init__(self, client: Client, jobs: KnownJobs) -> None:
+        self._client, self._keys, self._jobs = client, Keys(client.namespace), jobs
+        self._stored = RecordsByJob(self._keys, "once", OnceJob)
+
+    def look(self, joined: Container[tuple[str, datetime]]) -> Iterator[tuple[Any, datetime, bool]]:
+        """Store changed times. Yield each further run to take up: its job, its time, and if it resumes."""
+        if jobs := self._jobs.active():
+            read_again(Reader(self._client), [self._stored])
+        for job_id, known in jobs.items():
+            stored = self._stored.records.get(known.name)
+            if stored is None or stored.text == known.times:
+                known.is_stored = True
+            else:
+                self._store_times(job_id, known, stored)
+            for run in stored.runs if stored else ():
+                if (job_id, run.nominal) not in joined:
+                    now = host_runs.read(self._keys, known.name, run.nominal).send(self._client)
+                    is_wanted = now.is_wanted(run.nominal, known.work, self._client.store_time())
+                    if is_wanted and (job := self._jobs.present(job_id)):
+                        yield job, run.nominal, run.nominal in now.resumable
+
+    def _store_times(self, job_id: str, known: KnownJob, stored: OnceJob) -> None:
+        at = self._client.store_time()
+        due = next(stored.times.after(stored.latest_run), None) if stored.times else None
+        # A process with the stored times may be about to start the run that has just become due.
+        if due is None or ((known.is_stored or due <= at) and at < due + CLOCK_OFF_MAX):
+            return
+        now, job = host_runs.read(self._keys, known.name, due).send(self._client), self._jobs.present(job_id)
+        if job is None or now.job is None or now.job.record != stored or known.times == stored.text:
+            return
+        timetable = Timetable(job.trigger, at)
+        if following := timetable.after(max(at, stored.latest_run)):
+            fingerprint = At(following + timetable.jitter).fingerprint
+            missed = due if due < min(known.since, at) else None
+            step = host_runs.retime(self._keys, now, known.times, fingerprint, missed, at)
+            known.is_stored = step.send(self._client)
