@@ -93,9 +93,9 @@ def replay(seed: int) -> Lived:
 
 def main() -> None:
     # Each of these needs its own process, to replace the standard library.
-    for name in ("fleet", "days", "truth", "owed"):
-        if f"--{name}" in sys.argv:
-            given = [each for each in sys.argv[1:] if each != f"--{name}"]
+    for name in ("fleet", "days", "truth", "owed", "owed.hosts"):
+        if (flag := f"--{name.rpartition('.')[2]}") in sys.argv:
+            given = [each for each in sys.argv[1:] if each != flag]
             os.execv(sys.executable, [sys.executable, "-m", f"tests.simulation.{name}", *given])
     parser = argparse.ArgumentParser(prog="make sim", description=__doc__, allow_abbrev=False)
     parser.add_argument("--seconds", type=float, default=60.0, help="how long")
@@ -107,6 +107,7 @@ def main() -> None:
     parser.add_argument("--fleet", action="store_true", help="beats, workers and their broker, not the store")
     parser.add_argument("--days", action="store_true", help="ordinary days, compared with plain Celery")
     parser.add_argument("--truth", action="store_true", help="status and alarms, compared with the work done")
+    parser.add_argument("--hosts", action="store_true", help="jobs of APScheduler and cron")
     parser.add_argument("--owed", action="store_true", help="what operators do, and the work that is owed")
     asked = parser.parse_args()
     if asked.whole:

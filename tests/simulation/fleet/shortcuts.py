@@ -41,7 +41,7 @@ def install() -> None:
     pool_process.note_signals = lambda: None
     compat.exit_before_next_task = pool.exit_before_next_task
     # No operator asks for a stack here.
-    StackRequests.start = stacks._offer = lambda *_: None
+    StackRequests.start = stacks._offer = lambda *_, **__: None
     # Otherwise, each line looks for its place in the code, its thread and its process. We log none of them.
     logging._srcfile = None  # type: ignore[attr-defined]
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False

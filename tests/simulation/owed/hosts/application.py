@@ -1,0 +1,99 @@
+"""The job, and the processes that start it. Each piece of its work is a `Call` in the ledger."""
+
+import signal
+import threading
+import time
+from contextlib import suppress
+from datetime import UTC
+from functools import partial
+from typing import Any
+
+from apscheduler.schedulers.background import BackgroundScheduler
+
+import jobguard
+from jobguard.apscheduler import OnceExecutor
+from jobguard.body.current import HandedOver
+from jobguard.client import Client
+from jobguard.errors import JobguardError
+from tests.simulation.days.simulated import Stage
+from tests.simulation.fleet import store
+from tests.simulation.fleet.kernel import Host
+from tests.simulation.fleet.processes import SimProcess
+from tests.simulation.owed.hosts.script import PIECE_S, PIECES, Script
+from tests.simulation.owed.ledger import Call, Ledger, due_of, now
+
+JOB = "digest"
+
+
+class Bug(Exception):
+    """The job fails, because the script says so."""
+
+
+class Application:
+    """`minute` is when the newest code runs the job, within each ten minutes."""
+
+    def __init__(self, stage: Stage, script: Script, ledger: Ledger) -> None:
+        self._stage, self._script, self._ledger = stage, script, ledger
+        self.host, self.minute, self.pieces_to_fail = Host("web"), 0, 0
+        self.schedulers: list[Any] = []
+        self.servers: dict[SimProcess, threading.Event] = {}
+        self.at_work: dict[SimProcess, Call] = {}
+
+    def start_servers(self) -> None:
+        while self._script.starter == "apscheduler" and len(self.servers) < self._script.hosts:
+            stop = threading.Event()
+            self.servers[self._stage.system.start(self.host, "server", partial(self._serve, stop))] = stop
+
+    def start_line(self, *, again: bool = False) -> None:
+        self._stage.system.start(self.host, "line", partial(self._call, again=again))
+
+    def kill(self, process: SimProcess) -> None:
+        process.signal(signal.SIGKILL)
+        self.servers.pop(process, None)
+        if call := self.at_work.pop(process, None):
+            call.ended, call.how = now(), "killed"
+
+    def _serve(self, stop: threading.Event) -> None:
+        scheduler = BackgroundScheduler(timezone=UTC)
+        scheduler.add_executor(OnceExecutor(Client([store.URL]), ttl=15, stand_by=self._script.stand_by))
+        scheduler.add_job(self._work, "cron", minute=f"{self.minute}-59/10", id=JOB)
+        scheduler.start()
+        self.schedulers.append(scheduler)
+        stop.wait()
+        self.schedulers.remove(scheduler)
+        scheduler.shutdown()
+
+    def _call(self, *, again: bool) -> None:
+        # The line exits with an error.
+        with suppress(Bug, JobguardError), Client([store.URL]) as client:
+            times = f"{self.minute}-59/10 * * * *"
+            job = client.once(JOB, cron=times, zone="UTC", stand_by=self._script.stand_by)
+            job.again = again
+            job(self._work)()
+
+    def _work(self) -> None:
+        run, process = jobguard.current(), self._stage.system.running
+        first = (run.last_checkpoint or 0) if self._script.resumable else 0
+        for piece in range(first, PIECES):
+            call = Call(JOB, due_of(run.nominal_time), bool(run.nominal_time.microsecond), piece, now())
+            self._ledger.calls.append(call)
+            self.at_work[process] = call
+            try:
+                self._do(call)
+            finally:
+                self.at_work.pop(process, None)
+
+    def _do(self, call: Call) -> None:
+        time.sleep(PIECE_S)
+        call.ended, call.how = now(), "failed"
+        if self.pieces_to_fail:
+            self.pieces_to_fail -= 1
+            raise Bug
+        call.how = "unsaved"
+        try:
+            if self._script.resumable:
+                jobguard.current().checkpoint(call.piece + 1)
+        except HandedOver:
+            call.how = "done"
+            raise
+        call.how = "done"

@@ -1,0 +1,61 @@
+"""Faults, and the scenes that show them. The judge must find all, so its excuses cannot grow unnoticed."""
+
+from typing import Any
+
+from tests.simulation.days.regression import Regression
+from tests.simulation.fleet.bugs import Bug
+from tests.simulation.owed.hosts.script import Script
+
+
+def _scene(*steps: tuple[int, str, int], **options: Any) -> Script:
+    return Script(steps, **options)
+
+
+SCENES = {
+    "deploy": _scene((611, "deploy", 40), resumable=True),
+    "kill": _scene((611, "kill", 30), resumable=True, hosts=1),
+    "edit": _scene((850, "edit", 3)),
+    "old_times_fire_last": _scene((580, "edit", 200)),
+    "hang": _scene((603, "hang", 20)),
+    "no_standby": _scene((611, "kill", 2), stand_by=False),
+    "pasted_advice": _scene((611, "kill", 2), (700, "paste", 0), hosts=1),
+    "restored_open_run": _scene((611, "restore", 150), resumable=True),
+    "call_after_a_restore": _scene((580, "restore", 200), (850, "late_call", 0), starter="cron"),
+    "stopped_repeat": _scene((580, "fail", 1), (660, "stopped_repeat", 0), resumable=True),
+    "stopped_again": _scene((580, "fail", 1), (660, "stopped_repeat", 0), starter="cron", resumable=True),
+    "repeat_of_an_earlier_run": _scene((580, "fail", 1), (660, "repeat", 1)),
+    "failure": _scene((580, "fail", 1)),
+}
+
+_RUNS, _SPEAKS = "runs.host_runs", "runs.periods speaks_for_job"
+# Each row has a scene, the rule that breaks, a function, its right text, and the wrong one.
+_ROWS = [
+    (
+        "deploy",
+        "work_is_done",
+        f"{_RUNS} Situation.is_wanted",
+        "if run is None or run.work",
+        "if True or run.work",
+    ),
+    ("kill", "quiet", "observe.health.open_run_problems _is_left", "(has_just_stopped or", "(False or"),
+    ("edit", "quiet", "apscheduler.attendance Attendance.look", "if stored is None or", "if True or"),
+    ("hang", "alone", "hosts.start Turn._keep_claim", "if now.lapsed == me.nonce:", "if False:"),
+    ("no_standby", "once", "apscheduler.executor OnceExecutor.__init__", "asbool(stand_by)", "True"),
+    ("pasted_advice", "advice", f"{_RUNS} offer_repeat", "run or now.done)", "now.done)"),
+    (
+        "restored_open_run",
+        "once",
+        f"{_RUNS} Situation.is_from_backup",
+        'record.cluster not in ("", self.cluster)',
+        "False",
+    ),
+    ("call_after_a_restore", "once", f"{_RUNS} _arrive", "now.is_from_backup(known)", "False"),
+    ("stopped_repeat", "reported", _SPEAKS, "before is not Work.OWED", "True"),
+    ("stopped_again", "reported", f"{_RUNS} release", "if run.failed or", "if True or"),
+    ("repeat_of_an_earlier_run", "reported", _SPEAKS, "work > before", "True"),
+    ("failure", "true_ran", f"{_RUNS} end", "Verdict.FAILED if error else", "Verdict.RAN if error else"),
+]
+BUGS = {
+    scene: Regression(Bug(scene, "", "", *f"jobguard.{place}".split(), f"-{right}\n+{wrong}"), scene, rule)
+    for scene, rule, place, right, wrong in _ROWS
+}

@@ -1,0 +1,18 @@
+"""What the judge lets pass, each with the words of the manual that allow it. A test looks them up."""
+
+from enum import Enum
+
+
+class Excuse(Enum):
+    TAKEN_OVER = "If the first process dies, one of them runs the job again after 15 seconds."
+    NO_STANDBY = "The run is then *lost* if its host dies"
+    UNSAVED = "`checkpoint` raises `LockLost` if another worker may have taken over the run."
+    NO_PROCESS = "If no process was up for several runs"
+    NO_STORE = "The store is down when the job is due"
+    OVERLAP = "a run is *skipped* while the previous one is running"
+    PAUSED = "A run that is due during the pause is *skipped*"
+    STOPPED = "A person [stopped it]"
+    RESTORED = "All locks are lost."
+    IN_DOUBT = "The store has only lost its record."
+    REMOVED = "run `jobguard schedules remove` with the old name"
+    OLD_CHECKPOINT = "A checkpoint lasts until the job's next run starts."
