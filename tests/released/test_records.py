@@ -18,9 +18,11 @@ from jobguard import Client, observe, schedules
 from jobguard.celery.task.claim_journal import ClaimJournal
 from jobguard.celery.task.saved_results import decode_result, kept_result
 from jobguard.operate.holds import hold_state
+from jobguard.runs.backlog import backlog_of
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import HOLD, Keys
+from jobguard.runs.periods import RunKind, kind_of
 from jobguard.runs.records.alarm import Acknowledgement, Alarm, LastReports, Message, Receipt, Silence
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import Header
@@ -36,7 +38,7 @@ from jobguard.runs.records.subtasks import (
     read_subtask,
 )
 from tests.harness.postgres import Postgres
-from tests.harness.releases import RELEASES, SINCE_0_2, SINCE_0_3, SINCE_0_4, SINCE_0_5, SINCE_0_6
+from tests.harness.releases import RELEASES, SINCE_0_2, SINCE_0_3, SINCE_0_4, SINCE_0_5, SINCE_0_6, SINCE_0_7
 from tests.harness.stores import Cluster, Kind, make
 from tests.released.readings import FLAGS, keys_of, readings
 
@@ -155,6 +157,15 @@ def test_a_hold_until_a_restart_still_waits_for_its_old_worker(client: Client) -
         hold = hold_state(night).active(night.store_time())
     assert hold
     assert (len(hold.old_workers), hold.stops_begun_runs) == (1, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recorded", SINCE_0_7, indirect=True)
+def test_a_backlog_is_read_whole_and_in_its_order(client: Client) -> None:
+    assert_read_whole(client, Keys("night"), {"open": Open})
+    runs = [each for each, _ in backlog_of(Keys("night"), "bill").send(client).runs]
+    assert [kind_of(each) for each in runs[:4]] == 2 * [RunKind.REPEAT] + 2 * [RunKind.REGULAR]
+    assert all(each.takes_turns for each in runs)
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ OWN = {"often": job("often", 3), "nightly": job("nightly", 86400), "shared": job
 
 
 @pytest.fixture
-def client(stage: Stage) -> Iterator[Client]:
+def own(stage: Stage) -> Iterator[Client]:
     with operators(stage) as client:
         yield client
 
@@ -31,15 +31,15 @@ def reported(report: OwnEntriesReport, seconds: int, *planned: str) -> list[str]
     ]
 
 
-def test_an_entry_is_reported_after_ten_minutes_or_ten_times_until_it_is_planned(client: Client) -> None:
-    report = OwnEntriesReport(LeasedRecord(client, "own-entries", 3600), 0)
+def test_an_entry_is_reported_after_ten_minutes_or_ten_times_until_it_is_planned(own: Client) -> None:
+    report = OwnEntriesReport(LeasedRecord(own, "own-entries", 3600), 0)
     found = [reported(report, seconds) for seconds in (0, 29, 30, 599, 600)]
     assert found == [[], [], ["often"], ["often"], ["nightly", "often"]]
     assert reported(report, 610, "often", "nightly") == []
 
 
 @pytest.mark.parametrize(("version", "counts"), [(40, False), (41, True), (42, False), (43, True)])
-def test_an_outdated_version_is_no_news(client: Client, version: int, counts: bool) -> None:
-    client.put(Keys(client.namespace).deploy(), encode(Deploy(version=41, over=42, registered=START)))
-    report = OwnEntriesReport(LeasedRecord(client, "own-entries", 3600), version)
+def test_an_outdated_version_is_no_news(own: Client, version: int, counts: bool) -> None:
+    own.put(Keys(own.namespace).deploy(), encode(Deploy(version=41, over=42, registered=START)))
+    report = OwnEntriesReport(LeasedRecord(own, "own-entries", 3600), version)
     assert (reported(report, 0), bool(reported(report, 600))) == ([], counts)

@@ -4,7 +4,7 @@
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py postgres   # a dump, in FOLDER/postgres
 
 FOLDER is where this file is. The records name the path of CHECKOUT, so put that in /tmp.
-CHECKOUT is one of e18096a8, so the imports below are those of that commit. Its beat, worker and library write
+CHECKOUT is one of 11e1b162, so the imports below are those of that commit. Its beat, worker and library write
 the records; only verdicts that take a disaster are written here, with the library's record types.
 For the next release, move this file into its folder, and add what that release stores.
 """
@@ -154,7 +154,7 @@ MAIL_JOBS = {
 MAIL_INCIDENTS = {"bounced", "silent", "waited in vain", "given up"}
 
 NIGHT = """
-import os, celery
+import os, celery, jobguard
 
 app = celery.Celery("night", broker=os.environ["TEST_BROKER"])
 app.conf.beat_schedule = {
@@ -166,6 +166,11 @@ app.conf.jobguard_jobs = {"broken": {"alert_if_running": 3600}}
 def work(job):
     if job == "broken":
         raise KeyError("vat")
+
+@app.task(name="night.bill", bind=True)
+def bill(self):
+    if jobguard.current().nominal_time.microsecond:
+        raise self.retry(countdown=5e9)
 """
 """A project with a job that fails, and with one that a deploy removes."""
 
@@ -323,11 +328,26 @@ def with_a_bad_night(client: Client, folder: Path, journal_to: Path | None) -> N
             eventually(lambda: reported(client) == {"broken"}, 120, "the alarm")
             eventually(lambda: client.get(keys.key("named-setbacks")), 60, "the record of the report")
             acknowledge(client, "broken", actor=ANN, until=datetime(2199, 1, 1, tzinfo=UTC))
+            with_a_backlog(client)
             kept = KeptHold(client, ANN, lasts=timedelta(hours=1), ttl_s=10)
             eventually(lambda: kept.standstill().is_obeyed, 60, "the beat's confirmation")
             old_workers = tuple(staying(kept.standstill().workers))
             assert old_workers
             kept.detach(timedelta(days=60_000), old_workers=old_workers)
+
+
+def with_a_backlog(client: Client) -> None:
+    """Regular runs that wait for a backfill, whose task retries in the next century."""
+    schedules.add(client, "bill", schedules.Definition(task="night.bill", every_seconds=3), actor=ANN)
+    schedules.backfill(client, "bill", FIRST, FIRST + timedelta(seconds=6), count=2, actor=ANN)
+
+    def waiting() -> list[Open]:
+        runs = (decode(kv.value, Open) for kv in client.prefix(Keys("night").prefix("open", "bill")).kvs)
+        return [each for each in runs if (each.trigger, each.overlap) == ("schedule", "wait")]
+
+    eventually(lambda: waiting()[1:], 60, "the backlog")
+    last = schedules.Definition(task="night.bill", at=datetime(2199, 1, 1, tzinfo=UTC))
+    schedules.change(client, "bill", last, actor=ANN)
 
 
 def copy_journal(planned: datetime, target: Path) -> None:
