@@ -26,7 +26,7 @@ from jobguard.runs.periods import RunKind, kind_of
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
-from jobguard.runs.state import RunState, states_of
+from jobguard.runs.state import states_of
 from jobguard.runs.transaction_parts import Transaction, kvs
 
 OPEN_MAX = 2000
@@ -84,10 +84,9 @@ class Backlog:
         return turn_s < head.period_s and not head.claimed
 
 
-def is_lined_up(state: RunState) -> bool:
-    """Return whether a regular run is waiting for its turn."""
-    record = state.open and state.open.record
-    return bool(record and not state.begun and record.takes_turns and kind_of(record) is RunKind.REGULAR)
+def is_lined_up(run: Open) -> bool:
+    """Return whether a regular run has had to wait for its turn."""
+    return run.takes_turns and kind_of(run) is RunKind.REGULAR
 
 
 def backlog_of(keys: Keys, job: str) -> Transaction[Backlog]:

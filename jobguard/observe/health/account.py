@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 
 from jobguard.runs.hours import Hours, has_worked
 from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.keys import period_of
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.setbacks import (
     Setback,
@@ -96,8 +97,8 @@ def account_of(
     subtasks = _within(of_subtasks, since, until)
     earlier = {each.nominal for each in verdicts if each.finished < since}
     worked = _worked(ended, worked_by_hour, subtasks, earlier)
-    left = (each for each in ended if has_worked(each) and each.nominal in with_subtasks_left)
-    outstanding = sum(not any(each.has(done.occurrence) for each in subtasks) for done in left)
+    left = {e.occurrence.original for e in ended if has_worked(e) and e.nominal in with_subtasks_left}
+    outstanding = sum(not any(each.has(run) for each in subtasks) for run in left)
     setbacks = by_kind([*_within(own, since, until), *subtasks])
     return Account(job, worked - outstanding, overlapped, setbacks, outstanding)
 
@@ -114,10 +115,12 @@ def _worked(
     Such a run is among the `ended` verdicts, or in the count of an hour from its planned time on. Or this day
     has no success of it: the run is one of the `earlier` days, has not ended yet, or has failed by itself.
     """
-    successes, by_hour = [each for each in ended if has_worked(each)], by_hour.copy()
+    # A period counts once, because a repeat's verdict says "ran" even if its subtasks fail again.
+    successes = [*{period_of(each.nominal): each for each in ended if has_worked(each)}.values()]
+    by_hour = by_hour.copy()
     for setback in subtasks:
         runs = setback.runs - 1 if setback.due in earlier else setback.runs
-        theirs = [each for each in successes if setback.due <= each.nominal <= setback.last_due]
+        theirs = [each for each in successes if setback.has(each.occurrence)]
         for done in theirs[:runs]:
             successes.remove(done)
             runs -= 1

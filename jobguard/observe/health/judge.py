@@ -108,7 +108,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         episode=_episode(facts, now),
         # Celery's clean-up job shows no setbacks, for the reason that `_idle_clean_up` gives.
         setbacks=[] if facts.job == CLEAN_UP else _setbacks(facts),
-        started_by_hand=[run.nominal_time for run in facts.runs if run.trigger in BY_HAND],
+        started_by_hand=_started_by_hand(facts),
     )
     if summary.last:
         job = _with_last_run(job, summary.last)
@@ -117,6 +117,13 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
     if facts.definition:
         job = _as_defined(job, facts.definition)
     return job
+
+
+def _started_by_hand(facts: JobFacts) -> list[datetime]:
+    """A repeat is still at work while its subtasks are."""
+    senders = (each.origin.occurrence for each in facts.accounts)
+    repeats = {each.nominal for each in senders if each != each.original}
+    return sorted(repeats.union(run.nominal_time for run in facts.runs if run.trigger in BY_HAND))
 
 
 def _with_last_run(job: JobHealth, last: Done) -> JobHealth:

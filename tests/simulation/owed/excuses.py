@@ -25,5 +25,4 @@ class Excuse(Enum):
     LOCKED = "If a call does not get its key in time, it is skipped"
     SILENT_SUBTASK = "how long a due subtask may be silent before it is"
     LOCK_NEEDS_STORE = "These tasks need the store."
-    ROUTINE = "the job has recovered from such failures before"
     NO_SENDER = "A beat sends the alarms."

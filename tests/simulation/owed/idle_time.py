@@ -47,5 +47,5 @@ class IdleTime:
         standard_library.EPOCH += ahead_s
         for each in self._sleepers:
             each.set()
-        self.real_time(_ROUND_S)
+        self.real_time(_ROUND_S if ahead_s < 3600 else _SETTLES_S + _AHEAD_S)
         return True

@@ -17,6 +17,11 @@ SCENES = {
     "backlog_on_a_busy_queue": script(
         (225, "slow", 150), (230, "repeat"), (370, "busy", 140), (470, "busy", 20)
     ),
+    "backlog_under_a_new_beat": script((225, "backfill", 2), (265, "no_beat", 250), work_s=43),
+    "repeat_whose_subtasks_fail_again": script((238, "fail", 2), (245, "paste"), shape="subtasks"),
+    "advice_while_a_repeat_has_subtasks": script(
+        (238, "fail", 1), (255, "paste"), (260, "paste"), shape="subtasks", work_s=13
+    ),
     "run_time_schedule_moved_back": script((DUE - 30, "move", -60), every=DAY, source="run time"),
     "moved_without_a_beat": script((135, "no_beat", 380), (145, "move", 60)),
     "moved_at_run_time_without_a_beat": script((135, "no_beat", 380), (505, "move", 60), source="run time"),

@@ -99,14 +99,20 @@ class Work:
             due = max(due, until) if since < due + 5 else due
         return due
 
+    def is_locked_out(self, due: float, since: float, *, is_repeat: bool = False) -> bool:
+        """Whether a subtask may have met the lock of another one that does the same period's work."""
+        is_present = not is_repeat or due % 1
+        same = (e for e in self.calls if e.due == due or (is_present and (e.due % 1 or not e.is_repeat)))
+        until = self.turn_of(self.of(due, since)[0].began) + NOTICE_S
+        holders = (e for e in same if e.piece and (e.due, e.is_repeat) != (due, is_repeat))
+        is_held = any(each.began < until and since < each.ended for each in holders)
+        return self.excused(Excuse.LOCKED, "locked" in self.script.shape and is_held)
+
     def is_overlapped(self, due: float) -> bool:
         """Whether another call was doing the present work, so that the manual lets this work be skipped."""
         others = [each for each in self.calls if each.due != due and not each.is_repeat]
-        if own := self.of(due):
-            holders = (
-                e for e in others if e.piece and e.began < self.turn_of(due) and own[0].began < e.ended
-            )
-            return self.excused(Excuse.LOCKED, "locked" in self.script.shape and any(holders))
+        if self.of(due):
+            return self.is_locked_out(due, due)
         if self.calm_after(due, 0, "no beat", "hold") > due + self.script.every:
             return False
         runs, turn = [each for each in others if not each.piece], self.turn_of(due)

@@ -31,7 +31,7 @@ from jobguard.etcd.txn import put_op
 from jobguard.inputs.masking import error_text
 from jobguard.jobs.times import next_look
 from jobguard.runs import beat_transactions
-from jobguard.runs.backlog import Backlog, backlog_of
+from jobguard.runs.backlog import Backlog, backlog_of, is_lined_up
 from jobguard.runs.holds import HoldPhase, HoldState
 from jobguard.runs.keys import HOLD
 from jobguard.runs.records.encoding import encode, readable
@@ -122,6 +122,9 @@ class Planner:
         now, self._agenda, self.faults = self.store.clock(), _Agenda(), {}
         names = self.definitions.begin()
         self.read_hold()
+        # The first plan comes before the recovery's first round, and must not overtake a backlog either.
+        opened = readable(self.store.client.prefix(self.store.keys.prefix("open")).kvs, Open)
+        self._lined_up = {each.job for each in opened if is_lined_up(each)}
         self._reconcile(names, now)
 
     def read_hold(self) -> None:

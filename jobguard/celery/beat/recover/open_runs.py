@@ -56,7 +56,8 @@ class OpenRuns:
     @cached_property
     def lined_up(self) -> Counter[str]:
         """How many runs of each job wait in a backlog: see runs/backlog.py."""
-        return Counter(each.job for each, state in self.states.items() if is_lined_up(state))
+        waiting = (each.open.record for each in self.states.values() if each.open and not each.begun)
+        return Counter(each.job for each in waiting if is_lined_up(each))
 
     def is_behind_lapsed(self, record: Open) -> bool:
         """Return whether a worker would skip this run because of another run whose lease has expired."""

@@ -188,7 +188,7 @@ class Recovery:
         if workers is Workers.RECEIVED:
             self._received_at[run] = now
         control = self.definitions.controls.get(record.job)
-        is_in_backlog = job is not None and is_lined_up(state)
+        is_in_backlog = job is not None and is_lined_up(record) and not state.begun
         # With queue-one, the one waiting run counts as queued. More than one are a backlog.
         if job and job.policy.overlap != "skip":
             is_in_backlog &= runs.lined_up[record.job] > 1
