@@ -65,6 +65,7 @@ def main() -> int:
         "faults", nargs="*", metavar="FAULT", help=f"of {', '.join(FAULTS)}, {LOGINS}; all by default"
     )
     parser.add_argument("--against", metavar="COMMIT", help=f"run the case {LOGINS} on this build, too")
+    parser.add_argument("--tls", action="store_true", help=f"give the clients of the case {LOGINS} TLS")
     options = parser.parse_args()
     if unknown := set(options.faults) - {*FAULTS, LOGINS}:
         parser.error(f"no such fault: {', '.join(sorted(unknown))}")
@@ -72,7 +73,9 @@ def main() -> int:
     cases = options.faults or [*FAULTS, LOGINS]
     faults = [name for name in cases if name in FAULTS]
     missed = report_outages(faults, options.rounds) if faults else []
-    missed += report_lost_locks(options.against) if LOGINS in cases else []
+    missed += (
+        report_lost_locks(options.against, "https" if options.tls else "http") if LOGINS in cases else []
+    )
     if missed:
         print(f"\nmissed: {', '.join(missed)}")
     return 1 if missed else 0
@@ -94,24 +97,24 @@ def report_outages(faults: list[str], rounds: int) -> list[str]:
     return missed
 
 
-def report_lost_locks(against: str | None) -> list[str]:
+def report_lost_locks(against: str | None, scheme: str) -> list[str]:
     """Print how many locks each fault costs, and return the faults that cost this build any."""
     missed = []
     print(f"\nlocks lost, of {LOCK_HOLDERS} clients that log in\n")
     for fault in ("rolling restart", "kill -9"):
-        if lost := lost_locks(fault, None):
+        if lost := lost_locks(fault, None, scheme):
             missed.append(f"{LOGINS} ({fault})")
         print(f"{fault}: {lost}", flush=True)
         if against:
-            print(f"{fault} on {against}: {lost_locks(fault, against)}", flush=True)
+            print(f"{fault} on {against}: {lost_locks(fault, against, scheme)}", flush=True)
     return missed
 
 
-def lost_locks(fault: str, build: str | None) -> int:
+def lost_locks(fault: str, build: str | None, scheme: str) -> int:
     with tempfile.TemporaryDirectory(prefix="jobguard-failover-") as folder:
         path = [f"PYTHONPATH={built(build, Path(folder)).folder}"] if build else []
         script = Path(__file__).with_name("lock_holders.py")
-        words = script, fault, LOCK_HOLDERS, Path(folder, "cluster"), *free_ports(6)[::2]
+        words = script, fault, LOCK_HOLDERS, Path(folder, "cluster"), scheme, *free_ports(6)[::2]
         command = ["env", "PYTHONSAFEPATH=1", *path, sys.executable, *map(str, words)]
         with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
             try:

@@ -385,12 +385,11 @@ class Endpoints:
         """Return the node to ask next, and how many seconds to wait before asking it."""
         if self.detour and (member := self.detour.member()):
             return member, 0.0
-        now, preferred = time.monotonic(), self.nodes[self._preferred]
-        if preferred.not_before <= now:
-            return preferred, preferred.not_before - now
-        # The first node that is not in back-off, or else the node whose back-off ends first.
-        node = min(self._in_order(), key=lambda each: max(each.not_before, now))
-        return node, node.not_before - now
+        node = self.nodes[self._preferred]
+        if node.failures:
+            # An attempt may outlast a back-off, so two slow nodes could otherwise hide a third.
+            node = min(self._in_order(), key=lambda each: each.not_before)
+        return node, node.not_before - time.monotonic()
 
     def _in_order(self) -> tuple[Node, ...]:
         return self.nodes[self._preferred :] + self.nodes[: self._preferred]

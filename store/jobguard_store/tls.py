@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import select
 import socket
 import ssl
 from collections.abc import Callable, Sequence
@@ -154,6 +155,13 @@ def bound(host: str, port: int) -> socket.socket:
     return listener
 
 
+def _has_hung_up(connection: socket.socket) -> bool:
+    poll = select.poll()
+    # Only Linux reports a close that follows unread data.
+    poll.register(connection, getattr(select, "POLLRDHUP", 0))
+    return bool(poll.poll(0))
+
+
 class TlsListener:
     """A server for TLS connections. Creating it raises OSError if it cannot listen.
 
@@ -180,6 +188,7 @@ class TlsListener:
         self._handshakes_max = handshakes_max
         # This dict is a set that keeps the order in which the handshakes began.
         self._handshakes: dict[asyncio.Task[None], None] = {}
+        self._waiting: list[tuple[socket.socket, str]] = []
         self._closed = False
         listener.setblocking(False)
         listener.listen(backlog)
@@ -190,6 +199,8 @@ class TlsListener:
             self._closed = True
             self._loop.remove_reader(self._listener)
             self._listener.close()
+        while self._waiting:
+            self._waiting.pop()[0].close()
         for handshake in self._handshakes:
             handshake.cancel()
 
@@ -201,20 +212,39 @@ class TlsListener:
             self._loop.add_reader(self._listener, self._accept)
 
     def _accept(self) -> None:
-        try:
-            connection, remote = self._listener.accept()
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+        while len(self._waiting) < self._handshakes_max:
+            try:
+                connection, remote = self._listener.accept()
+            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                # Probably too many files are open. Without a pause, this would be a busy loop.
+                log.warning("cannot accept a connection: %s", error.strerror)
+                self._loop.remove_reader(self._listener)
+                self._loop.call_later(ACCEPT_AGAIN_S, self._listen)
+                return
+            if not self._waiting:
+                self._loop.call_soon(self._begin_newest)
+            self._waiting.append((connection, f"{remote[0]}:{remote[1]}"))
+
+    def _begin_newest(self) -> None:
+        """Begin one handshake in each round of the event loop.
+
+        In a crowd, the oldest caller is about to hang up. Serving it first would waste every handshake.
+        """
+        if not self._waiting:
             return
-        except OSError as error:
-            # Probably too many files are open. Without a pause, this would be a busy loop.
-            log.warning("cannot accept a connection: %s", error.strerror)
-            self._loop.remove_reader(self._listener)
-            self._loop.call_later(ACCEPT_AGAIN_S, self._listen)
+        connection, remote = self._waiting.pop()
+        if self._waiting:
+            self._loop.call_soon(self._begin_newest)
+        if _has_hung_up(connection):
+            log.info("a connection from %s ended before its handshake", remote)
+            connection.close()
             return
         connection.setblocking(False)
         if len(self._handshakes) >= self._handshakes_max:
             next(iter(self._handshakes)).cancel()
-        handshake = self._loop.create_task(self._shake_hands(connection, f"{remote[0]}:{remote[1]}"))
+        handshake = self._loop.create_task(self._shake_hands(connection, remote))
         self._handshakes[handshake] = None
         handshake.add_done_callback(partial(self._ended, connection))
 

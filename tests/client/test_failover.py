@@ -330,3 +330,11 @@ def test_a_transaction_that_only_reads_is_asked_again() -> None:
     client = Client("http://127.0.0.1:1")
     Scripted(client, refused(503, 14, "etcdserver: request timed out"), DONE)
     client.txn((), [get_op("k")])
+
+
+def test_two_slow_nodes_do_not_hide_the_third(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobguard.etcd.endpoints.BACKOFF_MAX", 0.0)
+    endpoints = Client([f"http://127.0.0.1:{port}" for port in (1, 2, 3)]).endpoints
+    for node in endpoints.nodes * 2:
+        assert endpoints.next()[0] is node
+        node.failed()

@@ -6,6 +6,7 @@ import logging
 import socket
 import ssl
 import struct
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -110,7 +111,7 @@ async def test_silent_clients_delay_no_other(tmp_path: Path, monkeypatch: pytest
     async with served(tmp_path) as it:
         silent = it.silent_ones(51)
         await it.echoes()
-        assert len(it.listener._handshakes) == 51
+        await eventually(lambda: len(it.listener._handshakes) == 51)
         for each in silent:
             each.close()
 
@@ -241,3 +242,22 @@ def test_all_addresses_include_those_of_ipv4(monkeypatch: pytest.MonkeyPatch, ha
         port.listen()
         socket.create_connection(("127.0.0.1", port.getsockname()[1])).close()
         assert port.family == (socket.AF_INET6 if has_ipv6 else socket.AF_INET)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports that a caller has hung up")
+async def test_of_a_crowd_the_newest_comes_first_and_callers_that_left_cost_no_handshake(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ports: list[int] = []
+
+    async def shake_hands(connection: socket.socket, remote: str) -> None:
+        ports.append(int(remote.rpartition(":")[2]))
+        connection.close()
+
+    async with served(tmp_path) as home:
+        monkeypatch.setattr(home.listener, "_shake_hands", shake_hands)
+        first, second, leaving = home.silent_ones(3)
+        leaving.close()
+        with first, second:
+            await eventually(lambda: len(ports) >= 2, "two handshakes")
+            assert ports == [second.getsockname()[1], first.getsockname()[1]]
