@@ -11,6 +11,7 @@ import pytest
 
 from jobguard.runs.keys import Occurrence
 from tests.celery.worker.test_deaths import freed, hanging
+from tests.harness.celery_version import SPAWNED
 from tests.harness.clocks import HOUR_S
 from tests.harness.redis_broker import is_running
 from tests.harness.workers import Bench, WorkerProcess, directory_of, until
@@ -115,9 +116,13 @@ def test_a_released_call_with_an_idle_thread_fails_and_does_not_start_again(
     assert (lines(path), is_running(int(pid))) == ([pid], False)
 
 
-@pytest.mark.parametrize("pool", ["TEST_SPAWN", "TEST_NO_EVENT_LOOP"])
-def test_a_process_retires_beside_an_idle_one_in_other_prefork_pools(bench: Bench, pool: str) -> None:
-    start(bench, "-c", "2", **{pool: "1"})
+@pytest.mark.parametrize(
+    "pool", [{"TEST_SPAWN": "1", **SPAWNED}, {"TEST_NO_EVENT_LOOP": "1"}], ids=["spawn", "blocking"]
+)
+def test_a_process_retires_beside_an_idle_one_in_other_prefork_pools(
+    bench: Bench, pool: dict[str, str]
+) -> None:
+    start(bench, "-c", "2", **pool)
     run, pid = begin(bench, "run_once", str(bench.gate("never")))
     stop(bench, pid)
     assert "jobguard stopped it" in freed(bench, run).error
