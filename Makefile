@@ -29,7 +29,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots bench failover isolation scale viewers subtasks footprint rows schedules database release clean
+.PHONY: help demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots bench failover isolation scale lock-crowd viewers subtasks footprint rows schedules database release clean
 
 help:
 	@echo "Try it"
@@ -163,6 +163,9 @@ isolation: $(READY)
 
 scale: $(READY)
 	@$(BIN)/python -m benchmarks.scale $(ARGS)
+
+lock-crowd: $(READY)
+	@$(BIN)/python -m benchmarks.lock_crowd $(ARGS)
 
 viewers: $(READY)
 	@$(BIN)/python -m benchmarks.viewers $(ARGS)
