@@ -763,7 +763,9 @@ def offer_repeat(
 ) -> Transaction[bool] | None:
     """Open the repeat of the run that was read. If that is abandoned, end it. None if it has not ended."""
     run = now.open_run(nominal)
-    is_busy = run and (now.holder or now.waiting)
+    saved = now.checkpoint.record.at if now.checkpoint and nominal in now.resumable else None
+    left = (run.offered or saved) if run else None
+    is_busy = run and (now.holder or now.waiting or (left and at - left <= HOSTS_GRACE))
     if not now.job or not (original := run or now.done) or is_busy or now.has_open(repeat.nominal):
         return None
     known, writes, work = now.job.record, [], ""

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from apscheduler.schedulers.background import BackgroundScheduler
+from apscheduler.triggers.cron import CronTrigger
 
 import jobguard
 from jobguard.apscheduler import OnceExecutor
@@ -20,7 +21,7 @@ from tests.simulation.fleet import store
 from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.processes import SimProcess
 from tests.simulation.owed.hosts.script import PIECE_S, PIECES, Script
-from tests.simulation.owed.ledger import Call, Ledger, due_of, now
+from tests.simulation.owed.ledger import Call, Ledger, Span, due_of, now
 
 JOB = "digest"
 
@@ -56,7 +57,7 @@ class Application:
     def _serve(self, stop: threading.Event) -> None:
         scheduler = BackgroundScheduler(timezone=UTC)
         scheduler.add_executor(OnceExecutor(Client([store.URL]), ttl=15, stand_by=self._script.stand_by))
-        scheduler.add_job(self._work, "cron", minute=f"{self.minute}-59/10", id=JOB)
+        scheduler.add_job(self._work, CronTrigger(minute=f"{self.minute}-59/10", timezone=UTC), id=JOB)
         scheduler.start()
         self.schedulers.append(scheduler)
         stop.wait()
@@ -82,6 +83,7 @@ class Application:
                 self._do(call)
             finally:
                 self.at_work.pop(process, None)
+        self._ledger.spans.append(Span(f"return of {due_of(run.nominal_time):.0f}", now(), now()))
 
     def _do(self, call: Call) -> None:
         time.sleep(PIECE_S)

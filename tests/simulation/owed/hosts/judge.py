@@ -10,6 +10,8 @@ from tests.simulation.owed.ledger import Call, Ledger
 
 # Undone work is reported within the first time, and a lease's end is dealt with within the second.
 _REPORTED_S, _SETTLES_S = 150, 30
+# A call that comes this long before a planned time belongs to that run.
+_EARLY_S = 30
 
 
 class Judge:
@@ -75,7 +77,9 @@ class Judge:
                 NO_STORE=is_unstarted and ledger.meets(due - 1, due + 1, "hang"),
                 OVERLAP=is_unstarted and self._between(due - _SETTLES_S, due + _SETTLES_S),
                 PAUSED=is_unstarted and ledger.meets(due - 1, due + 1, "pause"),
-                STOPPED=any(e.act == "stop" and e.due == due and e.at > since for e in ledger.asks),
+                STOPPED=any(
+                    e.act == "stop" and e.due == due and e.at > since - _EARLY_S for e in ledger.asks
+                ),
                 RESTORED=self._restored(since - 1, last + 2 * _SETTLES_S),
             ):
                 yield f"the work of {due}, which is owed since {since:.0f}, was not done"
@@ -87,7 +91,7 @@ class Judge:
                 yield f"{run} has done only the pieces {done}"
 
     def reported(self) -> Iterator[str]:
-        """While the latest planned run is undone, the job has an urgent problem."""
+        """While the latest planned run is undone, the job has a problem."""
         ledger = self._ledger
         for look in ledger.looks:
             begun = (each.due for each in self._calls if each.began < look.at)
@@ -100,13 +104,13 @@ class Judge:
             if not self._excused(
                 PAUSED=ledger.meets(due - 1, due + 1, "pause") or ledger.meets(look.at - 1, look.at, "pause"),
                 OVERLAP=not own and self._between(due - _SETTLES_S, due + _SETTLES_S),
-                STOPPED=self._asked(due, failed_at, "stop"),
+                STOPPED=self._asked(due - _EARLY_S, failed_at, "stop"),
                 REMOVED=ledger.meets(self._success_before(look.at), look.at, "removed"),
             ):
                 yield f"at {look.at:.0f} all is well, and the work of {due} is undone"
 
     def quiet(self) -> Iterator[str]:
-        """A job has no urgent problem unless some work has gone wrong since its last success."""
+        """A job has no problem unless some work has gone wrong since its last success."""
         for look in (each for each in self._ledger.looks if each.kind == "trouble"):
             since = self._success_before(look.at - _SETTLES_S)
             calls = self._between(since, look.at)
@@ -153,9 +157,10 @@ class Judge:
         return min(ends, default=inf)
 
     def _success_before(self, at: float) -> float:
-        """Return the latest planned time whose work was done by then, and not stopped."""
+        """Return the latest planned time whose function had returned by then, and was not stopped."""
         stopped = {each.due for each in self._ledger.asks if each.act == "stop"}
-        return max((due for due in self._dues if self._done_at(due) < at and due not in stopped), default=0)
+        returned = {due for due in self._dues if self._ledger.meets(-inf, at, f"return of {due}")}
+        return max(returned - stopped, default=0)
 
     def _between(self, since: float, until: float) -> list[Call]:
         return [each for each in self._calls if each.began < until and since < each.ended]

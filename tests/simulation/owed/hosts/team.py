@@ -7,7 +7,8 @@ from datetime import datetime
 from jobguard import observe, schedules
 from jobguard.client import Client
 from jobguard.errors import JobguardError
-from jobguard.observe.views.overview import ProblemsOnly
+from jobguard.observe.health.attention import job_concerns
+from jobguard.observe.health.check import HealthCheck
 from jobguard.operate.manual_runs import next_repeat
 from jobguard.operate.release_holders import run_to_stop, stop_run
 from jobguard.runs.keys import Occurrence
@@ -30,16 +31,16 @@ class Team:
     ) -> None:
         self._stage, self._code, self._ledger, self._idle = stage, code, ledger, idle
         self._is_cron, self._client = script.starter == "cron", Client([store.URL])
-        self._page = ProblemsOnly(self._client)
+        self._health = HealthCheck(self._client)
         # Two acts of one kind take turns. Commands wait for a hang's end, and no restore undoes a pause.
         self._deploys, self._store, self._pauses = threading.Lock(), threading.Lock(), threading.Lock()
         self.dues: list[int] = []
 
     def look(self) -> None:
-        """Note the job's urgent problems, as the sender of alarms sees them."""
+        """Note the job's problems, as `status` and the sender of alarms see them."""
         with self._store:
-            concerns = self._page.look().attention
-        found = [f"[{e.kind.value}] {e.text} {e.fix}" for e in concerns if e.urgent and JOB in e.jobs]
+            concerns = job_concerns(self._health.look().items)
+        found = [f"[{e.kind.value}] {e.text} {e.fix}" for e in concerns if e.needs_attention]
         self._ledger.looks.append(Said(now(), "trouble" if found else "well", " ".join(found)))
 
     def list_runs(self) -> None:
@@ -107,7 +108,7 @@ class Team:
             with self._store:
                 cluster.become(backup, cluster.cluster_id + 1)
                 self._client = Client([store.URL])
-                self._page = ProblemsOnly(self._client)
+                self._health = HealthCheck(self._client)
             self._idle.real_time(_LEASES_S)
 
     def fail(self, pieces: int) -> None:
