@@ -326,6 +326,7 @@ class Bench:
         seen = see(cursor_kv, Cursor)
         nominal = seen.record.nominal + timedelta(minutes=1) if seen else datetime(2026, 11, 24, tzinfo=UTC)
         cursor = Cursor(nominal=nominal, nonce=f"{job}-{nominal}")
+        nominal += timedelta(microseconds=facts.pop("repeat", 0))
         opened = Open(n=1, job=job, nominal=nominal, task=task, published=1, **{"r": 0, **facts})
         step = beat_transactions.plan(
             self.keys, fence, job, cursor, seen.mod_revision if seen else 0, [opened], []

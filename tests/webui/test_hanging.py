@@ -39,16 +39,16 @@ def add(client: Client, **about: Any) -> None:
     schedules.add(client, "digest", schedules.Definition(task="t", cron=NOT_SOON, **about), actor=ANN)
 
 
-@pytest.mark.parametrize(("days_ago", "hangs_after_s"), [(7, 1800), (10, 60)])
-def test_a_long_run_of_last_week_counts_as_usual(client: Client, days_ago: int, hangs_after_s: int) -> None:
+@pytest.mark.parametrize(("days_ago", "hangs_after_s"), [(7, 1800), (31, 1800), (37, 60)])
+def test_a_long_run_of_last_month_counts_as_usual(client: Client, days_ago: int, hangs_after_s: int) -> None:
     add(client)
     ended(client, took(600, days_ago * DAY_S), *SHORT)
     assert [is_hanging(client, hangs_after_s * part) for part in (0.2, 1.1)] == [False, True]
 
 
 def test_a_summary_keeps_the_longest_runs_of_few_days_also_after_an_old_leader() -> None:
-    summary, _ = summed_up(JobSummary(), [took(day, day * DAY_S) for day in range(30, 0, -1)])
-    assert sorted(summary.longest.values()) == [*range(1, 10)]
+    summary, _ = summed_up(JobSummary(), [took(day, day * DAY_S) for day in range(50, 0, -1)])
+    assert sorted(summary.longest.values()) == [*range(1, 37)]
     stored = msgspec.json.decode(encode(summary))
     del stored["longest"]
     summary, _ = summed_up(decode(msgspec.json.encode(stored), JobSummary), [took(5, 60)])

@@ -124,6 +124,8 @@ def test_a_beat_leads_on_after_a_long_election_of_the_store(
     """Until the store has a leader, no renewal succeeds. But no lease expires either."""
     read = time.clock_gettime
     passed_s = {time.CLOCK_BOOTTIME: TTL_S + 1.0}
+    # After that jump, the store would have only half a second to show that our clock is still right.
+    monkeypatch.setattr(Client, "clock_offset", lambda _: 0.0)
     with candidate(bench) as campaign, monkeypatch.context() as patch:
         fence = wait_for_lead(campaign)
         session = campaign._election.session

@@ -371,7 +371,7 @@ def test_a_run_waits_for_its_turn_though_its_message_says_that_it_is_skipped(
 @pytest.mark.parametrize(
     ("in_the_way", "usual_s", "waits"),
     [
-        pytest.param({"trigger": "manual", "overlap": "wait"}, 7200, True, id="a repeat"),
+        pytest.param({"trigger": "manual", "overlap": "wait", "repeat": 1}, 7200, True, id="a repeat"),
         pytest.param({"trigger": "backfill", "overlap": "wait"}, 2100, True, id="a backfill"),
         pytest.param({"trigger": "catch-up"}, 2100, True, id="a catch-up"),
         pytest.param({"overlap": "wait"}, 2100, True, id="a run that has waited"),

@@ -178,7 +178,7 @@ def _has_a_reason(seen: Seen, alarm: Note) -> bool:
         return True
     if any(each.expires < alarm.at < each.began + 2 * PROMPT_S for each in runs if each.began > each.expires):
         return True
-    if job.expires or "start_deadline" in seen.day.project.policy:
+    if (job.expires and job.every_s > 3600) or "start_deadline" in seen.day.project.policy:
         return False  # the job says how long it may wait
     unattended = [each for each in moments(0, alarm.at) if not seen.workers_at(each)]
     return bool(unattended) and unattended[-1] - event.at >= _UNATTENDED_S
