@@ -105,6 +105,8 @@ class Judge:
                 PAUSED=ledger.meets(due - 1, due + 1, "pause") or ledger.meets(look.at - 1, look.at, "pause"),
                 OVERLAP=not own and self._between(due - _SETTLES_S, due + _SETTLES_S),
                 STOPPED=self._asked(due - _EARLY_S, failed_at, "stop"),
+                # A claim in the backup looks alive until its lease ends.
+                IN_DOUBT=self._restored(look.at - _SETTLES_S, look.at),
                 REMOVED=ledger.meets(self._success_before(look.at), look.at, "removed"),
             ):
                 yield f"at {look.at:.0f} all is well, and the work of {due} is undone"
