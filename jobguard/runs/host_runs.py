@@ -480,8 +480,8 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
     head = known.runs[0]
     if not now.holder and not _awaited(now, head, me):
         return Write(_end_as_lost(keys, now, known, me))
-    # A run that has yet to be taken up is not running, so it costs no other run.
-    if me.queues or not (now.holder or now.waiting):
+    # Skip nothing for a run that has yet to be taken up, or whose claim may only come from a backup.
+    if me.queues or not (now.holder or now.waiting) or now.is_from_backup(known.runs[-1]):
         return Write(_change(keys, now, _admitted(known, me), *_from_scratch(keys, now, me)))
     where = f"running on {now.holder.record.where}" if now.holder else "waiting for another host"
     reason = f"{stamp(head.nominal)} is {where}"
