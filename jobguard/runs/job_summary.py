@@ -177,6 +177,7 @@ class Summarised(Record, frozen=True, kw_only=True):
 def add(summary: JobSummary, done: Done) -> JobSummary:
     """Return the summary with one more verdict. Add verdicts in the order of their revisions."""
     today, verdict = _add_to_day(summary.today, done), str(done.verdict)
+    bad, ran = not done.is_fine, done.verdict is Verdict.RAN
     summary = replace(
         summary,
         today=today,
@@ -184,6 +185,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         recent=after_verdict(_recent(summary), done),
         hours=counted(summary.hours, done),
         present=present_after(done, summary.present),
+        succeeded_for=max(filter(None, (summary.succeeded_for, done.nominal if ran else None)), default=None),
     )
     if done.verdict is Verdict.SKIPPED:
         return replace(
@@ -196,14 +198,12 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         summary = replace(summary, skipped=0, blocked=None)
     if summary.last and not speaks_for_job(done, summary.last, summary.present):
         return summary
-    bad, ran = not done.is_fine, done.verdict is Verdict.RAN
     seconds, began = _seconds(done), done.nominal if done.verdict is Verdict.LATE else done.finished
     error, reason, detail = (each and each[:_TEXT_MAX] for each in (done.error, done.reason, done.detail))
     return replace(
         summary,
         last=replace(done, result=None, encrypted_result=None, error=error, reason=reason, detail=detail),
         succeeded_at=done.finished if ran else summary.succeeded_at,
-        succeeded_for=max(filter(None, (summary.succeeded_for, done.nominal if ran else None)), default=None),
         bad=summary.bad + done.count if bad else 0,
         bad_since=(summary.bad_since or began) if bad else None,
         took=summary.took if seconds is None else [*summary.took, seconds][-LATEST:],

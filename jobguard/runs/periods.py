@@ -5,7 +5,7 @@ piece of work. Most runs do the present period's. A repeat or a backfill does th
 
 A job's summary keeps the one verdict that `speaks_for_job`. Health, `status` and alarms go by that verdict.
 
-Invariant: owed work stays its job's problem until a run has done that work, or the present period's.
+Invariant: owed work stays its job's problem until a run has done that work, or a later period's.
 """
 
 from datetime import datetime

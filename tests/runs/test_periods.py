@@ -54,6 +54,11 @@ def test_the_verdict_that_speaks_for_a_job(story: str, speaks: str) -> None:
     assert summary.last == ended(speaks)
 
 
+def test_the_repeat_of_an_earlier_day_is_the_last_success_although_the_job_stays_failed() -> None:
+    summary, _ = summed_up(JobSummary(), map(ended, ("monday failed", "tuesday failed", "monday again ran")))
+    assert summary.succeeded_for == MONDAY + AGAIN
+
+
 def test_the_microseconds_of_an_interval_make_no_repeat() -> None:
     odd = ended("odd interval ran")
     assert (kind_of(odd), is_other_work(odd.nominal, TUESDAY)) == (RunKind.REGULAR, False)
