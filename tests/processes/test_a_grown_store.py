@@ -108,7 +108,7 @@ def test_a_node_does_not_bring_back_the_store_from_before_a_restore(site: Site) 
     assert "42" in site.succeeds("config", "get", "limit")
 
 
-def test_a_worker_on_the_former_store_stops_the_jobs_only_while_a_beat_is_there(site: Site) -> None:
+def test_a_restored_copy_does_not_take_over_during_a_deploy_of_the_former_store(site: Site) -> None:
     (site.folder / "proj.py").write_text(PROJECT)
     found(site)
     backup, old = site.folder / "good.jobguard", site.folder / "old"
@@ -135,7 +135,8 @@ def test_a_worker_on_the_former_store_stops_the_jobs_only_while_a_beat_is_there(
         with site.client("app") as app:
             for beat_in_backup in app.prefix(app.key("elections", "beat")).kvs:
                 app.revoke(beat_in_backup.lease)
+        site.stop("old-beat")
         start_services("new")
         site.logs("new-beat", "refuses to lead: worker old@host")
-        site.stop("old-beat")
+        site.stop("old-worker")
         eventually(lambda: "Ran on new@" in site.succeeds("runs", "list"), PATIENCE_S, "it runs in the copy")

@@ -94,20 +94,14 @@ def replaces_all(job_names: Collection[str], schedules: Iterable[KeyValue]) -> b
     return bool(theirs) and theirs.isdisjoint(job_names)
 
 
-def _stays_in_use(other: Serves, ours: Identity | None, our_cluster: str, we_have_beat: bool) -> bool:
-    """Whether the store or namespace of another worker stays in use instead of ours.
+def _stays_in_use(theirs: Identity, ours: Identity | None, our_cluster: str) -> bool:
+    """Whether another store or namespace stays in use instead of ours.
 
-    The older one stays, and a restored store counts as new. But between a store and its restored copy, one
-    without a beat gives way. Otherwise one forgotten worker would stop all jobs.
+    The older one stays. A store that was restored from a backup counts as new, even while the former store
+    has no beat. Otherwise a restore drill could take production's jobs over during a deploy.
     """
-    if (theirs := other.identity) is None:
-        return False
     if ours and theirs.id == ours.id:
-        return is_from_backup(ours, our_cluster) and other.has_beat is not False
-    if ours and ours.former == other.cluster and other.has_beat is False:
-        return False
-    if theirs.former == our_cluster and other.has_beat and not we_have_beat:
-        return True
+        return is_from_backup(ours, our_cluster)
     return ours is None or (theirs.since, theirs.id) < (ours.since, ours.id)
 
 
@@ -279,11 +273,12 @@ class NamespaceOwner:
         listed = {parts[1] for parts in self._keys_under(client, "workers")}
         if owner and (objection := self._of_another_broker(client, owner, answering.keys())):
             return objection
+        cluster = cluster_name(client.known_cluster_id)
         # Restored nodes list the backup's workers until their leases expire, wherever those are now.
-        is_restored = owner and is_from_backup(owner, cluster_name(client.known_cluster_id))
+        is_restored = owner and is_from_backup(owner, cluster)
         surely_ours = set() if is_restored and client.endpoints.kind.has_nodes else listed
         others = self._other_guarded_workers(sorted(answering.keys() - surely_ours))
-        return self._of_another_identity(client, owner, others, bool(listed)) if others else ""
+        return self._of_another_identity(owner, cluster, others, bool(listed))
 
     def _keys_under(self, client: Client, part: str) -> list[tuple[str, ...]]:
         found = client.prefix(self._keys.prefix(part), keys_only=True).kvs
@@ -340,14 +335,13 @@ class NamespaceOwner:
     # --- another namespace or store ---
 
     def _of_another_identity(
-        self, client: Client, owner: Identity | None, others: Mapping[str, Serves], lists_workers: bool
+        self, owner: Identity | None, cluster: str, others: Mapping[str, Serves], lists_workers: bool
     ) -> str:
         """Return why this beat must not lead, if one of the workers `others` uses another store or namespace.
 
         The older one stays in use. But a namespace that no worker uses always gives way.
         """
-        ours, cluster = self._settings.namespace, cluster_name(client.known_cluster_id)
-        has_beat = bool(client.prefix(self._keys.prefix("elections", "beat"), keys_only=True).kvs)
+        ours = self._settings.namespace
         has_workers = lists_workers or any(each.namespace == ours for each in others.values())
         for node, serves in others.items():
             theirs = serves.identity
@@ -366,7 +360,7 @@ class NamespaceOwner:
                 fix = "set jobguard_endpoints to one store for all beats and workers"
                 fix_there = "set jobguard_endpoints there to this store"
             text = f"worker {node} takes messages from the same queue, and uses {uses}"
-            if not has_workers or _stays_in_use(serves, owner, cluster, has_beat):
+            if not has_workers or (theirs and _stays_in_use(theirs, owner, cluster)):
                 return f"{text}: {fix}"
             if text not in self._warned:
                 self._warned.add(text)

@@ -119,14 +119,12 @@ class Serves(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Beats of other versions read it, so fields may be added, but never renamed or removed.
 
     `identity` is None until a beat has written it. `cluster` is the store's cluster, as records name it.
-    `has_beat` says whether a beat leads or stands by there, and is None unless the worker has just looked.
     """
 
     namespace: str
     endpoints: tuple[str, ...]
     identity: Identity | None = None
     cluster: str = ""
-    has_beat: bool | None = None
 
 
 build_decoders(Serves)

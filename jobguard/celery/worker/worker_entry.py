@@ -36,8 +36,6 @@ HELD_S = 2.0
 _FULL_S = 10.0
 # The counts of taken messages change with every message, so they are noted only this often.
 _TAKEN_S = 10.0
-# A beat asks twice in a row, and must not get what the worker saw at an earlier check.
-_BEATS_SEEN_S = 3.0
 
 
 class WorkerEntry:
@@ -51,7 +49,6 @@ class WorkerEntry:
         self._revision = 0
         self._celery: Any = None
         self._identity: Identity | None = None
-        self._beats_seen: tuple[bool | None, float] = None, 0.0
         self._deliveries = worker.deliveries
         self._held_at = self._taken_at = self._had_room_at = time.monotonic()
 
@@ -174,10 +171,6 @@ class WorkerEntry:
             raise
         self._identity = found.record if found else None
 
-    def _look_for_beats(self) -> None:
-        found = self._shared.client.prefix(self._shared.keys.prefix("elections", "beat"), keys_only=True)
-        self._beats_seen = bool(found.kvs), time.monotonic()
-
     def serves(self) -> remote_control.Serves | None:
         """Return which store and namespace this worker uses, for a beat that asks.
 
@@ -188,14 +181,11 @@ class WorkerEntry:
             return None
         # This answer comes from memory. Read the identity again for the next question.
         shared.background.add(self._read_identity)
-        shared.background.add(self._look_for_beats)
-        has_beat, seen_at = self._beats_seen
         return remote_control.Serves(
             namespace=shared.settings.namespace,
             endpoints=shared.settings.endpoints,
             identity=self._identity,
             cluster=cluster_name(shared.client.known_cluster_id),
-            has_beat=has_beat if time.monotonic() - seen_at < _BEATS_SEEN_S else None,
         )
 
 

@@ -436,11 +436,8 @@ def test_a_copy_of_a_store_waits_until_no_worker_uses_the_other(stage: Stage) ->
     assert beside("new", backed_up_in=here) == ""  # as the beats of the old store see it
 
 
-@pytest.mark.parametrize("has_beat", [False, True])
 @pytest.mark.parametrize("we_are", ["just restored", "restored", "the former store"])
-def test_of_a_store_and_its_restored_copy_one_without_a_beat_gives_way(
-    stage: Stage, we_are: str, has_beat: bool
-) -> None:
+def test_a_restored_copy_gives_way_to_the_former_store(stage: Stage, we_are: str) -> None:
     here, later = cluster_name(stage.client.cluster_id()), START.replace(year=START.year + 1)
     ours = theirs = Identity(id="first", since=START, cluster="there")
     if we_are == "restored":
@@ -449,20 +446,12 @@ def test_of_a_store_and_its_restored_copy_one_without_a_beat_gives_way(
         ours = Identity(id="first", since=START, cluster=here)
         theirs = Identity(id="second", since=later, cluster="there", former=here)
     stage.client.put(stage.keys.identity(), encode(ours))
-    serves = Serves(
-        namespace=stage.keys.namespace,
-        endpoints=("there",),
-        identity=theirs,
-        cluster="there",
-        has_beat=has_beat,
-    )
+    serves = Serves(namespace=stage.keys.namespace, endpoints=("there",), identity=theirs, cluster="there")
     owner = namespace_owner(stage, "shop", A, Workers(w1=({"celery"}, serves)), "orders")
-    if we_are == "just restored":
+    # PostgreSQL ends the leases of a backup at once.
+    if we_are == "just restored" and stage.client.endpoints.kind.has_nodes:
         guards(stage, "w1", A)
-    assert bool(owner.objection(stage.client)) == has_beat
-    # If both have a beat, the former store stays in use.
-    stage.client.put(stage.keys.key("elections", "beat", "1"), "")
-    assert bool(owner.objection(stage.client)) == (has_beat and we_are != "the former store")
+    assert bool(owner.objection(stage.client)) == (we_are != "the former store")
 
 
 def test_a_worker_that_remembers_a_replaced_store_keeps_no_beat_out(stage: Stage) -> None:
