@@ -448,7 +448,7 @@ def test_a_restored_copy_gives_way_to_the_former_store(stage: Stage, we_are: str
     stage.client.put(stage.keys.identity(), encode(ours))
     serves = Serves(namespace=stage.keys.namespace, endpoints=("there",), identity=theirs, cluster="there")
     owner = namespace_owner(stage, "shop", A, Workers(w1=({"celery"}, serves)), "orders")
-    # PostgreSQL ends the leases of a backup at once.
+    # On PostgreSQL, a beat does not ask the backup's workers until their leases have expired.
     if we_are == "just restored" and stage.client.endpoints.kind.has_nodes:
         guards(stage, "w1", A)
     assert bool(owner.objection(stage.client)) == (we_are != "the former store")
