@@ -11,7 +11,6 @@ later checkpoint.
 import logging
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -179,17 +178,6 @@ def _session_watchers(session: Any) -> list[_Watcher]:
     return watchers
 
 
-def _has_only_read(connection: Any) -> bool:
-    """Ask the database, because even a SELECT may write. Returns False if it cannot tell."""
-    # The transaction may have failed already.
-    with suppress(sys.modules["sqlalchemy.exc"].SQLAlchemyError):
-        if connection.dialect.name == "sqlite":
-            return not getattr(connection.connection.driver_connection, "in_transaction", True)
-        if connection.dialect.name == "postgresql" and not connection.dialect.is_async:
-            return connection.exec_driver_sql("select txid_current_if_assigned()").scalar() is None
-    return False
-
-
 class _SessionEvents:
     """Follows the transactions and savepoints of a session."""
 
@@ -215,10 +203,7 @@ class _SessionEvents:
         if (transaction := session.get_transaction()) is None:
             return False
         is_explicit = transaction.origin.name != "AUTOBEGIN"
-        if is_explicit or any(self._waiting.values()) or session.new or session.dirty or session.deleted:
-            return True
-        used = {each[0] for each in transaction._connections.values()}
-        return self._has_worked and not (session.is_active and all(map(_has_only_read, used)))
+        return bool(is_explicit or self._has_worked or session.new or session.dirty or session.deleted)
 
     def watch(self, transaction: Any, waiting: _Waiting) -> None:
         self._waiting.setdefault(transaction, []).append(waiting)

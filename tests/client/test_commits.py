@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Connection, create_engine, insert, text
-from sqlalchemy.exc import DataError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
@@ -69,11 +68,11 @@ def test_a_session_stores_what_it_commits(run: FakeRun, session: Session) -> Non
     assert run.checkpoints == [1, 2]
 
 
-def test_a_body_whose_session_never_commits_is_warned_that_it_cannot_resume(
+def test_a_body_whose_session_only_reads_is_warned_that_it_cannot_resume(
     session: Session, caplog: pytest.LogCaptureFixture
 ) -> None:
     commits = Commits(lambda *_: None)
-    session.begin()
+    session.execute(text("select 1"))
     assert commits.hold_back(Position.of(1, None, None), session)
     commits.close()
     assert "leave out session" in caplog.text
@@ -106,32 +105,30 @@ def test_reading_an_id_after_the_commit_holds_no_checkpoint_back(run: FakeRun, s
     assert run.checkpoints == [1, 2, 3]
 
 
-def test_a_session_that_has_only_read_holds_no_checkpoint_back(run: FakeRun, session: Session) -> None:
-    for number in (1, 2):
-        session.get(Invoice, number)
-        run.checkpoint(number, session=session)
-    assert run.checkpoints == [1, 2]
+def test_a_rollback_drops_a_checkpoint_that_came_before_the_write(run: FakeRun, session: Session) -> None:
+    session.get(Invoice, 1)
+    run.checkpoint(1, session=session)
+    session.add(Invoice(id=1))
+    session.rollback()
+    assert run.checkpoints == []
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_postgresql_says_whether_a_select_has_written(
-    run: FakeRun, stores: Callable[[Kind], Any], driver: str
+def test_a_checkpoint_sends_no_statement_that_could_abort_the_transaction(
+    run: FakeRun, stores: Callable[[Kind], Any]
 ) -> None:
+    """Other databases speak PostgreSQL's protocol, but lack some of its functions."""
     (server,) = stores("postgres").nodes
-    engine = create_engine(server.url_of(server.new_database()).replace("://", f"+{driver}://"))
+    with server.admin(name := server.new_database()) as admin:
+        admin.execute("alter function txid_current_if_assigned rename to missing")
+    engine = create_engine(server.url_of(name).replace("://", "+psycopg://"))
     with Session(engine) as session:
-        session.execute(text("select 1"))
-        run.checkpoint("read", session=session)
         session.execute(text("select lo_create(0)"))
-        run.checkpoint("written", session=session)
-        assert run.checkpoints == ["read"]
+        run.checkpoint(1, session=session)
         session.commit()
-        with pytest.raises(DataError):
-            session.execute(text("select 1 / 0"))
-        run.checkpoint("failed", session=session)
+        written = session.scalar(text("select count(*) from pg_largeobject_metadata"))
     engine.dispose()
-    assert run.checkpoints == ["read", "written"]
+    assert (run.checkpoints, written) == ([1], 1)
 
 
 WORK: dict[str, Callable[[Session, Invoice], Any]] = {
@@ -140,7 +137,7 @@ WORK: dict[str, Callable[[Session, Invoice], Any]] = {
     "a deletion": lambda session, invoice: session.delete(invoice),
     "a flush": lambda session, invoice: (session.delete(invoice), session.flush()),
     "a statement": lambda session, _: session.execute(insert(Invoice).values(id=2)),
-    "plain SQL": lambda session, _: session.execute(text("delete from invoices")),
+    "a query, which may write": lambda session, _: session.execute(text("select 1")),
     "a bulk write": lambda session, _: session.bulk_save_objects([Invoice(id=2)]),
     "a cursor": lambda session, _: session.connection().connection.cursor().execute("delete from invoices"),
 }
