@@ -544,10 +544,8 @@ def current_app() -> Any:
     current, default = getattr(state._tls, "current_app", None), state.default_app
     is_stand_in = default is not None and default.main == "default" and not default.fixups
     chosen = list(dict.fromkeys(filter(None, (current, None if is_stand_in else default))))
-    # No other app has a say if the project has named a default, or this thread's app has its store.
-    in_environment = any(variable(f"{_PREFIX}{name}".upper()) for name in _STORE)
-    searches = (is_stand_in or default is None) and not (current and in_environment)
-    others = [each for each in list(state._apps) if searches and each.set_as_current]
+    # If the project has named a default, no other app has a say.
+    others = [each for each in list(state._apps) if each.set_as_current and (is_stand_in or default is None)]
     apps = list(dict.fromkeys((*chosen, *sorted(others, key=lambda each: str(each.main)))))
     if len(apps) < 2:
         return apps[0] if apps else default
@@ -558,7 +556,7 @@ def current_app() -> Any:
     configured = [*filter(_has_settings, stores)]
     rivals = [each for each in stores if configured and stores[each] != stores[configured[0]]]
     is_unclear = any(each in configured for each in rivals)
-    if is_unclear or (rivals and in_environment and searches):
+    if is_unclear or (rivals and any(variable(f"{_PREFIX}{name}".upper()) for name in _STORE)):
         _warn_once(_RIVALS, " and ".join(repr(each.main) for each in stores))
     return (current or default) if is_unclear else next(iter(configured or stores), default)
 

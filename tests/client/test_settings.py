@@ -348,14 +348,16 @@ def test_a_thread_does_not_guess_between_apps_with_different_stores(
 
 
 @pytest.mark.usefixtures("no_apps")
-def test_a_threads_own_app_that_uses_the_environment_decides(
+def test_all_threads_agree_if_a_variable_is_set_and_a_later_app_only_sends(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("JOBGUARD_NAMESPACE", "shop")
-    with Celery(uuid4().hex, changes={"jobguard_namespace": "billing"}), Celery("shop"):
+    monkeypatch.setenv("JOBGUARD_ENDPOINTS", "http://127.0.0.1:2379")
+    with Celery(uuid4().hex, changes={"jobguard_namespace": "shop"}), Celery("sender") as sender:
         assert Settings.current().namespace == "shop"
-        assert namespace_in_a_thread() == "billing"
         assert "set_default()" in caplog.text
+        assert namespace_in_a_thread() == "shop"
+        sender.set_default()
+        assert Settings.current().namespace == namespace_in_a_thread() == "default"
 
 
 @pytest.mark.usefixtures("no_apps")
