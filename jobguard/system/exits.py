@@ -5,7 +5,6 @@ wrap the two functions below `signal.signal` and `signal.getsignal`. The program
 """
 
 import _signal  # type: ignore[import-not-found]
-import signal
 from contextlib import suppress
 from typing import Any
 
@@ -34,14 +33,25 @@ def _set_wrapped(number: int, handler: Any) -> Any:
     return _unwrapped(_set(number, _Marking(handler) if callable(handler) else handler))
 
 
+def _wrap_in_place(number: int) -> None:
+    """Keep the kernel's entry, which has the flag of `siginterrupt`, and any handler that C code has set."""
+    import ctypes
+
+    # The buffer is larger than any system's `struct sigaction`.
+    sigaction, entry = ctypes.CDLL(None).sigaction, ctypes.create_string_buffer(512)
+    sigaction(number, None, entry)
+    _set_wrapped(number, _get(number))
+    sigaction(number, entry, None)
+
+
 def note_signals() -> None:
     """Wrap this process's signal handlers from now on. Call it before a body."""
     if _signal.signal is _set:
         # Only the main thread may set a handler, and no other is interrupted by one.
         with suppress(ValueError):
-            for number in _signal.valid_signals() - {signal.SIGCHLD}:
-                if callable(handler := _get(number)) and handler is not signal.default_int_handler:
-                    _set_wrapped(number, handler)
+            for number in _signal.valid_signals():
+                if callable(handler := _get(number)) and handler is not _signal.default_int_handler:
+                    _wrap_in_place(number)
             _signal.signal, _signal.getsignal = _set_wrapped, lambda number: _unwrapped(_get(number))
 
 

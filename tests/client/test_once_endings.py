@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -116,6 +117,24 @@ def test_a_handler_that_the_body_has_set_is_known_too(client: Client) -> None:
     with pytest.raises(SystemExit):
         client.once("report", **YEARLY)(body)()
     assert verdicts(client) == ["failed"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("kind")
+def test_handlers_that_libraries_have_set_in_c_keep_their_signals() -> None:
+    program = """if True:
+        import faulthandler, gevent.event, signal, sys
+        from jobguard.system.exits import note_signals
+        for number in (signal.SIGUSR1, signal.SIGTERM):
+            signal.signal(number, lambda *_: sys.exit("a replaced handler was called"))
+        faulthandler.register(signal.SIGUSR1, sys.stdout)
+        gevent.signal_handler(signal.SIGTERM, (heard := gevent.event.Event()).set)
+        note_signals()
+        signal.raise_signal(signal.SIGUSR1)
+        signal.raise_signal(signal.SIGTERM)
+        assert heard.wait(60)
+    """
+    assert "most recent call first" in subprocess.check_output([sys.executable, "-c", program], text=True)
 
 
 class Errors(Exception):
