@@ -235,6 +235,8 @@ REPLACED = {
 REPLACED_COMMANDS = ("active_queues", "ping")
 
 _READ = {
+    "billiard.pool": ("EX_RECYCLE",),
+    "billiard.queues:SimpleQueue": ("get_payload",),
     "celery._state": ("_tls", "default_app", "_apps", "_task_stack"),
     "celery.app.task:Task": ("_default_request",),
     "celery.beat:Scheduler": ("_ensure_connected",),

@@ -11,6 +11,7 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
+import billiard.pool
 import celery.beat
 import pytest
 from celery import Celery, Task, bootsteps
@@ -217,6 +218,7 @@ def test_the_installed_celery_has_all_names() -> None:
         (Task, "__trace__"),
         (Signal, "_clear_dead_receivers"),
         (celery.beat.Scheduler, "_ensure_connected"),
+        (billiard.pool, "EX_RECYCLE"),
     ],
 )
 def test_a_missing_name_is_named(owner: type, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
