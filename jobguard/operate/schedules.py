@@ -295,9 +295,9 @@ def _since_of_new_times(client: Client, old: StoredSchedule, new: StoredSchedule
     """Return when the `new` times begin. In another zone, that is after the local times that have run."""
     keys, since = Keys(client.namespace), old.since_of_new_times(now)
     cursor = first_readable([client.get(keys.cursor(old.job))], Cursor)
-    planned = cursor or Cursor(nominal=old.since, nonce="")
-    is_in_doubt = is_from_backup(planned, cluster_name(client.cluster_id()))
-    if not is_in_doubt and (owed := owed_by_move(client, keys, old, new.times, planned, now)):
+    # Without a cursor the job has never been due, so more likely a mistake is being corrected.
+    is_in_doubt = cursor and is_from_backup(cursor, cluster_name(client.cluster_id()))
+    if cursor and not is_in_doubt and (owed := owed_by_move(client, keys, old, new.times, cursor, now)):
         since = min(since, owed - owed.resolution)
     # Times that begin in the future are left from an earlier change of the zone.
     if cursor and old.since > now:

@@ -290,13 +290,15 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
 def with_setback(recent: Recent, new: Setback) -> Recent:
     """Add a setback. The earlier ones are added up by their kind and hour.
 
-    Those of the latest outage stay apart, because they show how long it has lasted.
+    Those of the latest outage stay apart, because they show how long it has lasted. So do repeats, because
+    a sum with today's runs would seem to have all periods in between.
     """
     setbacks = [replace(each, error="") if each.what == new.what else each for each in recent.setbacks]
     outage = of_latest_outage([*setbacks, new])
-    sums: dict[tuple[str, int, bool], Setback] = {}
+    sums: dict[tuple[str, int, bool, bool], Setback] = {}
     for each in setbacks:
-        key = each.what, hour_of(max(each.at, new.at - _BY_THE_HOUR)), each in outage
+        is_repeat = each.due != period_of(each.due)
+        key = each.what, hour_of(max(each.at, new.at - _BY_THE_HOUR)), each in outage, is_repeat
         sums[key] = sums[key].and_then(each) if key in sums else each
     error = new.error if len(new.error) <= _SHORT_ERROR_MAX else f"{new.error[:_SHORT_ERROR_MAX]}…"
     return replace(recent, setbacks=[*sums.values(), replace(new, error=error)])

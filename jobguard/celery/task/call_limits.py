@@ -400,12 +400,9 @@ class LimitedCall:
         why, ours = self._taken_by(stood), self._turn().sent_by
         theirs = [each.turn.sent_by if each.turn else None for each in stood]
         is_owed = ours and theirs and all(each and is_other_work(ours, each) for each in theirs)
-        if (
-            is_owed
-            and self.unscheduled
-            and self.option.kind == "lock"
-            and _postpone(self, _AFTER_OTHER_WORK_S)
-        ):
+        # A call with a `wait` has had its turn, and would occupy a pool process each time that it came back.
+        may_come_back = self.unscheduled and self.option.kind == "lock" and not self.option.wait
+        if is_owed and may_come_back and _postpone(self, _AFTER_OTHER_WORK_S):
             logger.info("%s is sent again, to run later: %s", self, why)
             return Dropped(f"sent again, to run later: {why}")
         return Skipped(why)

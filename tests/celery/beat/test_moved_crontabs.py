@@ -289,3 +289,15 @@ def test_a_run_that_is_due_during_the_first_switch_is_missed(
 def test_the_first_switch_raises_no_alarm_for_a_frequent_job(stage: Stage) -> None:
     stage.term(replace(job(), last_sent=START - timedelta(seconds=200)))
     assert ([each.count for each in stage.done()], problems_of_jobs(stage)) == ([3], ["replaced"])
+
+
+def test_correcting_a_new_run_time_schedule_starts_no_run(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.operate.schedules.store_time", lambda _: stage.now)
+    ann = Actor(by="ann", via="test", reason="a typo")
+    with operators(stage) as client:
+        schedules.add(client, "digest", schedules.Definition(task="t", cron="0 11 * * *"), actor=ann)
+        schedules.change(client, "digest", schedules.Definition(task="t", cron="0 1 * * *"), actor=ann)
+    stage.term(job("rare", 1000 * HOUR)).plan_due()
+    assert sent(stage) == []

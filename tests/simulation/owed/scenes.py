@@ -12,6 +12,9 @@ SCENES = {
     "repeat_after_a_failed_trigger": script(
         (DUE - 2, "fail", 2), (DUE + 20, "trigger"), (DUE + 30, "repeat"), every=DAY
     ),
+    "backfill_that_fails_at_first": script(
+        (DUE - 2, "fail", 4), (DUE + 20, "backfill", 3), (DUE + 40, "backfill", 3), every=DAY
+    ),
     "backfill_with_queue_one": script((235, "backfill", 3), work_s=43, policy={"overlap": "queue-one"}),
     "backfill_with_locks": script((135, "backfill", 3), work_s=13, shape="locked subtasks", workers=2),
     "backlog_on_a_busy_queue": script(
