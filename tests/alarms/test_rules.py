@@ -121,6 +121,13 @@ def test_workers_get_a_minute_to_restart() -> None:
     ]
 
 
+def test_a_new_schedule_gets_ten_minutes_to_reach_every_beat() -> None:
+    person, facts = Person(), (well("a", 0), system("beats", "different schedules"))
+    assert [outcomes(person, second, *facts) for second in (0, 590, 600)] == [
+        *([Quiet.GATHERING], [Quiet.GATHERING], [Send.FIRST])
+    ]
+
+
 def test_a_job_that_is_late_already_is_left_out_of_the_next_alarm_about_late_jobs() -> None:
     person = alarmed(bad("a", cause="busy", state="not started"))
     a, b = (bad(name, cause="gone", state="not started") for name in "ab")
