@@ -73,8 +73,8 @@ class Completed(Record, frozen=True, kw_only=True):
     is stored under subtasks-once/<job>/<nominal>/<digest of the name>, as long as that run's history. Then it
     has neither `name` nor `result`, which may be secret.
 
-    `nonce` is the nonce of the call's `Turn`, and `result` is its return value as JSON. `planned` is its
-    planned time, if it was a scheduled run.
+    `nonce` is the nonce of the call's `Turn`, and `result` is its return value as JSON. A scheduled run
+    also has its `job` and its `planned` time.
     """
 
     name: str
@@ -85,6 +85,7 @@ class Completed(Record, frozen=True, kw_only=True):
     until: datetime
     task_id: str = ""
     result: str | None = None
+    job: str = ""
     planned: datetime | None = None
 
 

@@ -45,7 +45,7 @@ from jobguard.errors import LeaseNotFound, LockLost, OutcomeUnknown, ServerError
 from jobguard.locking.lock_queue import RECORD_TURN_S, SHORT_WAIT_S, wait_in_queue
 from jobguard.runs import call_limits, lock_leases
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed, QueuedTurn, Turn, TurnQueue
-from jobguard.runs.keys import Occurrence, period_of, stamp, task_id
+from jobguard.runs.keys import Occurrence, stamp, task_id
 from jobguard.runs.periods import is_other_work
 from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.records.run import Ground
@@ -362,15 +362,16 @@ class LimitedCall:
         """Whether a call has completed so recently that the option `once` forbids another one now."""
         if not (self.is_once and completed):
             return False
-        # Runs that were planned a whole window apart are no duplicates, however long the first one took.
-        before, planned = completed.record.planned, self.planned
-        is_apart = before and planned and (planned - before).total_seconds() >= self.option.window
-        return not is_apart and completed.record.until > self.process.client.store_time()
+        # A job's runs that were planned a whole window apart are no duplicates, however long the first took.
+        before, run = completed.record, self.run
+        apart = run.nominal - before.planned if run and before.planned and run.job == before.job else None
+        is_apart = apart and apart.total_seconds() >= self.option.window
+        return not is_apart and before.until > self.process.client.store_time()
 
     @property
-    def planned(self) -> datetime | None:
+    def run(self) -> Occurrence | None:
         header = None if self.unscheduled or self.within else read_header(getattr(self.request, HEADER, None))
-        return period_of(header.occurrence.nominal) if header else None
+        return header.occurrence.original if header else None
 
     def _completed_already(self, completed: Seen[Completed] | None) -> Completed | None:
         """Return the record of this very call if it has completed and Celery has not stored its result.
@@ -601,7 +602,8 @@ class _HeldRun:
             finished=now,
             until=_FOREVER if call.within else now + timedelta(seconds=call.option.window),
             task_id=call.request.id,
-            planned=call.planned,
+            job=call.run.job if call.run else "",
+            planned=call.run.nominal if call.run else None,
             result=None if call.within else saved_results.encode_result(call.task, call.request, result),
         )
         try:

@@ -388,16 +388,16 @@ def test_without_the_store_a_first_attempt_works_and_a_later_one_does_not_start_
     assert (steps, worker.stored(occurrence)) == ([1, 2, 3], None)
 
 
-def test_a_window_skips_no_run_that_was_planned_a_whole_window_later(bench: Bench, worker: Worker) -> None:
+def test_a_window_spares_only_its_jobs_run_of_a_whole_window_later(bench: Bench, worker: Worker) -> None:
     worker.task.jobguard, ran = {"once": [], "window": 600}, []
     option, first = read_option(worker.task), bench.plan("digest", "t").nominal
 
-    def body(seconds: int, _: jobguard.Run) -> None:
-        request, run = worker.task.request, Occurrence("digest", first + timedelta(seconds=seconds))
+    def body(job: str, seconds: int, _: jobguard.Run) -> None:
+        request, run = worker.task.request, Occurrence(job, first + timedelta(seconds=seconds))
         setattr(request, HEADER, header(bench.namespace, run, 1))
         call_limits.run(worker.process, option, worker.task, request, "digest", lambda: ran.append(seconds))
 
-    for seconds in (0, 599, 600):
+    for job, seconds in (("digest", 0), ("digest", 599), ("digest", 600), ("fallback", 1200)):
         with suppress(Ignore):
-            worker.deliver(bench.plan(f"after {seconds}", "t"), partial(body, seconds))
+            worker.deliver(bench.plan(f"after {seconds}", "t"), partial(body, job, seconds))
     assert ran == [0, 600]

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from celery.states import SUCCESS
 
 from jobguard.body.current import Held
+from jobguard.runs.keys import Occurrence, period_of
 from tests.simulation.fleet.broker import Transport
 from tests.simulation.fleet.ledger import Broken, Work
 from tests.simulation.fleet.processes import SimProcess
@@ -26,6 +27,7 @@ class Holder(Work):
     task_id: str
     continues: bool  # when it has lost the key: it belongs to a run whose policy `on_suspect` says so
     run_token: int  # of its run, or 0
+    run: Occurrence | None
     state: str = ""  # that its process has stored for it in the result backend
 
     def __str__(self) -> str:
@@ -34,6 +36,12 @@ class Holder(Work):
     def is_within(self, window_s: float, now: float) -> bool:
         """Whether so few seconds have passed since it ended."""
         return now < (self.ended or now) + window_s - _CLOCKS_S
+
+    def follows(self, other: "Holder", window_s: float) -> bool:
+        """Whether both are runs of one job, and this one was planned a whole window later."""
+        if not (self.run and other.run and self.run.job == other.run.job):
+            return False
+        return (period_of(self.run.nominal) - period_of(other.run.nominal)).total_seconds() >= window_s
 
 
 @dataclass
@@ -69,6 +77,8 @@ class Limits:
         for other in before:
             if limit.at_most == 1 and other.key.fencing_token >= holder.key.fencing_token:
                 raise Broken(f"the token of {holder} is not larger than that of {other}")
+            if holder.follows(other, limit.window_s):
+                continue
             if other.is_within(limit.window_s, holder.began) and self._has_completed(other):
                 raise Broken(f"{holder} began within the window of {other}")
         self.holders.append(holder)

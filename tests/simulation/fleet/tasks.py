@@ -220,8 +220,8 @@ class Tasks:
                 sent, offline = task.request.published_at, header is not None and header.without_store
                 self.ledger.begin_without_store(body, sent, allowed=allowed, sent_without_store=offline)
         if planned.limit is not None and guarded and task.app.conf.jobguard_namespace == KEYS.namespace:
-            key = jobguard.held()
-            holder = Holder(system.running, system.kernel.now, key, task.request.id, continues, token)
+            key, of_run = jobguard.held(), header.occurrence if header and token else None
+            holder = Holder(system.running, system.kernel.now, key, task.request.id, continues, token, of_run)
             self.limits.begin(holder, planned.limit)
             yield holder
 
