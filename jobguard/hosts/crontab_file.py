@@ -36,6 +36,7 @@ _SHELL = re.compile(r"[|&;<>()$`\"'*?\[#~=\\{!]")
 _OF_EACH_HOST = re.compile(r"\brun-parts\b.*/etc/(cron\.|periodic/)|\b(logrotate|certbot|tmpreaper)(\s|$)")
 _TEST = r"(?:\[\[ .*? \]\]|\[ [^&;]*? \]|(?:/usr/bin/)?test (?:(?!\|\|)[^&;])*?)"
 _TESTS = re.compile(rf"(?P<tests>{_TEST}(?:\s*&&\s*{_TEST})*)\s*(?P<then>&&|\|\|)\s*")
+_OF_THE_DATE = re.compile(r"""(?<!\S)"?(\$\(|`)\s*(/\S*/|TZ=\S+ )?date\s""")
 _GROUP = re.compile(r"\([^()]*\)|\{[^{}]*\}")
 _OF_THE_SYSTEM = re.compile(r"(^|/)(etc/crontab|cron\.d/[^/]+)$")
 _USER = re.compile(r"[a-zA-Z_][\w.-]*")
@@ -285,7 +286,7 @@ def _in_foreground(command: str, shell: str) -> str:
 
 
 def _with_if(command: str) -> tuple[str, str]:
-    """Rewrite `TEST && WORK`, so that a false test is no failure. Return the command, and its work."""
+    """Rewrite `TEST && WORK`, so that a wrong day is no failure. Return the command, and its work."""
     if not (found := _TESTS.match(_bare(command))):
         return command, command
     tests, work = command[: found.end("tests")], command[found.end() :].rstrip(_BLANKS)
@@ -293,7 +294,9 @@ def _with_if(command: str) -> tuple[str, str]:
     # What follows one of these also runs if the test is false, and gives the exit code.
     if found["then"] == "||" or ";" in outer or "||" in outer or _BACKGROUND.search(outer):
         return command, work
-    return f"if {tests}; then {work}; fi", work
+    # Any other test may be false only on the host that has won the run. Then the work is undone.
+    is_same_everywhere = all(map(_OF_THE_DATE.search, tests.split("&&")))
+    return f"if {tests}; then {work}; fi" if is_same_everywhere else command, work
 
 
 def _is_before_program(word: str) -> bool:

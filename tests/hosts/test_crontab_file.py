@@ -72,7 +72,7 @@ def test_the_lines_below_a_time_zone_name_it() -> None:
 def test_the_crontabs_own_shell_runs_its_lines() -> None:
     lines = converted("0 1 * * * a; b\nSHELL=/bin/bash\n0 2 * * * [[ -e c ]] && d\n").splitlines()
     assert lines[0].endswith(" -- sh -c 'a; b'")
-    assert lines[2].endswith(" -- /bin/bash -c 'if [[ -e c ]]; then d; fi'")
+    assert lines[2].endswith(" -- /bin/bash -c '[[ -e c ]] && d'")
 
 
 def test_a_converted_crontab_stays_as_it_is() -> None:
@@ -221,16 +221,19 @@ def test_many_equal_lines_get_their_names_without_a_search() -> None:
 @pytest.mark.parametrize(
     ("command", "code", "output"),
     [
-        ('[ "$(echo 02)" = 01 ] && echo ran', 0, ""),
-        ("test -d / && [ -f / ] && echo ran", 0, ""),
-        ("[ -f / ] && { echo ran; false; }", 0, ""),
-        ("[ $(echo 01) = 01 ] && echo ran && exit 3", 3, "ran\n"),
-        ("[ -f / ] && echo ran || echo other", 0, "other\n"),
-        ("test -f / && echo ran; echo always", 0, "always\n"),
+        ('[ "$(date +02)" = 01 ] && echo ran', 0, ""),
+        ("test `date +1` = 1 && [ $(/bin/date +2) = 1 ] && echo ran", 0, ""),
+        ("[ $(date +2) = 1 ] && { echo ran; false; }", 0, ""),
+        ("[ $(date +1) = 1 ] && echo ran && exit 3", 3, "ran\n"),
+        ("[ $(date +2) = 1 ] && echo ran || echo other", 0, "other\n"),
+        ("test $(date +2) = 1 && echo ran; echo always", 0, "always\n"),
+        ("[ $(uname -n) = another-host ] && echo ran", 1, ""),
+        ("[ $(date +1) = 1 ] && test -f / && echo ran", 1, ""),
+        ("[ -f /dump-$(date +1) ] && echo ran", 1, ""),
         ("[ -f / ] || echo ran", 0, "ran\n"),
     ],
 )
-def test_a_false_test_is_no_failure(command: str, code: int, output: str) -> None:
+def test_only_a_false_test_of_the_date_is_no_failure(command: str, code: int, output: str) -> None:
     line = converted(f"0 2 28-31 * * {command}\n").partition(" -- ")[2]
     done = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (code, output)
