@@ -92,6 +92,7 @@ class _Due(Start):
             attended=self.following is not None,
             queues=queues,
         )
+        self._late_by -= fired - planned
 
     def take(self) -> Turn | Ended:
         """Take the run unless it is too late. `undone` says that no process did it."""

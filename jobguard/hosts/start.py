@@ -21,7 +21,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from threading import Event
 from types import FrameType
@@ -134,6 +134,7 @@ class Start(ABC):
         self.former = self._began_in = ""
         self.survived = False
         self._was_cut_off = Event()
+        self._late_by = datetime.now(UTC) - self.planned
 
     @abstractmethod
     def _run_to_join(self, now: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
@@ -226,6 +227,7 @@ class Start(ABC):
             tries=self.tries,
             seen=seen,
             began_in=self._began_in,
+            late_by=self._late_by,
             former=self.former,
             survived=self.survived,
             work=self.work,

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from itertools import pairwise
 from typing import Any, Literal
 
 import msgspec
@@ -185,7 +186,8 @@ class Candidate:
 
     The process has `seen` its run if it has found it without a verdict before. `former` is the nonce of its
     previous, failed try. It has `survived` if it had the run, stopped because it lost its lease, and came
-    back. `token` is its fencing token while it has the run. It `began_in` the store of that name.
+    back. `token` is its fencing token while it has the run. It `began_in` the store of that name, and was
+    `late_by` so much then. Jitter does not count.
     """
 
     job: OnceJob
@@ -201,6 +203,7 @@ class Candidate:
     start_over: bool = False
     token: int = 0
     began_in: str = ""
+    late_by: timedelta = timedelta()
     work: str = ""
 
     @property
@@ -470,7 +473,7 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
     if now.control and now.control.skips(me.nominal) and not me.again:
         return _skip(keys, now, me, reason=now.control.skip_reason, ground=Ground.PAUSED)
     # A host cannot tell when the store was restored. But only a late start can have had a twin before that.
-    if known and now.is_from_backup(known) and me.holder.since - me.nominal > known.patience and not me.again:
+    if known and now.is_from_backup(known) and me.late_by > known.patience and not me.again:
         return _skip(keys, now, me, Verdict.MISSED, reason=RESTORED, ground=Ground.RESTORED)
     if known is None or not known.runs:
         # A holder without an open run comes from a restored backup, and stays until its lease ends.
@@ -572,15 +575,18 @@ def _passed_over(keys: Keys, now: Situation, job: OnceJob) -> Iterator[RequestOp
         reason += f". The job's next run was that of {stamp(job.latest_run)}"
     elif known.fingerprint != job.fingerprint:
         return
-    for each in due(known.times, after, job.refuses_until).not_started(reason, job.refuses_until).missed:
-        how = {"count": each.count, "until": None if each.until == each.nominal else each.until}
-        yield from _missed(keys, now, job, each.nominal, job.latest_run, reason=reason, **how)
+    # One verdict may stand for many runs, so none may reach into a pause.
+    paused = (now.control and now.control.since) or after
+    for since, until in pairwise((after, min(max(after, paused), job.refuses_until), job.refuses_until)):
+        for each in due(known.times, since, until).not_started(reason, until).missed:
+            how = {"count": each.count, "until": None if each.until == each.nominal else each.until}
+            yield from _missed(keys, now, job, each.nominal, job.latest_run, reason=reason, **how)
 
 
 def _missed(keys: Keys, now: Situation, job: OnceJob, nominal: datetime, at: datetime, **how: Any) -> Ops:
     if now.job and now.is_from_backup(now.job.record):
         how |= {"reason": RESTORED, "ground": Ground.RESTORED}
-    is_paused = now.control and now.control.skips(nominal)
+    is_paused = now.control and now.control.skips(nominal) and not now.control.began_after(nominal)
     return () if is_paused else (_put_verdict(keys, job, nominal, Verdict.MISSED, "", at, **how),)
 
 

@@ -12,6 +12,7 @@ from threading import Event, Thread, current_thread
 from typing import Any
 from unittest.mock import Mock, patch
 
+import msgspec
 import pytest
 from apscheduler import events
 from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
@@ -36,6 +37,7 @@ from jobguard.operate.stacks import stack
 from jobguard.runs import host_runs
 from jobguard.runs.host_runs import holder_key
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode, encode
 from jobguard_webui import create_app
 from tests.harness.ports import REFUSING
 from tests.harness.proxy import proxied
@@ -672,3 +674,17 @@ def test_a_job_ends_before_any_exit_handler_runs(processes: Processes) -> None:
     """
     command = [sys.executable, "-c", program, *processes.client.urls]
     assert subprocess.check_output(command, text=True, timeout=120).split() == ["job", "handler"]
+
+
+def test_jitter_costs_no_run_after_a_failover(processes: Processes) -> None:
+    client = processes.client
+    start, day = now().replace(microsecond=0) - 1800 * SECOND, timedelta(days=1)
+    times = {"days": 1, "start_date": start - day, "jitter": 3600, "misfire_grace_time": None}
+    job = processes.with_job(work, "interval", id="sync", next_run_time=None, **times)
+    processes.executors[0].submit_job(job, [start - day])
+    processes.settle()
+    (stored,) = client.prefix(Keys(client.namespace).once("sync")).kvs
+    record = decode(stored.value, host_runs.OnceJob)
+    client.put(stored.key, encode(msgspec.structs.replace(record, cluster="former")))
+    job.modify(next_run_time=now())
+    assert processes.settle() == [EXECUTED, EXECUTED]

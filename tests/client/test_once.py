@@ -30,6 +30,7 @@ from jobguard.runs.host_runs import LOST_MAX, OnceJob
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.schedule import Control
 from jobguard.schedules import Actor, Definition, add, pause
 from tests.harness.stores import eventually
 
@@ -416,6 +417,19 @@ def test_a_line_that_starts_late_in_its_period_is_expected_as_late_again(client:
     with time_machine.travel(datetime(2020, 1, 1, 2, tzinfo=UTC)), patch.object(Start, "_check_clock"):
         client.once("backup", every="1d", zone="UTC")(lambda: None)()
     assert (state_at(1), state_at(5)) == ("well", "not started")
+
+
+def test_a_pause_hides_no_run_that_was_missed_before_it(client: Client) -> None:
+    backup = client.once("backup", every="1d", zone="UTC")(lambda: None)
+    began = datetime(2020, 1, 1, tzinfo=UTC)
+    paused = Control(paused=True, since=began + timedelta(days=2.5))
+    with time_machine.travel(began) as clock, patch.object(Start, "_check_clock"):
+        backup()
+        client.put(Keys(client.namespace).control("backup"), encode(paused))
+        clock.shift(timedelta(days=300))
+        backup()
+    ended = [decode(kv.value, Done) for kv in client.prefix(Keys(client.namespace).prefix("done")).kvs]
+    assert sum(each.count for each in ended if each.verdict is Verdict.MISSED) == 2
 
 
 def test_a_start_long_after_the_one_that_ran_says_so(client: Client) -> None:

@@ -115,7 +115,9 @@ class PlannedJobs:
                 if (due := self._unpaused(schedule, planned)) and now - due > GRACE + schedule.delay:
                     yield _late(Occurrence(job, due), Kind.NOT_PLANNED, why, now - due)
         for job, (_, planned) in self._at_hosts.items():
-            due = planned and self._unpaused(self.of_hosts.records[job], planned)
+            due, control = planned, self.controls.records.get(job)
+            if due and control and (control.pauses(now) or not control.began_after(due)):
+                due = self._unpaused(self.of_hosts.records[job], due)
             if due and now - due > self.of_hosts.records[job].patience:
                 yield _late(Occurrence(job, due), Kind.NO_HOST, "no host has started it", now - due)
 

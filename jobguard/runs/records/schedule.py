@@ -392,6 +392,9 @@ class Control(Record, frozen=True, kw_only=True):
     def pauses(self, now: datetime) -> bool:
         return self.paused and self.skips(now)
 
+    def began_after(self, due: datetime) -> bool:
+        return self.since is not None and due < self.since
+
     def skips(self, due: datetime) -> bool:
         """Whether the pause covers a run that was to start at `due`, even if it is planned only later."""
         return self.paused if self.until is None else due < self.until

@@ -15,6 +15,7 @@ SCENES = {
     "deploy": _scene((611, "deploy", 40), resumable=True),
     "repeat_during_a_deploy": _scene((611, "deploy", 40), (630, "repeat", 0), resumable=True),
     "due_just_after_a_restore": _scene((611, "restore", 580)),
+    "missed_before_a_pause": _scene((580, "deploy", 40), (627, "pause", 60)),
     "kill": _scene((611, "kill", 30), resumable=True, hosts=1),
     "edit": _scene((850, "edit", 3)),
     "old_times_fire_last": _scene((580, "edit", 200)),
