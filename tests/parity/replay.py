@@ -238,11 +238,12 @@ def headers(answer: Answer) -> dict[str, str]:
     """Return the headers except those that depend on the time, or on the length of revisions and ids.
 
     Those for browsers are left out too, because only etcd lets every web page call it by default.
+    So is the list of members, which only our store sends.
     """
     return {
         name: value
         for name, value in sorted(answer.headers.items())
-        if name not in ("date", "content-length", "transfer-encoding")
+        if name not in ("date", "content-length", "transfer-encoding", "jobguard-members")
         and not name.startswith("access-control-")
     }
 

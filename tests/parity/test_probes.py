@@ -770,7 +770,7 @@ def plain(answer: Answer) -> list[Any]:
 
 def compared(headers: Any, *others: str) -> list[tuple[str, str]]:
     """Leave out the date, and what lets any web page call the store, which only etcd allows by default."""
-    left_out = ("date", "access-control-", *others)
+    left_out = ("date", "access-control-", "jobguard-members", *others)
     return sorted((name, value) for name, value in headers.items() if not name.startswith(left_out))
 
 

@@ -22,6 +22,7 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
 from tests.harness.beats import BeatProcess, beats
 from tests.harness.proxy import proxied
+from tests.harness.redis_broker import is_running
 from tests.harness.stores import Node
 from tests.harness.workers import Bench, until
 
@@ -232,7 +233,7 @@ def test_a_body_whose_worker_cannot_be_asked_is_gone_before_the_next_run_starts(
         bench.worker(**our.app)
         os.kill(frozen.process.pid, signal.SIGSTOP)
         until(lambda: not our.lease_of(first), "its lease has expired")
-        assert not bench.running_guarded(pid)
+        assert not is_running(pid)
         second = our.start("work")
         assert bench.started(second, 2)["pid"] != pid
         lost = bench.verdict(first)

@@ -46,7 +46,7 @@ def test_twenty_bodies_while_the_store_is_away(bench: Bench, store: Node) -> Non
     app = {"TEST_ENTRIES": json.dumps(entries), "TEST_JOBS": json.dumps(policies), **LONG_GRACE}
     with beats(bench) as stage, Client([store.url], namespace=bench.namespace, timeout=30) as client:
         beat = stage.start("tests.celery.worker_app", **app)
-        bench.worker("-c", "20", "--prefetch-multiplier", "1", **app)
+        worker = bench.worker("-c", "20", "--prefetch-multiplier", "1", **app)
         until(lambda: beat.leads, "the beat leads")
         runs = {job: schedules.trigger(client, job, actor=ANN) for job in TASKS}
         pid = {job: bench.started(run)["pid"] for job, run in runs.items()}
@@ -55,10 +55,11 @@ def test_twenty_bodies_while_the_store_is_away(bench: Bench, store: Node) -> Non
         with silent(store):
             bench.gate("away").touch()
             until(lambda: not any(is_running(pid[job]) for job in DEAF), "the deaf are killed")
-            until(lambda: not any(_runs(bench, pid[job]) for job in TASKS.keys() - FENCED), "the others stop")
-            assert all(is_running(pid[job]) for job in TASKS.keys() - STUBBORN), "nobody else is killed"
+            ending = TASKS.keys() - FENCED - FINISHED.keys()
+            until(lambda: not any(is_running(pid[job]) for job in ending), "the other stopped ones end")
             until(lambda: time.monotonic() > began + 3 * TTL, "three TTLs have passed")
-            assert all(is_running(pid[job]) for job in TASKS.keys() - STUBBORN), "nor later"
+            assert all(is_running(pid[job]) for job in FENCED | FINISHED), "nobody else ends"
+            assert not any(bench.running_guarded(pid[job]) for job in FINISHED)
 
         for job in FINISHED:
             done = bench.verdict(runs[job])
@@ -80,7 +81,5 @@ def test_twenty_bodies_while_the_store_is_away(bench: Bench, store: Node) -> Non
             assert bench.events(run).count("started") == (2 if job in REPEATED else 1), job
             assert ("finished" in bench.events(run)) == (job in {**FENCED, **FINISHED, **REPEATED}), job
         assert beat.log.count("attempt 2 follows") == len(REPEATED)
-
-
-def _runs(bench: Bench, pid: int) -> bool:
-    return is_running(pid) and bench.running_guarded(pid)
+        killed = {int(each) for each in re.findall(r"pid:(\d+) exited with 'signal 9", worker.log)}
+        assert DEAF.keys() <= {job for job in TASKS if pid[job] in killed} <= STUBBORN.keys()
