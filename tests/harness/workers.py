@@ -191,8 +191,9 @@ class Bench:
         return directory_of(pid).reports()[pid]
 
     def running_guarded(self, pid: int) -> bool:
-        """Whether a pool process reports a body that runs under a claim."""
-        return self.report(pid).has_body
+        """Whether a pool process reports a body that runs under a claim. One that has ended does not."""
+        report = directory_of(pid).reports().get(pid)
+        return bool(report and report.has_body)
 
     def shared_files(self, pattern: str) -> list[str]:
         """Find files that the running workers share with their pool processes."""

@@ -238,5 +238,6 @@ def test_a_body_whose_worker_cannot_be_asked_is_gone_before_the_next_run_starts(
         assert bench.started(second, 2)["pid"] != pid
         lost = bench.verdict(first)
         assert lost.verdict is Verdict.LOST
-        assert "jobguard stopped it, because" in lost.reason
+        # Only the main process can end what the body has started, so nobody reports the stop as complete.
+        assert "its lease expired" in lost.reason
         assert "jobguard stopped it, because the worker's lease was not renewed" in frozen.log
