@@ -25,7 +25,7 @@ from jobguard.runs.host_runs import OnceJob, OnceRun
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.records.schedule import CODE, HOSTS, RUN_TIME, Cursor
+from jobguard.runs.records.schedule import CODE, HOSTS, RUN_TIME, Control, Cursor
 from jobguard.runs.trimming import needed
 from jobguard_webui import create_app
 from tests.harness.sample_records import done, ended, put
@@ -140,10 +140,13 @@ def test_a_paused_job_is_not_late(client: Client, run: Run) -> None:
     job = decode(found.value, OnceJob)
     client.put(key, encode(msgspec.structs.replace(job, latest=job.latest - timedelta(days=3))))
     assert "no host has started it" in run("schedules", "late").stdout
-    for pause in (("pause", "backup", "--reason", "new disks"), ("resume", "backup")):
-        assert run(*pause).exit_code == 0
-        assert run("schedules", "late").stdout == ""
-        assert run("status").exit_code == 0
+    assert run("pause", "backup", "--reason", "new disks").exit_code == 0
+    assert (run("schedules", "late").stdout, run("status").exit_code) == ("", 0)
+    assert run("resume", "backup").exit_code == 0
+    assert "no host has started it" in run("schedules", "late").stdout, "it was due before the pause"
+    covering = Control(since=job.latest - timedelta(days=3), until=datetime.now(UTC))
+    client.put(Keys(client.namespace).control("backup"), encode(covering))
+    assert (run("schedules", "late").stdout, run("status").exit_code) == ("", 0)
 
 
 def test_a_job_that_a_host_runs_is_not_removed(client: Client, run: Run) -> None:
