@@ -1,7 +1,7 @@
 """A stored traceback has the task's own line, however long the error and the libraries' calls are."""
 
-import runpy
 import traceback
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 
 import pytest
@@ -63,7 +63,9 @@ def failure(root: Path, work: str, folder: str = "srv") -> BaseException:
     for name, source in ((f"{folder}/shop/tasks.py", TASKS), (f"{INSTALLED}/mailer/api.py", LIBRARY)):
         (root / name).parent.mkdir(parents=True)
         (root / name).write_text(source)
-        names |= runpy.run_path(str(root / name))
+        spec = spec_from_file_location(Path(name).stem, root / name)
+        spec.loader.exec_module(module := module_from_spec(spec))
+        names |= vars(module)
     with pytest.raises(Exception, match=r".") as caught:
         names["send_digest"](names[work])
     return caught.value.with_traceback(caught.tb.tb_next)
