@@ -101,9 +101,10 @@ def pause(
         raise ConfigurationError(f"a pause until {until:%Y-%m-%dT%H:%M:%SZ} would end in the past")
 
     def begin(control: Control) -> Control:
-        since = control.since if control.pauses(now) else now
+        if not control.pauses(now):
+            control = Control(paused=True, since=now, previous_until=control.until)
         # Each skipped run repeats the reason. The audit log keeps all of it.
-        return Control(paused=True, by=actor.by, why=actor.reason[:1000], until=until, since=since)
+        return msgspec.structs.replace(control, by=actor.by, why=actor.reason[:1000], until=until)
 
     return _write_control(client, job, "pause", actor, begin, revision)
 

@@ -432,6 +432,26 @@ def test_a_pause_hides_no_run_that_was_missed_before_it(client: Client) -> None:
     assert sum(each.count for each in ended if each.verdict is Verdict.MISSED) == 2
 
 
+def test_no_run_of_an_earlier_pause_is_missed(client: Client) -> None:
+    """The hosts are down for longer than planned, so the job is paused again, and that pause is extended."""
+    backup = client.once("backup", every="1d", zone="UTC")(lambda: None)
+    began, day = datetime(2020, 1, 1, tzinfo=UTC), timedelta(days=1)
+    ann = Actor(by="ann", via="cli", reason="new disks")
+    with (
+        time_machine.travel(began) as clock,
+        patch.object(Start, "_check_clock"),
+        patch.object(Client, "clock_offset", return_value=0.0),
+    ):
+        backup()
+        for since, until in ((0.5, 2.4), (2.5, 3.5), (3.4, 4.5)):
+            clock.move_to(began + since * day)
+            pause(client, "backup", actor=ann, until=began + until * day)
+        clock.move_to(began + 5 * day)
+        assert job_health(client).items[0].state == "well"
+        backup()
+    assert verdicts(client, "backup") == [Verdict.RAN, Verdict.RAN]
+
+
 def test_a_start_long_after_the_one_that_ran_says_so(client: Client) -> None:
     """Cron starts the line more often than its times say."""
     times = {"cron": f"0 {(datetime.now(UTC).hour - 2) % 24} * * *", "zone": "UTC"}

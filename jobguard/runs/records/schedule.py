@@ -374,7 +374,7 @@ class Control(Record, frozen=True, kw_only=True):
     """An operator's pause of a job, stored under controls/<job>. No deploy changes it.
 
     `until` is when the pause ends, or when it ended if the job was resumed. Builds before 0.5.0 do not store
-    `since`.
+    `since`. `previous_until` is when the pause before this one ended. Builds before 0.8.0 drop it.
     """
 
     paused: bool = False
@@ -382,6 +382,7 @@ class Control(Record, frozen=True, kw_only=True):
     why: str = ""
     until: datetime | None = None
     since: datetime | None = None
+    previous_until: datetime | None = None
 
     @property
     def skip_reason(self) -> str:
@@ -393,7 +394,8 @@ class Control(Record, frozen=True, kw_only=True):
         return self.paused and self.skips(now)
 
     def began_after(self, due: datetime) -> bool:
-        return self.since is not None and due < self.since
+        """Whether a run was due before this pause, and no earlier pause can have covered it."""
+        return self.since is not None and (self.previous_until or due) <= due < self.since
 
     def skips(self, due: datetime) -> bool:
         """Whether the pause covers a run that was to start at `due`, even if it is planned only later."""
