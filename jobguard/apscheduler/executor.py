@@ -195,8 +195,8 @@ def _wait_for_jobs() -> None:
         executor._wait_at_exit()
 
 
-# The last handler runs first. So register it again when the main thread ends, and no other handler removes
-# what a job needs. To wait at that moment would stop a scheduler that outlives the main thread.
+# Exit handlers run in reverse order. So register ours again when the main thread ends, and jobs finish before
+# other handlers clean up. Waiting for the jobs right then would stop a scheduler that outlives that thread.
 with suppress(RuntimeError):
     threading._register_atexit(atexit.register, _wait_for_jobs)  # type: ignore[attr-defined]
 

@@ -242,7 +242,7 @@ class KnownJob:
     """What this process remembers of a job. Its name stays, even if the job changes its own arguments.
 
     `first` is the job's next_run_time when it was added, and `latest` is the latest planned time for which it
-    has fired. It has had its `times` here `since` then, and `is_stored` says that the store has had them too.
+    has fired. `since` is when this process got its `times`, and `is_stored` says that they reached the store.
     `times` is empty while the program pauses the job. `work` is the digest of its arguments.
     """
 

@@ -28,7 +28,7 @@ class Announcement:
 
     def hear(self, header: bytes) -> None:
         known = self._read()
-        # A lone node names no address, and the client may have reached it through one that it knows.
+        # A lone node announces no address. Keep the known addresses then, because one may lead to that node.
         if header not in (known, known.partition(b" ")[0]):
             line = b"%08x%b\n" % (crc32(header), header)
             self._shared[: len(line)] = line[:_BYTES_MAX]

@@ -103,7 +103,7 @@ class Node:
     ) -> HttpAnswer:
         """Send one request, after a login if the store asks for it. Raises NotConnected or AnswerLost.
 
-        A login moves the deadline, as far as `login_by`. A caller that hung up would only queue again.
+        A login extends the deadline up to `login_by`, because a new attempt would have to queue again.
         """
         if self.login is None:
             return self._exchange(path, body, "", deadline, connect_by)
