@@ -1,14 +1,12 @@
 """Find out for beats and workers in which state a database became a new cluster: see runs/replay.py."""
 
-import time
 from datetime import UTC, datetime
 from functools import partial
 
 from jobguard.client import Client
 from jobguard.errors import Compacted
-from jobguard.etcd.client import STATUS
+from jobguard.etcd.database_status import database_status
 from jobguard.etcd.txn import compare_mod, prefix_end, put_op
-from jobguard.etcd.wire import decode
 from jobguard.postgres.facts import DatabaseStatus
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import encode, first_readable
@@ -29,11 +27,7 @@ def read_failover(client: Client) -> Failover | None:
         known, cluster = first_readable([stored], Failover), client.cluster_id()
         if known and known.cluster == cluster_name(cluster):
             return known
-        deadline = time.monotonic() + client.timeout
-        answer = client.endpoints.ask(
-            STATUS, b"{}", repeatable=True, deadline=deadline, node_timeout=client.timeout
-        )
-        status = decode(answer.body, DatabaseStatus)
+        status = database_status(client)
         if status.cluster_id != cluster:
             continue
         if not (status.first_revision and status.kept_revision):

@@ -42,6 +42,7 @@ from jobguard.errors import (
     Unavailable,
 )
 from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.database_status import database_status
 from jobguard.etcd.space import is_full
 from jobguard.etcd.txn import compare_created
 from jobguard.etcd.wire import Compare
@@ -95,7 +96,7 @@ class Start(ABC):
     """One start of a job in this process, over all its tries. Subclasses say how it fits the job's times.
 
     `times` is the schedule as people read it, and `task` is the command or function. `work` is explained in
-    `OnceRun`, the fields from `queues` to `seen` in `Candidate`, and the next two in `OnceJob`.
+    `OnceRun`, the fields from `queues` to `seen` in `Candidate`, and `attended` and `offset_s` in `OnceJob`.
     """
 
     client: EtcdClient
@@ -150,7 +151,10 @@ class Start(ABC):
         return has_begun and waited_s < _STORE_WAIT_S and not self.wait.cancelled
 
     def read(self, planned: datetime) -> host_runs.Situation:
-        return host_runs.read(self.keys, self.name, planned).send(self.client)
+        now = host_runs.read(self.keys, self.name, planned).send(self.client)
+        if now.may_have_run(planned) and self.client.endpoints.kind.may_lose_writes:
+            return replace(now, restored_at=datetime.fromtimestamp(database_status(self.client).began, UTC))
+        return now
 
     def take(self) -> "Turn | Ended":
         """Wait until this process has the run, or has nothing to do. After a failed try, call it again."""
@@ -248,6 +252,8 @@ class Start(ABC):
                     continue
                 if self._was_cut_off.is_set() and now.lapsed not in ("", self.former, me.nonce):
                     # The store may have hung for all. Give a running function time to claim its run again.
+                    if now.has_open(me.nominal):
+                        host_runs.stand_by(self.keys, me).send(self.client)
                     self._was_cut_off.clear()
                     time.sleep(0 if self.started_by == "command" else self.ttl / 2)
                     continue

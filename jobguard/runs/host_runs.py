@@ -74,7 +74,7 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     the hosts that lost the run have come back. `error` and `ground` describe the last failure. For a Python
     call, `work` is a digest of the script and the arguments, which the job's `task` does not show.
 
-    An operator, or a process that stopped at a checkpoint, has `offered` the run to the job's processes.
+    `offered` is when an operator, or a process that stopped at a checkpoint, left the run to any process.
     `cluster` is the store in which it was last offered or taken. Hosts before 0.8.0 drop both.
     """
 
@@ -186,8 +186,8 @@ class Candidate:
 
     The process has `seen` its run if it has found it without a verdict before. `former` is the nonce of its
     previous, failed try. It has `survived` if it had the run, stopped because it lost its lease, and came
-    back. `token` is its fencing token while it has the run. It `began_in` the store of that name, and was
-    `late_by` so much then. Jitter does not count.
+    back. `token` is its fencing token while it has the run. `began_in` is the store's cluster at its first
+    request. `late_by` is how long after the planned time it was started, not counting jitter.
     """
 
     job: OnceJob
@@ -221,7 +221,8 @@ class Situation:
 
     `waiting` has the run's stamp and the nonce of each waiting process. `is_planned` says that a beat plans a
     job of this name, and `cursor` says how far a beat has planned it. `resumable` has the planned times
-    of the job's runs that can continue at a checkpoint.
+    of the job's runs that can continue at a checkpoint. `restored_at` is when the store became this
+    `cluster`, which only PostgreSQL can say.
     """
 
     revision: int
@@ -236,6 +237,7 @@ class Situation:
     hold: HoldState = NO_HOLD
     resumable: frozenset[datetime] = frozenset()
     cluster: str = ""
+    restored_at: datetime | None = None
 
     @property
     def runs(self) -> tuple[OnceRun, ...]:
@@ -248,6 +250,11 @@ class Situation:
 
     def is_from_backup(self, record: OnceJob | OnceRun) -> bool:
         return record.cluster not in ("", self.cluster)
+
+    def may_have_run(self, nominal: datetime) -> bool:
+        """Whether a restore or a failover may have erased this run."""
+        is_due_later = self.restored_at and nominal > self.restored_at + _CLOCKS_APART
+        return bool(self.job and self.is_from_backup(self.job.record) and not is_due_later)
 
     def is_wanted(self, nominal: datetime, work: str, at: datetime) -> bool:
         """Whether a process with this `work` should take up an open run for which it was not started."""
@@ -426,7 +433,7 @@ def _unheld_step(keys: Keys, now: Situation, me: Candidate) -> HostStep:
         return _arrive(keys, now, known, me)
     head = known.runs[0]
     if now.holder is None:
-        # A process that began before a restore would have seen the run's end.
+        # A run from a backup may have ended since. Only a process from before the restore knows it has not.
         is_in_doubt = now.is_from_backup(head) and head.cluster != me.began_in and not me.again
         if head is mine and is_in_doubt:
             return Leave(RESTORED)
@@ -440,11 +447,10 @@ def _unheld_step(keys: Keys, now: Situation, me: Candidate) -> HostStep:
     if not me.stands_by and head is mine and holder:
         return Leave(f"{holder.where} runs it since {holder.since:%H:%M:%S} UTC", is_running=True)
     if not _waits(now, me):
-        key = _waiting(keys, me)
-        wait = put_op(key, encode(me.holder), me.lease)
+        wait = stand_by(keys, me)
         if me.survived and head is mine:
-            return Write(_change(keys, now, _with_survivor(now, known, me), wait))
-        return Write(only_if([compare_absent(key)], wait))
+            return Write(_change(keys, now, _with_survivor(now, known, me), *wait.success))
+        return Write(wait)
     return StandBy(holder)
 
 
@@ -472,8 +478,8 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
         return Leave(f"a later run has begun, {stamp(known.latest_run)}")
     if now.control and now.control.skips(me.nominal) and not me.again:
         return _skip(keys, now, me, reason=now.control.skip_reason, ground=Ground.PAUSED)
-    # A host cannot tell when the store was restored. But only a late start can have had a twin before that.
-    if known and now.is_from_backup(known) and me.late_by > known.patience and not me.again:
+    # A punctual start leaves no time for another host's run and then a restore, so only a late one stops.
+    if known and now.may_have_run(me.nominal) and me.late_by > known.patience and not me.again:
         return _skip(keys, now, me, Verdict.MISSED, reason=RESTORED, ground=Ground.RESTORED)
     if known is None or not known.runs:
         # A holder without an open run comes from a restored backup, and stays until its lease ends.
@@ -575,7 +581,7 @@ def _passed_over(keys: Keys, now: Situation, job: OnceJob) -> Iterator[RequestOp
         reason += f". The job's next run was that of {stamp(job.latest_run)}"
     elif known.fingerprint != job.fingerprint:
         return
-    # One verdict may stand for many runs, so none may reach into a pause.
+    # One verdict may stand for many runs, so split them where the pause began.
     paused = (now.control and now.control.since) or after
     for since, until in pairwise((after, min(max(after, paused), job.refuses_until), job.refuses_until)):
         for each in due(known.times, since, until).not_started(reason, until).missed:
@@ -584,7 +590,7 @@ def _passed_over(keys: Keys, now: Situation, job: OnceJob) -> Iterator[RequestOp
 
 
 def _missed(keys: Keys, now: Situation, job: OnceJob, nominal: datetime, at: datetime, **how: Any) -> Ops:
-    if now.job and now.is_from_backup(now.job.record):
+    if now.may_have_run(nominal):
         how |= {"reason": RESTORED, "ground": Ground.RESTORED}
     is_paused = now.control and now.control.skips(nominal) and not now.control.began_after(nominal)
     return () if is_paused else (_put_verdict(keys, job, nominal, Verdict.MISSED, "", at, **how),)
@@ -599,7 +605,7 @@ def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate, *more: Reques
     ours = msgspec.structs.replace(run, holder=me.nonce, gave_up=False, lost=run.lost_by_now)
     ours = msgspec.structs.replace(ours, work=run.work or me.work, offered=None, cluster=now.cluster)
     holder = msgspec.structs.replace(me.holder, n=ours.tries + 1)
-    # A job keeps no checkpoint of earlier runs, unless they are open, and so needs no beat to trim them.
+    # Delete the checkpoints from before the oldest open run, because no beat trims them.
     every = keys.prefix("checkpoints", job.job)
     own = min(keys.checkpoint(Occurrence(job.job, each.nominal)) for each in job.runs)
     return _change(
@@ -731,7 +737,7 @@ def release(keys: Keys, now: Situation, by: Audit, *, end: bool) -> Transaction[
     if end:
         how = {"n": holder.record.n, "lost": run.lost, "token": int(holder.create_revision)}
         how |= _ran_on(holder.record) | {"work": run.work} | released_by(by)
-        # A stop does no work. So a run that was started `again` keeps the verdict by which its work is owed.
+        # If a repeat is stopped, its work is still undone. So keep the earlier verdict, such as failed.
         if run.failed or not (now.done and work_of(now.done) is Work.OWED):
             # It has no nonce, because no process may take this verdict for its own.
             writes.append(_put_verdict(keys, known, run.nominal, Verdict.RELEASED, "", by.at, **how))
@@ -747,6 +753,11 @@ def end_waiting(keys: Keys, now: Situation, nominal: datetime, by: Audit) -> Tra
     rest = tuple(run for run in known.runs if run.nominal != nominal)
     verdict = _put_verdict(keys, known, nominal, Verdict.RELEASED, "", by.at, **released_by(by))
     return _change(keys, now, msgspec.structs.replace(known, runs=rest), verdict)
+
+
+def stand_by(keys: Keys, me: Candidate) -> Transaction[bool]:
+    key = _waiting(keys, me)
+    return only_if([compare_absent(key)], put_op(key, encode(me.holder), me.lease))
 
 
 def reclaim(keys: Keys, now: Situation, me: Candidate, lease: int) -> Transaction[bool]:

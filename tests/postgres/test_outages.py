@@ -2,11 +2,15 @@
 
 import signal
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from unittest.mock import patch
 
 import pytest
+import time_machine
 
 from jobguard import Client, observe
 from jobguard.errors import Compacted, Unavailable
+from jobguard.hosts.start import Start
 from jobguard.observe.problems import STORE, Kind
 from tests.harness.postgres import Postgres, pgbouncer
 from tests.harness.stores import eventually
@@ -197,6 +201,20 @@ def test_each_loss_of_writes_is_reported_until_it_is_acknowledged(
             assert not OF_NODES.search(said)
         assert run(url, 'acknowledge "lost writes"').exit_code == 0
         assert problems() == []
+
+
+@pytest.mark.parametrize(("failover", "result"), [("01:00", "ran"), ("02:05", None)])
+def test_a_late_call_runs_unless_it_was_due_before_a_failover(
+    client: Client, admin: Admin, failover: str, result: str | None
+) -> None:
+    backup = client.once("backup", cron="0 2 * * *", zone="UTC")(lambda: "ran")
+    first = datetime(2020, 1, 1, 2, tzinfo=UTC)
+    with time_machine.travel(first) as clock, patch.object(Start, "_check_clock"):
+        assert backup() == "ran"
+        admin.execute("SELECT jobguard.start_new_cluster()")
+        admin.execute("UPDATE jobguard.store SET began = %s", [f"2020-01-02 {failover}Z"])
+        clock.shift(timedelta(days=1, minutes=10))
+        assert backup() == result
 
 
 def test_an_operator_starts_a_new_cluster_and_its_sessions_are_lost(client: Client, admin: Admin) -> None:

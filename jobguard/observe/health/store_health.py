@@ -4,7 +4,6 @@ The store counts as down only if it serves no writes. Members that are slow or c
 degraded. Notices warn of what does not stop it yet: certificates that expire, stopped backups, and lost data.
 """
 
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, cast
@@ -13,9 +12,9 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import JobguardError
-from jobguard.etcd.client import STATUS
 from jobguard.etcd.clocks import offset_text
-from jobguard.etcd.wire import BackupStatus, KeyValue, decode
+from jobguard.etcd.database_status import database_status
+from jobguard.etcd.wire import BackupStatus, KeyValue
 from jobguard.observe.facts.cluster import EMPTY, MEMBER_ANSWER_S, Member, Survey, survey
 from jobguard.observe.health.concern import Concern, digest, system_concern
 from jobguard.observe.problems import KINDS, URGENT, Kind
@@ -117,11 +116,7 @@ def cluster(client: Client) -> Cluster:
 
 def _database(client: Client) -> Cluster:
     """Describe a store in PostgreSQL. Only a server that accepts writes answers this request."""
-    deadline = time.monotonic() + client.timeout
-    answer = client.endpoints.ask(
-        STATUS, b"{}", repeatable=True, deadline=deadline, node_timeout=client.timeout
-    )
-    status = decode(answer.body, DatabaseStatus)
+    status = database_status(client)
     state = "If it fails, no job can start." + " It has none of jobguard's tables yet." * (
         not status.cluster_id
     )
