@@ -25,6 +25,7 @@ from jobguard.jobs.window import ALWAYS, Window, split_window, utc_text
 # The anchor is fixed, so that every beat counts the same intervals.
 _ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
+DEADLINE_MIN = timedelta(minutes=1)
 _LEAP_YEAR = 2024
 _DST_SHIFT_MAX = timedelta(hours=3)
 # The newest _KEEP missed runs get a record each. All earlier ones share one record, which has their number if
@@ -593,7 +594,7 @@ def start_deadline(times: Times, nominal: datetime, now: datetime, seconds: floa
     """
     if seconds is not None:
         return nominal + timedelta(seconds=seconds)
-    return now + min(max(period_after(times, nominal), timedelta(minutes=1)), DAY)
+    return now + min(max(period_after(times, nominal), DEADLINE_MIN), DAY)
 
 
 def latest(times: Cron | Every | FromMidnight, now: datetime) -> datetime | None:

@@ -8,7 +8,8 @@ counting their wait for a worker.
 A worker begins a backlog when it finds such a run in the way. From then on the leading beat admits each new
 run, because a message could arrive between two runs of the backlog, and would overtake it.
 
-Invariant: a backlog ends. If the job is too slow to catch up, a new run is skipped or keeps its deadline.
+Invariant: a backlog ends. If the job is too slow to catch up, a new run is skipped, keeps its usual deadline,
+or passes the backlog.
 """
 
 from collections.abc import Sequence
@@ -19,7 +20,7 @@ from msgspec.structs import replace
 
 from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import TxnResponse
-from jobguard.jobs.times import DAY
+from jobguard.jobs.times import DAY, DEADLINE_MIN
 from jobguard.runs.job_summary import JobSummary, usual
 from jobguard.runs.keys import Keys
 from jobguard.runs.periods import RunKind, kind_of
@@ -37,18 +38,22 @@ _NEXT_TURN_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """A job's open `runs` in their order, each with its start if it has begun. A run takes `usual_s`."""
+    """A job's open `runs` in their order, each with its start if it has begun.
+
+    A run usually takes `usual_s`. `succeeded_for` is the latest planned time that has succeeded.
+    """
 
     runs: Sequence[tuple[Open, datetime | None]] = ()
     usual_s: float = 0.0
-    has_start_deadline: bool = False
+    start_deadline_s: float | None = None
+    succeeded_for: datetime | None = None
 
     def admit(
         self, run: Open, now: datetime, expires: datetime | None = None, *, is_patient: bool = False
     ) -> Open | None:
         """Return a new run as it is, or as one that `takes_turns`. Return None if it is skipped.
 
-        A run that takes turns already has the policy queue-one. It `is_patient` if it has a long `expires`.
+        With queue-one, `run` takes turns from the start. A run `is_patient` if it has a long `expires`.
         """
         # A worker without jobguard never reports that the next run may start.
         ahead = [(e, since) for e, since in self.runs if e.nominal != run.nominal and not e.unguarded]
@@ -66,13 +71,16 @@ class Backlog:
         overlaps = head.claimed or (since is not None and (now - since).total_seconds() >= head.period_s > 0)
         if is_patient and (has_line or waiting) and not overlaps:
             return lined_up
-        if has_room and (
-            is_repeat or (catches_up and head.takes_turns) or (shrinks and (has_line or catches_up))
-        ):
-            if run.deadline is None or self.has_start_deadline:
+        # Once a backlog is long, each run is sent only one period before its deadline. If the queue takes
+        # longer, all runs are dropped. So a run that may wait for longer passes a backlog that is stuck.
+        may_pass = (self.start_deadline_s or DEADLINE_MIN.total_seconds()) > run.period_s
+        is_passed = may_pass and self.succeeded_for is not None and self.succeeded_for > head.nominal
+        will_end = (has_line or catches_up) and shrinks and not is_passed
+        if has_room and (is_repeat or (catches_up and head.takes_turns) or will_end):
+            if run.deadline is None or self.start_deadline_s is not None:
                 return lined_up
             return replace(lined_up, deadline=run.expires or expires or max(run.deadline, now + DAY))
-        if not has_line:
+        if may_pass or not has_line:
             return run
         # If the backlog only lacks a worker, the run waits for as long as it would have in the queue.
         return lined_up if has_room and not since else None
@@ -102,7 +110,8 @@ def backlog_of(keys: Keys, job: str) -> Transaction[Backlog]:
         return Backlog(
             runs=sorted(runs, key=lambda each: (each[1] is None, each[0].nominal)),
             usual_s=usual(summary.took) or 0.0,
-            has_start_deadline=schedule is not None and schedule.policy.get("start_deadline") is not None,
+            start_deadline_s=schedule.policy.get("start_deadline") if schedule else None,
+            succeeded_for=summary.succeeded_for,
         )
 
     ranges = (get_prefix_op(keys.prefix(part, job)) for part in ("open", "running"))

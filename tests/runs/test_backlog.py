@@ -13,7 +13,7 @@ HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
 
 def run(hour: int = 0, **facts: Any) -> Open:
-    return Open(n=1, job="bill", nominal=START + hour * HOUR, task="t", period_s=3600, **{"r": 0, **facts})
+    return Open(n=1, job="bill", nominal=START + hour * HOUR, task="t", **{"r": 0, "period_s": 3600, **facts})
 
 
 def play(minutes: int, overlap: str = "skip") -> tuple[list[int], list[Open]]:
@@ -67,7 +67,7 @@ def test_runs_do_not_pile_up_without_end_behind_a_repeat_that_hangs() -> None:
 def test_a_run_waits_for_a_day_unless_the_user_has_set_a_limit() -> None:
     due, expires, backlog = run(deadline=START + HOUR), START + 2 * HOUR, Backlog([REPEAT])
     assert backlog.admit(due, START).deadline == START + DAY
-    assert Backlog([REPEAT], has_start_deadline=True).admit(due, START).deadline == START + HOUR
+    assert Backlog([REPEAT], start_deadline_s=3600).admit(due, START).deadline == START + HOUR
     assert backlog.admit(run(deadline=expires, expires=expires), START).deadline == expires
     assert backlog.admit(due, START, START + timedelta(seconds=9)).deadline == START + timedelta(seconds=9)
 
@@ -91,3 +91,17 @@ def test_queue_one_still_lets_only_one_run_wait_for_a_slow_run_or_a_worker(runni
     assert Backlog(running).admit(run(1, overlap="wait"), START + HOUR)
     backlog = Backlog([*running, (run(1, overlap="wait"), None)])
     assert backlog.admit(run(2, overlap="wait"), START + 2 * HOUR) is None
+
+
+def test_a_run_that_may_wait_longer_than_a_period_passes_a_backlog_that_a_busy_queue_holds_up() -> None:
+    """In the backlog it would be sent one period before its deadline, and so would each later run."""
+    due = run(1, period_s=10, deadline=START + timedelta(seconds=75))
+    backlog = Backlog([(run(overlap="wait", period_s=10, published_at=START), None)])
+    assert backlog.admit(due, START + timedelta(seconds=5)).takes_turns
+    assert backlog.admit(due, START + timedelta(seconds=15)) == due
+
+
+def test_no_run_joins_a_backlog_that_a_later_run_has_passed() -> None:
+    ahead = [(run(overlap="wait", published_at=START + 2 * HOUR), None)]
+    backlog = Backlog(ahead, start_deadline_s=3 * 3600, succeeded_for=START + HOUR)
+    assert backlog.admit(run(2), START + 2 * HOUR) == run(2)

@@ -20,7 +20,7 @@ BUGS = dict(
         _bug(
             "backfill_with_queue_one", "due_work_starts", _ADMIT, "run if not waiting or", "run if False and"
         ),
-        _bug("backlog_on_a_busy_queue", "in_order", _ADMIT, "if not has_line:", "if True:"),
+        _bug("backlog_on_a_busy_queue", "in_order", _ADMIT, "if may_pass or not has_line:", "if True:"),
         _bug(
             "backfill_with_locks",
             "asked_work_starts",
