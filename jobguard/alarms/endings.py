@@ -130,7 +130,7 @@ def has_recovered(job: JobHealth, seen: Sighting, unended: Container[str]) -> bo
     """Whether the job has no problem now, and is disabled or closed, or has succeeded since the alarm."""
     if job.disabled or is_closed(job, seen.at):
         return not event_of(job)
-    # `periods.speaks_for_job` has decided which success counts. It remains to see that the success is new.
+    # `periods.speaks_for_job` has decided which success counts. The rest checks that the success is new.
     if event_of(job) or not job.last_succeeded or seen.run_id in unended:
         return False
     assert job.last_run

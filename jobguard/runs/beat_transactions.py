@@ -215,7 +215,7 @@ def install(
     """Activate the schedule of one job, in place of the `old` one.
 
     `cursor` records the time up to which the job's runs are planned. If the job's times have changed, this is
-    the time of the change, so that no runs are planned for the past. `missed` accounts for those.
+    the time of the change, so that no runs are planned for the past. `missed` is the verdict of such runs.
 
     The parameters that end in `_mod` are the mod_revisions that the beat read. If the schedule, the cursor or
     the deployed version has changed since, nothing is written. So a beat cannot install a version that an

@@ -113,7 +113,7 @@ class JobSummary(Record, frozen=True, kw_only=True):
     hours: Hours | None = None
     # When a run was last skipped because the task's option `once` was met already.
     unneeded_at: datetime | None = None
-    # This is the present period. A beat before 0.8.0 drops it.
+    # This is the latest planned time of an ended run that no operator started. A beat before 0.8.0 drops it.
     present: datetime | None = None
 
 
@@ -297,7 +297,7 @@ def _seconds(done: Done) -> float | None:
 
 
 def _longest(before: dict[date, float], today: date, seconds: float | None) -> dict[date, float]:
-    """Keep each recent day's longest run, and an older day's until a later run has taken as long."""
+    """Keep each day's longest run for 8 days, or for 35 days if no later run has taken as long."""
     kept, later = {}, 0.0
     for day, took in sorted(before.items(), reverse=True):
         if today - day <= (_PEAKS_KEPT if took > later else EACH_DAY_KEPT):

@@ -1,7 +1,7 @@
 """Say which period a run serves, and whether that period's work is done, owed or given up. Pure.
 
 jobguard records runs, but its promises are about work. Each planned time begins a *period*, which has one
-piece of work. Most runs do the present period's. A repeat or a backfill does that of the run that it repeats.
+piece of work. Most runs serve the present period. A repeat or a backfill serves its original run's period.
 
 A job's summary keeps the one verdict that `speaks_for_job`. Health, `status` and alarms go by that verdict.
 
@@ -41,8 +41,8 @@ def kind_of(run: Open | Done) -> RunKind:
 
 
 def is_other_work(one: datetime, other: datetime) -> bool:
-    """Whether one of two runs repeats a period that the other does not serve, by their planned times."""
-    # An odd interval has microseconds, too. So only the repeat of a whole second can be told by its time.
+    """Whether two planned times belong to different periods, and at least one of them is a repeat's."""
+    # An interval such as 1/3 s gives times with microseconds, too. So only repeats of whole seconds count.
     has_repeat = any(each.microsecond and not period_of(each).microsecond for each in (one, other))
     return has_repeat and period_of(one) != period_of(other)
 
@@ -68,7 +68,7 @@ def speaks_for_job(done: Done, last: Done, present: datetime | None) -> bool:
         return before is not Work.OWED
     # A triggered run has a time of its own, but serves the present period.
     is_earlier = period_of(done.nominal) < period_of(min(last.nominal, present or last.nominal))
-    # A repeat of Monday's run does not do Tuesday's work. If that is undone, only worse news counts.
+    # A repeat of Monday's run does not do Tuesday's work. So it can only make the job's state worse.
     if kind_of(done) is RunKind.REPEAT and is_earlier:
         return before is Work.DONE or work > before
     # A run that never started is no news once a later run has ended.

@@ -291,7 +291,7 @@ def with_setback(recent: Recent, new: Setback) -> Recent:
     """Add a setback. The earlier ones are added up by their kind and hour.
 
     Those of the latest outage stay apart, because they show how long it has lasted. So do repeats, because
-    a sum with today's runs would seem to have all periods in between.
+    a sum of an old period and today's would seem to cover all periods in between.
     """
     setbacks = [replace(each, error="") if each.what == new.what else each for each in recent.setbacks]
     outage = of_latest_outage([*setbacks, new])

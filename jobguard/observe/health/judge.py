@@ -48,7 +48,7 @@ def _problems(
     """Yield a job's problems. Of two with the same weight, the first is shown."""
     retries = retrying(job, facts)
     yield problem_of_open_runs(job, facts, overdue, find, now)
-    # Subtasks may retry for weeks, so only a run's own retries come before what later runs have done.
+    # Subtasks may retry for weeks, and must not hide later runs' problems. So their retries come last.
     yield retries if retries and retries.kind is not Kind.SUBTASKS_KEEP_RETRYING else None
     # A disabled job gets no further run that could end these problems, so they are not reported.
     if not job.disabled:
@@ -60,7 +60,7 @@ def _problems(
 def _weight(job: JobHealth) -> int:
     """Rank a problem by what it leads to, so that none hides a louder one.
 
-    4 raises an alarm, 3 only if the job `must_alarm`, and 2 makes `status` fail. The rest is advice.
+    4 raises an alarm, and 3 does so if the job `must_alarm`. 2 only makes `status` fail. 1 and 0 are advice.
     """
     if job.kind is None or job.kind.row.level is ADVICE:
         return job.kind is Kind.WAITING
@@ -120,7 +120,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
 
 
 def _started_by_hand(facts: JobFacts) -> list[datetime]:
-    """A repeat is still at work while its subtasks are."""
+    """Return the planned times of operators' open runs, and of repeats whose subtasks are outstanding."""
     senders = (each.origin.occurrence for each in facts.accounts)
     repeats = {each.nominal for each in senders if each != each.original}
     return sorted(repeats.union(run.nominal_time for run in facts.runs if run.trigger in BY_HAND))

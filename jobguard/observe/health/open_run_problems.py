@@ -106,7 +106,7 @@ def _without_workers_s(late: Late, facts: JobFacts) -> float:
     """Return how long a run with `expires` may lack a worker. The alarm must come before it has expired."""
     if late.allowed_seconds is None or (facts.definition and facts.definition.policy.get("start_deadline")):
         return inf
-    # Workers that start on demand have let the last run wait, too.
+    # If workers start on demand, every run waits for them. So allow twice the last run's wait.
     last = facts.summary.last
     usual_s = (last.started - last.nominal).total_seconds() if last and last.started else 0.0
     half_s = 0.0 if is_due_soon(facts, late.nominal_time) else late.allowed_seconds / 2

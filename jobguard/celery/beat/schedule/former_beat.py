@@ -49,7 +49,7 @@ def unsent(job: StoredSchedule, sent: datetime, now: datetime) -> Done | None:
     """Return a verdict for the runs of a new job that were due since the former beat last `sent` it.
 
     They are not caught up, because that beat may have been killed before it saved them, or another host's
-    beat may have sent them. If the first is over a day old, the record is taken for a leftover.
+    beat may have sent them. If the first run is over a day old, that beat's record is ignored as stale.
     """
     times = job.times
     # Celery counts an interval from the last run.
