@@ -363,9 +363,10 @@ class LimitedCall:
         if not (self.is_once and completed):
             return False
         # A job's runs that were planned a whole window apart are no duplicates, however long the first took.
-        before, run = completed.record, self.run
+        before, run, window = completed.record, self.run, timedelta(seconds=self.option.window)
         apart = run.nominal - before.planned if run and before.planned and run.job == before.job else None
-        is_apart = apart and apart.total_seconds() >= self.option.window
+        # A triggered run has a fraction of a second, and would do the same work again.
+        is_apart = run and not run.nominal.microsecond and apart and apart >= window
         return not is_apart and before.until > self.process.client.store_time()
 
     @property

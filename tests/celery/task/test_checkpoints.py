@@ -392,12 +392,13 @@ def test_a_window_spares_only_its_jobs_run_of_a_whole_window_later(bench: Bench,
     worker.task.jobguard, ran = {"once": [], "window": 600}, []
     option, first = read_option(worker.task), bench.plan("digest", "t").nominal
 
-    def body(job: str, seconds: int, _: jobguard.Run) -> None:
+    def body(job: str, seconds: float, _: jobguard.Run) -> None:
         request, run = worker.task.request, Occurrence(job, first + timedelta(seconds=seconds))
         setattr(request, HEADER, header(bench.namespace, run, 1))
         call_limits.run(worker.process, option, worker.task, request, "digest", lambda: ran.append(seconds))
 
-    for job, seconds in (("digest", 0), ("digest", 599), ("digest", 600), ("fallback", 1200)):
+    runs = ("digest", 0), ("digest", 599), ("digest", 600), ("digest", 1200.5), ("other", 1200)
+    for job, seconds in runs:
         with suppress(Ignore):
             worker.deliver(bench.plan(f"after {seconds}", "t"), partial(body, job, seconds))
     assert ran == [0, 600]
