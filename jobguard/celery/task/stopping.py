@@ -48,8 +48,8 @@ _QUIET_ROUNDS = 8
 _CLEAN_UP = 0.7
 
 
-class RunAborted(SystemExit):
-    """Raised inside a body to stop it. At a SystemExit, libraries such as psycopg cancel what they do."""
+class RunAborted(BaseException):
+    """Raised inside a body to stop it. Neither `except Exception` nor `except SystemExit` catches it."""
 
 
 @dataclass(slots=True, eq=False)
@@ -123,8 +123,16 @@ class Stopper:
         frame = interrupted.f_back if interrupted is not None else None
         while frame is not None:
             if frame is body.frame:
+                _let_psycopg_cancel()
                 raise RunAborted(body.flagged)
             frame = frame.f_back
+
+
+def _let_psycopg_cancel() -> None:
+    """Add RunAborted to the exceptions at which psycopg 3.2 and later cancel a running statement."""
+    module: Any = sys.modules.get("psycopg.connection")
+    if known := getattr(module, "_INTERRUPTED", None):
+        module._INTERRUPTED = (*known, RunAborted) if isinstance(known, tuple) else (known, RunAborted)
 
 
 def _is_cleaning_up() -> bool:
@@ -157,7 +165,7 @@ class Watchdog:
             start_without_signals(self._thread.start)
 
     def unwatch(self, *, retires: bool) -> None:
-        """Interrupt no more. A process that retires stays watched, because its threads may still work."""
+        """Stop sending signals. A process that retires may still be killed, because its threads work on."""
         self._stopper.disarm()
         self.is_retiring = retires
         if not retires:
@@ -171,7 +179,7 @@ class Watchdog:
             # Sleep only when no body has come for a while. To wake this thread for every body would cost each
             # of them a switch of threads.
             if quiet > _QUIET_ROUNDS:
-                # Clear it before the last look, so that a body that begins now either wakes us or is seen.
+                # Clear the event first, so that a body that begins now either wakes us or is seen.
                 self._wake.clear()
                 if self._watched is None:
                     self._wake.wait()

@@ -41,8 +41,8 @@ def test_a_flagged_body_is_interrupted_in_whatever_it_called(stopper: Stopper) -
         stoppable.flag("the lease ended", 0.0)
         try:
             hit()
-        except Exception as error:  # noqa: BLE001 - what a careless body does
-            pytest.fail(f"an Exception can be swallowed: {error!r}")
+        except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001 - as around a command
+            pytest.fail(f"a stop can be swallowed: {error!r}")
 
     with pytest.raises(RunAborted, match="the lease ended"):
         stoppable.call(lambda: deeper())
