@@ -29,8 +29,9 @@ R = TypeVar("R")
 class Wait:
     """A wait for a turn, which another thread or a signal handler may cancel.
 
-    A wait that `is_patient` and has no timeout outlasts an outage. A wait at a gate is `admitted` by it, and
-    tells it in `on_entry` whether the store has answered.
+    A gate completes `admitted` when the waiter may ask the store. The waiter then calls `on_entry` with the
+    store's error, or None. After None, each wait behind it `is_patient`: it outlasts an outage, unless it has
+    a timeout.
     """
 
     def __init__(self, timeout: float | None = None, on_entry: Callable[[Any], None] | None = None) -> None:

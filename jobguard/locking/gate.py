@@ -14,12 +14,12 @@ from jobguard.errors import Unavailable
 from jobguard.locking.blocks import Wait
 from jobguard.locking.lock_queue import Place
 
-# An admitted waiter gives a holder in its own process this long to leave, which saves it a watch.
+# A waiter waits this long for a holder in its own process before it asks the store. That often saves a watch.
 _HAND_OVER_S = 0.5
 
 
 class Gate:
-    """The waiters of one object, oldest first. Each is patient once the store has answered their line."""
+    """The waiters of one object, oldest first. The store's answer to one of them counts for all."""
 
     def __init__(self, limit: int) -> None:
         self._limit, self._store_answers = limit, False
@@ -56,25 +56,33 @@ class Gate:
                     wait.is_patient = not error
                     if error:
                         wait.admitted.set_result(error)
+                self._changed.notify_all()
             self._store_answers = not error
 
-    def pass_through(self, wait: Wait) -> bool:
+    def pass_through(self, wait: Wait, answer_s: float) -> bool:
         """Wait until it is time to ask the store. Returns False at the timeout. Raises Unavailable."""
-        if not futures.wait([wait.admitted], wait.left_s()).done:
+        futures.wait([wait.admitted], wait.left_s())
+        wait.stop_with(self.forget)
+        # An outage must not look like a taken lock. So give the store `answer_s` to answer the waiters ahead.
+        with self._changed:
+            self._changed.wait_for(lambda: wait.cancelled or self._has_answer(wait), answer_s)
+        if not wait.admitted.done():
             return False
         if error := wait.admitted.result():
             raise Unavailable(str(error)) from error
-        wait.stop_with(self.forget)
         self.holders -= {each for each in self.holders.copy() if each.is_lost}
         with self._changed:
             self._changed.wait_for(lambda: wait.cancelled or self._has_room(wait), wait.left_s(_HAND_OVER_S))
         return True
 
+    def _has_answer(self, wait: Wait) -> bool:
+        return wait.admitted.done() or wait.is_patient or len(self.holders) >= self._limit
+
     def _has_room(self, wait: Wait) -> bool:
         return wait in islice(self._line, max(self._limit - len(self.holders), 0))
 
     def forget(self, holder: Place | None = None) -> None:
-        """Wake the admitted waiters, because `holder` has left, or a wait was cancelled."""
+        """Wake the waiters, because `holder` has left, or a wait was cancelled."""
         with self._changed:
             self.holders -= {holder}
             self._changed.notify_all()

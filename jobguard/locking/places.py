@@ -111,7 +111,8 @@ class Places(Block):
         return hold is not None
 
     def _take(self, wait: Wait, frame: FrameType | None = None) -> Hold | None:
-        place = self._gate.pass_through(wait) and take_turn(self._client, self._contender(), self.ttl, wait)
+        is_admitted = self._gate.pass_through(wait, answer_s=2 * self._client.timeout)
+        place = is_admitted and take_turn(self._client, self._contender(), self.ttl, wait)
         if not place:
             return None
         self._gate.holders.add(place)

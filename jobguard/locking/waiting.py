@@ -33,6 +33,8 @@ def take_turn(
         try:
             place = Place.enter(client, queue, contender, ttl, only_if_free=only_if_free, former=keys)
             has_queued, level = True, logging.WARNING
+            if place is None:
+                wait.on_entry(None)
             return place if place and _wait_in(place, wait) else None
         except (LeaseExpired, Unavailable, OutcomeUnknown) as error:
             if not isinstance(error, LeaseExpired):

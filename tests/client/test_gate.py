@@ -67,16 +67,17 @@ def test_an_outage_refuses_only_those_who_came_while_the_store_did_not_answer() 
         with gate.line(None) as late:
             first.on_entry(down)
             with pytest.raises(Unavailable, match="no node answers"):
-                gate.pass_through(late)
+                gate.pass_through(late, answer_s=0)
         assert (early.is_patient, early.admitted.done()) == (True, False)
 
 
 @pytest.mark.slow
-def test_a_whole_crowd_hears_that_the_store_is_down(own_store: Cluster) -> None:
+@pytest.mark.parametrize("timeout", [None, 0])
+def test_a_whole_crowd_hears_that_the_store_is_down(own_store: Cluster, timeout: float | None) -> None:
     own_store.stop()
-    with Client(own_store.endpoints, timeout=0.2) as client, ThreadPoolExecutor(20) as pool:
+    with Client(own_store.endpoints, timeout=2) as client, ThreadPoolExecutor(20) as pool:
         lock = client.lock("x")
-        crowd = [pool.submit(lock.acquire) for _ in range(20)]
+        crowd = [pool.submit(lock.acquire, timeout) for _ in range(20)]
         assert all(isinstance(each.exception(200), Unavailable) for each in crowd)
 
 
