@@ -1,7 +1,7 @@
 """Tell a body that has called `sys.exit` from one that a signal has ended.
 
 Each signal handler is wrapped, and marks the exit that it raises. A body may set its own handlers, so we also
-wrap the two functions below `signal.signal` and `signal.getsignal`. The program never sees a wrapper.
+replace the functions that `signal.signal` and `signal.getsignal` call. The program never sees a wrapper.
 """
 
 import _signal  # type: ignore[import-not-found]
@@ -34,9 +34,12 @@ def _set_wrapped(number: int, handler: Any) -> Any:
 
 
 def _wrap_in_place(number: int) -> None:
-    """Keep the kernel's entry, which has the flag of `siginterrupt`, and any handler that C code has set."""
-    import ctypes
-
+    """Wrap a signal's Python handler, without undoing `siginterrupt` or a handler that C code has set."""
+    try:
+        import ctypes
+    except ImportError:  # This Python was built without libffi.
+        _set_wrapped(number, _get(number))
+        return
     # The buffer is larger than any system's `struct sigaction`.
     sigaction, entry = ctypes.CDLL(None).sigaction, ctypes.create_string_buffer(512)
     sigaction(number, None, entry)

@@ -137,6 +137,23 @@ def test_handlers_that_libraries_have_set_in_c_keep_their_signals() -> None:
     assert "most recent call first" in subprocess.check_output([sys.executable, "-c", program], text=True)
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("kind")
+def test_a_python_without_ctypes_knows_signals_too() -> None:
+    program = """if True:
+        import signal, sys
+        sys.modules["_ctypes"] = None
+        from jobguard.system.exits import is_from_signal_handler, note_signals
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+        note_signals()
+        try:
+            signal.raise_signal(signal.SIGTERM)
+        finally:
+            print(is_from_signal_handler(sys.exception()))
+    """
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "True\n"
+
+
 class Errors(Exception):
     def __len__(self) -> int:
         return 0
