@@ -216,7 +216,7 @@ class Session:
         return True
 
     def _renew_while_lost(self) -> bool:
-        """Return True if the session was closed meanwhile."""
+        """Renew a lost lease while its holder works. Returns True if the session was closed meanwhile."""
         while self._renews_when_lost and not self._closed:
             try:
                 if not self._renewing_client.keepalive(self.lease_id, timeout=self.ttl / 3):
@@ -332,8 +332,8 @@ def hold_by(session: Session, key: Compare | None) -> None:
 def renew_when_lost(session: Session, is_working: bool) -> None:
     """Keep renewing a lost session while its holder is working. Its state stays LOST.
 
-    After an outage, the store gives each lease a whole TTL. If this one then expired, the next holder would
-    start beside this one, which nothing can stop.
+    After an outage, the store gives each lease a whole TTL. If the lease then expired, the next holder would
+    start while this holder is still working.
     """
     session._renews_when_lost = is_working
 

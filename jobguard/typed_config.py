@@ -119,7 +119,7 @@ class TypedConfig(Generic[T]):
         """Call `callback(value)` after each change by any host, once for values that changed together.
 
         One thread makes all the calls, one after the other. Read `value` only after adding the callback, or a
-        change in between may be missed. A forked child makes the calls, too. It can be used as a decorator.
+        change in between may be missed. A forked child makes the calls, too. `on_change` can be a decorator.
         """
         reported = self._latest()
 

@@ -398,11 +398,11 @@ class LimitedCall:
         raise Skipped(f"{self.name} was completed by {by} at {stamp(when)}{window}")
 
     def _refusal(self, stood: tuple[QueuedTurn, ...]) -> Exception:
-        """Skip this call, or postpone it if no call at its lock does the work of its period."""
+        """Skip this call. Postpone it instead if all calls in its lock's queue work for other periods."""
         why, ours = self._taken_by(stood), self._turn().sent_by
         theirs = [each.turn.sent_by if each.turn else None for each in stood]
         is_owed = ours and theirs and all(each and is_other_work(ours, each) for each in theirs)
-        # A call with a `wait` has had its turn, and would occupy a pool process each time that it came back.
+        # A call with a `wait` is not postponed, because it would block a pool process at each return.
         may_come_back = self.unscheduled and self.option.kind == "lock" and not self.option.wait
         if is_owed and may_come_back and _postpone(self, _AFTER_OTHER_WORK_S):
             logger.info("%s is sent again, to run later: %s", self, why)

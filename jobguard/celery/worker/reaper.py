@@ -225,7 +225,7 @@ def end_process_group(pid: int) -> bool:
 
 
 def end_leftovers(directory: WorkerDirectory) -> None:
-    """Kill the programs of each stopped body whose process is gone, so that no thread can start another."""
+    """Kill the programs of each stopped body once its process is gone, and so cannot start more."""
     for pid, _, began in directory.retiring():
         if not is_running(pid):
             for _round in range(_KILL_ROUNDS):
@@ -236,7 +236,7 @@ def end_leftovers(directory: WorkerDirectory) -> None:
 
 
 def _programs_since(group: int, began: float) -> set[int]:
-    """Return the members of a process group, except the older ones and all that these have started."""
+    """Return the members of a process group, except those from before `began` and their descendants."""
     members = [each for each in processes() if each.group == group and not each.is_zombie]
     # Some sandboxes give 0 as the start of every process.
     older = {each.pid for each in members if 0 < each.start_tick < int(began * os.sysconf("SC_CLK_TCK"))}
