@@ -36,6 +36,35 @@ OPEN_MAX = 2000
 _NEXT_TURN_S = 1.0
 
 
+class _Ahead:
+    """The runs ahead of a new run. The first is the `head`, and `started` is its start if it has begun."""
+
+    def __init__(self, runs: Sequence[tuple[Open, datetime | None]], usual_s: float, now: datetime) -> None:
+        self._count, self._usual_s, self._now = len(runs), usual_s, now
+        self.head, self.started = runs[0]
+        self.waiting = [each for each, since in runs if not since and kind_of(each) is not RunKind.REPEAT]
+        self.is_backlog = any(each.takes_turns for each in (self.head, *self.waiting))
+        self.has_room = len(runs) < OPEN_MAX
+
+    def has_place_for_queue_one(self) -> bool:
+        """Queue-one lets one run wait. More may wait behind a repeat, or while their backlog shrinks."""
+        if not self.waiting:
+            return True
+        return self._count > 1 and self.has_room and (kind_of(self.head) is RunKind.REPEAT or self.shrinks())
+
+    def overruns(self) -> bool:
+        """Whether the head has had an earlier try, or has been running for a whole period."""
+        running_s = (self._now - self.started).total_seconds() if self.started else 0.0
+        return self.head.claimed or running_s >= self.head.period_s > 0
+
+    def shrinks(self) -> bool:
+        """Whether the head's turn takes less than a period."""
+        since = self.started or self._now
+        queued_s = max((since - (self.head.published_at or since)).total_seconds(), 0.0)
+        turn_s = _NEXT_TURN_S + queued_s + max((self._now - since).total_seconds(), self._usual_s)
+        return turn_s < self.head.period_s and not self.head.claimed
+
+
 @dataclass(frozen=True, slots=True)
 class Backlog:
     """A job's open `runs` in their order, each with its start if it has begun.
@@ -55,41 +84,44 @@ class Backlog:
 
         With queue-one, `run` takes turns from the start. A run `is_patient` if it has a long `expires`.
         """
-        # A worker without jobguard never reports that the next run may start.
-        ahead = [(e, since) for e, since in self.runs if e.nominal != run.nominal and not e.unguarded]
-        if not ahead:
+        # A worker without jobguard never reports that the next run may start, so no run waits for it.
+        others = [(e, since) for e, since in self.runs if e.nominal != run.nominal and not e.unguarded]
+        if not others:
             return run
-        (head, since), has_room = ahead[0], len(ahead) < OPEN_MAX
-        waiting = [each for each, began in ahead if not began and kind_of(each) is not RunKind.REPEAT]
-        is_repeat, shrinks = kind_of(head) is RunKind.REPEAT, self._shrinks(head, since or now, now)
+        ahead = _Ahead(others, self.usual_s, now)
         if run.takes_turns:
-            return run if not waiting or (has_room and ahead[1:] and (is_repeat or shrinks)) else None
+            return run if ahead.has_place_for_queue_one() else None
         if any(each.unguarded for each, _ in self.runs):
             return run
-        catches_up, lined_up = kind_of(head) is RunKind.CATCH_UP, replace(run, overlap="wait", planner="")
-        has_line = head.takes_turns or any(each.takes_turns for each in waiting)
-        overlaps = head.claimed or (since is not None and (now - since).total_seconds() >= head.period_s > 0)
-        if is_patient and (has_line or waiting) and not overlaps:
+
+        lined_up = replace(run, overlap="wait", planner="")
+        if is_patient and (ahead.is_backlog or ahead.waiting) and not ahead.overruns():
             return lined_up
-        # Once a backlog is long, each run is sent only one period before its deadline. If the queue takes
-        # longer, all runs are dropped. So a run that may wait for longer passes a backlog that is stuck.
-        may_pass = (self.start_deadline_s or DEADLINE_MIN.total_seconds()) > run.period_s
-        is_passed = may_pass and self.succeeded_for is not None and self.succeeded_for > head.nominal
-        will_end = (has_line or catches_up) and shrinks and not is_passed
-        if has_room and (is_repeat or (catches_up and head.takes_turns) or will_end):
+        if ahead.has_room and self._is_worth_waiting(run, ahead):
             if run.deadline is None or self.start_deadline_s is not None:
                 return lined_up
             return replace(lined_up, deadline=run.expires or expires or max(run.deadline, now + DAY))
-        if may_pass or not has_line:
+        if not ahead.is_backlog or self._may_pass(run):
             return run
         # If the backlog only lacks a worker, the run waits for as long as it would have in the queue.
-        return lined_up if has_room and not since else None
+        return lined_up if ahead.has_room and not ahead.started else None
 
-    def _shrinks(self, head: Open, since: datetime, now: datetime) -> bool:
-        """Whether the turn of the first run takes less than a period."""
-        queued_s = max((since - (head.published_at or since)).total_seconds(), 0.0)
-        turn_s = _NEXT_TURN_S + queued_s + max((now - since).total_seconds(), self.usual_s)
-        return turn_s < head.period_s and not head.claimed
+    def _is_worth_waiting(self, run: Open, ahead: _Ahead) -> bool:
+        """Whether the runs ahead work through earlier periods, or are late and will catch up."""
+        head, kind = ahead.head, kind_of(ahead.head)
+        if kind is RunKind.REPEAT or (kind is RunKind.CATCH_UP and head.takes_turns):
+            return True
+        was_overtaken = self.succeeded_for is not None and self.succeeded_for > head.nominal
+        if was_overtaken and self._may_pass(run):
+            return False
+        return (ahead.is_backlog or kind is RunKind.CATCH_UP) and ahead.shrinks()
+
+    def _may_pass(self, run: Open) -> bool:
+        """Whether a run passes a backlog that is stuck, because it may wait for longer than its period.
+
+        A long backlog sends each run only one period before its deadline. A slower queue would drop them all.
+        """
+        return (self.start_deadline_s or DEADLINE_MIN.total_seconds()) > run.period_s
 
 
 def is_lined_up(run: Open) -> bool:

@@ -18,9 +18,9 @@ BUGS = dict(
         _bug("repeat_of_an_earlier_day", "true_recovery", _SPEAKS, "work > before", "True"),
         _bug("repeat_after_a_failed_trigger", "quiet_if_done", _SPEAKS, "present or last.", "last."),
         _bug(
-            "backfill_with_queue_one", "due_work_starts", _ADMIT, "run if not waiting or", "run if False and"
+            "backfill_with_queue_one", "due_work_starts", _ADMIT, "ahead.has_place_for_queue_one()", "False"
         ),
-        _bug("backlog_on_a_busy_queue", "in_order", _ADMIT, "if may_pass or not has_line:", "if True:"),
+        _bug("backlog_on_a_busy_queue", "in_order", _ADMIT, "if not ahead.is_backlog or", "if True or"),
         _bug(
             "backfill_with_locks",
             "asked_work_starts",
