@@ -372,7 +372,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
                 else:
                     self._notify(event(events.EVENT_JOB_MISSED))
         except HandedOver:
-            self._logger.info("%s has stopped at a checkpoint, where another process continues it", job)
+            self._logger.warning("%s has stopped at a checkpoint, and needs another process to finish", job)
         except BaseException as error:
             # The next look finds the run again.
             if due.seen and not due.former and isinstance(error, Unavailable | OutcomeUnknown):

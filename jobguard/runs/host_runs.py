@@ -95,9 +95,14 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.failed + self.lost
 
     @property
+    def is_lost(self) -> bool:
+        """Whether its last try was lost, if no process has it now."""
+        return self.holder != "" and not (self.gave_up or self.offered)
+
+    @property
     def lost_by_now(self) -> int:
         """How many hosts have lost this run, if no process has it now."""
-        return self.lost + (self.holder != "" and not self.gave_up)
+        return self.lost + self.is_lost
 
     def is_given_up(self, checkpoint: Checkpoint | None) -> bool:
         """Whether the run has cost too many hosts since it last made progress, if no process has it now."""
@@ -246,7 +251,7 @@ class Situation:
     @property
     def lapsed(self) -> str:
         """The nonce of the process whose lease has ended while it had the first run, if there is one."""
-        return self.runs[0].holder if self.runs and not (self.holder or self.runs[0].gave_up) else ""
+        return self.runs[0].holder if self.runs and self.runs[0].is_lost and not self.holder else ""
 
     def is_from_backup(self, record: OnceJob | OnceRun) -> bool:
         return record.cluster not in ("", self.cluster)
@@ -770,7 +775,8 @@ def hand_over(keys: Keys, now: Situation, me: Candidate, at: datetime) -> Transa
     """Offer this process's run to the others, so that it does not count as lost. None if it has no run."""
     if not (now.job and now.runs and now.runs[0].holder == me.nonce):
         return None
-    runs = msgspec.structs.replace(now.runs[0], holder="", offered=at), *now.runs[1:]
+    # Builds before 0.8.0 report an abandoned run only if its `holder` is not empty.
+    runs = msgspec.structs.replace(now.runs[0], holder="handed over", offered=at), *now.runs[1:]
     left = delete_op(holder_key(keys, me.job.job))
     return _change(keys, now, msgspec.structs.replace(now.job.record, runs=runs), left)
 

@@ -613,7 +613,7 @@ def test_an_operator_repeats_a_failed_run_from_its_checkpoint(processes: Process
 
 @pytest.mark.slow
 def test_only_a_process_that_would_start_the_same_call_continues_it(
-    processes: Processes, gate: Event
+    processes: Processes, gate: Event, caplog: pytest.LogCaptureFixture
 ) -> None:
     def catches_everything(_tenant: str) -> None:
         with suppress(BaseException):
@@ -632,6 +632,9 @@ def test_only_a_process_that_would_start_the_same_call_continues_it(
     processes.schedulers[0].shutdown(wait=False)
     gate.set()
     assert (processes.settle(), processes.verdicts()) == ([], ["waiting"])
+    assert [each.levelname for each in caplog.records if "at a checkpoint" in each.message] == ["WARNING"]
+    # Release 0.7.0 reports an abandoned run only if it has had a holder.
+    assert b'"holder":' in processes.client.get(Keys(processes.client.namespace).once("digest")).value
     assert (
         runs_found("south")
         == runs_found("north", paused=True)

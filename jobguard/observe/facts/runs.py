@@ -442,7 +442,7 @@ def _runs_of_hosts(reader: Reader, hosts: Iterable[KeyValue], once: Iterable[Key
 def _run_of_host(reader: Reader, job: OnceJob, run: OnceRun, held: KeyValue | None, has_hosts: bool) -> Run:
     keys, holder = reader.keys, first_readable([held], OnceHolder)
     is_ignored = run.offered and reader.client.store_time() - run.offered > HOSTS_GRACE
-    abandoned = bool(not holder and (run.holder or is_ignored) and not run.gave_up and not has_hosts)
+    abandoned = bool(not holder and (run.is_lost or is_ignored) and not has_hosts)
     if holder:
         why = f"{holder.where} has been running it since {clock(holder.since)}."
     elif run.cluster not in ("", cluster_name(reader.client.known_cluster_id)):
