@@ -131,7 +131,9 @@ class Stopper:
 def _let_psycopg_cancel() -> None:
     """Add RunAborted to the exceptions at which psycopg 3.2 and later cancel a running statement."""
     module: Any = sys.modules.get("psycopg.connection")
-    if known := getattr(module, "_INTERRUPTED", None):
+    known = getattr(module, "_INTERRUPTED", None)
+    # Before libpq 17, no signal interrupts a cancel, so an unreachable database would prevent all clean-up.
+    if known and sys.modules["psycopg"].capabilities.has_cancel_safe():
         module._INTERRUPTED = (*known, RunAborted) if isinstance(known, tuple) else (known, RunAborted)
 
 

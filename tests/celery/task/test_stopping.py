@@ -240,3 +240,18 @@ def test_the_terminal_does_not_suspend_a_pool_process_that_leads_a_group() -> No
         os.close(ours)
         os.close(theirs)
     assert ended.returncode == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_safe", [True, False])
+def test_psycopg_cancels_only_if_an_unreachable_database_cannot_block_it(
+    stopper: Stopper, monkeypatch: pytest.MonkeyPatch, is_safe: bool
+) -> None:
+    import psycopg
+
+    monkeypatch.setattr(psycopg.capabilities, "has_cancel_safe", lambda: is_safe)
+    monkeypatch.setattr(psycopg.connection, "_INTERRUPTED", (KeyboardInterrupt,))
+    stopper.arm(stoppable := StoppableBody("nonce", flagged="the lease ended"))
+    with pytest.raises(RunAborted):
+        stoppable.call(hit)
+    assert issubclass(RunAborted, psycopg.connection._INTERRUPTED) == is_safe
