@@ -172,7 +172,7 @@ def death_with_lock(site: Site) -> float:
 
 
 def lease_ends(site: Site, *, hangs: bool, deaf: bool, holds_gil: bool = False) -> float:
-    """Return when the body ends, in seconds after the end of its lease in the store."""
+    """Return when the body's process ends, in seconds after the end of its lease in the store."""
     if holds_gil:  # so the process's own watchdog cannot run
         Watchdog._look = lambda *_: None
     run = site.start_run(deaf=deaf)
@@ -182,8 +182,7 @@ def lease_ends(site: Site, *, hangs: bool, deaf: bool, holds_gil: bool = False) 
         worker.stopped_until = site.kernel.now + _PATIENCE_S
     else:
         worker.host.reaches_store = False
-    site.wait_for(lambda: not process.alive if deaf else site.aborts)
-    assert process.alive != deaf
+    site.wait_for(lambda: not process.alive)
     assert holds_gil or site.aborts, "it was asked first"
     assert lease in site.store._expires, "the lease ended first"
     return site.kernel.now - site.store._expires[lease]
