@@ -133,7 +133,7 @@ def _let_psycopg_cancel() -> None:
     module: Any = sys.modules.get("psycopg.connection")
     known = getattr(module, "_INTERRUPTED", None)
     # Before libpq 17, no signal interrupts a cancel, so an unreachable database would prevent all clean-up.
-    if known and sys.modules["psycopg"].capabilities.has_cancel_safe():
+    if known and module.capabilities.has_cancel_safe():
         module._INTERRUPTED = (*known, RunAborted) if isinstance(known, tuple) else (known, RunAborted)
 
 

@@ -255,3 +255,17 @@ def test_psycopg_cancels_only_if_an_unreachable_database_cannot_block_it(
     with pytest.raises(RunAborted):
         stoppable.call(hit)
     assert issubclass(RunAborted, psycopg.connection._INTERRUPTED) == is_safe
+
+
+@pytest.mark.slow
+def test_a_body_is_stopped_while_it_imports_psycopg(
+    stopper: Stopper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import psycopg
+
+    # The package gets this attribute only after it has imported `psycopg.connection`.
+    monkeypatch.delattr(psycopg, "capabilities")
+    monkeypatch.setattr(psycopg.connection, "_INTERRUPTED", (KeyboardInterrupt,))
+    stopper.arm(stoppable := StoppableBody("nonce", flagged="the lease ended"))
+    with pytest.raises(RunAborted):
+        stoppable.call(hit)
