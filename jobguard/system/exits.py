@@ -37,7 +37,8 @@ def _wrap_in_place(number: int) -> None:
     """Wrap a signal's Python handler, without undoing `siginterrupt` or a handler that C code has set."""
     try:
         import ctypes
-    except ImportError:  # This Python was built without libffi.
+    except ImportError:
+        # A Python that was built without libffi has no ctypes.
         _set_wrapped(number, _get(number))
         return
     # The buffer is larger than any system's `struct sigaction`.
