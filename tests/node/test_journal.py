@@ -1,6 +1,7 @@
 """What is written in which batch, and which messages wait for it."""
 
 import asyncio
+from asyncio import sleep
 from typing import Any, cast
 from unittest.mock import Mock
 
@@ -10,6 +11,7 @@ from jobguard_store.machine.results import ChangeEvent, Record, Rows, tombstone
 from jobguard_store.node.journal import ENTRIES_WITH_ROWS_MIN, PART_EVENTS, Journal, QueuedBatch, Writer
 from jobguard_store.raft.messages import AppendReply, Entry, EntryId, EntryKind, HardState, Ready
 from jobguard_store.storage.database import Database
+from jobguard_store.storage.machine_state import SWEEP_ROWS
 from tests.harness.members import soon
 
 
@@ -149,6 +151,59 @@ async def test_the_journal_catches_up_after_many_long_commands() -> None:
         waiting += 5 * PART_EVENTS - sum(len(item.batch.events) for item in queue.queued)
         queue.done(len(queue.queued))
     assert waiting < 100 * PART_EVENTS
+
+
+class Sweeping(Queue):
+    """A file with `steps` left to sweep, to which clients add `new_rows` before each turn of a sweep.
+
+    `story` has a `w` for each such write, an `s` for each step, and a `-` for each pause.
+    """
+
+    def __init__(self, steps: int, new_rows: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__()
+        self.story, self._steps, self._new_rows = "", steps, new_rows
+        self.journal._database = cast(Database, self)
+        monkeypatch.setattr(asyncio, "sleep", self._pause)
+
+    async def call(self, work: Any) -> Any:
+        if self._new_rows and self._steps:
+            self.story += "w"
+            self.journal.applied(1, rows(self._new_rows))
+            self.journal.flush()
+        await sleep(0)
+        return work()
+
+    async def _pause(self, _seconds: float) -> None:
+        self.story += "-"
+
+    def compact(self) -> bool:
+        if not self._steps:
+            return False
+        self._steps -= 1
+        self.story += "s"
+        return True
+
+    def reclaim(self) -> bool:
+        return False
+
+
+@pytest.mark.parametrize(
+    ("new_rows", "story"),
+    [
+        pytest.param(0, "ssss", id="an idle or full store sweeps at full speed"),
+        pytest.param(10, "ws-ws-ws-ws-", id="ordinary clients get pauses"),
+        pytest.param(SWEEP_ROWS - 1, "wswswsws", id="busy clients get none"),
+        pytest.param(2 * SWEEP_ROWS, "wswsss", id="a flood does not outrun the sweep"),
+    ],
+)
+@pytest.mark.parametrize("compactions", [1, 3])
+async def test_sweeps_share_the_writer_with_the_clients(
+    compactions: int, new_rows: int, story: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each compaction once added its own sweep without pauses, and frequent jobs lost their runs."""
+    file = Sweeping(4, new_rows, monkeypatch)
+    await soon(asyncio.gather(*(file.journal.sweep() for _ in range(compactions))))
+    assert file.story == story
 
 
 async def test_a_snapshot_does_not_wait_for_rows_that_it_holds() -> None:

@@ -35,7 +35,7 @@ functions = (
     Database._commit_meta, machine_state.sweep, raft_log.trim,
 )
 watched = {function.__code__ for function in functions}
-machine_state._SWEEP_ROWS = 8
+machine_state.SWEEP_ROWS = 8
 index_by_key.SLICE_ROWS = 16
 database._RECLAIM_PAGES = 6
 

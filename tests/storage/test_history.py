@@ -274,6 +274,16 @@ def test_a_compaction_during_a_sweep_gets_its_own_sweep(member: Member) -> None:
     assert [revision for revision, _ in rows(member)] == list(range(690, 702))
 
 
+def test_one_step_gives_a_megabyte_back(member: Member) -> None:
+    member.do(*(Put(b"k", b"x" * 100_000) for _ in range(30)))
+    member.do(Compact(member.machine.revision))
+    member.flush()
+    member.sweep()
+    before = member.database.sizes().total
+    assert member.database.reclaim()
+    assert before - member.database.sizes().total == pytest.approx(1 << 20, rel=0.01)
+
+
 @pytest.mark.covers("S7")
 def test_space_is_given_back(member: Member) -> None:
     member.do(*(Put(b"k", b"x" * 10_000) for _ in range(100)))

@@ -22,6 +22,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
@@ -29,6 +30,7 @@ from jobguard_store.machine.results import ChangeEvent, Rows
 from jobguard_store.raft.messages import EntryId, HardState, Message, Ready, Snapshot
 from jobguard_store.storage.database import Database, Identity
 from jobguard_store.storage.file_errors import DiskFull, Locked
+from jobguard_store.storage.machine_state import SWEEP_ROWS
 from jobguard_store.storage.meta import Life
 from jobguard_store.storage.snapshot import Staged
 from jobguard_store.storage.write_batch import Batch
@@ -80,6 +82,9 @@ class Journal:
         self._no_rest = asyncio.Event()
         self._no_rest.set()
         self._in_flight = 0
+        self._one_sweep = asyncio.Lock()
+        # The writer has got so many rows since the sweep's last step.
+        self._new_rows = 0
         # This is the last entry whose rows have become durable since the start.
         self.durable_applied = 0
         self.disk_full = False
@@ -174,13 +179,27 @@ class Journal:
 
     async def sweep(self) -> None:
         """Delete compacted revisions, and give free pages back to the file system, a small part at a time."""
-        await self._all_parts()
-        # If the disk is full, the next compaction or the next start does the rest.
-        with contextlib.suppress(DiskFull):
-            while await self._writer.call(self._database.compact):
-                pass
-            while await self._writer.call(self._database.reclaim):
-                pass
+        async with self._one_sweep:
+            await self._all_parts()
+            # If the disk is full, the next compaction or the next start does the rest.
+            with contextlib.suppress(DiskFull):
+                await self._sweep_between_writes()
+
+    async def _sweep_between_writes(self) -> None:
+        """Sweep faster than clients add rows. While they add only a few, leave them half of the time.
+
+        A write waits for the current step. So without pauses, each client could write only once for each
+        step, during all the minutes that a large compaction takes.
+        """
+        steps, began, self._new_rows = 1, self._loop.time(), 0
+        while await self._writer.call(partial(self._sweep_some, steps)):
+            new_rows, self._new_rows = self._new_rows, 0
+            if steps == 1 and 0 < new_rows < SWEEP_ROWS // 2:
+                await asyncio.sleep(self._loop.time() - began)
+            steps, began = 1 + new_rows // SWEEP_ROWS, self._loop.time()
+
+    def _sweep_some(self, steps: int) -> bool:
+        return all(self._database.compact() for _ in range(steps)) or self._database.reclaim()
 
     async def trim(self, base: Snapshot | None = None) -> None:
         """Delete the log entries that the snapshot `base` covers from the file, a small part at a time.
@@ -250,6 +269,7 @@ class Journal:
     def _put(self, batch: Batch, ready: Ready) -> None:
         last = ready.entries[-1].id if ready.entries else None
         self._in_flight += 1
+        self._new_rows += len(batch.events)
         self._writer.put(QueuedBatch(batch, ready.hard_state, last, ready.messages_after_persist))
 
 

@@ -319,13 +319,12 @@ class Database:
 
     def reclaim(self) -> bool:
         """Give up to 256 free pages of the file back to the file system. Return whether there are more."""
-        with self._committing():
-            # Use the driver, because this returns one row without columns per page, which SQLAlchemy would
-            # not fetch.
-            driver(self._writer).execute(f"PRAGMA incremental_vacuum({_RECLAIM_PAGES})").fetchall()
-            more = bool(self._writer.exec_driver_sql("PRAGMA freelist_count").scalar())
+        with _classified_errors():
+            # This yields a row without columns for each page. Python 3.11's `execute` stops at the first.
+            driver(self._writer).executescript(f"PRAGMA incremental_vacuum({_RECLAIM_PAGES})")
+            [(more,)] = driver(self._writer).execute("PRAGMA freelist_count")
         self._maybe_checkpoint()
-        return more
+        return bool(more)
 
     def adopt(self, staged: Staged, hard_state: HardState | None) -> None:
         """Replace this node's state by a peer's snapshot, but keep its identity and votes.
@@ -517,7 +516,7 @@ def _classified_errors() -> Iterator[None]:
     except (OperationalError, sqlite3.OperationalError) as error:
         if sqlite_code(error) == sqlite3.SQLITE_FULL:
             raise DiskFull(str(error)) from error
-        # Only BEGIN fails with this code, because it takes the lock.
+        # Only a transaction's first statement fails with this code, because it takes the lock.
         if sqlite_code(error) == sqlite3.SQLITE_BUSY:
             raise Locked(LOCKED) from error
         raise

@@ -196,7 +196,7 @@ def _records(tx: Connection, rows: Select[Any]) -> Iterator[Record]:
 
 
 # For each of these rows, a sweep may delete one older version, and the row itself if it is a tombstone.
-_SWEEP_ROWS = 500
+SWEEP_ROWS = 500
 
 _END = text("""
     SELECT mod_revision, sub FROM history
@@ -225,7 +225,7 @@ def sweep(tx: Connection, compact_revision: int, after: Position) -> Position | 
     Before this call, the table `versions` must have all changes up to `compact_revision`.
     """
     start = {"revision": after.mod_revision, "sub": after.sub, "compact": compact_revision}
-    end = tx.execute(_END, {**start, "rows": _SWEEP_ROWS - 1}).first()
+    end = tx.execute(_END, {**start, "rows": SWEEP_ROWS - 1}).first()
     upto = Position(*end) if end else Position(compact_revision, 1 << 62)
     part = {**start, "end_revision": upto.mod_revision, "end_sub": upto.sub}
     # The rows of `compact_revision` itself stay until the next compaction, because a watcher may start there.
