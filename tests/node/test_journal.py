@@ -1,6 +1,7 @@
 """What is written in which batch, and which messages wait for it."""
 
 import asyncio
+import itertools
 from asyncio import sleep
 from typing import Any, cast
 from unittest.mock import Mock
@@ -8,7 +9,14 @@ from unittest.mock import Mock
 import pytest
 
 from jobguard_store.machine.results import ChangeEvent, Record, Rows, tombstone
-from jobguard_store.node.journal import ENTRIES_WITH_ROWS_MIN, PART_EVENTS, Journal, QueuedBatch, Writer
+from jobguard_store.node.journal import (
+    ENTRIES_WITH_ROWS_MIN,
+    PART_EVENTS,
+    SWEEP_PAUSE_MAX_S,
+    Journal,
+    QueuedBatch,
+    Writer,
+)
 from jobguard_store.raft.messages import AppendReply, Entry, EntryId, EntryKind, HardState, Ready
 from jobguard_store.storage.database import Database
 from jobguard_store.storage.machine_state import SWEEP_ROWS
@@ -161,25 +169,28 @@ class Sweeping(Queue):
 
     def __init__(self, steps: int, new_rows: int, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__()
-        self.story, self._steps, self._new_rows = "", steps, new_rows
+        self.story, self._new_rows = "", new_rows
+        self.compact_revision, self.swept_revision = steps, 0
+        self.pauses_s: list[float] = []
         self.journal._database = cast(Database, self)
         monkeypatch.setattr(asyncio, "sleep", self._pause)
 
     async def call(self, work: Any) -> Any:
-        if self._new_rows and self._steps:
+        if self._new_rows and self.swept_revision < self.compact_revision:
             self.story += "w"
             self.journal.applied(1, rows(self._new_rows))
             self.journal.flush()
         await sleep(0)
         return work()
 
-    async def _pause(self, _seconds: float) -> None:
+    async def _pause(self, seconds: float) -> None:
         self.story += "-"
+        self.pauses_s.append(seconds)
 
     def compact(self) -> bool:
-        if not self._steps:
+        if self.swept_revision == self.compact_revision:
             return False
-        self._steps -= 1
+        self.swept_revision += 1
         self.story += "s"
         return True
 
@@ -191,9 +202,9 @@ class Sweeping(Queue):
     ("new_rows", "story"),
     [
         pytest.param(0, "ssss", id="an idle or full store sweeps at full speed"),
-        pytest.param(10, "ws-ws-ws-ws-", id="ordinary clients get pauses"),
-        pytest.param(SWEEP_ROWS - 1, "wswswsws", id="busy clients get none"),
-        pytest.param(2 * SWEEP_ROWS, "wswsss", id="a flood does not outrun the sweep"),
+        pytest.param(10, "wws-ws-ws-ws-", id="ordinary clients get pauses"),
+        pytest.param(SWEEP_ROWS - 1, "wwswswsws", id="busy clients get none"),
+        pytest.param(2 * SWEEP_ROWS, "wwswsss", id="a flood does not outrun the sweep"),
     ],
 )
 @pytest.mark.parametrize("compactions", [1, 3])
@@ -204,6 +215,41 @@ async def test_sweeps_share_the_writer_with_the_clients(
     file = Sweeping(4, new_rows, monkeypatch)
     await soon(asyncio.gather(*(file.journal.sweep() for _ in range(compactions))))
     assert file.story == story
+
+
+async def test_a_sweep_does_not_pause_for_as_long_as_the_disk_was_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    file = Sweeping(2, 10, monkeypatch)
+    file.journal._loop = Mock(time=itertools.count(step=3600).__next__)
+    await soon(file.journal.sweep())
+    assert file.pauses_s == [SWEEP_PAUSE_MAX_S] * 2
+
+
+async def test_a_caller_waits_for_two_sweeps_at_most_however_often_others_compact(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class CompactedInEachStep(Sweeping):
+        def compact(self) -> bool:
+            self.compact_revision += self.compact_revision < 100
+            return super().compact()
+
+    file = CompactedInEachStep(1, 0, monkeypatch)
+    await soon(asyncio.gather(*(file.journal.sweep() for _ in range(10))))
+    assert file.story == "ss"
+
+
+async def test_a_cancelled_sweep_is_finished_for_those_who_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    file = Sweeping(20, 0, monkeypatch)
+    first, cancelled, last = (asyncio.ensure_future(file.journal.sweep()) for _ in range(3))
+    await first
+    file.compact_revision = 40
+    for _ in range(5):
+        await sleep(0)
+    assert 20 < file.swept_revision < 40
+    cancelled.cancel()
+    await soon(last)
+    assert file.swept_revision == 40
 
 
 async def test_a_snapshot_does_not_wait_for_rows_that_it_holds() -> None:

@@ -46,6 +46,8 @@ ENTRIES_WITH_ROWS_MIN = 32
 PART_EVENTS = 1000
 # Writing so many bytes of a value takes as long as writing one row.
 ROW_BYTES = 1024
+# A step that takes longer has waited for a full disk or a locked file, which is no reason to pause.
+SWEEP_PAUSE_MAX_S = 0.25
 NOTHING = Ready()
 
 
@@ -83,7 +85,8 @@ class Journal:
         self._no_rest.set()
         self._in_flight = 0
         self._one_sweep = asyncio.Lock()
-        # The writer has got so many rows since the sweep's last step.
+        self._sweeps_begun = self._last_finished_sweep = 0
+        # This counts the rows that were handed to the writer since the sweep last looked.
         self._new_rows = 0
         # This is the last entry whose rows have become durable since the start.
         self.durable_applied = 0
@@ -178,28 +181,42 @@ class Journal:
         await self._writer.call(lambda: self._database.expel(reason))
 
     async def sweep(self) -> None:
-        """Delete compacted revisions, and give free pages back to the file system, a small part at a time."""
+        """Delete compacted revisions, and give free pages back to the file system, a small part at a time.
+
+        Only one sweep runs at a time. The next one serves all callers that have arrived meanwhile.
+        """
+        needed = self._sweeps_begun + 1
         async with self._one_sweep:
+            if self._last_finished_sweep >= needed:
+                return
+            self._sweeps_begun += 1
             await self._all_parts()
+            database = self._database
             # If the disk is full, the next compaction or the next start does the rest.
             with contextlib.suppress(DiskFull):
-                await self._sweep_between_writes()
+                # Leave later compactions to the next sweep, or this one might never end.
+                goal = await self._writer.call(lambda: database.compact_revision)
+                await self._between_writes(lambda: database.swept_revision < goal and database.compact())
+                await self._between_writes(database.reclaim)
+            self._last_finished_sweep = self._sweeps_begun
 
-    async def _sweep_between_writes(self) -> None:
-        """Sweep faster than clients add rows. While they add only a few, leave them half of the time.
+    async def _between_writes(self, step: Callable[[], bool]) -> None:
+        """Repeat a sweep's `step` on the writer's thread until it returns false.
 
-        A write waits for the current step. So without pauses, each client could write only once for each
-        step, during all the minutes that a large compaction takes.
+        A write waits for the current step, and a large compaction takes minutes. So while clients add only a
+        few rows, pause after each step for as long as it took. If they add many, take several steps in a row,
+        so that they cannot outrun the sweep.
         """
+
+        def take(steps: int) -> bool:
+            return all(step() for _ in range(steps))
+
         steps, began, self._new_rows = 1, self._loop.time(), 0
-        while await self._writer.call(partial(self._sweep_some, steps)):
+        while await self._writer.call(partial(take, steps)):
             new_rows, self._new_rows = self._new_rows, 0
             if steps == 1 and 0 < new_rows < SWEEP_ROWS // 2:
-                await asyncio.sleep(self._loop.time() - began)
+                await asyncio.sleep(min(self._loop.time() - began, SWEEP_PAUSE_MAX_S))
             steps, began = 1 + new_rows // SWEEP_ROWS, self._loop.time()
-
-    def _sweep_some(self, steps: int) -> bool:
-        return all(self._database.compact() for _ in range(steps)) or self._database.reclaim()
 
     async def trim(self, base: Snapshot | None = None) -> None:
         """Delete the log entries that the snapshot `base` covers from the file, a small part at a time.

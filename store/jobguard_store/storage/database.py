@@ -320,7 +320,7 @@ class Database:
     def reclaim(self) -> bool:
         """Give up to 256 free pages of the file back to the file system. Return whether there are more."""
         with _classified_errors():
-            # This yields a row without columns for each page. Python 3.11's `execute` stops at the first.
+            # Use `executescript`, because Python 3.11's `execute` stops this pragma after one page.
             driver(self._writer).executescript(f"PRAGMA incremental_vacuum({_RECLAIM_PAGES})")
             [(more,)] = driver(self._writer).execute("PRAGMA freelist_count")
         self._maybe_checkpoint()
@@ -358,6 +358,14 @@ class Database:
     @property
     def revision(self) -> int:
         return self._meta.revision
+
+    @property
+    def compact_revision(self) -> int:
+        return self._meta.compact_revision
+
+    @property
+    def swept_revision(self) -> int:
+        return self._meta.swept_revision
 
     @property
     def indexed_revision(self) -> int:
