@@ -19,7 +19,7 @@ from benchmarks.turns import Sample, take_turns
 from jobguard import Client, observe
 from jobguard.history.budget import Budget, weighed
 from jobguard.history.trim import Trimmer
-from jobguard.observe.health.check import HealthCheck
+from jobguard.observe.health.jobs.check import HealthCheck
 from jobguard.postgres import repeats
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode

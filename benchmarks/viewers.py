@@ -28,11 +28,11 @@ from urllib.parse import urlencode, urlsplit
 from jobguard import Client, schedules
 from jobguard.etcd.txn import put_op
 from jobguard.operate.audited import Actor
-from jobguard.runs.job_summary import JobSummary, Summarised, add
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import Cursor, StoredSchedule
+from jobguard.runs.summary.job_summary import JobSummary, Summarised, add
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually, running
 

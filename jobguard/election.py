@@ -12,7 +12,7 @@ from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Compare
 from jobguard.lock import Seat
 from jobguard.locking.blocks import Block, Wait, check_arguments
-from jobguard.locking.holds import Hold, refuse_endless_wait
+from jobguard.locking.held_places import HeldPlace, refuse_endless_wait
 from jobguard.locking.lock_queue import Contender, Place, root
 from jobguard.locking.waiting import take_turn
 from jobguard.session import Session
@@ -42,7 +42,7 @@ class Election(Block):
         # `_waiting` is set during a campaign, and `_elected` once the candidate leads.
         self._waiting: Wait | None = None
         self._elected: Place | None = None
-        self._block: Hold | None = None
+        self._block: HeldPlace | None = None
         # The candidate's earlier keys may still be in the queue.
         self._earlier_keys: list[str] = []
 
@@ -50,11 +50,11 @@ class Election(Block):
         if not self.is_leader():
             refuse_endless_wait(self._client, "election", self.name)
 
-    def _enter(self, wait: Wait, frame: FrameType) -> Hold:
+    def _enter(self, wait: Wait, frame: FrameType) -> HeldPlace:
         if not self._campaign("", wait) or (place := self._elected) is None:
             raise NotHolder(f"not the leader of {self.name!r}: resign() was called during the campaign")
         self._end_block()
-        self._block = block = Hold(place, frame)
+        self._block = block = HeldPlace(place, frame)
         return block
 
     def _leave(self, failed: bool, frame: FrameType) -> None:

@@ -19,7 +19,7 @@ from jobguard.etcd import wire
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import segment
 from jobguard.etcd.wire import Compare, KeyValue
-from jobguard.locking.holds import refuse_endless_wait
+from jobguard.locking.held_places import refuse_endless_wait
 from jobguard.locking.lock_queue import Contender, Kind, root
 from jobguard.locking.places import Places
 from jobguard.session import RELEASED

@@ -117,7 +117,7 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard.runs", CLOCKS_AND_IO | {"urllib3"}, set()),
     ("jobguard.hosts.crontab_file", CLOCKS_AND_IO | {"urllib3"}, set()),
     ("jobguard.inputs.masking", CLOCKS_AND_IO | {"urllib3"}, set()),
-    ("jobguard.celery.task.message_fate", CLOCKS_AND_IO | {"celery", "jobguard.client"}, set()),
+    ("jobguard.celery.task.messages.message_fate", CLOCKS_AND_IO | {"celery", "jobguard.client"}, set()),
     ("jobguard.etcd.wire", {"urllib3"}, set()),  # as all that the store takes from the library
     ("jobguard.etcd.tls", {"urllib3"}, set()),
     ("jobguard_store", {"jobguard_webui", "celery", "flask", "urllib3"}, set()),

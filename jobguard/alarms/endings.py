@@ -4,7 +4,7 @@ A job also looks healthy while its late run has only just started, after an oper
 run, while its late run waits for another one, and while it is paused. None of that is a recovery.
 
 Invariant: an alarm about jobs ends only when each has succeeded, has been disabled, removed or silenced, or
-an operator has closed its problem. If the jobs fail often, it ends with their episodes (`health.episode`).
+an operator has closed its problem. If the jobs fail often, it ends with their episodes (`jobs.episode`).
 """
 
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
@@ -12,10 +12,10 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from jobguard.alarms.changes import AlarmChange, Recovery
+from jobguard.alarms.changes import AlarmChange, AllClear
 from jobguard.alarms.rules import Jobs, event_of, foretells
 from jobguard.observe.health.concern import Concern
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.ids import occurrence_of
 from jobguard.observe.problems import DISMISSIBLE, STORE, Kind
 from jobguard.runs.keys import period_of
@@ -87,7 +87,7 @@ def _recoveries(over: Sequence[Alarm]) -> Iterator[AlarmChange]:
         is_news = alarm.state not in DISMISSIBLE and not (len(alarm.jobs) == 1 and covered >= {*alarm.jobs})
         covered |= {*alarm.jobs}
         yield AlarmChange(
-            close=[alarm.cause], report=Recovery(_about(alarm, alarm.jobs)) if is_news else None
+            close=[alarm.cause], report=AllClear(_about(alarm, alarm.jobs)) if is_news else None
         )
 
 
@@ -100,7 +100,7 @@ def _partial_recovery(alarm: Alarm, jobs: Jobs, unended: Container[str]) -> Alar
     for named in messages.values():
         if len(messages) > 1 and have_recovered(named, jobs, unended, fails_often=fails_often):
             rest = {name: seen for name, seen in alarm.jobs.items() if name not in named}
-            return AlarmChange(replace(alarm, jobs=rest), report=Recovery(_about(alarm, named)))
+            return AlarmChange(replace(alarm, jobs=rest), report=AllClear(_about(alarm, named)))
     return None
 
 

@@ -16,7 +16,7 @@ from jobguard.alarms.cases import Case
 from jobguard.alarms.changes import AlarmChange, change_for
 from jobguard.alarms.endings import endings
 from jobguard.alarms.memory import Memory
-from jobguard.alarms.rules import Jobs, Look, decide, weigh
+from jobguard.alarms.rules import AlarmFacts, Jobs, decide, weigh
 from jobguard.observe.health.concern import Concern
 from jobguard.runs.records.alarm import Alarm
 
@@ -48,7 +48,7 @@ class Causes:
         closed = {cause for each in ended for cause in each.close}
         staying = {each.cause: each for each in opened if each.cause not in closed}
 
-        look = Look(
+        look = AlarmFacts(
             jobs=jobs,
             now=now,
             settled=settled,

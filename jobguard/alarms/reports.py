@@ -14,10 +14,10 @@ from statistics import mode
 from jobguard.jobs.time_zones import zone_or_utc
 from jobguard.observe.health.account import Account
 from jobguard.observe.health.concern import Concern
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import REPORT, Kind
 from jobguard.observe.views.accounts import Period
-from jobguard.runs.setbacks import SETTLED, by_kind, of_latest_outage
+from jobguard.runs.summary.setbacks import SETTLED, by_kind, of_latest_outage
 
 OUTAGE = timedelta(seconds=90)
 """Runs that were missed for this long are reported at once. A restart of the beat takes less time."""

@@ -51,7 +51,7 @@ STANDBY_OUTAGE_S = 300.0
 _RESIGN_S = 0.5
 
 
-class Channel(Protocol):
+class AlarmChannel(Protocol):
     """A setting that names receivers, and the rules for what they get."""
 
     election: str
@@ -72,7 +72,7 @@ class Sender:
     """A candidate for sending one channel's alarms. `role` is BEAT or WEB."""
 
     def __init__(
-        self, client: Client, channel: Channel, role: str, ttl: float, may_send: Callable[[], bool]
+        self, client: Client, channel: AlarmChannel, role: str, ttl: float, may_send: Callable[[], bool]
     ) -> None:
         self.channel = channel
         self._client, self._role = client, role

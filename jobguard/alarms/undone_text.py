@@ -8,13 +8,13 @@ from jobguard.alarms.reports import Jobs, Report
 from jobguard.jobs.time_zones import zone_or_utc
 from jobguard.observe.health.account import Account
 from jobguard.observe.health.attention import NAME_MAX, as_argument
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import BEATS, SCHEDULE
 from jobguard.observe.wording import clock, some_of
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.alarm import Alarm, Sighting
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.setbacks import Setback, What
+from jobguard.runs.summary.setbacks import Setback, What
 
 _IN_FULL, _COUNTED, _NAMED = 5, 20, 50
 """The worst jobs have their times and errors, the next ones their counts, and further ones their names."""

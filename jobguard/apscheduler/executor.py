@@ -28,7 +28,7 @@ from apscheduler.executors.base import BaseExecutor
 from apscheduler.util import asbool
 
 from jobguard.apscheduler.attendance import Attendance
-from jobguard.apscheduler.known_jobs import KnownJob, KnownJobs, Timetable, Work
+from jobguard.apscheduler.known_jobs import JobCall, KnownJob, KnownJobs, Timetable
 from jobguard.body.current import HandedOver
 from jobguard.client import Client, shared
 from jobguard.errors import ConfigurationError, JobguardError, OutcomeUnknown, Unavailable
@@ -67,7 +67,7 @@ class _Due(Start):
     def __init__(
         self, client: Client, job: Any, known: KnownJob, fired: datetime, *, queues: bool, ttl: float
     ) -> None:
-        timetable, work = Timetable(job.trigger, fired), Work(job)
+        timetable, work = Timetable(job.trigger, fired), JobCall(job)
         planned, self._at_start_up = known.run_of(fired, timetable, catches_up=fired != job.next_run_time)
         self.job_id, self.jobstore, self.fired = job.id, job._jobstore_alias, fired
         self.call = partial(job.func, *job.args, **job.kwargs)

@@ -187,7 +187,7 @@ class Name:
     is_guess: bool = False
 
 
-class Work:
+class JobCall:
     """What a job calls, as far as all processes see it alike. Objects among its arguments are left out."""
 
     def __init__(self, job: Any) -> None:
@@ -225,7 +225,7 @@ def name_of(job: Any) -> Name:
     """Return a job's name: its id, or if that is random, a name made of function, arguments and trigger."""
     if not _RANDOM_ID.fullmatch(job.id):
         return Name(job.id)
-    work = Work(job)
+    work = JobCall(job)
     function = f"{work.module}.{work.function}"
     if work.has_objects and _is_one_off(job.trigger):
         # Requests add such jobs, each for its own object. A time with a fraction is in one process only.
@@ -343,7 +343,7 @@ class KnownJobs:
             # Each run of the job raises this error again.
             log.error("%s", error)
             return
-        known.work, times = Work(job).digest, timetable.text if job.next_run_time else ""
+        known.work, times = JobCall(job).digest, timetable.text if job.next_run_time else ""
         if known.times != times:
             known.since, known.times, known.is_stored = now, times, False
         if not isinstance(trigger, IntervalTrigger):

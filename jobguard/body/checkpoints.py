@@ -15,11 +15,11 @@ from jobguard.errors import LockLost, OutcomeUnknown, Unavailable
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
 from jobguard.runs import checkpoints
-from jobguard.runs.checkpoints import Position, Refused
-from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.checkpoints import NotWritten, Position
 from jobguard.runs.keys import REPEATS, Keys, Occurrence
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Checkpoint, Done, Verdict
+from jobguard.runs.summary.job_summary import JobSummary
 
 # After waiting this long for the store, the body checks its lease again.
 _ASK_S = 1.0
@@ -115,7 +115,7 @@ class StoredProgress:
             answer = step.send(self.client, _ASK_S)
         except (Unavailable, OutcomeUnknown):
             return False
-        if not isinstance(answer, Refused):
+        if not isinstance(answer, NotWritten):
             self._latest, self.revision = new, answer.mod_revision
             return True
         if not answer.holds and (token := self.token_now(answer.claim)):

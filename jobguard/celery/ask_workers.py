@@ -34,7 +34,7 @@ REPORTS = "jobguard_reports"
 """Another key in that answer: the namespace to which the worker reports, and its `Worker.incarnation`."""
 
 SPARED, PROMISE, CLOCK = "jobguard_spared", "jobguard_promise", "jobguard_clock"
-"""Two commands and an argument of `ping`, for bodies that outlive their lease: see worker/spared_time.py."""
+"""Two commands and an argument of `ping`, for bodies that outlive their lease: see spared_time.py."""
 
 _VISIBILITY_S = {"sqs": 1800.0, "amqp": 0.0}
 _REDIS_VISIBILITY_S = 3600.0

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import JobHealth
 
 _JOB = (
     *("job", "state", "kind", "urgent", "why", "since", "run_id", "nominal_time", "lock_id", "host"),

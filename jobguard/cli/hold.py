@@ -36,7 +36,7 @@ from jobguard.operate.holds import (
     end_hold,
     is_around_us,
 )
-from jobguard.operate.standstill import Work
+from jobguard.operate.standstill import UnfinishedWork
 from jobguard.postgres.installing import only_reading
 from jobguard.runs.holds import HoldPhase, staying
 from jobguard.runs.keys import Keys
@@ -298,9 +298,9 @@ class _Deploy:
             _list(error.advice, error.commands)
 
 
-def _by_job(work: Sequence[Work]) -> list[str]:
+def _by_job(work: Sequence[UnfinishedWork]) -> list[str]:
     """Describe the first run of each job, so that the backlog of a frequent job does not hide the others."""
-    jobs: dict[str, list[Work]] = {}
+    jobs: dict[str, list[UnfinishedWork]] = {}
     for each in work:
         jobs.setdefault(each.run.job, []).append(each)
     return [f"{first} ({len(others):,} more)" if others else str(first) for first, *others in jobs.values()]

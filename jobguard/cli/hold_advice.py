@@ -11,7 +11,7 @@ import click
 from jobguard.cli.options import SETTING
 from jobguard.observe.wording import duration
 from jobguard.operate.holds import NotHeld
-from jobguard.operate.standstill import Work
+from jobguard.operate.standstill import UnfinishedWork
 from jobguard.runs.holds import Hold, HoldPhase
 
 
@@ -29,7 +29,7 @@ class GaveUp(NotHeld):
         return cls(timeout, "If that deploy is over, end its hold:", ending)
 
     @classmethod
-    def waiting_for(cls, timeout: timedelta, awaited: Sequence[Work]) -> Self:
+    def waiting_for(cls, timeout: timedelta, awaited: Sequence[UnfinishedWork]) -> Self:
         words = "--yes", "--reason", "a deploy must go out", "--"
         runs = [each.run for each in awaited if not each.is_of_subtasks]
         stopping = [as_pasted("runs", "stop", *words, run.job, run.stamp) for run in runs]

@@ -15,8 +15,8 @@ from jobguard.observe.facts.beats import schedulers
 from jobguard.observe.facts.runs import shown_as
 from jobguard.observe.facts.schedules import about_facts
 from jobguard.observe.facts.subtasks import subtasks_of
-from jobguard.observe.health.check import job_health
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.check import job_health
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import word_for
 from jobguard.observe.reader import Reader
 from jobguard.observe.views.overview import ProblemsOnly

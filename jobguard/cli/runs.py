@@ -27,7 +27,7 @@ from jobguard.observe import run_id
 from jobguard.observe.facts.schedules import defined, is_attended
 from jobguard.observe.facts.skipped_runs import skipped_by_pause
 from jobguard.observe.facts.subtasks import RunSubtasks
-from jobguard.observe.health.check import job_health
+from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.wording import clock, duration
 from jobguard.operate import stacks
 from jobguard.operate.holds import hold_state

@@ -11,7 +11,7 @@ from django.utils.timezone import template_localtime
 
 from jobguard.django import links, project
 from jobguard.errors import JobguardError
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.runs.keys import Occurrence
 
 _STATE = '<span class="nowrap" title="{}"><img src="{}" alt=""> {}</span>'

@@ -19,29 +19,29 @@ from jobguard.operate.holds import hold_state
 from jobguard.runs.records.schedule import StoredSchedule
 
 
-class Start(Enum):
+class StartOutcome(Enum):
     GUARDED = auto()
     # The task is sent as without jobguard. No beat plans this row, so no scheduled run can overlap it.
     ORDINARY = auto()
     NOT_YET = auto()
 
 
-def how_to_start(row: Any, stored: StoredSchedule | None) -> Start:
+def how_to_start(row: Any, stored: StoredSchedule | None) -> StartOutcome:
     """Decide how to start a row's task, which must never get the row's former arguments.
 
     The `stored` schedule may be out of date, because beats read only enabled rows, and take a few seconds.
     """
     if stored is None:
-        return Start.ORDINARY
+        return StartOutcome.ORDINARY
     if _call_of(row) == (stored.task, stored.args, stored.kwargs):
-        return Start.GUARDED
+        return StartOutcome.GUARDED
     # Another job has this name, so no beat will read the row.
     if not stored.is_from_scheduler:
-        return Start.ORDINARY
+        return StartOutcome.ORDINARY
     # The store does not have the job's arguments, so they cannot be compared.
     if not stored.portable:
-        return Start.GUARDED
-    return Start.NOT_YET if row.enabled else Start.ORDINARY
+        return StartOutcome.GUARDED
+    return StartOutcome.NOT_YET if row.enabled else StartOutcome.ORDINARY
 
 
 def _call_of(row: Any) -> tuple[str, Any, Any] | None:
@@ -70,21 +70,21 @@ def run_selected(model_admin: Any, request: HttpRequest, queryset: Any) -> Any:
                 request, _failure(error, [each.name for each in rows[number:]]), messages.ERROR
             )
             break
-        if start is Start.ORDINARY:
+        if start is StartOutcome.ORDINARY:
             ordinary.append(row.pk)
         model_admin.message_user(request, text, level)
     return queryset.filter(pk__in=ordinary)
 
 
-def _carry_out(start: Start, client: Client, job: str, actor: schedules.Actor) -> tuple[int, str]:
+def _carry_out(start: StartOutcome, client: Client, job: str, actor: schedules.Actor) -> tuple[int, str]:
     """Return the level and the text of the user's message."""
     match start:
-        case Start.GUARDED:
+        case StartOutcome.GUARDED:
             return _trigger(client, job, actor)
-        case Start.ORDINARY:
+        case StartOutcome.ORDINARY:
             text = f"No beat has read “{job}” as it is now, so this call is not guarded or recorded."
             return messages.WARNING, text
-        case Start.NOT_YET:
+        case StartOutcome.NOT_YET:
             text = f"No beat has read the last edit of “{job}”, so it was not started."
             return messages.ERROR, f"{text} Try again in a few seconds."
 

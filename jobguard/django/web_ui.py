@@ -21,8 +21,8 @@ from jobguard.client import Client
 from jobguard.django import rights
 from jobguard.errors import Unavailable
 from jobguard.observe.facts.beats import schedulers
-from jobguard.observe.health.check import HealthCheck
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.check import HealthCheck
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.postgres.installing import create_only_for_writes
 from jobguard.runs.records.operator import Role
 from jobguard.settings import Settings

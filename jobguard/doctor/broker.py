@@ -10,8 +10,8 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import ImproperlyConfigured
 
 from jobguard.celery.ask_workers import WorkerNode, redelivery_s, route_of, task_names
-from jobguard.celery.beat.schedule.job import Job
-from jobguard.celery.task.call_limit_option import OPTION
+from jobguard.celery.beat.schedule.job import ScheduledJob
+from jobguard.celery.task.options.call_limit_option import OPTION
 from jobguard.doctor.findings import Finding, failed, passed, warned
 from jobguard.observe.wording import named
 from jobguard.runs.records.schedule import CLEAN_UP
@@ -193,7 +193,9 @@ def _countdown(app: Celery) -> Iterator[Finding]:
 # not take messages from our queues.
 
 
-def strangers(app: Celery, tasks_by_worker: Mapping[str, Iterable[str]], planned: Iterable[Job]) -> set[str]:
+def strangers(
+    app: Celery, tasks_by_worker: Mapping[str, Iterable[str]], planned: Iterable[ScheduledJob]
+) -> set[str]:
     """Return the names of the workers that know no task of this app or its schedule."""
     ours = {job.task for job in planned} | set(app.tasks)
     ours = {name for name in ours if not name.startswith("celery.")}
@@ -215,7 +217,7 @@ def unconsumed_queues(app: Celery, queues: Mapping[str, str | None], consumed: s
 
 
 def unserved_queues(
-    app: Celery, nodes: Collection[WorkerNode], planned: Collection[Job]
+    app: Celery, nodes: Collection[WorkerNode], planned: Collection[ScheduledJob]
 ) -> Iterator[Finding]:
     """Report queues that Celery refuses or no worker consumes, and workers that drop our messages."""
     routes = {job.name: route_of(app, job.task, job.options) for job in planned}

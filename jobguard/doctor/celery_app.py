@@ -26,12 +26,12 @@ from jobguard.celery.ask_workers import (
 )
 from jobguard.celery.beat.namespace import NamespaceOwner
 from jobguard.celery.beat.schedule.entries import configured, without_effect
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.compat import VERSIONS
 from jobguard.celery.install import STEPS
 from jobguard.celery.old_schedules import SCHEDULERS, old_schedules
-from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.guard import TaskGuard
+from jobguard.celery.task.options.call_limit_option import OPTION
 from jobguard.celery.worker.other_beats import guarded_since
 from jobguard.celery.worker.remote_control import SERVES, has_no_lease, read_serves
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
@@ -110,7 +110,7 @@ class WorkerReports:
             queues={**{node: frozenset(each.queues or ()) for node, each in known.items()}, **self.queues},
         )
 
-    def without_strangers(self, app: Celery, planned: Iterable[Job]) -> "WorkerReports":
+    def without_strangers(self, app: Celery, planned: Iterable[ScheduledJob]) -> "WorkerReports":
         """Leave out the answers of other projects' workers, because remote control reaches them, too."""
         others = strangers(app, self.tasks, planned) - self.guarding.keys()
         answered = {node: conf for node, conf in self.answered.items() if node not in others}
@@ -277,7 +277,7 @@ def _protocol(app: Celery) -> Iterator[Finding]:
 
 def _check_schedule(
     app: Celery, client: Client, store_answers: bool, kept: str, reported: Unsent
-) -> Generator[Finding, None, dict[str, Job]]:
+) -> Generator[Finding, None, dict[str, ScheduledJob]]:
     """Yield the findings about the schedule, and return its jobs by name; none if it cannot be planned.
 
     What the leading beat has `reported` is left out, because `check_store` has listed it.
@@ -316,7 +316,7 @@ def _check_schedule(
     return planned
 
 
-def _namespace(app: Celery, client: Client, planned: Mapping[str, Job]) -> Iterator[Finding]:
+def _namespace(app: Celery, client: Client, planned: Mapping[str, ScheduledJob]) -> Iterator[Finding]:
     objection = NamespaceOwner(app, Settings.from_app(app), lambda: planned).objection(client)
     if objection:
         yield failed("namespace", f"a beat of this app refuses to lead: {objection}", "change that setting")
@@ -341,7 +341,7 @@ def changed_since_import(app: Celery, client: Client) -> Iterator[Finding]:
             )
 
 
-def _clock_changes(app: Celery, planned: Mapping[str, Job]) -> Iterator[Finding]:
+def _clock_changes(app: Celery, planned: Mapping[str, ScheduledJob]) -> Iterator[Finding]:
     chosen = Settings.from_app(app).jobs
     ambiguous = {
         name: note

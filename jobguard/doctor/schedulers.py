@@ -19,7 +19,7 @@ import msgspec
 from celery import Celery
 from celery.utils.time import maybe_make_aware
 
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.any_scheduler import name_of
 from jobguard.celery.kept_scheduler.choose import is_kept, scheduler_class
@@ -92,7 +92,7 @@ def _named_scheduler(app: Celery) -> Any:
 # --- the active schedule --------------------------------------------------------------------------
 
 
-def active_schedule(client: Client, planned: Mapping[str, Job], version: int) -> Iterator[Finding]:
+def active_schedule(client: Client, planned: Mapping[str, ScheduledJob], version: int) -> Iterator[Finding]:
     """Compare this code's schedule with the stored one. `version` is this app's jobguard_schedule_version."""
     deploy = find_deploy(client)
     if deploy is None:
@@ -103,7 +103,7 @@ def active_schedule(client: Client, planned: Mapping[str, Job], version: int) ->
 
 
 def compared(
-    planned: Mapping[str, Job], stored: Mapping[str, StoredSchedule], deploy: Deploy, version: int
+    planned: Mapping[str, ScheduledJob], stored: Mapping[str, StoredSchedule], deploy: Deploy, version: int
 ) -> Finding:
     """Return one finding about all differences between the schedules, because they have the same remedy."""
     from_code = {name: record for name, record in stored.items() if not record.made_at_run_time}
@@ -138,7 +138,7 @@ def compared(
     )
 
 
-def _difference(record: StoredSchedule, job: Job) -> str:
+def _difference(record: StoredSchedule, job: ScheduledJob) -> str:
     """Return how this code's job differs from the stored one; empty if beats would plan both the same."""
     ours = job.definition(record.since, record.version, record.by)
     # An older version may have written the same times in another way.
@@ -148,17 +148,20 @@ def _difference(record: StoredSchedule, job: Job) -> str:
     return "" if record.says_the_same(ours) else ours.changes_from(record) or "in its times"
 
 
-def jobs_of_scheduler(client: Client, scheduler: str) -> dict[str, Job]:
+def jobs_of_scheduler(client: Client, scheduler: str) -> dict[str, ScheduledJob]:
     """Return the stored jobs of one source, such as a project's own scheduler, without their times."""
     return {
-        each.job: Job(each.job, each.task, At(each.since), Policy(), reruns=0, options=each.options)
+        each.job: ScheduledJob(each.job, each.task, At(each.since), Policy(), reruns=0, options=each.options)
         for each in Reader(client).records("schedules", StoredSchedule)
         if each.source == scheduler
     }
 
 
 def of_scheduler(
-    scheduler: str, planned: Mapping[str, Job], with_policy: Iterable[str], latest_first: Iterable[Done]
+    scheduler: str,
+    planned: Mapping[str, ScheduledJob],
+    with_policy: Iterable[str],
+    latest_first: Iterable[Done],
 ) -> Iterator[Finding]:
     """Check the jobs that come from a project's own scheduler."""
     if planned.keys() - {CLEAN_UP}:

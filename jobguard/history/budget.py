@@ -1,4 +1,4 @@
-"""Keep a namespace's history within its budget, so that it never fills the store. See `runs.trimming`.
+"""Keep a namespace's history within its budget, so that it never fills the store. See `summary.trimming`.
 
 Every beat does this, whether it leads or not, because no beat can be elected in a full store. Where no beat
 does it, hosts do at the end of a run. They share the work by the record under the key history.
@@ -28,8 +28,8 @@ from jobguard.history.trim import delete_runs, first_keys, trim_on_host
 from jobguard.runs.keys import RUN_RECORDS, SUBTASKS_ONCE, Keys, Occurrence
 from jobguard.runs.records.encoding import encode, first_readable, readable
 from jobguard.runs.records.run import Done
+from jobguard.runs.summary.trimming import SHARE, HistoryUse, budget, is_routine, look_every, needed, weight
 from jobguard.runs.transaction_parts import TOGETHER
-from jobguard.runs.trimming import SHARE, HistoryUse, budget, is_routine, look_every, needed, weight
 
 log = logging.getLogger("jobguard.history")
 

@@ -1,4 +1,4 @@
-"""Add verdicts to the summaries of their jobs. See `runs.job_summary`.
+"""Add verdicts to the summaries of their jobs. See `summary.job_summary`.
 
 The leading beat does this all the time. Where no beat leads, it is done before verdicts are deleted.
 
@@ -19,11 +19,18 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.space import is_full
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue, RequestOp
-from jobguard.runs import trimming
-from jobguard.runs.job_summary import JobDays, JobSummary, Summarised, ended_after, summed_up, with_pace
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, decode, first_readable
 from jobguard.runs.records.run import Done
+from jobguard.runs.summary import trimming
+from jobguard.runs.summary.job_summary import (
+    JobDays,
+    JobSummary,
+    Summarised,
+    ended_after,
+    summed_up,
+    with_pace,
+)
 from jobguard.runs.transaction_parts import TOGETHER, Seen, first, kvs, see
 from jobguard.system.threads import BackgroundWork
 from jobguard.watch import Watch

@@ -1,4 +1,4 @@
-"""Delete the history that exceeds its limits of age and count. See `runs.trimming` for what must stay.
+"""Delete the history that exceeds its limits of age and count. See `summary.trimming` for what must stay.
 
 The leading beat goes through all jobs in turn. Where no beat runs, a host trims its job at the end of a run.
 """
@@ -16,11 +16,12 @@ from jobguard.history.notes import forget_old_notes
 from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs, remove_finished
 from jobguard.history.summarise import catch_up, has_beat
 from jobguard.jobs.times import CLOCK_LIMIT_S
-from jobguard.runs import checkpoints, trimming
+from jobguard.runs import checkpoints
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.keys import SUBTASKS_ONCE, Keys, Occurrence
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Done
+from jobguard.runs.summary import trimming
 from jobguard.runs.transaction_parts import Fence, see
 from jobguard.settings import Settings
 

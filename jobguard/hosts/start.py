@@ -277,7 +277,7 @@ class Start(ABC):
                         transaction.send(self.client)
                     case host_runs.StandBy():
                         self._wait_for_change(now.revision, session)
-                    case host_runs.Held(hold):
+                    case host_runs.WaitForHold(hold):
                         if told_of != hold.id:
                             log.warning("%s: waiting, because %s holds all jobs", self.name, hold.who)
                         told_of = hold.id

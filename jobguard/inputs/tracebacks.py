@@ -38,7 +38,7 @@ _JOBGUARD = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class TracebackPart:
     """A frame, or the text between frames. Only the application's frames have a `place`."""
 
     text: str
@@ -62,24 +62,26 @@ def described(error: BaseException, *app: str) -> tuple[str, str]:
         calls = calls.tb_next
     # Python returns a text for each frame and message, so a message that quotes frames stays a message.
     texts = (kept_text(each, _MASKED_MAX) for each in traceback.format_exception(type(error), error, calls))
-    parts = [_frame(found, app) if (found := _FRAME.fullmatch(each)) else Part(each) for each in texts]
+    parts = [
+        _frame(found, app) if (found := _FRAME.fullmatch(each)) else TracebackPart(each) for each in texts
+    ]
     return _fitted(parts), last_place(parts)
 
 
-def parsed(text: str, *app: str) -> list[Part]:
+def parsed(text: str, *app: str) -> list[TracebackPart]:
     """Return the parts of a stored traceback."""
     # Releases before 0.8.0 cut off the start without a mark.
     if len(text) == TRACEBACK_MAX and "Traceback" not in text.partition("\n")[0]:
         text = f"…{text}"
-    parts: list[Part] = []
+    parts: list[TracebackPart] = []
     end = 0
     for found in _FRAME.finditer(text):
-        parts += Part(text[end : found.start()]), _frame(found, app)
+        parts += TracebackPart(text[end : found.start()]), _frame(found, app)
         end = found.end()
-    return [each for each in (*parts, Part(text[end:])) if each.text]
+    return [each for each in (*parts, TracebackPart(text[end:])) if each.text]
 
 
-def last_place(parts: Sequence[Part]) -> str:
+def last_place(parts: Sequence[TracebackPart]) -> str:
     """Name the application's last line by file, number and function. Empty if there is none."""
     return next((each.place for each in reversed(parts) if each.place), "")[:_PLACE_MAX]
 
@@ -88,7 +90,7 @@ def _is_around_task(calls: TracebackType) -> bool:
     return str(calls.tb_frame.f_globals.get("__name__")).partition(".")[0] in ("jobguard", "celery")
 
 
-def _frame(found: re.Match[str], app: Sequence[str]) -> Part:
+def _frame(found: re.Match[str], app: Sequence[str]) -> TracebackPart:
     file, packages = found["file"] or "", {re.split(r"[./]", each)[0] for each in app if each}
     if installed := _INSTALLED.match(file):
         path, library, is_own = installed[1], installed[2], installed[2] in packages
@@ -98,11 +100,13 @@ def _frame(found: re.Match[str], app: Sequence[str]) -> Part:
         path, library = "/".join(names[max(starts, default=-2) :]), ""
         is_own = bool(file) and not _NO_APPLICATION.search(file) and not file.startswith(_JOBGUARD)
     if is_own:
-        return Part(found[0], found["margin"], place=f"{path}:{found['line']} in {found['function']}")
-    return Part(_CARETS.sub("", found[0]), found["margin"], library=library)
+        return TracebackPart(
+            found[0], found["margin"], place=f"{path}:{found['line']} in {found['function']}"
+        )
+    return TracebackPart(_CARETS.sub("", found[0]), found["margin"], library=library)
 
 
-def _fitted(parts: Sequence[Part]) -> str:
+def _fitted(parts: Sequence[TracebackPart]) -> str:
     """Shorten the messages if necessary, and then leave out as few parts as possible."""
     if len(whole := _joined(parts, ())) <= TRACEBACK_MAX:
         return whole
@@ -116,7 +120,7 @@ def _fitted(parts: Sequence[Part]) -> str:
     return _joined(parts, {*order[:count]})
 
 
-def _shortened(part: Part, most: int) -> Part:
+def _shortened(part: TracebackPart, most: int) -> TracebackPart:
     """Keep the start and the end, because a message that quotes a program's output has the cause last."""
     if len(part.text) <= most:
         return part
@@ -124,7 +128,7 @@ def _shortened(part: Part, most: int) -> Part:
     return replace(part, text=f"{part.text[: most - len(end)]}…{end}")
 
 
-def _least_useful_first(parts: Sequence[Part]) -> list[int]:
+def _least_useful_first(parts: Sequence[TracebackPart]) -> list[int]:
     """Order the positions: libraries' frames, the application's, messages, and the application's last line.
 
     Within each kind, the middle goes first.
@@ -140,7 +144,7 @@ def _least_useful_first(parts: Sequence[Part]) -> list[int]:
     ]
 
 
-def _joined(parts: Sequence[Part], left_out: Collection[int]) -> str:
+def _joined(parts: Sequence[TracebackPart], left_out: Collection[int]) -> str:
     texts = []
     for is_gap, positions in groupby(range(len(parts)), left_out.__contains__):
         group = [parts[at] for at in positions]
@@ -148,7 +152,7 @@ def _joined(parts: Sequence[Part], left_out: Collection[int]) -> str:
     return "".join(texts)
 
 
-def _gap(parts: Sequence[Part]) -> str:
+def _gap(parts: Sequence[TracebackPart]) -> str:
     if not all(each.is_frame for each in parts):
         return "[frames and messages left out]\n"
     kind = "library frame" if all(each.is_library for each in parts) else "frame"

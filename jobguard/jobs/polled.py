@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from urllib.parse import quote
 
-from jobguard.jobs.window import ALWAYS, Window
+from jobguard.jobs.window import ALWAYS, TimeBounds
 
 _SECOND, _MICROSECOND = timedelta(seconds=1), timedelta(microseconds=1)
 # After this many questions in a row about the past without a run, ask about the present instead.
@@ -81,7 +81,7 @@ class Polled:
     described: str
     identity: str
     ask: Ask = field(compare=False)
-    window: Window = ALWAYS
+    window: TimeBounds = ALWAYS
     _answers: _Answers = field(default_factory=_Answers, compare=False, repr=False)
 
     @property

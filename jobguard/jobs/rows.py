@@ -34,7 +34,7 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Past:
+class RowPast:
     """What jobguard's own records say about a row's runs.
 
     A row that `is_new` may be owed a run from before any jobguard beat planned it, under any name. `open_run`
@@ -54,7 +54,7 @@ class Settled:
     since: datetime
 
 
-def settle(said: Times, row: Row, stored: Times | None, now: datetime, past: Past) -> Settled:
+def settle(said: Times, row: Row, stored: Times | None, now: datetime, past: RowPast) -> Settled:
     """Return the planned times of a row whose schedule says `said`.
 
     `stored` has the times by which the row has been planned so far, if there are any.
@@ -89,7 +89,7 @@ def settle(said: Times, row: Row, stored: Times | None, now: datetime, past: Pas
     return Settled(times, _before_owed_run(times, after, now))
 
 
-def _completed(row: Row, past: Past) -> Row:
+def _completed(row: Row, past: RowPast) -> Row:
     """For a row without a last run, fill in the time from which it counts."""
     if row.last_run:
         return row

@@ -20,7 +20,7 @@ from cronsim import CronSim, CronSimError
 
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.time_zones import zone_called, zone_name
-from jobguard.jobs.window import ALWAYS, Window, split_window, utc_text
+from jobguard.jobs.window import ALWAYS, TimeBounds, split_window, utc_text
 
 # The anchor is fixed, so that every beat counts the same intervals.
 _ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
@@ -72,7 +72,7 @@ class Every:
 
     period: timedelta
     offset: timedelta = timedelta()
-    window: Window = ALWAYS
+    window: TimeBounds = ALWAYS
 
     def __post_init__(self) -> None:
         if self.period < timedelta(milliseconds=100):
@@ -110,7 +110,7 @@ class FromMidnight:
 
     period: timedelta
     zone: tzinfo = UTC
-    window: Window = ALWAYS
+    window: TimeBounds = ALWAYS
 
     @property
     def text(self) -> str:
@@ -158,7 +158,7 @@ class Cron:
     dst: str = "once"
     wildcard: bool = False
     spelled: str = field(default="", compare=False)
-    window: Window = ALWAYS
+    window: TimeBounds = ALWAYS
     either_day: bool = False
 
     @property
@@ -260,7 +260,7 @@ class Cron:
 @dataclass(frozen=True, slots=True)
 class At:
     moment: datetime
-    window: Window = ALWAYS
+    window: TimeBounds = ALWAYS
 
     @property
     def text(self) -> str:

@@ -12,7 +12,7 @@ _START_MAX = datetime(9000, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
+class TimeBounds:
     """The times from `start` on, and before `until`. Both are in UTC, and None means no limit."""
 
     start: datetime | None = None
@@ -38,12 +38,12 @@ class Window:
             f" {word} {(moment - _EPOCH) // _MICROSECOND} us" for word, moment in limits.items() if moment
         )
 
-    def narrowed(self, start: datetime | None, until: datetime | None) -> "Window":
+    def narrowed(self, start: datetime | None, until: datetime | None) -> "TimeBounds":
         """Return the part of this window from `start` on, and before `until`. Raises ValueError."""
         start, until = start and in_utc(start), until and in_utc(until)
         if start and start >= _START_MAX:
             raise ValueError(f"a schedule must start before the year {_START_MAX.year}")
-        return Window(
+        return TimeBounds(
             max(filter(None, (self.start, start)), default=None),
             min(filter(None, (self.until, until)), default=None),
         )
@@ -55,17 +55,17 @@ class Window:
         return takewhile(self.__contains__, after(moment))
 
 
-ALWAYS = Window()
+ALWAYS = TimeBounds()
 
 
-def split_window(fingerprint: str) -> tuple[list[str], Window]:
+def split_window(fingerprint: str) -> tuple[list[str], TimeBounds]:
     """Return the words of a fingerprint without those of its window, and the window."""
     words, limits = fingerprint.split(), {}
     for name in ("until", "start"):
         if words[-3::2] == [name, "us"]:
             limits[name] = _EPOCH + int(words[-2]) * _MICROSECOND
             del words[-3:]
-    return words, Window(**limits)
+    return words, TimeBounds(**limits)
 
 
 def in_utc(moment: datetime) -> datetime:

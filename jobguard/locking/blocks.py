@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
 from jobguard.errors import ConfigurationError
-from jobguard.locking.holds import Hold
+from jobguard.locking.held_places import HeldPlace
 from jobguard.session import Callback, Session
 
 P = ParamSpec("P")
@@ -138,7 +138,7 @@ class Block(ABC):
         return nullcontext(Wait())
 
     @abstractmethod
-    def _enter(self, wait: Wait, frame: FrameType) -> Hold:
+    def _enter(self, wait: Wait, frame: FrameType) -> HeldPlace:
         """Wait until this is held for the block that `frame` runs. Raises an exception if it is not."""
 
     @abstractmethod
@@ -149,7 +149,7 @@ class Block(ABC):
     def _sessions(self) -> Iterable[Session]:
         """Return the sessions of what is held now."""
 
-    def _hand_out(self, hold: Hold) -> Self:
+    def _hand_out(self, hold: HeldPlace) -> Self:
         """Give a block its hold, and return what its `as` gets."""
         hold.give_to_caller()
         return self

@@ -13,7 +13,7 @@ from jobguard.errors import LockLost, NotAcquired, NotHolder, OutcomeUnknown, Un
 from jobguard.etcd.client import EtcdClient
 from jobguard.locking.blocks import Block, Wait, check_arguments
 from jobguard.locking.gate import Gate
-from jobguard.locking.holds import Hold, callers_holds
+from jobguard.locking.held_places import HeldPlace, callers_holds
 from jobguard.locking.lock_queue import Contender
 from jobguard.locking.waiting import take_turn
 from jobguard.session import Session, renew_when_lost
@@ -42,9 +42,9 @@ class Places(Block):
         self._client = client
         self._timeout = timeout
         # The holds are kept by pid, oldest first, because a forked child holds nothing.
-        self._holds_by_pid: dict[int, list[Hold]] = {}
+        self._holds_by_pid: dict[int, list[HeldPlace]] = {}
         self._gates: dict[int, Gate] = {}
-        self._copied_for: Hold | None = None
+        self._copied_for: HeldPlace | None = None
 
     @abstractmethod
     def _contender(self) -> Contender:
@@ -55,7 +55,7 @@ class Places(Block):
         return f"{self._WHAT} {self.name!r}"
 
     @property
-    def _holds(self) -> list[Hold]:
+    def _holds(self) -> list[HeldPlace]:
         return self._holds_by_pid.setdefault(os.getpid(), [])
 
     @property
@@ -63,18 +63,18 @@ class Places(Block):
         pid = os.getpid()
         return self._gates.get(pid) or self._gates.setdefault(pid, Gate(self._contender().most))
 
-    def _own(self) -> list[Hold]:
+    def _own(self) -> list[HeldPlace]:
         """Return the holds that are known to be the caller's, newest first."""
         holds = self._holds.copy()
         if self._copied_for in holds:
             return [self._copied_for]
         return [each for each in callers_holds() if each in holds]
 
-    def _meant(self) -> list[Hold]:
+    def _meant(self) -> list[HeldPlace]:
         """Return the holds that the caller means, the likeliest first."""
         return self._own() or sorted(self._holds, key=lambda each: not each.place.is_lost)
 
-    def _held(self) -> list[Hold]:
+    def _held(self) -> list[HeldPlace]:
         if holds := self._meant():
             return holds
         raise NotHolder(f"{self._title} is not held by this object")
@@ -89,14 +89,14 @@ class Places(Block):
     def _new_wait(self, timeout: float | None = None) -> AbstractContextManager[Wait]:
         return self._gate.line(self._timeout if timeout is None else timeout)
 
-    def _enter(self, wait: Wait, frame: FrameType) -> Hold:
+    def _enter(self, wait: Wait, frame: FrameType) -> HeldPlace:
         if hold := self._take(wait, frame):
             # Only a block is sure to end. After `acquire`, a program may never release a lost lock.
             renew_when_lost(hold.place.session, True)
             return hold
         raise NotAcquired(f"{self._title} {self._BUSY} within {self._timeout} s")
 
-    def _hand_out(self, hold: Hold) -> Self:
+    def _hand_out(self, hold: HeldPlace) -> Self:
         hold.give_to_caller()
         if len(self._holds) == 1:
             return self
@@ -110,13 +110,13 @@ class Places(Block):
                 hold.give_to_caller()
         return hold is not None
 
-    def _take(self, wait: Wait, frame: FrameType | None = None) -> Hold | None:
+    def _take(self, wait: Wait, frame: FrameType | None = None) -> HeldPlace | None:
         is_admitted = self._gate.pass_through(wait, answer_s=2 * self._client.timeout)
         place = is_admitted and take_turn(self._client, self._contender(), self.ttl, wait)
         if not place:
             return None
         self._gate.holders.add(place)
-        self._holds.append(hold := Hold(place, frame))
+        self._holds.append(hold := HeldPlace(place, frame))
         self._watch_over(place.session)
         return hold
 
@@ -139,7 +139,7 @@ class Places(Block):
         # A block gives its place back itself, so a place from `acquire` comes first.
         self._give_back(sorted(self._held(), key=lambda each: each.frame is not None))
 
-    def _give_back(self, holds: list[Hold]) -> None:
+    def _give_back(self, holds: list[HeldPlace]) -> None:
         """Give back the first of these holds that no other thread has given back meanwhile."""
         hold = next(filter(self._remove, holds), None)
         if hold is None:
@@ -156,7 +156,7 @@ class Places(Block):
         if not left:
             raise LockLost(f"{self._title} was lost before its release; another process may have held it")
 
-    def _remove(self, hold: Hold) -> bool:
+    def _remove(self, hold: HeldPlace) -> bool:
         try:
             self._holds.remove(hold)
         except ValueError:

@@ -48,10 +48,10 @@ from jobguard.observe.facts.schedules import (
 )
 from jobguard.observe.facts.verdicts import job_names
 from jobguard.observe.facts.workers import WorkerAtWork, workers
-from jobguard.observe.health.check import health_of
 from jobguard.observe.health.concern import Concern
-from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.lateness import Late, late
+from jobguard.observe.health.jobs.check import health_of
+from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.observe.health.jobs.lateness import Late, late
 from jobguard.observe.health.store_health import Cluster, cluster
 from jobguard.observe.ids import NotFound, job_id, job_of, run_id
 from jobguard.observe.paging import BadCursor, Page

@@ -12,10 +12,10 @@ import msgspec
 
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.observe.reader import ConsistentRead, KeyOrRange, KeyValues, Reader, under
-from jobguard.runs.job_summary import JobSummary, Summarised, add, ended_after
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, first_readable, readable
 from jobguard.runs.records.run import Done
+from jobguard.runs.summary.job_summary import JobSummary, Summarised, add, ended_after
 
 R = TypeVar("R", bound=Record)
 

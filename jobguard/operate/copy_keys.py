@@ -12,9 +12,9 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, NotPermitted, Unavailable
 from jobguard.etcd.txn import compare_mod, get_op, name_of, prefix_end, put_op, to_bytes
 from jobguard.etcd.wire import KeyValue, RequestOp
-from jobguard.runs.job_summary import Summarised, ended_after
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode, first_readable
+from jobguard.runs.summary.job_summary import Summarised, ended_after
 from jobguard.runs.transaction_parts import TOGETHER, first, kvs
 
 _PART_BYTES = 1 << 20

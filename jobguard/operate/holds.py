@@ -15,7 +15,7 @@ from jobguard.etcd.wire import RequestOp
 from jobguard.observe.facts.locks import contender
 from jobguard.observe.reader import KeyValues, Reader
 from jobguard.operate.audited import Actor, commit, store_time
-from jobguard.operate.standstill import PARTS, Work, unfinished_work
+from jobguard.operate.standstill import PARTS, UnfinishedWork, unfinished_work
 from jobguard.runs.holds import MARGIN, OBEYS_HOLDS, Hold, HoldPhase, HoldState, staying
 from jobguard.runs.keys import HOLD, Keys, stamp
 from jobguard.runs.records.encoding import encode, readable
@@ -50,13 +50,13 @@ class Standstill:
     The hold `is_obeyed` once the leading beat knows of it. Then it holds even without the store.
     """
 
-    work: list[Work]
+    work: list[UnfinishedWork]
     workers: list[Worker]
     has_beat: bool
     is_obeyed: bool
 
     @property
-    def awaited(self) -> list[Work]:
+    def awaited(self) -> list[UnfinishedWork]:
         return [each for each in self.work if each.is_awaited]
 
     @property

@@ -9,7 +9,7 @@ from jobguard.errors import JobguardError, NotPermitted
 from jobguard.etcd.space import Space, compact, defragment, disarm, read_space, space_alarms
 from jobguard.history.budget import SHRUNK_TO, weighed
 from jobguard.history.summarise import catch_up
-from jobguard.runs.trimming import budget
+from jobguard.runs.summary.trimming import budget
 
 # Our store's alarm goes within this time after the store has last shrunk.
 _ALARM_GOES_S = 10.0

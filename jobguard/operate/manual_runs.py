@@ -29,8 +29,8 @@ from jobguard.observe.facts.runs import WENT_WRONG, RunProgress
 from jobguard.observe.facts.schedules import defined, is_attended
 from jobguard.observe.facts.subtasks import is_redone
 from jobguard.observe.health.attention import causes_of
-from jobguard.observe.health.check import job_health
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.check import job_health
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.ids import NotFound, occurrence_of
 from jobguard.observe.problems import CLOSABLE, Kind
 from jobguard.observe.reader import Reader

@@ -8,8 +8,8 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.observe.health.absent_jobs import silenced
-from jobguard.observe.health.check import with_silence
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.check import with_silence
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.runs.keys import Keys, stamp
 from jobguard.runs.records.alarm import Silence

@@ -35,7 +35,7 @@ _AFTERWARDS = "It cannot start during the hold."
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
+class UnfinishedWork:
     """A run that is not finished, or its subtasks. `jobguard runs stop` can stop a run, but not subtasks."""
 
     run: Occurrence
@@ -47,7 +47,7 @@ class Work:
         return f"{self.run.job} of {self.run.stamp}: {self.why}"
 
 
-def unfinished_work(reader: Reader, parts: Collection[KeyValues], now: datetime) -> list[Work]:
+def unfinished_work(reader: Reader, parts: Collection[KeyValues], now: datetime) -> list[UnfinishedWork]:
     """Return all unfinished work. Subtasks come first, because only they can continue during a hold."""
     listed, opened, running, active, accounts, hosts = parts
     keys, workers = reader.keys, list(readable(listed, Worker))
@@ -75,7 +75,7 @@ def unfinished_work(reader: Reader, parts: Collection[KeyValues], now: datetime)
 
 def of_subtasks(
     run: Occurrence, tally: Tally | None, task_end: Done | None, workers: Collection[Worker], now: datetime
-) -> Work | None:
+) -> UnfinishedWork | None:
     """Judge a run's subtasks. For a second after `task_end`, the `tally` may lack some of them."""
     tally = tally or Tally()
     if not (tally.waiting or task_end):
@@ -89,14 +89,14 @@ def of_subtasks(
         steps += tally.last_sent, tally.last_ended
     is_advancing = any(now - each < PROGRESS for each in steps if each)
     if is_running or (workers and is_advancing):
-        return Work(run, f"{counts}.", is_awaited=True, is_of_subtasks=True)
+        return UnfinishedWork(run, f"{counts}.", is_awaited=True, is_of_subtasks=True)
     if not workers:
         why = "No worker is connected"
     elif spread_until:
         why = f"None is running, and the last is due at {clock(spread_until)}"
     else:
         why = f"None is running, or has ended in the last {PROGRESS.seconds} s"
-    return Work(run, f"{counts}. {why}.", is_awaited=False, is_of_subtasks=True)
+    return UnfinishedWork(run, f"{counts}. {why}.", is_awaited=False, is_of_subtasks=True)
 
 
 def _spread_until(tally: Tally, now: datetime) -> datetime | None:
@@ -112,7 +112,7 @@ def _spread_until(tally: Tally, now: datetime) -> datetime | None:
 
 def of_runs(
     states: dict[Occurrence, RunState], claimed: Collection[Occurrence], workers: Collection[Worker]
-) -> Iterator[Work]:
+) -> Iterator[UnfinishedWork]:
     """Judge the open runs. Those that are `claimed` are running, even if their records cannot be read."""
     older = [each for each in workers if not each.obeys_holds]
 
@@ -125,20 +125,24 @@ def of_runs(
 
     for run, state in states.items():
         if state.open is None:
-            yield Work(run, "Its record cannot be read.", is_awaited=run in claimed)
+            yield UnfinishedWork(run, "Its record cannot be read.", is_awaited=run in claimed)
         elif state.active:
-            yield Work(run, why_open(state.open.record, Phase.RUNNING, state.active.record), is_awaited=True)
+            yield UnfinishedWork(
+                run, why_open(state.open.record, Phase.RUNNING, state.active.record), is_awaited=True
+            )
         elif state.was_claimed:
-            yield Work(run, "Its worker has died, or has lost the store.", is_awaited=False)
+            yield UnfinishedWork(run, "Its worker has died, or has lost the store.", is_awaited=False)
         elif is_parked(record := state.open.record):
-            yield Work(run, _AFTERWARDS, is_awaited=False)
+            yield UnfinishedWork(run, _AFTERWARDS, is_awaited=False)
         else:
             may_start, why = by_workers(record.task, record.queue)
-            yield Work(run, f"{why_open(record, state.phase, None)} {why}", is_awaited=may_start)
+            yield UnfinishedWork(run, f"{why_open(record, state.phase, None)} {why}", is_awaited=may_start)
 
 
-def _of_hosts(reader: Reader, kvs: Collection[KeyValue]) -> Iterator[Work]:
+def _of_hosts(reader: Reader, kvs: Collection[KeyValue]) -> Iterator[UnfinishedWork]:
     for kv in kvs:
         _, job, kind, *_ = reader.keys.parts(kv.key)
         for holder in readable([kv] if kind == "holder" else [], OnceHolder):
-            yield Work(Occurrence(job, holder.nominal), f"{holder.where} is running it.", is_awaited=True)
+            yield UnfinishedWork(
+                Occurrence(job, holder.nominal), f"{holder.where} is running it.", is_awaited=True
+            )

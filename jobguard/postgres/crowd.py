@@ -28,7 +28,7 @@ def never_pause() -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class WritePace:
     """How this process sends its next write. Times are on the monotonic clock.
 
     `answered` is when the last write was answered. `usual_others` is a moving average of the number of other
@@ -45,7 +45,7 @@ class Pace:
         wait_s = min(self.answered + self.pause_s - now, (deadline - now) / 4)
         return max(wait_s, 0.0) if _may_pause else 0.0
 
-    def after(self, others: int, *, sent: float, now: float) -> "Pace":
+    def after(self, others: int, *, sent: float, now: float) -> "WritePace":
         """Return the pace after a write that has met so many other writers."""
         pause_s = self.pause_s * 0.5 ** (max(now - self.answered, 0.0) / _HALF_LIFE_S)
         # Move the excess wait from the line to the pause, in small steps, because all others do so too.
@@ -57,4 +57,4 @@ class Pace:
         usual_others = self.usual_others + (others - self.usual_others) / 8
         is_crowded = others >= SHARE_FROM and usual_others >= SHARE_FROM - 1
         shares_until = now + SHARE_S if is_crowded else self.shares_until
-        return Pace(now, min(max(pause_s, 0.0), PAUSE_MAX_S), shares_until, usual_others)
+        return WritePace(now, min(max(pause_s, 0.0), PAUSE_MAX_S), shares_until, usual_others)

@@ -21,16 +21,16 @@ from jobguard.errors import ServerError
 from jobguard.etcd import wire
 from jobguard.etcd.http import AnswerLost, HttpAnswer, NotConnected
 from jobguard.postgres import installing
-from jobguard.postgres.crowd import Pace
+from jobguard.postgres.crowd import WritePace
 from jobguard.postgres.empty_store import empty_answer, is_plain_read
 from jobguard.postgres.facts import SERVER_QUERY
 from jobguard.postgres.installing import SchemaStep
 from jobguard.postgres.link import Failed, Parameters
 from jobguard.postgres.neighbours import NEIGHBOURS_QUERY, Neighbours
 from jobguard.postgres.pool import Pool
-from jobguard.postgres.repeats import POLL, KnownAnswers, Position
-from jobguard.postgres.requests import Request
-from jobguard.postgres.schema import EDITION, INSTALLED_QUERY, VERSION, Installed, schema_sql
+from jobguard.postgres.repeats import POLL, KnownAnswers, StoreState
+from jobguard.postgres.requests import SqlRequest
+from jobguard.postgres.schema import EDITION, INSTALLED_QUERY, VERSION, InstalledSchema, schema_sql
 from jobguard.system.struct_types import build_decoders
 
 log = logging.getLogger("jobguard.client")
@@ -84,7 +84,7 @@ _NOT_PERMITTED = "42501"
 _NEWER_SCHEMA = "JG000"
 
 
-class Seen(NamedTuple):
+class NewestRevision(NamedTuple):
     """The newest revision that this process has seen, and when it asked, by the monotonic clock."""
 
     cluster_id: int = 0
@@ -118,9 +118,9 @@ class Database:
         self.users: WeakSet[object] = WeakSet()
         # These are the channels that are between two polls.
         self.waiting_watches: set[Any] = set()
-        self.seen = Seen()
-        self._known = KnownAnswers(Position(), 0.0)
-        self.pace = Pace()
+        self.seen = NewestRevision()
+        self._known = KnownAnswers(StoreState(), 0.0)
+        self.pace = WritePace()
         self._witness_until = 0.0
 
     def connect(self, parameters: Parameters, deadline: float) -> None:
@@ -132,7 +132,7 @@ class Database:
         if (now := time.monotonic()) < self._witness_until:
             self._witness_until = now + WITNESS_PAUSE_S
 
-    def ask(self, parameters: Parameters, request: Request, deadline: float) -> HttpAnswer:
+    def ask(self, parameters: Parameters, request: SqlRequest, deadline: float) -> HttpAnswer:
         """Raises ServerError if it is refused, NotConnected if nothing was done, or AnswerLost."""
         known = self._known
         if body := known.without_poll(request):
@@ -160,8 +160,8 @@ class Database:
         if is_paced:
             self.pace = self.pace.after(answer.others, sent=asked, now=time.monotonic())
         if answer.cluster_id != self.seen.cluster_id or answer.revision >= self.seen.revision:
-            self.seen = Seen(answer.cluster_id, answer.revision, asked)
-        position = Position(answer.cluster_id, answer.revision, answer.term)
+            self.seen = NewestRevision(answer.cluster_id, answer.revision, asked)
+        position = StoreState(answer.cluster_id, answer.revision, answer.term)
         known.note(request, body, position, asked)
         if position.follows(self._known.position):
             self._known = KnownAnswers(position, asked)
@@ -176,7 +176,7 @@ class Database:
         except Failed as error:
             raise NotConnected(str(error)) from None
 
-    def _send_with_schema(self, parameters: Parameters, request: Request, deadline: float) -> bytes:
+    def _send_with_schema(self, parameters: Parameters, request: SqlRequest, deadline: float) -> bytes:
         if not self._doubts_schema:
             try:
                 return self._send(parameters, request, deadline)
@@ -184,7 +184,7 @@ class Database:
                 if error.state not in _NO_SCHEMA:
                     raise
                 self._doubts_schema = True
-        found = msgspec.json.decode(self._run(parameters, INSTALLED_QUERY, deadline), type=Installed)
+        found = msgspec.json.decode(self._run(parameters, INSTALLED_QUERY, deadline), type=InstalledSchema)
         only_reads = installing.only_reads(self._url, is_plain_read=is_plain_read(request))
         step = installing.next_step(found, gone_s=self._gone_s(found), only_reads=only_reads)
         match step:
@@ -219,7 +219,7 @@ class Database:
             raise
 
     def _send(
-        self, parameters: Parameters, request: Request, deadline: float, *, is_second_try: bool = False
+        self, parameters: Parameters, request: SqlRequest, deadline: float, *, is_second_try: bool = False
     ) -> bytes:
         with self.pool.borrowed(parameters, deadline, urgent=request.kind == "keepalive") as link:
             seen = self.seen
@@ -249,7 +249,7 @@ class Database:
             values |= {b"checks": b"", b"timeout_ms": _ms_until(deadline)}
             return link.run((_UPKEEP + _REQUEST) % values, deadline)
 
-    def _gone_s(self, found: Installed) -> float | None:
+    def _gone_s(self, found: InstalledSchema) -> float | None:
         """Return for how long the schema has been gone, or None if this process has never used it."""
         if self._url not in _missed_since:
             return None

@@ -40,8 +40,8 @@ def psycopg2() -> Driver:
     library = libpq.Library(str(extension.__file__))
     return Driver(
         extension.parse_dsn,
-        lambda conninfo: libpq.Connection(library, conninfo, extension.OperationalError),
-        libpq.Connection.literal,
+        lambda conninfo: libpq.LibpqConnection(library, conninfo, extension.OperationalError),
+        libpq.LibpqConnection.literal,
         extension.Error,
     )
 

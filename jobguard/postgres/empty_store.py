@@ -7,8 +7,8 @@ import msgspec
 
 from jobguard.errors import ServerError
 from jobguard.postgres.neighbours import Neighbours
-from jobguard.postgres.requests import Request
-from jobguard.postgres.schema import Installed
+from jobguard.postgres.requests import SqlRequest
+from jobguard.postgres.schema import InstalledSchema
 
 # The header has no cluster id, because there is no cluster yet.
 _HEADER = {"member_id": 1, "revision": 1, "raft_term": 1}
@@ -17,14 +17,14 @@ _NO_SCHEMA = (
 )
 
 
-def is_plain_read(request: Request) -> bool:
+def is_plain_read(request: SqlRequest) -> bool:
     if request.txn:
         txn = request.txn.txn
         return not txn.compare and all(op.request_range is not None for op in txn.success)
     return request.kind in ("range", "watch", "list", "status")
 
 
-def empty_answer(request: Request, found: Installed, neighbours: Callable[[], Neighbours]) -> bytes:
+def empty_answer(request: SqlRequest, found: InstalledSchema, neighbours: Callable[[], Neighbours]) -> bytes:
     """Return what the SQL function `answer` would. Raises ServerError for a request that is no plain read."""
     if not is_plain_read(request):
         raise ServerError(9, _NO_SCHEMA)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Self
 
 if TYPE_CHECKING:
     from jobguard.postgres.channel import Channel
-    from jobguard.postgres.login import Login
+    from jobguard.postgres.login import PendingLogin
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,12 +34,12 @@ class DatabaseEndpoint:
     def page(self, path: str) -> bytes:
         return self.request(path, b"")
 
-    def begin_login(self, credentials: tuple[str, str] | None) -> "Login":
+    def begin_login(self, credentials: tuple[str, str] | None) -> "PendingLogin":
         """Begin a login for a connection that no other client shares."""
         from jobguard.postgres.link import parameters_of
-        from jobguard.postgres.login import Login
+        from jobguard.postgres.login import PendingLogin
 
-        return Login(parameters_of(self.url, credentials))
+        return PendingLogin(parameters_of(self.url, credentials))
 
     def dial(self, credentials: Callable[[], tuple[str, str] | None], deadline: float) -> "Channel":
         """Return a channel to the database. Raises NotConnected."""

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 
-from jobguard.postgres.schema import APPLY, EDITION, Installed
+from jobguard.postgres.schema import APPLY, EDITION, InstalledSchema
 
 WAIT_S = 30.0
 WAIT_IF_VACANT_S = 3600.0
@@ -34,7 +34,7 @@ class SchemaStep(Enum):
     LEAVE_IT = auto()
 
 
-def next_step(found: Installed, *, gone_s: float | None, only_reads: bool) -> SchemaStep:
+def next_step(found: InstalledSchema, *, gone_s: float | None, only_reads: bool) -> SchemaStep:
     """`gone_s` says for how long this process has missed the schema. It is None if it has never used one."""
     if not found.is_begun:
         if only_reads:
@@ -49,7 +49,7 @@ def next_step(found: Installed, *, gone_s: float | None, only_reads: bool) -> Sc
     return SchemaStep.UPGRADE if found.may_upgrade else SchemaStep.ASK_THE_OWNER
 
 
-def ask_the_owner(found: Installed) -> str:
+def ask_the_owner(found: InstalledSchema) -> str:
     return (
         "the schema jobguard is older than this program, and this role may not upgrade it: "
         f"as the role {found.owner}, run {APPLY}"

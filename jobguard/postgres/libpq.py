@@ -59,7 +59,7 @@ class Library:
             raise ImportError(f"this build of psycopg2 hides its libpq ({error})") from None
 
 
-class Result:
+class StatementResult:
     """The result of one statement."""
 
     def __init__(self, pq: Any, pointer: int) -> None:
@@ -77,7 +77,7 @@ class Result:
         return self._pq.resultErrorField(self._pointer, field)
 
 
-class Connection:
+class LibpqConnection:
     """A connection that has begun to log in. After `finish`, libpq treats it as a broken one."""
 
     _pointer: int | None = None
@@ -146,9 +146,9 @@ class Connection:
     def is_busy(self) -> Any:
         return self._pq.isBusy(self._pointer)
 
-    def get_result(self) -> Result | None:
+    def get_result(self) -> StatementResult | None:
         pointer = self._pq.getResult(self._pointer)
-        return Result(self._pq, pointer) if pointer else None
+        return StatementResult(self._pq, pointer) if pointer else None
 
     def _unless(self, failure: int | None, result: Any) -> Any:
         """Return the result of a call, or raise if it is the value that stands for a failure."""

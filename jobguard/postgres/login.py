@@ -42,7 +42,7 @@ def connect_timeout(parameters: Parameters) -> float:
         raise ConfigurationError(f"connect_timeout must be a whole number of seconds, not {text!r}") from None
 
 
-class Login:
+class PendingLogin:
     """A login that has begun. One caller at a time may wait for it."""
 
     def __init__(self, parameters: Parameters, on_close: Callable[[], object] = lambda: None) -> None:

@@ -22,7 +22,7 @@ from weakref import finalize
 
 from jobguard.etcd.http import NotConnected
 from jobguard.postgres.link import Failed, Link, Parameters
-from jobguard.postgres.login import Login, connect_timeout
+from jobguard.postgres.login import PendingLogin, connect_timeout
 from jobguard.postgres.refusals import Refusals, StillLoggingIn
 from jobguard.system.threads import is_beside_greenlets, start_without_signals, unpatched
 
@@ -54,7 +54,7 @@ class Pool:
         # This is empty while a thread runs that closes unused connections.
         self._no_closer = deque([None])
         # No request waits for these logins at the moment.
-        self._unfinished: deque[Login] = deque()
+        self._unfinished: deque[PendingLogin] = deque()
         self._used_at = 0.0
         # Whether nothing has failed since the last answer.
         self._is_well = True
@@ -187,16 +187,16 @@ class Pool:
         is_allowed = self._is_well and connect_timeout(parameters) > 0
         raise StillLoggingIn(self._refusals.recent or "timed out while logging in", is_allowed=is_allowed)
 
-    def _unfinished_login(self) -> Login | None:
+    def _unfinished_login(self) -> PendingLogin | None:
         with suppress(IndexError):
             return self._unfinished.pop()
         return None
 
-    def _new_login(self, parameters: Parameters) -> Login | None:
+    def _new_login(self, parameters: Parameters) -> PendingLogin | None:
         if not (self._refusals.allows_try and _took(self._unopened)):
             return None
         self._refusals.count_try()
-        return Login(parameters, on_close=partial(self._unopened.append, None))
+        return PendingLogin(parameters, on_close=partial(self._unopened.append, None))
 
     def _idle_link(self) -> Link | None:
         with suppress(IndexError):

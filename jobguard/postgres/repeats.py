@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from typing import NamedTuple
 
 from jobguard.etcd import wire
-from jobguard.postgres.requests import Request
+from jobguard.postgres.requests import SqlRequest
 
 STILL_S = 1.0
 """After a change, so much time passes without polls. In a busy store, each would be a wasted round trip."""
@@ -43,14 +43,14 @@ def one_look() -> Iterator[None]:
         _look_began.reset(outer)
 
 
-class Position(NamedTuple):
+class StoreState(NamedTuple):
     """A state of the store, as the header of an answer names it."""
 
     cluster_id: int = 0
     revision: int = 0
     term: int = 0
 
-    def follows(self, other: "Position") -> bool:
+    def follows(self, other: "StoreState") -> bool:
         return self.cluster_id != other.cluster_id or self > other
 
 
@@ -60,13 +60,13 @@ class KnownAnswers:
     It takes no lock, for the same reasons as the pool.
     """
 
-    def __init__(self, position: Position, asked: float) -> None:
+    def __init__(self, position: StoreState, asked: float) -> None:
         self.position = position
         self._since = self._confirmed = asked
         self._answers: dict[tuple[str, bytes], bytes] = {}
         self._bytes = 0
 
-    def note(self, request: Request, answer: bytes, position: Position, asked: float) -> None:
+    def note(self, request: SqlRequest, answer: bytes, position: StoreState, asked: float) -> None:
         """Keep the answer to a request that was sent when this object already existed.
 
         If the answer has the same position, the request has written nothing.
@@ -80,7 +80,7 @@ class KnownAnswers:
             self._answers[key] = answer
             self._bytes += size
 
-    def without_poll(self, request: Request) -> bytes | None:
+    def without_poll(self, request: SqlRequest) -> bytes | None:
         """Return the answer to a read, if the position has been confirmed in this look."""
         if (began := _look_began.get()) == math.inf:
             return None
@@ -89,7 +89,7 @@ class KnownAnswers:
             return None
         return self._answers.get((request.kind, request.body)) if self._confirmed > began else None
 
-    def poll_arguments(self, request: Request) -> bytes | None:
+    def poll_arguments(self, request: SqlRequest) -> bytes | None:
         """Return the last arguments of a poll that can take the request's place, or None if none can."""
         if not self.position.cluster_id or time.monotonic() < self._since + STILL_S:
             return None
@@ -98,7 +98,7 @@ class KnownAnswers:
             return None
         return b"%d, %d, %d, '%d'" % (*self.position, lease)
 
-    def after_poll(self, request: Request, confirmation: bytes) -> bytes:
+    def after_poll(self, request: SqlRequest, confirmation: bytes) -> bytes:
         """Return the answer to a request whose poll has confirmed the position."""
         now, _, ttl = confirmation.partition(b" ")
         if not ttl:
@@ -108,11 +108,11 @@ class KnownAnswers:
         return b'{"ID":%d,"TTL":%s,"now":%s,"header":%s}' % (_renewed_by(request), ttl, now, header)
 
 
-def _renewed_by(request: Request) -> int:
+def _renewed_by(request: SqlRequest) -> int:
     return wire.decode(request.body, wire.LeaseKeepAliveRequest).ID if request.kind == "keepalive" else 0
 
 
-def _depends_only_on(position: Position, request: Request) -> bool:
+def _depends_only_on(position: StoreState, request: SqlRequest) -> bool:
     """Leases change with time, and a past revision can be compacted, while the position stays the same."""
     if request.kind == "watch":
         return wire.decode(request.body, wire.WatchCreateRequest).start_revision > position.revision

@@ -31,7 +31,7 @@ _WRITES = {
 }
 
 
-class Request(NamedTuple):
+class SqlRequest(NamedTuple):
     """The arguments of the SQL function `answer`.
 
     If `body` holds the flat lists of a transaction, `txn` builds the answer from the result.
@@ -43,7 +43,7 @@ class Request(NamedTuple):
     txn: FlatTxn | None = None
 
 
-def checked(path: str, body: bytes) -> Request:
+def checked(path: str, body: bytes) -> SqlRequest:
     """Return the request for a path of etcd's API. Raises ServerError if it is invalid or not supported."""
     kind = path.rpartition("/")[2]
     match path:
@@ -54,19 +54,19 @@ def checked(path: str, body: bytes) -> Request:
             if flat.may_overlap:
                 _check_overlaps(txn.success)
                 _check_overlaps(txn.failure)
-            return Request(kind, _body_of(flat), flat.may_write, flat)
+            return SqlRequest(kind, _body_of(flat), flat.may_write, flat)
         # A put is sent as a transaction. Its answer is only a header, so it needs no conversion.
         case "/v3/kv/put":
             put = wire.RequestOp(request_put=wire.decode(body, wire.PutRequest))
             _check_op(put)
-            return Request(kind, _body_of(FlatTxn(wire.TxnRequest(success=(put,)))), True)
+            return SqlRequest(kind, _body_of(FlatTxn(wire.TxnRequest(success=(put,)))), True)
         case "/v3/kv/range":
             _check_op(wire.RequestOp(request_range=wire.decode(body, wire.RangeRequest)))
         case "/v3/kv/deleterange":
             _check_op(wire.RequestOp(request_delete_range=wire.decode(body, wire.DeleteRangeRequest)))
     if path not in _WRITES:
         raise ServerError(12, NO_NODES)
-    return Request(kind, body, _WRITES[path])
+    return SqlRequest(kind, body, _WRITES[path])
 
 
 def _require(condition: object, otherwise: str) -> None:

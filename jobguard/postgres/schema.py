@@ -46,7 +46,7 @@ _IS_WHOLE = """(
             AND relname IN ('leases_pkey', 'keys_pkey', 'changes_pkey'))"""
 
 
-class Installed(msgspec.Struct, frozen=True, kw_only=True):
+class InstalledSchema(msgspec.Struct, frozen=True, kw_only=True):
     """What a database has of the schema. The role is quoted for SQL.
 
     The schema `is_begun` if it has a table or a function. A restore adds the primary keys (`is_whole`) before

@@ -21,13 +21,13 @@ from msgspec.structs import replace
 from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import TxnResponse
 from jobguard.jobs.times import DAY, DEADLINE_MIN
-from jobguard.runs.job_summary import JobSummary, usual
 from jobguard.runs.keys import Keys
 from jobguard.runs.periods import RunKind, kind_of
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.state import states_of
+from jobguard.runs.summary.job_summary import JobSummary, usual
 from jobguard.runs.transaction_parts import Transaction, kvs
 
 OPEN_MAX = 2000

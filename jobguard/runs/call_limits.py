@@ -37,7 +37,7 @@ KEY_OF_RUN = "-key"
 """In a lock's queue, a scheduled run's nonce is the nonce of its claim with this suffix."""
 
 
-class Turn(Record, frozen=True, kw_only=True):
+class QueuedCall(Record, frozen=True, kw_only=True):
     """A call of a task whose `jobguard` option limits how many calls run at a time.
 
     It is stored under locks/<name>/<lease>/<nonce>, in the queue of all calls that share the limit. The first
@@ -73,7 +73,7 @@ class Completed(Record, frozen=True, kw_only=True):
     is stored under subtasks-once/<job>/<nominal>/<digest of the name>, as long as that run's history. Then it
     has neither `name` nor `result`, which may be secret.
 
-    `nonce` is the nonce of the call's `Turn`, and `result` is its return value as JSON. A scheduled run
+    `nonce` is the nonce of the call's `QueuedCall`, and `result` is its return value as JSON. A scheduled run
     also has its `job` and its `planned` time.
     """
 
@@ -89,7 +89,7 @@ class Completed(Record, frozen=True, kw_only=True):
     planned: datetime | None = None
 
 
-build_decoders(Turn, Completed)
+build_decoders(QueuedCall, Completed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class QueuedTurn:
 
     key: bytes
     token: int
-    turn: Turn | None
+    turn: QueuedCall | None
     lease: int = 0
 
     @property
@@ -126,7 +126,7 @@ class TurnQueue:
 
 def enter(
     keys: Keys,
-    turn: Turn,
+    turn: QueuedCall,
     *,
     lease: int,
     only_if_free: bool,
@@ -163,13 +163,13 @@ def look(keys: Keys, name: str, place: bytes, within: Occurrence | None = None) 
     return Transaction(compare=(), success=reads, failure=(), read=lambda answer: _read_queue(answer, place))
 
 
-def begin(place: bytes, token: int, turn: Turn, *, lease: int) -> Transaction[bool]:
+def begin(place: bytes, token: int, turn: QueuedCall, *, lease: int) -> Transaction[bool]:
     """Record since when a call may run. `place` is the key of its entry, and `token` its fencing token."""
     return only_if((compare_created(place, token),), put_op(place, encode(turn), lease))
 
 
 def regain(
-    keys: Keys, place: bytes, turn: Turn, *, lease: int, within: Occurrence | None
+    keys: Keys, place: bytes, turn: QueuedCall, *, lease: int, within: Occurrence | None
 ) -> Transaction[bool]:
     """Put the entry `place` of a call that has outlived its lease on another `lease`.
 
@@ -228,7 +228,8 @@ def complete(
 def _read_queue(answer: TxnResponse, place: bytes) -> TurnQueue:
     found = sorted(kvs(answer, -2), key=lambda kv: kv.create_revision)
     turns = tuple(
-        QueuedTurn(kv.key, int(kv.create_revision), first_readable([kv], Turn), kv.lease) for kv in found
+        QueuedTurn(kv.key, int(kv.create_revision), first_readable([kv], QueuedCall), kv.lease)
+        for kv in found
     )
     ours = next((each for each in turns if each.key == place), None)
     return TurnQueue(int(answer.revision), turns, ours, see(first(answer, -1), Completed))

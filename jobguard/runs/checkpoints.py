@@ -82,7 +82,7 @@ def of_run(kv: KeyValue | None, opened_at: int) -> Checkpoint | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class NotWritten:
     """The checkpoint was not written. If the claim still `holds`, an earlier write has stored `there`."""
 
     holds: bool
@@ -92,19 +92,19 @@ class Refused:
 
 def store(
     keys: Keys, run: Occurrence, checkpoint: Checkpoint, *, claim: bytes, token: int, revision: int
-) -> Transaction[Seen[Checkpoint] | Refused]:
+) -> Transaction[Seen[Checkpoint] | NotWritten]:
     """Replace the checkpoint that was written at `revision`, if the key `claim` still has this `token`.
 
     Comparing the revision keeps a delayed request from moving the checkpoint back.
     """
     key = keys.checkpoint(run)
 
-    def read(answer: TxnResponse) -> Seen[Checkpoint] | Refused:
+    def read(answer: TxnResponse) -> Seen[Checkpoint] | NotWritten:
         if answer.succeeded:
             return Seen(checkpoint, answer.revision)
         held, there = first(answer, 0), see(first(answer, 1), Checkpoint)
         holds = held is not None and held.create_revision == token
-        return there if holds and there and there.record == checkpoint else Refused(holds, there, held)
+        return there if holds and there and there.record == checkpoint else NotWritten(holds, there, held)
 
     return Transaction(
         compare=(compare_created(claim, token), compare_mod(key, revision)),

@@ -58,7 +58,7 @@ from jobguard.runs.transaction_parts import (
 
 
 @dataclass(frozen=True, slots=True)
-class Gone:
+class ClaimGone:
     """The worker no longer has its claim on the run, which was lost, given back or released.
 
     For the log, `finish` also reads the `holder` that has the run now.
@@ -81,7 +81,7 @@ def finish(
     counts_late: bool = False,
     held: Open | None = None,
     account: OpenAccount | None = None,
-) -> Transaction[Written | Gone]:
+) -> Transaction[Written | ClaimGone]:
     """Write the verdict of a run whose task has ended, if its worker still has the claim with this `token`.
 
     If the claim is gone, the result is Gone, and `done` is not written. The run might then start again,
@@ -115,7 +115,7 @@ def finish(
     without_lease = (_without_lease(keys, occurrence, attempt, ended_late),) if attempt else ()
     own = (get_op(keys.attempt(occurrence, done.n, done.r)),) if held else ()
 
-    def read(answer: TxnResponse) -> Written | Gone:
+    def read(answer: TxnResponse) -> Written | ClaimGone:
         if answer.succeeded:
             return Written(answer.revision)
         if own and kept and (stored := first(answer, -1)) and stored.value == encode(kept):
@@ -126,7 +126,7 @@ def finish(
         written = answer.responses[2].response_txn if attempt else None
         if written and written.succeeded and late.verdict is done.verdict:
             return Written(answer.revision)
-        return Gone(holder.record if holder else None, verdict.record if verdict else None)
+        return ClaimGone(holder.record if holder else None, verdict.record if verdict else None)
 
     return Transaction(
         compare=(compare_created(active, token),),
@@ -191,7 +191,7 @@ def retry(
     eta: datetime,
     own_call: bool,
     is_replaced: bool = False,
-) -> Transaction[Written | Gone]:
+) -> Transaction[Written | ClaimGone]:
     """End an attempt whose task has asked for a retry, so that a worker can claim that retry.
 
     Celery has already sent the retry's message. A worker that gets it before this step is done waits.
@@ -214,7 +214,7 @@ def retry(
 
 def hand_over(
     keys: Keys, record: Open, *, token: int, claimed: Attempt, at: datetime, expires: bool
-) -> Transaction[Written | Gone]:
+) -> Transaction[Written | ClaimGone]:
     """End an attempt that has stopped at a checkpoint, and open the next one for the leading beat to publish.
 
     The attempt does not count as lost. If the job's message `expires`, the next one gets a day, because a
@@ -229,20 +229,20 @@ def hand_over(
 
 def _continue_as(
     keys: Keys, record: Open, following: Open, token: int, claimed: Attempt, ended: Attempt
-) -> Transaction[Written | Gone]:
+) -> Transaction[Written | ClaimGone]:
     occurrence = record.occurrence
     active, own = keys.active(occurrence), keys.attempt(occurrence, ended.n, ended.r)
     # Compare only the attempt and the retry, because the leading beat may have changed other fields since.
     still_open = open_at(keys, occurrence, ended.n, ended.r)
     writes: Ops = (put_op(keys.open(occurrence), encode(following)), put_op(own, encode(ended)))
 
-    def read(answer: TxnResponse) -> Written | Gone:
+    def read(answer: TxnResponse) -> Written | ClaimGone:
         if answer.succeeded:
             return Written(answer.revision)
         before, late = see(first(answer, 0), Attempt), answer.responses[1].response_txn
         if before and before.record.nonce == ended.nonce and before.record.outcome == ended.outcome:
             return Written(before.mod_revision)
-        return Written(answer.revision) if late and late.succeeded else Gone()
+        return Written(answer.revision) if late and late.succeeded else ClaimGone()
 
     return Transaction(
         compare=(compare_created(active, token), *still_open),

@@ -363,13 +363,13 @@ class Refuse:
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class WaitForHold:
     """A deploy holds all jobs. Look again in a moment."""
 
     hold: Hold
 
 
-HostStep = Proceed | Write | StandBy | Held | Leave | Refuse
+HostStep = Proceed | Write | StandBy | WaitForHold | Leave | Refuse
 
 
 def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
@@ -405,7 +405,7 @@ def next_step(keys: Keys, now: Situation, me: Candidate) -> HostStep:
     if not isinstance(step, Write):
         return step
     if hold := now.hold.active(me.holder.since):
-        return _during_hold(keys, now, me) or Held(hold)
+        return _during_hold(keys, now, me) or WaitForHold(hold)
     return Write(replace(step.transaction, compare=(*step.transaction.compare, now.hold.unchanged(keys))))
 
 
@@ -682,7 +682,7 @@ def _ran_on(holder: OnceHolder) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class HostEnding:
     """How a process ends its run. `again` says that the run is left to the next try.
 
     `transaction` is None if the ending has been written already.
@@ -703,33 +703,33 @@ def end(
     output: str = "",
     stays: bool,
     final: bool = False,
-) -> Ending | None:
+) -> HostEnding | None:
     """End this process's run, or leave it to the next try if it failed.
 
     `stays` says that this process would try again itself, and `final` that no process may.
     Return None if the run is not this process's.
     """
     if now.done and now.done.nonce == me.nonce:
-        return Ending(None, again=False)
+        return HostEnding(None, again=False)
     known = now.job.record if now.job else None
     run = known.runs[0] if known and known.runs else OnceRun(nominal=me.nominal)
     if known is None or (run.nominal, run.holder) != (me.nominal, me.nonce):
         return None
     if run.gave_up:
-        return Ending(None, again=True)
+        return HostEnding(None, again=True)
     # If the lease has ended and nobody has taken the run since, it is still this process's to end.
     left, rest = delete_op(holder_key(keys, known.job)), known.runs[1:]
     if error and not final and run.tries + 1 < me.tries and (stays or _others_wait(now, me)):
         failed = msgspec.structs.replace(run, gave_up=True, failed=run.failed + 1, error=error, ground=ground)
         changed = msgspec.structs.replace(known, runs=(failed, *rest))
-        return Ending(_change(keys, now, changed, left), again=True)
+        return HostEnding(_change(keys, now, changed, left), again=True)
     verdict = Verdict.FAILED if error else Verdict.RAN
     how = {"n": run.tries + 1, "lost": run.lost, "token": me.token, "error": error, "output": output}
     how |= {"retryable": bool(error) and not final, "work": me.work, "ground": ground}
     done = _put_verdict(keys, me.job, run.nominal, verdict, me.nonce, at, **how, **_ran_on(me.holder))
     spent = () if error else (delete_op(keys.checkpoint(Occurrence(known.job, run.nominal))),)
     changed = msgspec.structs.replace(known, runs=rest)
-    return Ending(_change(keys, now, changed, left, done, *spent), again=False)
+    return HostEnding(_change(keys, now, changed, left, done, *spent), again=False)
 
 
 def release(keys: Keys, now: Situation, by: Audit, *, end: bool) -> Transaction[bool]:

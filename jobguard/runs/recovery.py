@@ -3,8 +3,8 @@
 An attempt is lost in these cases, and `_lost` decides what follows:
 
     its body is stopped or interrupted           `abandon` in celery/task/guard.py
-    its pool process dies                        `free_claim` in celery/worker/dead_claims.py
-    no process of its worker runs it             `_free_abandoned` in celery/worker/claim_audit.py
+    its pool process dies                        `free_claim` in celery/worker/claims/dead_claims.py
+    no process of its worker runs it             `_free_abandoned` in celery/worker/claims/claim_audit.py
     its worker's lease expires                   `phase` in state.py
 
 A rerun or retry is also lost if, for a day, no worker starts it or has its message (`_unstarted_for_long`).
@@ -242,7 +242,7 @@ def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
 
 def _after_waiting(record: Open, waiting: Waiting, tally: Tally, now: datetime) -> DoNothing | End:
     """Decide whether the work has ended that a run's task has left to its subtasks or to a workflow."""
-    sent = counting.Report(sent={name: Series(sent=count) for name, count in waiting.sent.items()})
+    sent = counting.SubtaskReport(sent={name: Series(sent=count) for name, count in waiting.sent.items()})
     quiet_since = max(record.due, tally.reported_at or record.due)
     tally = replace(counting.added(tally, sent), reported_at=quiet_since)
     tally = counting.concluded(tally, has_task_ended=True, now=now)
@@ -455,7 +455,7 @@ def _what_it_did(worker: Worker, task: str, jobs: Collection[str]) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Look:
+class MessageSearchResult:
     """What the broker and the guarded workers said about one message, in this order.
 
     `length` is the length of the message's queue, or None if unknown. The message is `held` if a worker that
@@ -488,7 +488,7 @@ class Trail:
     """
 
     since: float
-    last: Look
+    last: MessageSearchResult
     ahead: float = inf
     missing_since: float | None = None
 
@@ -497,7 +497,7 @@ class Trail:
         return self.last.at - self.since < self.last.length_lag_s
 
 
-def follow(trail: Trail | None, look: Look) -> Trail:
+def follow(trail: Trail | None, look: MessageSearchResult) -> Trail:
     """Add a look to the trail of a message. `trail` is None for the first look since the message was sent."""
     begun = Trail(trail.since if trail else look.at, look)
     if look.held or begun.is_too_early:

@@ -23,7 +23,7 @@ RESTORED = "the store was restored to an older state, so it may have run"
 
 
 @dataclass(frozen=True, slots=True)
-class Past:
+class DatabasePast:
     """What a leading beat has found out about a database before its term. Other stores have the default.
 
     The findings hold for `cluster`. It has all claims of the former clusters in `replayed`, so none of their
@@ -44,7 +44,13 @@ def is_from_backup(record: Cursor | Open | Identity, cluster: str) -> bool:
 
 
 def may_have_run_until(
-    cursor: Cursor, cluster: str, past: Past, *, replaced_at: float, clock_offset: float | None, now: datetime
+    cursor: Cursor,
+    cluster: str,
+    past: DatabasePast,
+    *,
+    replaced_at: float,
+    clock_offset: float | None,
+    now: datetime,
 ) -> datetime | None:
     """Return the time up to which a job's unplanned runs may have started elsewhere, or None if none has.
 

@@ -8,11 +8,11 @@ from random import Random
 import pytest
 
 from jobguard.observe.health.account import Account, account_of
-from jobguard.runs.job_summary import JobSummary, add
 from jobguard.runs.records.run import Done, Ground, Verdict
-from jobguard.runs.setbacks import Setback, What
-from jobguard.runs.trimming import is_routine
-from tests.runs.test_setbacks import DAY, FAILED, HOUR, RAN, at, repeat, run
+from jobguard.runs.summary.job_summary import JobSummary, add
+from jobguard.runs.summary.setbacks import Setback, What
+from jobguard.runs.summary.trimming import is_routine
+from tests.runs.summary.test_setbacks import DAY, FAILED, HOUR, RAN, at, repeat, run
 
 ENDS = {
     "worked": {"verdict": RAN},

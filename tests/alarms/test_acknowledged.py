@@ -4,7 +4,7 @@ from datetime import timedelta
 from typing import Any
 
 from jobguard.observe.health.concern import Concern, applies
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import Kind
 from jobguard.runs.records.alarm import Acknowledgement
 from tests.harness.sample_records import NOW, health

@@ -8,12 +8,12 @@ from random import Random
 import pytest
 
 from jobguard import observe
-from jobguard.observe.health.episode import Episode, episode_of
-from jobguard.runs.setbacks import after_verdict
+from jobguard.observe.health.jobs.episode import Episode, episode_of
+from jobguard.runs.summary.setbacks import after_verdict
 from tests.alarms.desk import Desk, chat_texts
 from tests.alarms.team import ERRORS, Team
 from tests.harness.receiver import Receiver, receiver
-from tests.runs.test_setbacks import DAY, FAILED, HOUR, RAN, at, run
+from tests.runs.summary.test_setbacks import DAY, FAILED, HOUR, RAN, at, run
 
 # --- the judge ---
 
@@ -147,7 +147,7 @@ def test_such_a_job_hides_no_new_error_no_outage_and_no_other_job(team: Team) ->
 
 def test_its_incident_ends_after_a_quiet_day(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
     team.play("poll", "x.x.x.")
-    monkeypatch.setattr("jobguard.runs.setbacks.EPISODE_GAP", timedelta())
+    monkeypatch.setattr("jobguard.runs.summary.setbacks.EPISODE_GAP", timedelta())
     assert team.play("poll", ".") == ["Recovered: poll failed often"]
     assert team.status() == ("well", ["undone runs"])
 

@@ -6,7 +6,7 @@ from typing import Any
 from jobguard.alarms.outbox import JobEvent
 from jobguard.alarms.webhook import news
 from jobguard.observe import run_id
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.runs.keys import Occurrence
 from tests.harness.sample_records import health
 

@@ -9,8 +9,8 @@ from jobguard.alarms.cases import Quiet, Send
 from jobguard.jobs.policy import About
 from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.concern import Acknowledged
-from jobguard.observe.health.episode import Episode
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.episode import Episode
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.views.overview import Trouble
 from tests.alarms.test_incidents import DAY, HOUR, NIGHT, Person, at, bad, system, well
 from tests.harness.forked import ROOT

@@ -8,12 +8,12 @@ from jobguard.alarms.changes import Alert
 from jobguard.alarms.incidents import Causes
 from jobguard.observe.facts.workers import route
 from jobguard.observe.health.attention import job_concerns
-from jobguard.observe.health.judge import judge
-from jobguard.runs.job_summary import JobSummary, add
+from jobguard.observe.health.jobs.judge import judge
 from jobguard.runs.records.run import Ground, Verdict
 from jobguard.runs.records.worker import Worker, task_digests
+from jobguard.runs.summary.job_summary import JobSummary, add
 from tests.alarms.test_stopped_jobs import facts
-from tests.runs.test_setbacks import at, run
+from tests.runs.summary.test_setbacks import at, run
 
 WORKING = Worker(worker="w1", host="h", pid=1, since=at(0), queues=("celery",), tasks=task_digests(["t"]))
 FINISHING = replace(WORKING, queues=(), last_queues=("celery",), shutting_down=True)

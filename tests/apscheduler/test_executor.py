@@ -31,7 +31,7 @@ from jobguard.errors import Unavailable
 from jobguard.history.one_offs import forget_ended_jobs
 from jobguard.observe.facts import schedules as stored
 from jobguard.observe.facts.runs import runs
-from jobguard.observe.health import lateness
+from jobguard.observe.health.jobs import lateness
 from jobguard.observe.views.overview import status
 from jobguard.operate.stacks import stack
 from jobguard.runs import host_runs

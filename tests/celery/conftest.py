@@ -12,7 +12,7 @@ from celery import _state
 from celery.signals import before_task_publish
 
 from jobguard.celery.beat.election import BeatElection
-from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.shared import Shared

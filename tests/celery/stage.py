@@ -16,14 +16,14 @@ from jobguard.celery.beat.namespace import NAMELESS, Project, Registration
 from jobguard.celery.beat.plan.offline import OfflineSender
 from jobguard.celery.beat.plan.planner import Planner
 from jobguard.celery.beat.schedule.entries import Reading, read_entries
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.schedule.job_source import BeatSchedule, JobSource
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send.publisher import Publisher
-from jobguard.celery.beat.send.sending import Message, PublishRun, SendResult, Sent
+from jobguard.celery.beat.send.sending import PublishRun, RunToSend, SendResult, Sent
 from jobguard.celery.beat.term import Lasting, Term
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler
-from jobguard.celery.task.shared_files import WorkerLease
+from jobguard.celery.task.pool.shared_files import WorkerLease
 from jobguard.celery.worker.shared import Shared
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
@@ -39,7 +39,7 @@ from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.records.schedule import CODE, Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import Workers
-from jobguard.runs.restore import Past
+from jobguard.runs.restore import DatabasePast
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 
@@ -54,32 +54,32 @@ class Fleet:
         self.state = Workers.UNKNOWN
         self.unguarded: tuple[str, ...] = ("w9@old",)
         self.asked = 0
-        self.jobs_asked_about: list[Job | None] = []
+        self.jobs_asked_about: list[ScheduledJob | None] = []
         self.a_worker_stops = self.are_busy = False
 
     def begin_term(self, fence: Fence) -> None:
         pass
 
-    def state_for(self, record: Open, job: Job | None) -> Workers:
+    def state_for(self, record: Open, job: ScheduledJob | None) -> Workers:
         return self.state
 
     def is_held_up(self, record: Open) -> bool:
         return self.are_busy
 
-    def who_may_have_run(self, record: Open, job: Job | None) -> tuple[str, ...]:
+    def who_may_have_run(self, record: Open, job: ScheduledJob | None) -> tuple[str, ...]:
         return self.unguarded
 
-    def ask_about(self, jobs: Mapping[str, Job], due: Sequence[Open]) -> None:
+    def ask_about(self, jobs: Mapping[str, ScheduledJob], due: Sequence[Open]) -> None:
         self.asked += len(due)
         self.jobs_asked_about = [jobs.get(each.job) for each in due]
 
 
-def job(name: str = "work", every_s: float = 60, reruns: int = 0, **policy: Any) -> Job:
-    return Job(name, "t", Every(timedelta(seconds=every_s)), policy_of({name: policy}, name), reruns)
+def job(name: str = "work", every_s: float = 60, reruns: int = 0, **policy: Any) -> ScheduledJob:
+    return ScheduledJob(name, "t", Every(timedelta(seconds=every_s)), policy_of({name: policy}, name), reruns)
 
 
 def begun_term(
-    registration: Registration, jobs: Iterable[Job], publish: PublishRun, fleet: Any = None
+    registration: Registration, jobs: Iterable[ScheduledJob], publish: PublishRun, fleet: Any = None
 ) -> Term:
     """Return a term that has read the store. It has no threads, so the test takes its steps one by one."""
     source = BeatSchedule(None, Settings(), None)
@@ -90,7 +90,7 @@ def begun_term(
     return term
 
 
-def jobs(app: Celery, schedule: Mapping[str, Any], settings: Settings) -> dict[str, Job]:
+def jobs(app: Celery, schedule: Mapping[str, Any], settings: Settings) -> dict[str, ScheduledJob]:
     """Return the jobs of these entries. Raises ConfigurationError with the reason why one is left out."""
     reading = read_entries(app, schedule, settings, {})
     for why in reading.unsent.values():
@@ -110,13 +110,13 @@ class Stage:
     broker: Sent = Sent.YES
     error: str = ""  # of the broker
     fleet: Fleet = field(default_factory=Fleet)
-    past: Past = field(default_factory=Past)
+    past: DatabasePast = field(default_factory=DatabasePast)
     terms: Iterator[int] = field(default_factory=itertools.count)
     _terms: dict[int, Term] = field(default_factory=dict)
 
     def term(
         self,
-        *jobs: Job,
+        *jobs: ScheduledJob,
         version: int = 0,
         registered: datetime | None = None,
         project: Project = NAMELESS,
@@ -152,7 +152,7 @@ class Stage:
         store = LeaderStore(self.client, self.keys, fence, lambda: self.now, self.past)
         return Registration(store, registered=registered or START, **about)
 
-    def _publish(self, record: Open, job: Job) -> SendResult:
+    def _publish(self, record: Open, job: ScheduledJob) -> SendResult:
         self.tried.append(record.job)
         if self.broker not in (Sent.NO, Sent.REJECTED):
             self.sent.append((f"{record.nominal:%H:%M:%S}", record.n, record.r))
@@ -260,7 +260,7 @@ class Kept(JobSource):
     def refresh(self) -> None:
         self.reading = self._scheduler.read()
 
-    def send(self, publisher: Publisher, message: Message) -> SendResult:
+    def send(self, publisher: Publisher, message: RunToSend) -> SendResult:
         raise AssertionError("the stage is the broker")
 
 

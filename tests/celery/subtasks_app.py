@@ -11,7 +11,7 @@ from unittest import mock
 from celery import chain, chord, group
 from celery.exceptions import Ignore, Reject
 
-from jobguard.celery.task.shared_files import ENVIRONMENT
+from jobguard.celery.task.pool.shared_files import ENVIRONMENT
 from tests.celery.worker_app import JOURNAL, app
 
 if results := os.environ.get("TEST_RESULTS"):

@@ -20,10 +20,10 @@ from celery.app.task import Context
 
 import jobguard
 from jobguard import observe
-from jobguard.celery.task import call_limits
-from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.celery.task.options import call_limits
+from jobguard.celery.task.options.call_limit_option import read_option
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import advertisement

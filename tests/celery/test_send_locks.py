@@ -17,9 +17,9 @@ from redis import Redis
 
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send.sending import Sent
-from jobguard.celery.task import resend
-from jobguard.celery.task.delivery import Delivery
-from jobguard.celery.task.message_fate import NotRun
+from jobguard.celery.task.messages import resend
+from jobguard.celery.task.messages.delivery import Delivery
+from jobguard.celery.task.messages.message_fate import NotRun
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.recovery import Workers

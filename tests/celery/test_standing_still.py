@@ -9,8 +9,8 @@ import pytest
 from celery.app.task import Context
 
 from jobguard.celery.beat.election import BeatElection
-from jobguard.celery.task.call_limits import LimitedCall
-from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.celery.task.options.call_limits import LimitedCall
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import advertisement
@@ -31,7 +31,7 @@ class Lease:
         self.stands_still_s = stands_still_s
         self.then: Callable[[], None] = lambda: None
         clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self.sleep)
-        monkeypatch.setattr("jobguard.celery.task.call_limits.time", clock)
+        monkeypatch.setattr("jobguard.celery.task.options.call_limits.time", clock)
 
     def sleep(self, seconds: float) -> None:
         self.now += seconds

@@ -22,8 +22,8 @@ from celery.exceptions import Reject
 from celery.signals import task_postrun
 
 import jobguard
-from jobguard.celery.task import message_fate
-from jobguard.celery.task.pool_process import PoolProcess
+from jobguard.celery.task.messages import message_fate
+from jobguard.celery.task.pool.pool_process import PoolProcess
 
 
 def _route(name: str, args: Any, kwargs: Any, options: Any, task: Any = None, **_: Any) -> None:

@@ -8,9 +8,9 @@ from msgspec.structs import asdict
 from jobguard.cli.health_json import health_json
 from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.concern import Concern
-from jobguard.observe.health.episode import Episode
-from jobguard.observe.health.job_health import JobHealth
-from jobguard.runs.setbacks import Setback
+from jobguard.observe.health.jobs.episode import Episode
+from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.runs.summary.setbacks import Setback
 from tests.harness.sample_records import NOW, health
 
 FAILED = health(

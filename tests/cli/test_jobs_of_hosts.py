@@ -14,7 +14,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs
 from jobguard.jobs.times import At
 from jobguard.observe import job_id, runs, status
-from jobguard.observe.health.check import HealthCheck, job_health
+from jobguard.observe.health.jobs.check import HealthCheck, job_health
 from jobguard.observe.problems import Kind
 from jobguard.once import Turn
 from jobguard.operate.audited import Actor
@@ -26,7 +26,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import CODE, HOSTS, RUN_TIME, Control, Cursor
-from jobguard.runs.trimming import needed
+from jobguard.runs.summary.trimming import needed
 from jobguard_webui import create_app
 from tests.harness.sample_records import done, ended, put
 

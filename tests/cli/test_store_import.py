@@ -7,9 +7,9 @@ import pytest
 
 from jobguard import Client, observe, schedules
 from jobguard.history.summarise import catch_up
-from jobguard.runs.job_summary import Summarised
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.summary.job_summary import Summarised
 from tests.cli.conftest import Run
 from tests.harness.ports import free_ports
 from tests.harness.sample_records import NOT_SOON, done, ended, put

@@ -56,7 +56,7 @@ def test_each_greenlet_has_with_blocks_of_its_own() -> None:
         from types import SimpleNamespace
         import gevent
         from jobguard.client import Client
-        from jobguard.locking.holds import Hold, refuse_endless_wait
+        from jobguard.locking.held_places import Hold, refuse_endless_wait
         from jobguard.locking.lock_queue import Place, root
 
         client = Client()

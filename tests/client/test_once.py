@@ -21,8 +21,8 @@ from jobguard.jobs.times import cron
 from jobguard.observe.facts.locks import locks
 from jobguard.observe.facts.runs import run, runs
 from jobguard.observe.facts.schedules import schedules, upcoming_fires
-from jobguard.observe.health import lateness
-from jobguard.observe.health.check import job_health
+from jobguard.observe.health.jobs import lateness
+from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.views.overview import overview
 from jobguard.once import Ended, Turn
 from jobguard.operate.release_holders import Then, release

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from jobguard.django.run_selected import Start, how_to_start
+from jobguard.django.run_selected import StartOutcome, how_to_start
 from jobguard.runs.records.schedule import CODE, DJANGO_CELERY_BEAT, StoredSchedule
 
 pytestmark = pytest.mark.slow
@@ -14,17 +14,17 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "enabled", "source", "portable", "start"),
     [
-        ("", False, DJANGO_CELERY_BEAT, True, Start.GUARDED),
-        ("[1]", True, DJANGO_CELERY_BEAT, True, Start.NOT_YET),
-        ("[no JSON", True, DJANGO_CELERY_BEAT, True, Start.NOT_YET),
-        ("[1]", False, DJANGO_CELERY_BEAT, True, Start.ORDINARY),
-        ("[1]", True, DJANGO_CELERY_BEAT, False, Start.GUARDED),
-        ("[]", True, CODE, True, Start.GUARDED),
-        ("[1]", True, CODE, True, Start.ORDINARY),
+        ("", False, DJANGO_CELERY_BEAT, True, StartOutcome.GUARDED),
+        ("[1]", True, DJANGO_CELERY_BEAT, True, StartOutcome.NOT_YET),
+        ("[no JSON", True, DJANGO_CELERY_BEAT, True, StartOutcome.NOT_YET),
+        ("[1]", False, DJANGO_CELERY_BEAT, True, StartOutcome.ORDINARY),
+        ("[1]", True, DJANGO_CELERY_BEAT, False, StartOutcome.GUARDED),
+        ("[]", True, CODE, True, StartOutcome.GUARDED),
+        ("[1]", True, CODE, True, StartOutcome.ORDINARY),
     ],
 )
 def test_a_row_starts_with_its_own_arguments(
-    args: str, enabled: bool, source: str, portable: bool, start: Start
+    args: str, enabled: bool, source: str, portable: bool, start: StartOutcome
 ) -> None:
     row = SimpleNamespace(task="t", args=args, kwargs="{}", enabled=enabled)
     stored = StoredSchedule(

@@ -20,7 +20,7 @@ from celery.canvas import Signature, chord
 from celery.signals import before_task_publish
 from kombu import Connection
 
-from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory
+from jobguard.celery.task.pool.shared_files import ActivityReport, WorkerDirectory
 from jobguard.client import Client
 from jobguard.runs import beat_transactions, claim_endings
 from jobguard.runs.keys import Keys, Occurrence, task_id

@@ -15,12 +15,12 @@ from jobguard.observe.facts.verdicts import names_in_history
 from jobguard.observe.reader import Reader
 from jobguard.operate.definition import Definition
 from jobguard.runs.host_runs import OnceJob
-from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import Cursor
-from jobguard.runs.trimming import budget, weight
+from jobguard.runs.summary.job_summary import JobSummary
+from jobguard.runs.summary.trimming import budget, weight
 from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind
 
 THEN = datetime(2020, 1, 1, tzinfo=UTC)

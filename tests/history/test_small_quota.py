@@ -15,10 +15,10 @@ from jobguard.client import Client, compare_present, put_op
 from jobguard.errors import ServerError
 from jobguard.etcd.space import read_space
 from jobguard.once import Once, Turn
-from jobguard.runs.job_summary import Summarised
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.summary.job_summary import Summarised
 from tests.harness import forked, redis_broker
 from tests.harness.accounts import PASSWORD, ROOT_PASSWORD, add_user, enable
 from tests.harness.beats import beats

@@ -15,13 +15,13 @@ from jobguard.etcd.txn import put_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.history import summarise
 from jobguard.history.summarise import Summariser, catch_up
-from jobguard.observe.health.check import job_health
+from jobguard.observe.health.jobs.check import job_health
 from jobguard.operate.audited import Actor
-from jobguard.runs import trimming
-from jobguard.runs.job_summary import Day, JobDays, JobSummary, Pace, Summarised
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.summary import trimming
+from jobguard.runs.summary.job_summary import Day, JobDays, JobSummary, Pace, Summarised
 from tests.harness.stores import eventually
 
 START = datetime(2025, 3, 1, 2, tzinfo=UTC)

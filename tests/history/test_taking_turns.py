@@ -9,9 +9,9 @@ from jobguard.client import Client
 from jobguard.etcd.space import DEFAULT_QUOTA, Space
 from jobguard.history import budget
 from jobguard.history.budget import Budget, JobHistory, Shrink, trim_after_run
-from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
+from jobguard.runs.summary.job_summary import JobSummary
 from tests.harness.stores import Cluster, Kind
 from tests.history.test_shrink import MINUTE, THEN, ended, left
 

@@ -16,11 +16,11 @@ from jobguard.history.trim import HistoryLimits, Trimmer
 from jobguard.operate.audited import Actor
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.host_runs import OnceJob
-from jobguard.runs.job_summary import JobSummary, Summarised
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.summary.job_summary import JobSummary, Summarised
 from jobguard.runs.transaction_parts import Fence
 from tests.history import test_shrink
 from tests.history.test_shrink import MINUTE, THEN, planned

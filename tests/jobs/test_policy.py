@@ -8,7 +8,7 @@ from celery import Celery
 from celery.beat import ScheduleEntry
 from celery.schedules import crontab, schedule
 
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import Policy, policy_of
 from jobguard.jobs.times import upcoming
@@ -18,7 +18,7 @@ from tests.celery.stage import jobs
 NOON = datetime(2026, 11, 24, 12, tzinfo=UTC)
 
 
-def planned(app: Celery, times: Any, **policy: Any) -> Job:
+def planned(app: Celery, times: Any, **policy: Any) -> ScheduledJob:
     entry = ScheduleEntry(name="digest", task="send_digest", schedule=times, app=app)
     return jobs(app, {"digest": entry}, Settings(jobs={"digest": policy}))["digest"]
 

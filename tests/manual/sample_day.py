@@ -19,7 +19,7 @@ import time_machine
 from msgspec.structs import replace
 
 from jobguard import Client, schedules
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.send.sending import SendResult, Sent
 from jobguard.etcd.client import EtcdClient
 from jobguard.history import summarise
@@ -124,9 +124,9 @@ class Shop(Stage):
             lease = self.client.grant(3600).id
             self._contend(("locks", name), host, lease=lease, since=self.now - minutes * MINUTE)
 
-    def _job(self, name: str) -> Job:
+    def _job(self, name: str) -> ScheduledJob:
         times = schedules.Definition(task="t", cron=JOBS[name][0]).times()
-        return Job(name, task_of(name), times, policy_of(POLICIES, name), reruns=1)
+        return ScheduledJob(name, task_of(name), times, policy_of(POLICIES, name), reruns=1)
 
     def _at(self, moment: datetime, step: Callable[[], object]) -> None:
         heapq.heappush(self._steps, (moment, next(self._order), step))
@@ -167,7 +167,7 @@ class Shop(Stage):
                 self.client, "sitemap", actor=schedules.Actor(by="ada", via="web", reason="SEO audit")
             )
 
-    def _publish(self, record: Open, job: Job) -> SendResult:
+    def _publish(self, record: Open, job: ScheduledJob) -> SendResult:
         queue = "images" if job.name == "thumbnails" else "celery"
         if able := [name for name, consumed in self._workers.items() if consumed == queue]:
             worker = able[record.n - 1] if record.occurrence == KILLED else self._random.choice(able)

@@ -54,16 +54,16 @@ def test_connect_timeout_counts_where_it_is_longer_than_a_requests_timeout(
     client.ping()
     monkeypatch.setattr("jobguard.etcd.endpoints.HURRY_S", 0)
     monkeypatch.setattr("jobguard.doctor.store._TIMEOUT_S", 0)
-    waits, wait = [], login.Login.wait
+    waits, wait = [], login.PendingLogin.wait
     with proxied(url) as wire, Client(f"{wire.url}?connect_timeout=3600", timeout=1) as slow:
 
-        def wait_and_thaw(self: login.Login, deadline: float) -> Link | None:
+        def wait_and_thaw(self: login.PendingLogin, deadline: float) -> Link | None:
             waits.append(deadline)
             if deadline > waits[0] + slow.timeout:
                 wire.thaw()
             return wait(self, deadline)
 
-        monkeypatch.setattr(login.Login, "wait", wait_and_thaw)
+        monkeypatch.setattr(login.PendingLogin, "wait", wait_and_thaw)
         wire.freeze()
         assert getattr(ask(slow), "status", "pass") == "pass"
 
@@ -122,13 +122,13 @@ def test_a_database_that_refuses_us_is_spared_by_all_threads(
     logins.clear()
     admin.execute(f"ALTER DATABASE {database} {refuse}")
     logged = len(server.said())
-    waits, wait = [], login.Login.wait
+    waits, wait = [], login.PendingLogin.wait
 
-    def note_and_wait(self: login.Login, deadline: float) -> Link | None:
+    def note_and_wait(self: login.PendingLogin, deadline: float) -> Link | None:
         waits.append(deadline)
         return wait(self, deadline)
 
-    monkeypatch.setattr(login.Login, "wait", note_and_wait)
+    monkeypatch.setattr(login.PendingLogin, "wait", note_and_wait)
 
     def ask(_: object = None) -> None:
         with pytest.raises(Unavailable, match=words):

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from jobguard import observe
-from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.task.pool.shared_files import WorkerDirectory, WorkerLease
 from jobguard.celery.worker.pool_logins import PoolLogins
 from jobguard.celery.worker.shared import Shared
 from jobguard.errors import Unavailable

@@ -18,11 +18,11 @@ from jobguard.celery.beat import roll_call
 from jobguard.celery.beat.leader_store import LeadershipEnded
 from jobguard.celery.beat.plan.planner import Planner
 from jobguard.celery.beat.roll_call import RollCall
-from jobguard.celery.task import claim_journal
-from jobguard.celery.task.shared_files import Activity, Rival, Sparing, WorkerDirectory, WorkerLease
-from jobguard.celery.worker import claim_replay
-from jobguard.celery.worker.claim_audit import compare_claims, regain_claims
-from jobguard.celery.worker.claim_replay import ClaimReplay
+from jobguard.celery.task.pool import claim_journal
+from jobguard.celery.task.pool.shared_files import Activity, Rival, Sparing, WorkerDirectory, WorkerLease
+from jobguard.celery.worker.claims import claim_replay
+from jobguard.celery.worker.claims.claim_audit import compare_claims, regain_claims
+from jobguard.celery.worker.claims.claim_replay import ClaimReplay
 from jobguard.etcd import wire
 from jobguard.observe.problems import Kind
 from jobguard.runs import claim_endings, claims
@@ -31,7 +31,7 @@ from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.failover import JournalEntry
 from jobguard.runs.records.run import Attempt, Ground, Verdict
 from jobguard.runs.records.worker import UnguardedWorkers
-from jobguard.runs.restore import Past, is_from_backup
+from jobguard.runs.restore import DatabasePast, is_from_backup
 from tests.celery.stage import START, Stage, concerns, job, shared_of
 from tests.postgres.conftest import Admin
 
@@ -128,7 +128,7 @@ def lead_in_doubt(stage: Stage, until_s: float) -> None:
     assert past
     assert not past.replayed
     stage.at(until_s)
-    stage.past = Past(past.cluster, noticed=stage.now)
+    stage.past = DatabasePast(past.cluster, noticed=stage.now)
     leader = stage.term(WORK)
     leader.plan_due()
     stage.recover(leader)

@@ -17,7 +17,7 @@ from jobguard.celery.beat import Scheduler
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, Unavailable
 from jobguard.etcd.txn import put_op
 from jobguard.postgres import crowd
-from jobguard.postgres.crowd import Pace
+from jobguard.postgres.crowd import WritePace
 from jobguard.postgres.schema import WRITE_LOCK
 from tests.harness import releases
 from tests.harness.postgres import Postgres
@@ -213,7 +213,7 @@ def this_process_is_no_beat(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_beat_never_pauses(url: str) -> None:
-    pace = Pace(answered=100.0, pause_s=1.0)
+    pace = WritePace(answered=100.0, pause_s=1.0)
     assert pace.wait_s(100.0, deadline=110.0) == 1.0
     with Celery(set_as_current=False) as app:
         app.conf.jobguard_endpoints = [url]
@@ -222,20 +222,20 @@ def test_a_beat_never_pauses(url: str) -> None:
 
 
 def test_a_pause_soon_ends_when_the_crowd_has_gone() -> None:
-    pace = Pace(answered=100.0, pause_s=crowd.PAUSE_MAX_S)
+    pace = WritePace(answered=100.0, pause_s=crowd.PAUSE_MAX_S)
     for _ in range(10):
         pace = pace.after(0, sent=100.0, now=100.001)
     assert pace.pause_s < 0.002
 
 
 def test_a_writer_with_few_others_neither_shares_nor_pauses() -> None:
-    pace = Pace().after(crowd.SHARE_FROM - 1, sent=100.0, now=101.0)
+    pace = WritePace().after(crowd.SHARE_FROM - 1, sent=100.0, now=101.0)
     assert (pace.shares_until, pace.wait_s(101.0, deadline=110.0)) == (0.0, 0.0)
 
 
 def test_a_writer_shares_in_a_lasting_line_but_not_behind_one_large_write() -> None:
     def shares_after(*lines: int) -> bool:
-        pace = Pace()
+        pace = WritePace()
         for others in lines:
             pace = pace.after(others, sent=100.0, now=100.0)
         return pace.shares_until > 100.0
@@ -247,7 +247,7 @@ def test_a_writer_shares_in_a_lasting_line_but_not_behind_one_large_write() -> N
 
 @pytest.mark.parametrize("processes", [32, 64, 96])
 def test_the_pauses_of_a_crowd_shorten_the_line(processes: int) -> None:
-    pace, now, line, write_s = Pace(), 0.0, float(processes), 0.002
+    pace, now, line, write_s = WritePace(), 0.0, float(processes), 0.002
     for _ in range(100):
         sent = now + pace.wait_s(now, deadline=now + 10)
         now = sent + line * write_s

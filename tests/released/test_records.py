@@ -15,12 +15,11 @@ import psycopg
 import pytest
 
 from jobguard import Client, observe, schedules
-from jobguard.celery.task.claim_journal import ClaimJournal
-from jobguard.celery.task.saved_results import decode_result, kept_result
+from jobguard.celery.task.messages.saved_results import decode_result, kept_result
+from jobguard.celery.task.pool.claim_journal import ClaimJournal
 from jobguard.operate.holds import hold_state
 from jobguard.runs.backlog import backlog_of
 from jobguard.runs.call_limits import Completed
-from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.periods import RunKind, kind_of
 from jobguard.runs.records.alarm import Acknowledgement, Alarm, LastReports, Message, Receipt, Silence
@@ -37,6 +36,7 @@ from jobguard.runs.records.subtasks import (
     Tally,
     read_subtask,
 )
+from jobguard.runs.summary.job_summary import JobSummary
 from tests.harness.postgres import Postgres
 from tests.harness.releases import RELEASES, SINCE_0_2, SINCE_0_3, SINCE_0_4, SINCE_0_5, SINCE_0_6, SINCE_0_7
 from tests.harness.stores import Cluster, Kind, make

@@ -11,7 +11,7 @@ from jobguard.client import Client
 from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
 from jobguard.runs import call_limits
-from jobguard.runs.call_limits import Completed, Turn, TurnQueue
+from jobguard.runs.call_limits import Completed, QueuedCall, TurnQueue
 from jobguard.runs.keys import Occurrence, run_key
 from jobguard.runs.transaction_parts import Transaction
 from tests.celery.stage import Stage, operators
@@ -26,8 +26,10 @@ def send(client: Client, step: Transaction[T]) -> T:
     return step.send(client)
 
 
-def turn(nonce: str, most: int = 1) -> Turn:
-    return Turn(name="invoice(customer=7)", host="h", pid=1, nonce=nonce, since=NOW, most=most, worker="w1@h")
+def turn(nonce: str, most: int = 1) -> QueuedCall:
+    return QueuedCall(
+        name="invoice(customer=7)", host="h", pid=1, nonce=nonce, since=NOW, most=most, worker="w1@h"
+    )
 
 
 def enter(

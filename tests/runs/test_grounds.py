@@ -7,7 +7,6 @@ import pytest
 from msgspec.structs import replace
 
 from jobguard.runs import recovery
-from jobguard.runs.job_summary import JobSummary, add
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import BROADCAST, Attempt, Done, Ground, Open, Verdict, Waiting, released_by
@@ -15,6 +14,7 @@ from jobguard.runs.records.schedule import Control
 from jobguard.runs.records.subtasks import Series, Tally
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.subtasks import counting
+from jobguard.runs.summary.job_summary import JobSummary, add
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 RUN = Open(n=1, r=0, job="digest", nominal=NOW, task="t", send_error="refused")
@@ -32,7 +32,7 @@ def decided(end: recovery.RecoveryStep) -> Done:
 
 def given_up() -> recovery.RecoveryStep:
     waiting = Waiting(done=ended(Verdict.RAN), subtasks=True, timeout_s=60)
-    tally = counting.added(Tally(), counting.Report(sent={"a": Series(sent=3)}))
+    tally = counting.added(Tally(), counting.SubtaskReport(sent={"a": Series(sent=3)}))
     return recovery._after_waiting(RUN, waiting, tally, NOW.replace(day=9))
 
 

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from jobguard.client import Client
-from jobguard.runs import beat_transactions, claim_endings, claims, trimming
-from jobguard.runs.claim_endings import Gone
+from jobguard.runs import beat_transactions, claim_endings, claims
+from jobguard.runs.claim_endings import ClaimGone
 from jobguard.runs.claims import Claimed, RejectionReason
 from jobguard.runs.keys import Keys, Occurrence, run_key, task_id
 from jobguard.runs.records.encoding import decode, encode
@@ -17,6 +17,7 @@ from jobguard.runs.records.header import header, read_header
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict, Waiting
 from jobguard.runs.records.schedule import Cursor
+from jobguard.runs.summary import trimming
 from jobguard.runs.transaction_parts import Deposed, Moved, Transaction, Written
 from tests.runs.world import TWO, World, retry
 
@@ -246,7 +247,7 @@ def test_a_pending_retry_and_a_pending_rerun_count_as_running(world: World) -> N
     assert world.rejected("n2", minute=1).reason is RejectionReason.OVERLAP
     world.do(beat_transactions.reopen(world.keys, world.fence, world.open(), attempt=None, not_before=TWO))
     assert world.rejected("n2", minute=1).reason is RejectionReason.OVERLAP
-    assert isinstance(world.finish(second), Gone)
+    assert isinstance(world.finish(second), ClaimGone)
     world.finish(world.claimed("n4", n=2), "n4")
     world.claimed("n2", minute=1)
 
@@ -325,7 +326,7 @@ def test_a_late_holder_cannot_complete(world: World) -> None:
     world.do(beat_transactions.reopen(world.keys, world.fence, world.open(), attempt=None, not_before=TWO))
     now = world.claimed("n2", n=2)
     assert now.token > late.token
-    assert world.finish(late) == Gone(world.attempt("n2", n=2).as_active())
+    assert world.finish(late) == ClaimGone(world.attempt("n2", n=2).as_active())
     assert isinstance(world.finish(now, "n2"), Written)
 
 
@@ -348,7 +349,7 @@ def test_only_a_body_makes_a_late_verdict_unrecorded(
     step = claim_endings.finish(
         world.keys, world.occurrence, token=late.token, done=world.done(verdict=verdict), attempt=attempt
     )
-    assert isinstance(world.do(step), Written if recorded is verdict else Gone)
+    assert isinstance(world.do(step), Written if recorded is verdict else ClaimGone)
     done = world.read(world.keys.done(world.occurrence), Done)
     assert done is not None
     assert done.verdict is recorded
@@ -417,7 +418,7 @@ def test_a_retry_of_an_attempt_that_was_lost_meanwhile_is_superseded(world: Worl
     world.client.delete(world.keys.active(world.occurrence))
     world.do(beat_transactions.reopen(world.keys, world.fence, world.open(), attempt=None, not_before=TWO))
     assert world.rejected("n2", r=1).reason is RejectionReason.SUPERSEDED
-    assert isinstance(world.do(retry(world, claimed)), Gone)
+    assert isinstance(world.do(retry(world, claimed)), ClaimGone)
 
 
 # --- retries of what ran without a claim: in a roll-out, or while the store was away ---
@@ -535,7 +536,7 @@ def test_an_operator_ends_a_run_and_the_audit_entry_shares_the_transaction(world
     claimed = world.claimed("n1")
     assert world.do_twice(released(world, claimed.token, world.done("a1", Verdict.RELEASED)))
     assert world.exists(world.keys.audit(TWO, "a1"))
-    assert isinstance(world.finish(claimed), Gone)
+    assert isinstance(world.finish(claimed), ClaimGone)
     assert world.client.time_to_live(world.lease).TTL > 0
 
 
@@ -552,7 +553,7 @@ def test_an_operator_may_have_it_run_again(world: World) -> None:
     world.plan()
     claimed = world.claimed("n1")
     assert world.do(released(world, claimed.token, None))
-    assert isinstance(world.finish(claimed), Gone)
+    assert isinstance(world.finish(claimed), ClaimGone)
     assert world.open().record.n == 2
     world.claimed("n2", n=2)
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from jobguard.runs.recovery import Look, Workers, follow, whereabouts
+from jobguard.runs.recovery import MessageSearchResult, Workers, follow, whereabouts
 
 QUEUED, LOST = Workers.QUEUED, Workers.GUARDED
 
@@ -11,7 +11,7 @@ def found(*looks: dict[str, Any], **always: Any) -> list[Workers | None]:
     """Return what the beat concludes after each look. They are ten seconds apart."""
     trail, states = None, []
     for number, facts in enumerate(looks):
-        trail = follow(trail, Look(**{"at": 10.0 * number, **always, **facts}))
+        trail = follow(trail, MessageSearchResult(**{"at": 10.0 * number, **always, **facts}))
         states.append(whereabouts(trail))
     return states
 

@@ -4,9 +4,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from jobguard.runs.job_summary import JobSummary, summed_up
 from jobguard.runs.periods import RunKind, is_other_work, kind_of
 from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.summary.job_summary import JobSummary, summed_up
 
 MONDAY = datetime(2026, 12, 21, 2, tzinfo=UTC)
 TUESDAY, AGAIN = MONDAY + timedelta(days=1), timedelta(microseconds=1)

@@ -33,7 +33,7 @@ def test_runs_may_have_started_until_the_restore_was_noticed_by_the_later_clock(
     cursor = Cursor(nominal=at(-3600), nonce="", cluster=written_in)
     replaced_at = 0.0 if replaced is None else at(replaced).timestamp()
     found = restore.may_have_run_until(
-        cursor, "new", restore.Past(), replaced_at=replaced_at, clock_offset=offset, now=NOW
+        cursor, "new", restore.DatabasePast(), replaced_at=replaced_at, clock_offset=offset, now=NOW
     )
     assert found == (None if until is None else at(until))
 

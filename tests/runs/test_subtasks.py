@@ -20,7 +20,14 @@ from jobguard.runs.records.subtasks import (
     read_subtask,
 )
 from jobguard.runs.subtasks import counting
-from jobguard.runs.subtasks.counting import Report, SubtaskEnd, added, concluded, has_too_many_failed, text
+from jobguard.runs.subtasks.counting import (
+    SubtaskEnd,
+    SubtaskReport,
+    added,
+    concluded,
+    has_too_many_failed,
+    text,
+)
 from jobguard.runs.subtasks.patience import Sight, given_up, looked
 from jobguard.runs.subtasks.transactions import with_report
 
@@ -44,11 +51,11 @@ def series(sent: int = 3, **fields: Any) -> Series:
 
 
 def sent(count: int = 3, tolerated: str = "0", **fields: Any) -> Tally:
-    return with_report(Tally(tolerated=tolerated), Report({"a": series(count, **fields)}), None, START)
+    return with_report(Tally(tolerated=tolerated), SubtaskReport({"a": series(count, **fields)}), None, START)
 
 
 def reported(tally: Tally, seconds: float = 0, **report: Any) -> Tally:
-    return with_report(tally, Report(**report), None, after(seconds))
+    return with_report(tally, SubtaskReport(**report), None, after(seconds))
 
 
 def settled(tally: Tally, seconds: float = 0) -> Tally:
@@ -65,9 +72,9 @@ def test_repeated_and_shuffled_reports_of_100000_subtasks_add_up_within_100_kb()
     outcomes = [outcome(n, error, sender) for (sender, n), error in fates.items() if error is not None]
     outcomes += draw.sample(outcomes, 5000)
     draw.shuffle(outcomes)
-    tally = added(Tally(), Report({sender: series(500) for sender, _ in fates}))
+    tally = added(Tally(), SubtaskReport({sender: series(500) for sender, _ in fates}))
     for start in (0, 40_000, 20_000, 0):
-        tally = added(tally, Report(ended=outcomes[start : start + 40_000]))
+        tally = added(tally, SubtaskReport(ended=outcomes[start : start + 40_000]))
     expected = [list(fates.values()).count(each) for each in ("", "boom", None)]
     assert [tally.succeeded, tally.failed, tally.waiting] == expected
     assert [each.count for each in tally.errors] == [tally.failed]
@@ -78,7 +85,7 @@ def test_repeated_and_shuffled_reports_of_100000_subtasks_add_up_within_100_kb()
 def test_a_failure_outranks_a_success_and_counts_the_sends_before_it(errors: tuple[str, str]) -> None:
     tally = Tally()
     for error in errors:
-        tally = added(tally, Report(ended=[outcome(9, error)]))
+        tally = added(tally, SubtaskReport(ended=[outcome(9, error)]))
     assert (tally.sent, tally.succeeded, tally.failed) == (10, 0, 1)
 
 
@@ -98,7 +105,7 @@ def test_dropped_and_skipped_subtasks_are_counted_apart_in_any_order(step: int) 
 def test_a_tally_stops_growing_and_still_counts_failures() -> None:
     names = range(counting.SERIES_MAX + 100)
     outcomes = [outcome(0, "".join(chr(97 + int(c)) for c in str(n)), str(n)) for n in names]
-    tally = added(Tally(), Report(ended=outcomes))
+    tally = added(Tally(), SubtaskReport(ended=outcomes))
     assert (len(tally.senders), len(tally.errors)) == (counting.SERIES_MAX, counting.ERRORS_MAX)
     assert text(tally) == "2,100 of 2,100 subtasks failed, and the counts are incomplete"
 

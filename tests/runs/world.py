@@ -8,7 +8,7 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.runs import beat_transactions, claim_endings, claims
-from jobguard.runs.claim_endings import Gone
+from jobguard.runs.claim_endings import ClaimGone
 from jobguard.runs.claims import Claimed, Rejected
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, decode
@@ -97,7 +97,7 @@ class World:
         nominal = TWO + timedelta(minutes=minute)
         return Done(job=self.occurrence.job, nominal=nominal, verdict=verdict, nonce=nonce, finished=TWO)
 
-    def finish(self, claimed: Claimed, nonce: str = "n1", minute: int = 0) -> Written | Gone:
+    def finish(self, claimed: Claimed, nonce: str = "n1", minute: int = 0) -> Written | ClaimGone:
         occurrence = claimed.open.record.occurrence
         return self.do(
             claim_endings.finish(

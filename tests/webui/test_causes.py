@@ -12,8 +12,8 @@ from jobguard import Client, observe, schedules
 from jobguard.observe import Cluster
 from jobguard.observe.facts.workers import route
 from jobguard.observe.health.attention import attention
-from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.lateness import Lateness
+from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.observe.health.jobs.lateness import Lateness
 from jobguard.operate.audited import Actor
 from jobguard.operate.manual_runs import Wanted, bad_runs
 from jobguard.runs.keys import Keys
@@ -21,7 +21,7 @@ from jobguard.runs.records.run import BROADCAST, Active, Ground, Open, Verdict
 from jobguard.runs.records.schedule import Unsent
 from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.recovery import NO_WORKER, NOT_PUBLISHED, with_send_error
-from jobguard.runs.same_error import error_pattern
+from jobguard.runs.summary.same_error import error_pattern
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, health, occurrence, put
 
 ANN = Actor(by="ann", via="test", reason="asked for")

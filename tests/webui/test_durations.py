@@ -11,15 +11,15 @@ from jobguard import Client, observe, schedules
 from jobguard.cli import main
 from jobguard.history.summarise import catch_up
 from jobguard.observe.views.jobs import LastDays
-from jobguard.runs.job_summary import Day, JobSummary, Totals, add
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.subtasks import Origin, Series, Subtask
 from jobguard.runs.subtasks import transactions
-from jobguard.runs.subtasks.counting import Report, SubtaskEnd
+from jobguard.runs.subtasks.counting import SubtaskEnd, SubtaskReport
+from jobguard.runs.summary.job_summary import Day, JobSummary, Totals, add
 from tests.alarms.test_stopped_jobs import facts, judged
 from tests.harness.sample_records import done, ended
-from tests.runs.test_setbacks import DAY, at
-from tests.runs.test_setbacks import run as run_at
+from tests.runs.summary.test_setbacks import DAY, at
+from tests.runs.summary.test_setbacks import run as run_at
 from tests.webui.test_people import ANN
 
 
@@ -31,7 +31,9 @@ def digest(client: Client, seconds_ago: int, took_s: int, succeeded: int = 20) -
     keys = Keys(client.namespace)
     origin = Origin(ns=client.namespace, job="digest", nominal=run.occurrence.stamp)
     subtasks = (Subtask(origin=origin, n=1, task_id=str(n), sender="a", number=n) for n in range(succeeded))
-    report = Report({"a": Series(sent=20)}, ended=[SubtaskEnd(each, "mail", last, "") for each in subtasks])
+    report = SubtaskReport(
+        {"a": Series(sent=20)}, ended=[SubtaskEnd(each, "mail", last, "") for each in subtasks]
+    )
     seen = transactions.look(keys, run.occurrence, last).send(client)
     assert transactions.store(keys, origin, seen, report).send(client)
     return observe.run_id(run.occurrence)

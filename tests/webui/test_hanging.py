@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
 from jobguard.cli import main
-from jobguard.runs.job_summary import JobSummary, summed_up
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Open
+from jobguard.runs.summary.job_summary import JobSummary, summed_up
 from tests.harness.sample_records import NOT_SOON, ended, put, run_of
 from tests.webui.test_job_health import ANN, one, took
 

@@ -7,8 +7,8 @@ from flask.testing import FlaskClient
 from jobguard import Client, observe, schedules
 from jobguard.observe.views.jobs import compared
 from jobguard.operate.audited import Actor
-from jobguard.runs.job_summary import Day, JobDays, Pace
 from jobguard.runs.keys import Keys
+from jobguard.runs.summary.job_summary import Day, JobDays, Pace
 from tests.harness.sample_records import put
 
 ANN = Actor(by="ann", via="test", reason="asked for")

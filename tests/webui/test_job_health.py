@@ -11,14 +11,14 @@ from jobguard import Client, observe, schedules
 from jobguard.errors import Unavailable
 from jobguard.etcd.txn import put_op
 from jobguard.observe import records_by_job
-from jobguard.observe.health.check import HealthCheck, job_health
-from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.lesser_problems import is_slower
+from jobguard.observe.health.jobs.check import HealthCheck, job_health
+from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.observe.health.jobs.lesser_problems import is_slower
 from jobguard.operate.audited import Actor
-from jobguard.runs.job_summary import JobSummary, Pace, Summarised, add, summed_up
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Checkpoint, Done, Open, Verdict
+from jobguard.runs.summary.job_summary import JobSummary, Pace, Summarised, add, summed_up
 from tests.harness.sample_records import NOT_SOON, done, ended, occurrence, put, run_of
 
 ANN = Actor(by="ann", via="test", reason="asked for")

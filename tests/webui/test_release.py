@@ -15,7 +15,7 @@ from jobguard import Client, observe
 from jobguard.cli import main
 from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
-from jobguard.runs.call_limits import KEY_OF_RUN, Turn
+from jobguard.runs.call_limits import KEY_OF_RUN, QueuedCall
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
@@ -354,7 +354,7 @@ def test_releasing_the_lock_of_a_runs_task_releases_that_run(client: Client, pag
     attempt = client.get(keys.attempt(run, 1))
     assert attempt is not None
     nonce = decode(attempt.value, Attempt).nonce + KEY_OF_RUN
-    turn = Turn(name="shop", host="worker-1", pid=4242, nonce=nonce, since=NOW, worker="celery@w1")
+    turn = QueuedCall(name="shop", host="worker-1", pid=4242, nonce=nonce, since=NOW, worker="celery@w1")
     put(client, keys.turn("shop", lease, nonce), turn, lease)
     (lock,) = observe.locks(client, name="shop").items
     assert "The worker stops the task" in pages.get(f"/locks/{lock.id}").text

@@ -17,7 +17,7 @@ from jobguard.runs.keys import HOLD, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Attempt, Outcome, Verdict
 from jobguard.runs.records.subtasks import Series
-from jobguard.runs.subtasks.counting import Report, SubtaskRetry
+from jobguard.runs.subtasks.counting import SubtaskReport, SubtaskRetry
 from jobguard.runs.subtasks.retries import FOLLOWED_MAX
 from tests.harness.sample_records import NOW, done, ended
 from tests.webui.test_problems import Scene, kind, many_retries, scene  # noqa: F401 - fixtures
@@ -190,11 +190,11 @@ def test_a_failed_run_does_not_hide_that_the_next_one_keeps_retrying(scene: Scen
 def retry(scene: Scene, run: Occurrence, ago_s: float, count: int, *numbers: int, **policy: Any) -> None:
     due = NOW - timedelta(seconds=ago_s - 5)
     asked = {("a", n): SubtaskRetry(outcome(n).subtask, "mail", due, count, ERROR) for n in numbers}
-    store(scene, run, ago_s, Report(retries={"a": due}, retrying=asked), **policy)
+    store(scene, run, ago_s, SubtaskReport(retries={"a": due}, retrying=asked), **policy)
 
 
 def end(scene: Scene, run: Occurrence, ago_s: float, *numbers: int, error: str = "") -> None:
-    store(scene, run, ago_s, Report(ended=[outcome(n, error) for n in numbers]))
+    store(scene, run, ago_s, SubtaskReport(ended=[outcome(n, error) for n in numbers]))
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,7 @@ def test_retries_of_subtasks_are_usual_if_they_have_succeeded_twice(
 def test_a_run_that_waits_for_the_retry_of_a_subtask_does_not_hang(scene: Scene) -> None:
     ended(scene.client, *(done("digest", DAY_S * day) for day in (3, 2, 1)))
     run = scene.awaits(185).occurrence
-    store(scene, run, 182, Report({"a": Series(sent=2, task="mail")}), waits=True)
+    store(scene, run, 182, SubtaskReport({"a": Series(sent=2, task="mail")}), waits=True)
     retry(scene, run, 180, 1, 0, waits=True)
     assert standing(scene) == RETRYING
     end(scene, run, 0, 0)

@@ -14,7 +14,7 @@ from jobguard.body.stacks import Call, StackRequests
 from jobguard.observe.facts.runs import RunProgress
 from jobguard.operate import manual_runs, people
 from jobguard.operate.manual_runs import repeat_of
-from jobguard.runs.call_limits import Turn
+from jobguard.runs.call_limits import QueuedCall
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Role
@@ -130,7 +130,9 @@ def test_only_operators_see_the_arguments_in_the_key_of_a_task(
     worker(client, "prefork", lease=lease)
     add_job(client, 17)
     for nonce in ("holds", "waits"):
-        turn = Turn(name=name, host="h", pid=1, nonce=nonce, since=datetime.now(UTC), worker="celery@w1")
+        turn = QueuedCall(
+            name=name, host="h", pid=1, nonce=nonce, since=datetime.now(UTC), worker="celery@w1"
+        )
         put(client, Keys(client.namespace).turn(name, lease, nonce), turn, lease)
     paths = ["/", "/locks/", "/workers/", "/search/?q=shop", "/api/v1/locks", "/api/v1/workers"]
     assert seen_by("operator", app, client, paths, "alice") == paths

@@ -8,10 +8,10 @@ from jobguard import Client, observe, schedules
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
 from jobguard.operate.manual_runs import repeat_of
-from jobguard.runs.job_summary import JobDays, JobSummary, Summarised
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import Deploy
+from jobguard.runs.summary.job_summary import JobDays, JobSummary, Summarised
 from jobguard_webui.reading import expire_all
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, rejected, run_of, worker
 

@@ -17,8 +17,8 @@ from jobguard.jobs.preview import by_the_clock
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.observe import Concern, ConfigEntry, Overview, Run, Schedule, job_id, to_json
 from jobguard.observe.facts.schedules import about_facts
-from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.lateness import LATE
+from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.observe.health.jobs.lateness import LATE
 from jobguard.observe.problems import word_for
 from jobguard.observe.wording import clock as utc_clock
 from jobguard.observe.wording import duration as long_duration

@@ -32,7 +32,7 @@ class StillDown(Unavailable):
 
 
 @dataclass(frozen=True, slots=True)
-class Outage:
+class StoreOutage:
     """The store confirms no read. Unless the outage `is_total`, single nodes still answer with old data."""
 
     why: str
@@ -45,13 +45,13 @@ class Store:
 
     def __init__(self, client: Client) -> None:
         self.client = client
-        self._outage: Outage | None = None
+        self._outage: StoreOutage | None = None
         self._asked_at = 0.0
         self._watcher: Thread | None = None
         self._starting = Lock()
         self._closed = Event()
 
-    def outage(self) -> Outage | None:
+    def outage(self) -> StoreOutage | None:
         self._asked_at, found = time.monotonic(), self._outage
         is_recent = found and self._asked_at - found.seen_at < 2 * self.client.timeout + _GRACE_S
         return found if is_recent else None
@@ -94,7 +94,7 @@ class Store:
             return
         is_total = is_total or not self.client.endpoints.kind.has_nodes
         with self._starting:
-            self._outage = Outage(str(error), is_total, time.monotonic())
+            self._outage = StoreOutage(str(error), is_total, time.monotonic())
             if self._watcher is None or not self._watcher.is_alive():
                 log.warning("jobguard: the web UI cannot use the store: %s", error)
                 self._watcher = Thread(target=self._watch, name="jobguard-outage", daemon=True)
@@ -111,12 +111,12 @@ class Store:
         with self._starting:
             self._outage = self._watcher = None
 
-    def _look(self) -> Outage | None:
+    def _look(self) -> StoreOutage | None:
         client = self.client
         if not (why := _failure(lambda: observe.confirm(client))):
             return None
         is_total = not client.endpoints.kind.has_nodes or bool(_failure(client.ping))
-        return Outage(why, is_total, time.monotonic())
+        return StoreOutage(why, is_total, time.monotonic())
 
 
 def _failure(ask: Callable[[], None]) -> str:

@@ -15,9 +15,9 @@ from werkzeug.wrappers import Response
 from jobguard import Client, observe
 from jobguard.errors import JobguardError
 from jobguard.inputs.urls import DATABASE_SCHEME
-from jobguard.observe.health.check import HealthCheck
-from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.lateness import Late, Lateness
+from jobguard.observe.health.jobs.check import HealthCheck
+from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.observe.health.jobs.lateness import Late, Lateness
 from jobguard.operate.audited import changes_made
 from jobguard_webui.outages import Store
 

@@ -27,7 +27,7 @@ from jobguard.celery.beat.full_store import STORE_FULL, is_store_full
 from jobguard.celery.beat.leader_store import LeadershipEnded
 from jobguard.celery.beat.namespace import NamespaceOwner
 from jobguard.celery.beat.probe import Probe
-from jobguard.celery.beat.role import Action, Condition, Seat, is_clock_wrong
+from jobguard.celery.beat.role import BeatAction, Condition, ElectionSeat, is_clock_wrong
 from jobguard.client import Client
 from jobguard.errors import START_OR_ASK, JobguardError, NotHolder, OutcomeUnknown, Unavailable, WrongCluster
 from jobguard.etcd.probe import probe_store
@@ -63,19 +63,19 @@ class _Check:
     `seat` is where the beat was when the check began. `is_unsure` says that the objection may soon change.
     """
 
-    seat: Seat
+    seat: ElectionSeat
     objection: str = ""
     is_unsure: bool = False
     error: Exception | None = None
 
 
-def _pause_s(check: _Check, seat: Seat) -> float:
+def _pause_s(check: _Check, seat: ElectionSeat) -> float:
     """Return the time from this check to the next, for a beat that now has this `seat`."""
-    if seat is Seat.OUTSIDE:
+    if seat is ElectionSeat.OUTSIDE:
         return _REFUSED_S if check.objection else _AGAIN_S
-    if seat is Seat.QUEUED:
+    if seat is ElectionSeat.QUEUED:
         return _STANDBY_S
-    return _EARLY_S if check.is_unsure or check.seat is Seat.QUEUED else _LEADER_S
+    return _EARLY_S if check.is_unsure or check.seat is ElectionSeat.QUEUED else _LEADER_S
 
 
 class BeatElection:
@@ -91,7 +91,7 @@ class BeatElection:
         self._election = self._client.election("beat", settings.session_ttl)
         self._emptied = EmptiedWatch(self._client)
         self._checking, self._campaigning = Probe[_Check]("check"), Probe[Exception | None]("campaign")
-        self._seat, self._objection = Seat.OUTSIDE, ""
+        self._seat, self._objection = ElectionSeat.OUTSIDE, ""
         self._error: Exception | None = None
         self._check_at, self._has_passed = 0.0, False
         self._closed = False
@@ -116,16 +116,16 @@ class BeatElection:
             has_two_stores=isinstance(self._error, WrongCluster),
         )
 
-    def carry_out(self, action: Action) -> None:
+    def carry_out(self, action: BeatAction) -> None:
         """Enter or leave the election, and start the next check when it is due."""
         has_passed, self._has_passed = self._has_passed, False
         if self._closed:
             return
-        if action is Action.RESIGN and self._seat is not Seat.OUTSIDE:
+        if action is BeatAction.RESIGN and self._seat is not ElectionSeat.OUTSIDE:
             self.resign()
-        elif action is Action.FOLLOW and has_passed:
+        elif action is BeatAction.FOLLOW and has_passed:
             self.campaigning_since, self._check_at = time.monotonic(), time.monotonic() + _STANDBY_S
-            self._seat = Seat.QUEUED
+            self._seat = ElectionSeat.QUEUED
             self._campaigning.ask(self._campaign)
         elif time.monotonic() >= self._check_at:
             self._checking.ask(partial(self._check, self._seat))
@@ -142,33 +142,36 @@ class BeatElection:
     def _note_seat(self) -> None:
         # Read this before the leadership, because the campaign may win at any moment.
         is_queued = self._campaigning.is_open()
-        before, self._seat = self._seat, self._leading_seat() or (Seat.QUEUED if is_queued else Seat.OUTSIDE)
+        before, self._seat = (
+            self._seat,
+            self._leading_seat() or (ElectionSeat.QUEUED if is_queued else ElectionSeat.OUTSIDE),
+        )
         if error := self._campaigning.take():
             self._error, self._check_at = error, time.monotonic() + _AGAIN_S
-        elif self._seat is Seat.LEADER or self._campaigning.open_s() >= _ENTERED_S:
+        elif self._seat is ElectionSeat.LEADER or self._campaigning.open_s() >= _ENTERED_S:
             self._error = None
-        if self._seat is Seat.LEADER and before in (Seat.OUTSIDE, Seat.QUEUED):
+        if self._seat is ElectionSeat.LEADER and before in (ElectionSeat.OUTSIDE, ElectionSeat.QUEUED):
             self._check_at = time.monotonic() + _EARLY_S
-        elif self._seat is Seat.OUTSIDE and before is not Seat.OUTSIDE:
+        elif self._seat is ElectionSeat.OUTSIDE and before is not ElectionSeat.OUTSIDE:
             # The beat's key may outlive its leadership, and would hold up the next beat.
             self.resign()
             self._check_at = time.monotonic() + _AGAIN_S
 
-    def _leading_seat(self) -> Seat | None:
+    def _leading_seat(self) -> ElectionSeat | None:
         if self._election.is_leader():
-            return Seat.LEADER
+            return ElectionSeat.LEADER
         with suppress(NotHolder):
-            return Seat.UNCERTAIN if self._election.session.may_recover() else None
+            return ElectionSeat.UNCERTAIN if self._election.session.may_recover() else None
         return None
 
     def _note_check(self, check: _Check) -> None:
-        is_outside = self._seat is Seat.OUTSIDE
+        is_outside = self._seat is ElectionSeat.OUTSIDE
         if not check.error:
             self._objection = check.objection
         # Only a beat outside the election notes the error. A beat in the election goes by its lease.
         if is_outside and (check.error or check.objection):
             self._error = check.error
-        self._has_passed = is_outside and check.seat is Seat.OUTSIDE and not check.error
+        self._has_passed = is_outside and check.seat is ElectionSeat.OUTSIDE and not check.error
         self._check_at = time.monotonic() + _pause_s(check, self._seat)
 
     # --- for any thread ---
@@ -219,13 +222,13 @@ class BeatElection:
 
     # --- the probes' questions ---
 
-    def _check(self, seat: Seat) -> _Check:
+    def _check(self, seat: ElectionSeat) -> _Check:
         try:
-            if seat is Seat.QUEUED:
+            if seat is ElectionSeat.QUEUED:
                 return _Check(seat, self._owner.objection(self._client, ask_workers=False))
             # The answer to a ping has the store's time, which the test of our clock needs.
             self._client.ping()
-            if seat is Seat.OUTSIDE and isinstance(self._error, Unavailable | OutcomeUnknown):
+            if seat is ElectionSeat.OUTSIDE and isinstance(self._error, Unavailable | OutcomeUnknown):
                 # Make sure that the store is back, or a campaign that hangs would look like a place in the
                 # queue.
                 probe_store(self._client)

@@ -20,7 +20,7 @@ import msgspec
 
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.probe import Probe
-from jobguard.celery.beat.role import FAULT_AFTER_S, Action, Condition, Fault, Role
+from jobguard.celery.beat.role import FAULT_AFTER_S, BeatAction, Condition, Fault, Role
 from jobguard.client import Client
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, put_op
 from jobguard.runs.keys import Keys
@@ -88,14 +88,14 @@ class Handover:
         A leader `suspects_broker` if a message has just failed.
         """
         may_offer, self._may_offer, now = self._may_offer, False, time.monotonic()
-        if role.action is Action.RESIGN and role.fault and not role.fault.is_testable:
+        if role.action is BeatAction.RESIGN and role.fault and not role.fault.is_testable:
             self._no_offer_until = now + _CALM_S
-        elif role.action is Action.LEAD and fence and now >= self._look_at:
+        elif role.action is BeatAction.LEAD and fence and now >= self._look_at:
             self._look_at = now + _LEADER_S
             self._ask(fence, role.fault, suspects_broker=suspects_broker)
-        elif role.action is Action.FOLLOW and may_offer and role.is_healthy:
+        elif role.action is BeatAction.FOLLOW and may_offer and role.is_healthy:
             self._offer()
-        elif role.action is Action.FOLLOW and now >= self._look_at:
+        elif role.action is BeatAction.FOLLOW and now >= self._look_at:
             self._look_at = now + _STANDBY_S
             self._listen(role.fault, now)
 

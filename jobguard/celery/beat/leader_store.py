@@ -13,7 +13,7 @@ from jobguard.celery.beat.full_store import log_failure
 from jobguard.client import Client
 from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.runs.keys import Keys, cluster_name
-from jobguard.runs.restore import Past
+from jobguard.runs.restore import DatabasePast
 from jobguard.runs.transaction_parts import Deposed, Fence, Transaction, together
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ class LeaderStore:
     fence: Fence
     # The clock raises LeadershipEnded if this host's time disagrees with the store's.
     clock: Callable[[], datetime]
-    past: Past = field(default_factory=Past)
+    past: DatabasePast = field(default_factory=DatabasePast)
 
     @property
     def cluster(self) -> str:

@@ -1,11 +1,11 @@
 """The loop of a beat. Any number of beats may run, and one of them leads.
 
-    each tick:   gather the `Condition` ─▶ `role.decide` ─▶ publish the `Status` ─▶ lead, or wait
+    each tick:   gather the `Condition` ─▶ `role.decide` ─▶ publish the `BeatStatus` ─▶ lead, or wait
 
 Each election that a beat wins begins a `Term`, which does the leader's work.
 
 Invariant: only the loop changes the beat's state. Probes hand it frozen answers, and services read its
-`Status`.
+`BeatStatus`.
 
 Invariant: no message is published before its run is planned in the store, except by `OfflineSender`.
 """
@@ -30,11 +30,11 @@ from jobguard.celery.beat.recover.lost_messages import LostMessages
 from jobguard.celery.beat.recover.promises import Promises
 from jobguard.celery.beat.report.leftovers import Leftovers
 from jobguard.celery.beat.report.role_log import RoleLog
-from jobguard.celery.beat.role import Action, Condition, Role
+from jobguard.celery.beat.role import BeatAction, Condition, Role
 from jobguard.celery.beat.roll_call import RollCall
 from jobguard.celery.beat.schedule.job_source import JobSource
 from jobguard.celery.beat.send.publisher import Publisher, stored_error
-from jobguard.celery.beat.services import Status, services, watchdog
+from jobguard.celery.beat.services import BeatStatus, services, watchdog
 from jobguard.celery.beat.store_contact import WORKERS_REPORT_S, StoreContact
 from jobguard.celery.beat.term import Lasting, Term
 from jobguard.client import Client
@@ -65,7 +65,7 @@ class Loop:
 
     def __init__(self, app: Celery, settings: Settings, source: JobSource, publisher: Publisher) -> None:
         self.source, self.publisher = source, publisher
-        self.status = Status()
+        self.status = BeatStatus()
         self.term: Term | None = None
         self._app, self._settings, self._keys = app, settings, Keys(settings.namespace)
         self._client = client = Client.from_settings(settings)
@@ -136,7 +136,7 @@ class Loop:
 
     def _condition(self) -> Condition:
         beat = self._election.condition()
-        if self.status.role.action not in (Action.LEAD, Action.HOLD):
+        if self.status.role.action not in (BeatAction.LEAD, BeatAction.HOLD):
             self._worked_at = time.monotonic()
         beat = replace(
             beat,
@@ -148,11 +148,11 @@ class Loop:
         return self._handover.added_to(self.source.added_to(beat), self._election.fence())
 
     def _publish(self, decided: Role, objection: str) -> None:
-        term = self.term if decided.action in (Action.LEAD, Action.HOLD) else None
+        term = self.term if decided.action in (BeatAction.LEAD, BeatAction.HOLD) else None
         job_count = len(term.definitions.planned) if term else 0
         clash = objection if isinstance(objection, SharedNamespace) else ""
         entries = self.source.reading.jobs if self.source.name == CODE else {}
-        self.status = Status(
+        self.status = BeatStatus(
             decided, term.store if term else None, job_count, self._ticks_led, clash, entries
         )
         if not self._has_started:
@@ -167,7 +167,7 @@ class Loop:
     def _carry_out(self, decided: Role) -> float:
         self.source.refresh()
         self._election.carry_out(decided.action)
-        fence = self._election.fence() if decided.action is Action.LEAD else None
+        fence = self._election.fence() if decided.action is BeatAction.LEAD else None
         if decided.state != "no store":
             suspects_broker = self.term is not None and self.term.dispatcher.waits_for_broker()
             # The tick or the election reports the store's errors.
@@ -175,7 +175,7 @@ class Loop:
                 self._handover.carry_out(decided, fence, suspects_broker=suspects_broker)
         if fence is not None:
             return self._lead(fence, is_healthy=decided.is_healthy)
-        if decided.action is not Action.HOLD and decided.action is not Action.LEAD:
+        if decided.action is not BeatAction.HOLD and decided.action is not BeatAction.LEAD:
             self._stop_leading()
         return self._wait()
 

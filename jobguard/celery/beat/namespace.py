@@ -27,7 +27,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.ask_workers import ask, can_be_asked, route_of
 from jobguard.celery.beat.leader_store import LONG_AGO, LeaderStore, NamespaceTaken, Stale
 from jobguard.celery.beat.probe import Probe
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.worker.remote_control import SERVES, Serves, broker_address, read_serves
 from jobguard.client import Client
 from jobguard.etcd.txn import compare_absent, get_op, put_op
@@ -212,7 +212,9 @@ def another_environment(client: Client, app: Celery) -> str:
 class NamespaceOwner:
     """Finds out whether this beat may lead in its namespace, before an election and during leadership."""
 
-    def __init__(self, app: Celery, settings: Settings, jobs: Callable[[], Mapping[str, Job]]) -> None:
+    def __init__(
+        self, app: Celery, settings: Settings, jobs: Callable[[], Mapping[str, ScheduledJob]]
+    ) -> None:
         self.project = Project.of(app)
         self._app, self._settings, self._jobs = app, settings, jobs
         self._keys = Keys(settings.namespace)

@@ -24,7 +24,7 @@ FAULT_AFTER_S = 10.0
 """A setback becomes a fault after this time, so a single broken connection is not reported."""
 
 
-class Seat(Enum):
+class ElectionSeat(Enum):
     """Where a beat is in the election."""
 
     OUTSIDE = auto()
@@ -34,7 +34,7 @@ class Seat(Enum):
     UNCERTAIN = auto()
 
 
-class Action(Enum):
+class BeatAction(Enum):
     """What a beat does in a tick.
 
     To LEAD is to plan and send. HOLD keeps the term, but plans nothing. FOLLOW stands for election. RESIGN
@@ -48,7 +48,7 @@ class Action(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Setback:
+class LastingError:
     """An error that keeps coming. The default means that there is none."""
 
     error: str = ""
@@ -63,7 +63,7 @@ class Setback:
 class Condition:
     """All that a beat knows about itself. The defaults describe a healthy beat that has just started."""
 
-    seat: Seat = Seat.OUTSIDE
+    seat: ElectionSeat = ElectionSeat.OUTSIDE
     # These decide whether it may lead. `objection` says why the namespace is not this project's. The store's
     # clock is `clock_offset_s` ahead of this host's. It `has_two_stores` if its endpoints lead to different
     # clusters.
@@ -76,10 +76,10 @@ class Condition:
     # message. `sending` is set if no message leaves although the broker answers. The beat has led for
     # `idle_s` without finishing a tick.
     broker_error: str = ""
-    reading: Setback = Setback()
+    reading: LastingError = LastingError()
     scheduler_silent_s: float = 0.0
     scheduler_is_sending: bool = False
-    sending: Setback = Setback()
+    sending: LastingError = LastingError()
     tick_error: str = ""
     idle_s: float = 0.0
     # These decide whether another beat takes over. This beat `has_asked` once its fault is in the store, and
@@ -108,7 +108,7 @@ class Role:
     is for the standbys and `jobguard status`.
     """
 
-    action: Action = Action.FOLLOW
+    action: BeatAction = BeatAction.FOLLOW
     state: BeatState = "follower"
     why: str = ""
     fault: Fault | None = None
@@ -119,7 +119,7 @@ class Role:
 
 
 _SILENT = "the scheduler or its database does not answer"
-_ACTIONS = {Seat.LEADER: Action.LEAD, Seat.UNCERTAIN: Action.HOLD}
+_ACTIONS = {ElectionSeat.LEADER: BeatAction.LEAD, ElectionSeat.UNCERTAIN: BeatAction.HOLD}
 _FAULTS: dict[Obstacle, tuple[BeatState, str]] = {
     Obstacle.BROKER: ("no broker", "cannot reach the broker"),
     Obstacle.SCHEDULER: ("no schedule", "cannot read its schedule"),
@@ -131,21 +131,21 @@ _FAULTS: dict[Obstacle, tuple[BeatState, str]] = {
 def decide(beat: Condition) -> Role:
     """Return what a beat does now, and what it says about itself."""
     if beat.objection:
-        return Role(Action.RESIGN, "stands back", f"this beat refuses to lead: {beat.objection}")
+        return Role(BeatAction.RESIGN, "stands back", f"this beat refuses to lead: {beat.objection}")
     if is_clock_wrong(beat.clock_offset_s):
-        return Role(Action.RESIGN, "wrong clock", _clock_text(beat.clock_offset_s))
-    action = _ACTIONS.get(beat.seat, Action.FOLLOW)
+        return Role(BeatAction.RESIGN, "wrong clock", _clock_text(beat.clock_offset_s))
+    action = _ACTIONS.get(beat.seat, BeatAction.FOLLOW)
     # Without the store, the facts about faults are outdated.
     fault = None if beat.store_error else _fault(beat)
     state, why = _health(beat, fault)
-    if action is Action.FOLLOW:
+    if action is BeatAction.FOLLOW:
         return Role(action, state or "follower", why, fault)
     if fault and beat.successor:
-        return Role(Action.RESIGN, state or "follower", f"{why}; {beat.successor} takes over", fault)
+        return Role(BeatAction.RESIGN, state or "follower", f"{why}; {beat.successor} takes over", fault)
     # The beat is so stuck that it cannot even ask for a successor.
     if beat.idle_s >= STALLED_S and not beat.has_asked:
         text = f"this beat has not finished a tick for {STALLED_S:.0f} s, so it resigns"
-        return Role(Action.RESIGN, state or "failing", f"{text}: {why}" if why else text, fault)
+        return Role(BeatAction.RESIGN, state or "failing", f"{text}: {why}" if why else text, fault)
     return Role(action, state or "leader", why, fault)
 
 
@@ -168,7 +168,7 @@ def _fault(beat: Condition) -> Fault | None:
         return Fault(Obstacle.SCHEDULER, _SILENT, is_testable=not beat.scheduler_is_sending)
     if beat.reading.is_lasting:
         return Fault(Obstacle.SCHEDULER, beat.reading.error)
-    if Setback(beat.tick_error, beat.idle_s).is_lasting:
+    if LastingError(beat.tick_error, beat.idle_s).is_lasting:
         return Fault(Obstacle.PLANNING, beat.tick_error, is_testable=False)
     if beat.sending.is_lasting:
         return Fault(Obstacle.SENDING, beat.sending.error, is_testable=False)

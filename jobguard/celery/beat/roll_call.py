@@ -13,7 +13,7 @@ from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.failover import Coverage
 from jobguard.runs.replay import can_be_replayed, is_replayed
-from jobguard.runs.restore import Past
+from jobguard.runs.restore import DatabasePast
 
 logger = get_logger("jobguard.beat")
 
@@ -24,15 +24,15 @@ WAIT = timedelta(seconds=45)
 @dataclass
 class RollCall:
     client: Client
-    _waiting: Past | None = None
+    _waiting: DatabasePast | None = None
 
-    def past(self) -> Past | None:
+    def past(self) -> DatabasePast | None:
         """Return what the next term may assume about the former cluster; None while workers are missing."""
         client, keys = self.client, Keys(self.client.namespace)
         if not client.endpoints.kind.may_lose_writes:
-            return Past()
+            return DatabasePast()
         if (failover := read_failover(client)) is None:
-            return Past(cluster_name(client.cluster_id()))
+            return DatabasePast(cluster_name(client.cluster_id()))
         now = client.store_time()
         if not failover.is_replayed:
             replayed = client.prefix(keys.prefix("replayed", failover.cluster)).kvs
@@ -44,11 +44,11 @@ class RollCall:
             logger.warning(
                 "jobguard: all workers have written their lost claims again, so no run is in doubt"
             )
-        return Past(failover.cluster, replayed=failover.formers)
+        return DatabasePast(failover.cluster, replayed=failover.formers)
 
-    def _in_doubt(self, cluster: str, now: datetime, *, is_waiting: bool) -> Past | None:
+    def _in_doubt(self, cluster: str, now: datetime, *, is_waiting: bool) -> DatabasePast | None:
         if self._waiting is None or self._waiting.cluster != cluster:
-            self._waiting = Past(cluster, noticed=now)
+            self._waiting = DatabasePast(cluster, noticed=now)
             if is_waiting:
                 logger.warning("jobguard: the database has lost writes; waiting for the workers' claims")
         return None if is_waiting else self._waiting

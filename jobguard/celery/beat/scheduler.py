@@ -25,7 +25,7 @@ from celery.utils.log import get_logger
 
 from jobguard.celery import compat
 from jobguard.celery.beat.loop import Loop
-from jobguard.celery.beat.role import Action
+from jobguard.celery.beat.role import BeatAction
 from jobguard.celery.beat.schedule.job_source import BeatSchedule, JobSource
 from jobguard.celery.beat.send.publisher import Publisher
 from jobguard.celery.compat import in_one_sentence
@@ -113,7 +113,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
                 # next greenlet that needs that lock would block the whole process.
                 gevent = sys.modules["gevent"]
                 gevent.get_hub().loop.run_callback_threadsafe(gevent.spawn, handler, *arguments)
-            elif self._loop.status.role.action is not Action.LEAD or self._tick_ended.is_set():
+            elif self._loop.status.role.action is not BeatAction.LEAD or self._tick_ended.is_set():
                 handler(*arguments)
             else:
                 threading.Thread(target=signal_again, name="jobguard-sigterm", daemon=True).start()

@@ -1,7 +1,7 @@
-"""The work beside a beat's loop, such as alarms and trimming, and the `Status` that it goes by.
+"""The work beside a beat's loop, such as alarms and trimming, and the `BeatStatus` that it goes by.
 
-Invariant: a service reads the `Status`, and changes nothing that the loop owns. So it delays no job, however
-long it waits.
+Invariant: a service reads the `BeatStatus`, and changes nothing that the loop owns. So it delays no job,
+however long it waits.
 """
 
 import time
@@ -22,8 +22,8 @@ from jobguard.celery.beat.recover.subtask_watch import SubtaskWatch
 from jobguard.celery.beat.report import heartbeat, overdue_log
 from jobguard.celery.beat.report.clash import ClashReport, LeasedRecord
 from jobguard.celery.beat.report.own_entries import OwnEntriesReport
-from jobguard.celery.beat.role import Action, Role
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.role import BeatAction, Role
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.client import Client
 from jobguard.history.budget import Budget
 from jobguard.history.trim import HistoryLimits, Trimmer
@@ -35,7 +35,7 @@ logger = get_logger("jobguard.beat")
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class BeatStatus:
     """The beat's role and term, as its services see them. The loop publishes a new status in each tick.
 
     `store` is that of its term, while it leads. `ticks_led` counts the ticks that it has finished as a
@@ -48,11 +48,11 @@ class Status:
     job_count: int = 0
     ticks_led: int = 0
     clash: str = ""
-    entries: Mapping[str, Job] = field(default_factory=dict)
+    entries: Mapping[str, ScheduledJob] = field(default_factory=dict)
     at: float = field(default_factory=lambda: time.monotonic())
 
 
-class Service(Protocol):
+class BeatService(Protocol):
     """Work alongside the loop. A signal handler may call `close`, even twice, and even before `start`."""
 
     def start(self) -> None: ...
@@ -60,7 +60,7 @@ class Service(Protocol):
     def close(self) -> None: ...
 
 
-def services(app: Celery, settings: Settings, status: Callable[[], Status]) -> list[Service]:
+def services(app: Celery, settings: Settings, status: Callable[[], BeatStatus]) -> list[BeatService]:
     """Return the services of a beat. Work has a thread of its own if it waits for more than the store."""
     # The services have their own client, because they may read thousands of keys and would hold up the loop.
     client = Client.from_settings(settings)
@@ -82,9 +82,9 @@ def services(app: Celery, settings: Settings, status: Callable[[], Status]) -> l
         seen = status()
         if seen.store:
             log.look_for_other_beats()
-        elif seen.role.action is Action.FOLLOW:
+        elif seen.role.action is BeatAction.FOLLOW:
             log.look_for_late_jobs()
-        entries = seen.entries if seen.role.action is Action.FOLLOW else {}
+        entries = seen.entries if seen.role.action is BeatAction.FOLLOW else {}
         own_entries.look(entries, log.lateness.jobs.schedules.revisions, datetime.now(UTC))
 
     store_work = BackgroundWork("store").every(overdue_log.OVERDUE_CHECK_S, look_around)
@@ -95,7 +95,7 @@ def services(app: Celery, settings: Settings, status: Callable[[], Status]) -> l
         LeasedRecord(client, "clashes", settings.session_ttl), [each.channel for each in alarms]
     )
     store_work.every(1.0, lambda: clash.look(status().clash))
-    found: list[Service] = [
+    found: list[BeatService] = [
         store_work,
         BackgroundWork("callers").every(CALLERS_S, as_leader(callers.round)),
         BackgroundWork("subtasks").every(1.0, as_leader(subtasks.round)),
@@ -107,7 +107,7 @@ def services(app: Celery, settings: Settings, status: Callable[[], Status]) -> l
     return found
 
 
-def watchdog(election: BeatElection, status: Callable[[], Status]) -> BackgroundWork:
+def watchdog(election: BeatElection, status: Callable[[], BeatStatus]) -> BackgroundWork:
     """Return the one service that acts for the loop: it leaves the election while the loop hangs."""
 
     def look() -> float:

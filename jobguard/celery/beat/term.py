@@ -20,7 +20,7 @@ from jobguard.celery.beat.report.unsent import UnsentReport
 from jobguard.celery.beat.schedule.definitions import Definitions
 from jobguard.celery.beat.schedule.entries import Reading
 from jobguard.celery.beat.schedule.imported_jobs import take_back_imports
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.schedule.job_source import JobSource
 from jobguard.celery.beat.send.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.send.dispatcher import Dispatcher
@@ -127,10 +127,10 @@ class Term:
         self._beat.source.end_term()
         self._stop_watching()
 
-    def _publish(self, record: Open, job: Job) -> SendResult:
+    def _publish(self, record: Open, job: ScheduledJob) -> SendResult:
         return self._beat.publish(record, job, identity=self.definitions.registration.identity)
 
-    def _publish_offline(self, record: Open, job: Job) -> SendResult:
+    def _publish_offline(self, record: Open, job: ScheduledJob) -> SendResult:
         identity = self.definitions.registration.identity
         return self._beat.publish(record, job, identity=identity, without_store=True)
 

@@ -16,7 +16,7 @@ from celery.utils.time import maybe_make_aware
 
 from jobguard.celery.at import at
 from jobguard.celery.beat.schedule.entries import Reading, job_of, why_unplanned
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.schedule.schedule_times import named_zone
 from jobguard.celery.scheduler_tables import disabled_sqlalchemy_rows
 from jobguard.errors import ConfigurationError
@@ -100,7 +100,7 @@ class AnyScheduler:
         self._last = replace(found, disabled=frozenset(disabled))
         return self._last
 
-    def entry_to_send(self, job: Job) -> Any:
+    def entry_to_send(self, job: ScheduledJob) -> Any:
         """Return the scheduler's own entry for a job, as up to date as possible. None if it is gone."""
         return self._entries.get(job.name)
 
@@ -126,7 +126,7 @@ class AnyScheduler:
         is_recorded = entry.total_run_count and row.last_run and row.last_run < self._started_at
         return row.last_run if is_recorded or self.reads_table else None
 
-    def _job(self, name: str, entry: Any, row: Row, description: str = "") -> Job:
+    def _job(self, name: str, entry: Any, row: Row, description: str = "") -> ScheduledJob:
         schedule, policy = _plain_schedule(entry.schedule, policy_of(self.policies, name))
         policy = replace(policy, description=policy.description or shortened(masked(description)))
         # A one-off row must not be skipped, because no later run would make up for it.
@@ -166,7 +166,7 @@ def _plain_schedule(schedule: Any, policy: Policy) -> tuple[Any, Policy]:
     return schedule, policy
 
 
-def _is_same(before: Job, now: Job) -> bool:
+def _is_same(before: ScheduledJob, now: ScheduledJob) -> bool:
     facts = [
         (job.times.fingerprint, job.task, job.entry.args, job.entry.kwargs, job.options)
         for job in (before, now)

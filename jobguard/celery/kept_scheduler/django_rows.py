@@ -13,7 +13,7 @@ from importlib import import_module
 from typing import Any
 
 from jobguard.celery.beat.schedule.entries import Reading
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, is_outage, overrides
 from jobguard.jobs.policy import stale_names
 from jobguard.jobs.rows import Row
@@ -165,7 +165,7 @@ class DjangoRows(AnyScheduler):
             rows = rows.filter(name__in=names)
         return [model for model in rows if model.name in names]
 
-    def _job_of_row(self, model: Any, now: datetime, *, is_rewritten: bool = False) -> Job | None:
+    def _job_of_row(self, model: Any, now: datetime, *, is_rewritten: bool = False) -> ScheduledJob | None:
         # Read the row before the entry is made, because the entry invents a last run for a row that has none.
         row = replace(self._row(model), rewritten=now if is_rewritten else None)
         entry = self.scheduler.Entry(model, app=self.app)
@@ -203,7 +203,7 @@ class DjangoRows(AnyScheduler):
         rows = self.scheduler.Model.objects.filter(pk=self._ids.get(name))
         return rows.values_list("name", flat=True).first() or name
 
-    def entry_to_send(self, job: Job) -> Any:
+    def entry_to_send(self, job: ScheduledJob) -> Any:
         model = self.scheduler.Model.objects.filter(name=self._name_now(job.name)).first()
         return model and self.scheduler.Entry(model, app=self.app)
 

@@ -23,7 +23,7 @@ from jobguard.celery.beat.schedule.job_source import JobSource
 from jobguard.celery.beat.schedule.original_jobs import OTHER_CALL
 from jobguard.celery.beat.send.outgoing import Departure, Outgoing
 from jobguard.celery.beat.send.publisher import Publisher, timed_options
-from jobguard.celery.beat.send.sending import Message, SendResult, Sent
+from jobguard.celery.beat.send.sending import RunToSend, SendResult, Sent
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, copy_of
 from jobguard.celery.kept_scheduler.main_thread import MainThread
 from jobguard.runs.keys import Occurrence
@@ -93,7 +93,7 @@ class KeptJobs(JobSource):
 
     # --- sending ---
 
-    def send(self, publisher: Publisher, message: Message) -> SendResult:
+    def send(self, publisher: Publisher, message: RunToSend) -> SendResult:
         job = message.job
         if job.source != self.name:
             return publisher.send_entry(message, None)
@@ -108,7 +108,7 @@ class KeptJobs(JobSource):
             self._counter.sent(message.record, without_store=bool(message.header.get("without_store")))
         return result
 
-    def _send_in_main_thread(self, publisher: Publisher, message: Message) -> SendResult:
+    def _send_in_main_thread(self, publisher: Publisher, message: RunToSend) -> SendResult:
         """Have the scheduler send a run. If that takes long, a later call for the run gets the outcome."""
         record = message.record
         key = (record.occurrence, record.n, record.r)
@@ -129,7 +129,7 @@ class KeptJobs(JobSource):
 # --- in the main thread ---
 
 
-def _send(source: AnyScheduler, message: Message) -> _Answer:
+def _send(source: AnyScheduler, message: RunToSend) -> _Answer:
     """Have the scheduler send its own entry for a run. Never raises."""
     record, job = message.record, message.job
     try:
@@ -156,7 +156,7 @@ def _send(source: AnyScheduler, message: Message) -> _Answer:
     return seen if seen.error or seen.locked_by else SendResult(Sent.UNCLAIMABLE, why)
 
 
-def _apply_entry(source: AnyScheduler, entry: Any, message: Message) -> Departure:
+def _apply_entry(source: AnyScheduler, entry: Any, message: RunToSend) -> Departure:
     """Call the scheduler's `apply_entry`, and return what has left.
 
     Its methods may choose the task id, replace the options, write rows of their own, or send nothing at all.

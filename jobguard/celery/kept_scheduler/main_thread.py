@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 import celery.beat
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.role import FAULT_AFTER_S, Setback
+from jobguard.celery.beat.role import FAULT_AFTER_S, LastingError
 from jobguard.celery.beat.schedule.entries import Reading
 from jobguard.celery.beat.schedule.schedule_thread import settle
 from jobguard.celery.beat.scheduler import Scheduler
@@ -59,8 +59,8 @@ class Vitals:
     well_at: float
     error: str = ""
 
-    def setback(self) -> Setback:
-        return Setback(self.error, self.at - self.well_at)
+    def setback(self) -> LastingError:
+        return LastingError(self.error, self.at - self.well_at)
 
     def silent_s(self) -> float:
         return time.monotonic() - self.at

@@ -15,7 +15,7 @@ from typing import Any
 from celery.exceptions import Ignore, Reject, WorkerShutdown, WorkerTerminate
 
 from jobguard.body.current import HandedOver
-from jobguard.celery.task.pool_process import PoolProcess
+from jobguard.celery.task.pool.pool_process import PoolProcess
 from jobguard.celery.task.stopping import RunAborted
 from jobguard.errors import JobguardError
 from jobguard.inputs.masking import error_text, kept_text

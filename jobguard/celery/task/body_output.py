@@ -18,8 +18,8 @@ from celery.exceptions import SoftTimeLimitExceeded
 from msgspec.structs import replace
 
 from jobguard.body.current import within
-from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.inputs.masking import error_text, kept_text, value_text
 from jobguard.runs.records.run import Attempt, Verdict
 from jobguard.system.memory_files import MemoryFiles

@@ -11,14 +11,14 @@ from typing import NoReturn
 
 from celery.exceptions import SoftTimeLimitExceeded
 
-from jobguard.celery.task import resend
 from jobguard.celery.task.body_end import How, how_of
-from jobguard.celery.task.call_limit_option import OPTION
-from jobguard.celery.task.delivery import Delivery, Dropped
-from jobguard.celery.task.message_fate import Callers, NotRun
-from jobguard.celery.task.pool_process import PoolProcess
+from jobguard.celery.task.messages import resend
+from jobguard.celery.task.messages.delivery import Delivery, Dropped
+from jobguard.celery.task.messages.message_fate import Callers, NotRun
+from jobguard.celery.task.options.call_limit_option import OPTION
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.task.pool.shared_files import NOT_SPARED, Activity, Rival, Sparing, WorkerLease
 from jobguard.celery.task.rejected import reject, reject_other_namespace
-from jobguard.celery.task.shared_files import NOT_SPARED, Activity, Rival, Sparing, WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Unavailable
@@ -203,7 +203,7 @@ def _has_option(delivery: Delivery) -> bool:
 
 
 def _may_spare(process: PoolProcess, delivery: Delivery, lease: WorkerLease) -> bool:
-    """Whether the body may outlive its lease: see worker/spared_time.py."""
+    """Whether the body may outlive its lease: see worker/leases/spared_time.py."""
     job = delivery.header.job
     must_stop = process.policy(job).on_suspect == "stop" and is_set(process.settings.jobs, job, "on_suspect")
     # The key of a `jobguard` option, such as `lock`, outlives the lease only on a lock lease.

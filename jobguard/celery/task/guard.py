@@ -27,15 +27,17 @@ from jobguard.body import current
 from jobguard.body.checkpoints import StoredProgress
 from jobguard.celery import compat
 from jobguard.celery.compat import Context, Task
-from jobguard.celery.task import body_end, resend, saved_results, stacks, subtasks
+from jobguard.celery.task import body_end, subtasks
 from jobguard.celery.task.body_end import BodyEnd, ClaimStep, How, ending
 from jobguard.celery.task.body_output import BodyOutput
 from jobguard.celery.task.claiming import Claim, claim
-from jobguard.celery.task.delivery import Delivery, Dropped, Revoked, noted, notes_of
-from jobguard.celery.task.message_fate import NotRun
-from jobguard.celery.task.pool_process import PoolProcess
+from jobguard.celery.task.messages import resend, saved_results
+from jobguard.celery.task.messages.delivery import Delivery, Dropped, Revoked, noted, notes_of
+from jobguard.celery.task.messages.message_fate import NotRun
+from jobguard.celery.task.pool import stacks
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.task.pool.shared_files import ActivityReport, WorkerDirectory
 from jobguard.celery.task.rejected import recorded_result
-from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory
 from jobguard.celery.task.stopping import CLAIM_TAKEN, LEASE_ENDED, RunAborted
 from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import JobguardError, LockLost, NotGuarded
@@ -286,7 +288,7 @@ class ClaimedRun:
             keys, claim.opened.record, token=claim.token, claimed=claim.attempt, at=now, expires=expires
         )
         answer = self._send(step)
-        if isinstance(answer, claim_endings.Gone):
+        if isinstance(answer, claim_endings.ClaimGone):
             raise self.abandon(CLAIM_TAKEN) from None
         why = f"{_LEAVING}; attempt {claim.attempt.n + 1} continues at its checkpoint"
         self._log_end(datetime.now(UTC), Outcome.HANDED_OVER, why)
@@ -379,7 +381,7 @@ class ClaimedRun:
                 self._log_end(datetime.now(UTC), "retry", f"attempt {attempt.n}.{attempt.r + 1} follows")
             case None:
                 logger.warning("%s asked for a retry; the worker keeps trying to record that", self.delivery)
-            case claim_endings.Gone():
+            case claim_endings.ClaimGone():
                 logger.error("%s: its claim was gone when it asked for a retry", self.delivery)
                 raise LockLost(f"{self.delivery} cannot be retried: its claim was lost")
 

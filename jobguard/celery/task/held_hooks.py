@@ -17,7 +17,7 @@ from celery.states import STARTED
 
 from jobguard.celery import compat
 from jobguard.celery.compat import Context
-from jobguard.celery.task.delivery import Dropped, HeldBack, Notes, noted, notes_of
+from jobguard.celery.task.messages.delivery import Dropped, HeldBack, Notes, noted, notes_of
 from jobguard.runs.records.header import HEADER
 
 _MARK = "__jobguard__"

@@ -23,12 +23,13 @@ from celery.utils.log import get_logger
 
 from jobguard.celery import compat
 from jobguard.celery.compat import Context, Task
-from jobguard.celery.task import body_end, delivery
+from jobguard.celery.task import body_end
 from jobguard.celery.task.body_end import BodyEnd
 from jobguard.celery.task.claiming import Claim, claim
-from jobguard.celery.task.delivery import Delivery, noted, notes_of
 from jobguard.celery.task.guard import ClaimedRun, held_tokens
-from jobguard.celery.task.pool_process import PoolProcess
+from jobguard.celery.task.messages import delivery
+from jobguard.celery.task.messages.delivery import Delivery, noted, notes_of
+from jobguard.celery.task.pool.pool_process import PoolProcess
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import LockLost

@@ -13,17 +13,17 @@ from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601
 from msgspec.structs import replace
 
-from jobguard.celery.task import resend
-from jobguard.celery.task.delivery import Delivery
-from jobguard.celery.task.message_fate import Action, Callers, NotRun
-from jobguard.celery.task.pool_process import HOST, PoolProcess
-from jobguard.celery.task.saved_results import (
+from jobguard.celery.task.messages import resend
+from jobguard.celery.task.messages.delivery import Delivery
+from jobguard.celery.task.messages.message_fate import Callers, MessageAction, NotRun
+from jobguard.celery.task.messages.saved_results import (
     awaits_retry,
     decode_result,
     is_readable,
     is_settled,
     kept_result,
 )
+from jobguard.celery.task.pool.pool_process import HOST, PoolProcess
 from jobguard.errors import JobguardError
 from jobguard.runs import claims
 from jobguard.runs.backlog import Backlog, backlog_of
@@ -109,7 +109,7 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
     # A beat may have sent this copy just after the run ended, and taken a library's lock for it.
     if refused.done and event is NotRun.ANSWERED:
         resend.free_send_lock(delivery)
-    if refused.reason is RejectionReason.ELSEWHERE and fate.action is Action.RESEND:
+    if refused.reason is RejectionReason.ELSEWHERE and fate.action is MessageAction.RESEND:
         logger.log(
             logging.INFO if delivery.header.passed_on else logging.WARNING,
             "%s was planned in another store than %s, and is sent on: "

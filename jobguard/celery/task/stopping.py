@@ -3,15 +3,15 @@
 A thread, the watchdog, looks at the lease. Shortly before the lease expires, it sends the process a signal of
 our own, whose handler raises RunAborted inside the body. It does so again if the body has swallowed that. If
 the body still runs just before the lease expires, the watchdog kills the process. So a body is stopped in
-time even if the main process hangs. A spared body has more time: see worker/spared_time.py.
+time even if the main process hangs. A spared body has more time: see worker/leases/spared_time.py.
 
 The process of a stopped body then retires: it lets Celery finish the task, and exits with all its threads.
-The main process kills the body's programs (worker/reaper.py), and only then frees its claim.
+The main process kills the body's programs (worker/claims/reaper.py), and only then frees its claim.
 
 Celery's soft time limit (SIGUSR1) would not do, because a body's `except Exception` catches it.
 
 To add a reason to stop a body, call its `flag` in `Watchdog._look`. body_end.py has the run's verdict if the
-body then ends, and `free_claim` in worker/dead_claims.py if its process had to be killed.
+body then ends, and `free_claim` in worker/claims/dead_claims.py if its process had to be killed.
 
 Invariant: a signal stops only the body that it was sent for, and never code outside a body.
 """
@@ -28,7 +28,7 @@ from math import inf
 from types import FrameType
 from typing import Any
 
-from jobguard.celery.task.shared_files import NOT_SPARED, Rival, Sparing, WorkerDirectory, WorkerLease
+from jobguard.celery.task.pool.shared_files import NOT_SPARED, Rival, Sparing, WorkerDirectory, WorkerLease
 from jobguard.errors import JobguardError
 from jobguard.system.clock import boottime
 from jobguard.system.terminal import foreground_group

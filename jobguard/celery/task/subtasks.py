@@ -25,9 +25,9 @@ from jobguard.celery import compat
 from jobguard.celery.ask_workers import queue_of_message
 from jobguard.celery.compat import Context, Task
 from jobguard.celery.task import canvas
-from jobguard.celery.task.call_limit_option import CallLimitOption
-from jobguard.celery.task.delivery import Notes, noted, notes_of
-from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.celery.task.messages.delivery import Notes, noted, notes_of
+from jobguard.celery.task.options.call_limit_option import CallLimitOption
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.errors import NotGuarded
 from jobguard.jobs.policy import Policy
 from jobguard.runs.keys import run_key

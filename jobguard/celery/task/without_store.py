@@ -14,12 +14,12 @@ from celery.utils.log import get_logger
 
 from jobguard.body import current
 from jobguard.body.checkpoints import last_success
-from jobguard.celery.task import resend
 from jobguard.celery.task.body_end import BodyEnd, ClaimStep, ending
-from jobguard.celery.task.delivery import Delivery, notes_of
-from jobguard.celery.task.message_fate import NotRun
-from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.shared_files import Activity
+from jobguard.celery.task.messages import resend
+from jobguard.celery.task.messages.delivery import Delivery, notes_of
+from jobguard.celery.task.messages.message_fate import NotRun
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.task.pool.shared_files import Activity
 from jobguard.errors import Unavailable
 from jobguard.runs.checkpoints import Position
 

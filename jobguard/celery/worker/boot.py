@@ -21,11 +21,11 @@ from celery.worker import state as worker_state
 from jobguard.celery import compat
 from jobguard.celery.compat import in_one_sentence
 from jobguard.celery.log_output import ensure_output
-from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.guard import TaskGuard
-from jobguard.celery.task.shared_files import ENVIRONMENT, WorkerDirectory
+from jobguard.celery.task.options.call_limit_option import OPTION
+from jobguard.celery.task.pool.shared_files import ENVIRONMENT, WorkerDirectory
 from jobguard.celery.worker import remote_control
-from jobguard.celery.worker.broker_contact import self_check
+from jobguard.celery.worker.leases.broker_contact import self_check
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import GuardedRequest, on_revoked
 from jobguard.celery.worker.shared import Shared

@@ -14,19 +14,19 @@ from functools import partial
 from celery.utils.log import get_logger
 
 from jobguard.body.stacks import StackRequests
-from jobguard.celery.task.stacks import stack_of
-from jobguard.celery.worker.claim_audit import compare_claims, regain_claims
-from jobguard.celery.worker.claim_replay import ClaimReplay
-from jobguard.celery.worker.lease_keeper import LeaseKeeper
-from jobguard.celery.worker.lock_lease import LockLeaseKeeper
+from jobguard.celery.task.pool.stacks import stack_of
+from jobguard.celery.worker.claims.claim_audit import compare_claims, regain_claims
+from jobguard.celery.worker.claims.claim_replay import ClaimReplay
+from jobguard.celery.worker.claims.reaper import Reaper, end_leftovers
+from jobguard.celery.worker.claims.unclaimed_runs import UnclaimedRuns
+from jobguard.celery.worker.leases.lease_keeper import LeaseKeeper
+from jobguard.celery.worker.leases.lock_lease import LockLeaseKeeper
+from jobguard.celery.worker.leases.spared_time import Beats, Regained
 from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.celery.worker.outbox import REJECTED_S, WorkerOutbox
 from jobguard.celery.worker.pool_logins import PoolLogins
-from jobguard.celery.worker.reaper import Reaper, end_leftovers
 from jobguard.celery.worker.shared import Shared
-from jobguard.celery.worker.spared_time import Beats, Regained
 from jobguard.celery.worker.subtasks import REPORT_S, SubtaskReports
-from jobguard.celery.worker.unclaimed_runs import UnclaimedRuns
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import JobguardError
 from jobguard.locking.lock_queue import Contender

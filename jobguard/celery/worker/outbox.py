@@ -9,7 +9,7 @@ import itertools
 
 from celery.utils.log import get_logger
 
-from jobguard.celery.task.shared_files import REJECTED_MAX
+from jobguard.celery.task.pool.shared_files import REJECTED_MAX
 from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError, NotPermitted, ServerError
 from jobguard.etcd import wire

@@ -22,7 +22,7 @@ from jobguard.runs.records.worker import RefusedLogin
 from jobguard.system.threads import LOOK_S
 
 if TYPE_CHECKING:
-    from jobguard.postgres.login import Login
+    from jobguard.postgres.login import PendingLogin
 
 TRY_AGAIN_S = 5.0
 # Wait for a login only this long at a time, because the same thread keeps the worker's lease.
@@ -38,7 +38,7 @@ class PoolLogins:
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
         self._is_in_doubt = False
-        self._login: Login | None = None
+        self._login: PendingLogin | None = None
         self._refused_since: datetime | None = None
         self._written: tuple[int, RefusedLogin] | None = None
         self._may_be_stored = False
@@ -72,7 +72,7 @@ class PoolLogins:
             self._refused_since = None
         return TRY_AGAIN_S
 
-    def _begin_login(self) -> "Login":
+    def _begin_login(self) -> "PendingLogin":
         (node,) = self._shared.client.endpoints.nodes
         assert isinstance(node.endpoint, DatabaseEndpoint)
         return node.endpoint.begin_login(node.login.credentials() if node.login else None)

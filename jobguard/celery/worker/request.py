@@ -30,14 +30,14 @@ from jobguard.celery.compat import (
     was_revoked,
 )
 from jobguard.celery.message_header import clear_if_inherited
-from jobguard.celery.task import resend
-from jobguard.celery.task.call_limit_option import OPTION
-from jobguard.celery.task.delivery import Delivery, Dropped, Revoked
-from jobguard.celery.task.message_fate import Action, Callers, Death, Fate
-from jobguard.celery.task.saved_results import is_settled
+from jobguard.celery.task.messages import resend
+from jobguard.celery.task.messages.delivery import Delivery, Dropped, Revoked
+from jobguard.celery.task.messages.message_fate import Callers, Death, Fate, MessageAction
+from jobguard.celery.task.messages.saved_results import is_settled
+from jobguard.celery.task.options.call_limit_option import OPTION
 from jobguard.celery.worker import remote_control
+from jobguard.celery.worker.claims.reaper import Found
 from jobguard.celery.worker.main_process import MainProcess
-from jobguard.celery.worker.reaper import Found
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.subtasks import ReportsSubtask
 from jobguard.runs import claims
@@ -237,11 +237,11 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
         if fate.callers is Callers.ERROR:
             return False
         if death in _UNSTARTED:
-            follows = "sent again" if fate.action is Action.RESEND else "left to the next delivery"
+            follows = "sent again" if fate.action is MessageAction.RESEND else "left to the next delivery"
             logger.warning("%s: its process died before a guarded body began; %s", self, follows)
         else:
             logger.warning("%s: outcome was recorded before its process died; delivering it again", self)
-        if fate.action is Action.REQUEUE:
+        if fate.action is MessageAction.REQUEUE:
             self.reject(requeue=True)
         elif task.acks_late and not self.acknowledged:
             self.acknowledge()

@@ -4,8 +4,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeVar
 
-from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory, WorkerLease
-from jobguard.celery.worker.spared_time import Event
+from jobguard.celery.task.pool.shared_files import ActivityReport, WorkerDirectory, WorkerLease
+from jobguard.celery.worker.leases.spared_time import Event
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
 from jobguard.runs.transaction_parts import Transaction

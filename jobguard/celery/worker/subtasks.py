@@ -25,8 +25,8 @@ from kombu.exceptions import KombuError
 
 from jobguard.celery.compat import context_of
 from jobguard.celery.task import canvas
-from jobguard.celery.task.call_limit_option import CallLimitOption
-from jobguard.celery.task.delivery import Dropped, Revoked, retry_due, retry_error
+from jobguard.celery.task.messages.delivery import Dropped, Revoked, retry_due, retry_error
+from jobguard.celery.task.options.call_limit_option import CallLimitOption
 from jobguard.celery.task.other_libraries import takes_batches
 from jobguard.celery.task.subtasks import Counter, News, read_counter
 from jobguard.celery.worker.held_subtasks import HeldSubtasks, taken
@@ -37,7 +37,7 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.subtasks import ERROR_TEXT_MAX, SUBTASK, Cause, Origin, Subtask, read_subtask
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.subtasks import transactions
-from jobguard.runs.subtasks.counting import EXPIRED, Report, SubtaskEnd, SubtaskRetry
+from jobguard.runs.subtasks.counting import EXPIRED, SubtaskEnd, SubtaskReport, SubtaskRetry
 
 if TYPE_CHECKING:
     from jobguard.celery.compat import Request
@@ -67,7 +67,7 @@ class SubtaskReports:
         self._noted: deque[tuple[SubtaskEnd, bool]] = deque()
         self._retries: deque[SubtaskRetry] = deque()
         self._in_batches: deque[Subtask] = deque()
-        self._unsent: dict[Origin, Report] = {}
+        self._unsent: dict[Origin, SubtaskReport] = {}
         self._unknown_since: dict[Origin, float] = {}
         # This has each counter by name, as it was last read, and when it last changed.
         self._counters: dict[str, tuple[Counter, float]] = {}
@@ -140,8 +140,8 @@ class SubtaskReports:
             jobs = ", ".join(sorted({each.job for each in self._unsent}))
             logger.warning("jobguard: some subtasks of %s could not be reported", jobs)
 
-    def _report_of(self, origin: Origin) -> Report:
-        return self._unsent.get(origin) or self._unsent.setdefault(origin, Report())
+    def _report_of(self, origin: Origin) -> SubtaskReport:
+        return self._unsent.get(origin) or self._unsent.setdefault(origin, SubtaskReport())
 
     def _collect(self) -> None:
         """Gather the outcomes, and then the counters."""
@@ -193,7 +193,7 @@ class SubtaskReports:
                     directory.files.remove(name)
                     del self._counters[name]
 
-    def _store(self, origin: Origin, report: Report) -> bool:
+    def _store(self, origin: Origin, report: SubtaskReport) -> bool:
         """Try to store a report. Return whether nothing of it is left to do."""
         shared, keys = self._shared, self._shared.keys
         now, has_failures = shared.client.store_time(), any(each.error for each in report.ended)

@@ -15,10 +15,10 @@ from celery import Celery
 from celery.worker import state as worker_state
 
 from jobguard.celery.ask_workers import can_be_asked
-from jobguard.celery.task.pool_process import HOST
+from jobguard.celery.task.pool.pool_process import HOST
 from jobguard.celery.worker import remote_control
+from jobguard.celery.worker.claims.unclaimed_runs import UnclaimedRuns
 from jobguard.celery.worker.shared import Shared
-from jobguard.celery.worker.unclaimed_runs import UnclaimedRuns
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, put_op
 from jobguard.etcd.wire import RequestOp, TxnResponse

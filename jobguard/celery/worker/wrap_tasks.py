@@ -27,10 +27,11 @@ from celery.utils.saferepr import saferepr
 from jobguard.celery.ask_workers import route_of
 from jobguard.celery.compat import Context, Task
 from jobguard.celery.message_header import header_kept, hide_from_subtasks, set_header
-from jobguard.celery.task import call_limits, held_hooks, other_libraries, subtasks
-from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.delivery import Notes, noted, notes_of, retry_due, retry_error
+from jobguard.celery.task import held_hooks, other_libraries, subtasks
 from jobguard.celery.task.guard import TaskGuard
+from jobguard.celery.task.messages.delivery import Notes, noted, notes_of, retry_due, retry_error
+from jobguard.celery.task.options import call_limits
+from jobguard.celery.task.options.call_limit_option import read_option
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import ConfigurationError, JobguardError

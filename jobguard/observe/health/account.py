@@ -15,11 +15,11 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from jobguard.runs.hours import Hours, has_worked
-from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import period_of
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.setbacks import (
+from jobguard.runs.summary.hours import Hours, has_worked
+from jobguard.runs.summary.job_summary import JobSummary
+from jobguard.runs.summary.setbacks import (
     Setback,
     What,
     by_kind,

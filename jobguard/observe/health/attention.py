@@ -16,10 +16,10 @@ from jobguard.observe.facts.beats import OtherBeat, Schedulers
 from jobguard.observe.facts.locks import Leader, leading_beat
 from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.facts.workers import Route
-from jobguard.observe.health.check import LooseEnds
 from jobguard.observe.health.concern import Concern, digest, system_concern
-from jobguard.observe.health.job_health import JobHealth, need_beat
-from jobguard.observe.health.lesser_problems import failing_often
+from jobguard.observe.health.jobs.check import LooseEnds
+from jobguard.observe.health.jobs.job_health import JobHealth, need_beat
+from jobguard.observe.health.jobs.lesser_problems import failing_often
 from jobguard.observe.health.store_health import Cluster, store_concerns
 from jobguard.observe.health.undone import undone_runs
 from jobguard.observe.problems import ABSENT, BEATS, RESTORE_FIRST, STORE_FIRST, WORST, Kind
@@ -35,7 +35,7 @@ from jobguard.runs.records.schedule import (
     Obstacle,
     Outage,
 )
-from jobguard.runs.same_error import error_pattern
+from jobguard.runs.summary.same_error import error_pattern
 
 NAME_MAX = 120
 """A headline cuts a longer name, so that an alarm's subject still says what has happened."""

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobguard.observe.facts.workers import Route
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import CLOSABLE, END_IF_ACKNOWLEDGED, JOB, UNDONE, URGENT, Kind
 from jobguard.observe.reader import Reader, readable_by_name
 from jobguard.runs.records.alarm import Acknowledgement

@@ -6,10 +6,10 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from jobguard.observe.health.concern import Concern, system_concern
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import Kind
 from jobguard.observe.wording import as_lines, clock, named
-from jobguard.runs.setbacks import Setback, What, by_kind
+from jobguard.runs.summary.setbacks import Setback, What, by_kind
 
 _SHOWN_FOR = timedelta(days=1)
 _JOBS_DESCRIBED = 5

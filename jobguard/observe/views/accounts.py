@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from jobguard.observe.health.account import Account, account_of
 from jobguard.observe.reader import KeyValues, Reader, last_written
 from jobguard.observe.records_by_job import JobSummaries, RecordsByJob, read_again
-from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done
 from jobguard.runs.records.schedule import CLEAN_UP
 from jobguard.runs.records.subtasks import FailedDays, OpenAccount
+from jobguard.runs.summary.job_summary import JobSummary
 
 _JOBS_READ, _VERDICTS_READ = 50, 1500
 """Only this many jobs and verdicts are read, because an outage may concern 100,000 jobs. The summaries have

@@ -13,17 +13,17 @@ from jobguard.errors import ConfigurationError
 from jobguard.jobs.preview import Fire
 from jobguard.observe.facts.runs import Run, ended_runs, open_ranges, open_runs, unended, with_subtasks
 from jobguard.observe.facts.schedules import Schedule, schedule, schedules, upcoming_fires
-from jobguard.observe.health.lesser_problems import is_slower
+from jobguard.observe.health.jobs.lesser_problems import is_slower
 from jobguard.observe.ids import run_id
 from jobguard.observe.paging import Page
 from jobguard.observe.reader import Reader, last_keys, last_written
 from jobguard.observe.wording import clock
-from jobguard.runs.job_summary import DAYS, Day, JobDays, JobSummary, Pace, Today, pace
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.subtasks import FailedDays
+from jobguard.runs.summary.job_summary import DAYS, Day, JobDays, JobSummary, Pace, Today, pace
 
 LAST_RUNS = 30
 NEXT_TIMES = 5

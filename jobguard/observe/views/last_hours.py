@@ -9,9 +9,9 @@ import msgspec
 
 from jobguard.etcd.wire import KeyValue
 from jobguard.observe.facts.runs import Run, ended_runs, with_subtasks
-from jobguard.observe.health.check import HealthReport
 from jobguard.observe.health.concern import Concern
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.check import HealthReport
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import ABSENT
 from jobguard.observe.reader import Reader, last_keys
 from jobguard.runs.keys import Occurrence

@@ -12,9 +12,9 @@ from jobguard.inputs.masking import arguments_text
 from jobguard.inputs.tracebacks import last_place, parsed
 from jobguard.observe.facts.runs import WENT_WRONG, Run, ended_runs, run, unended, with_subtasks
 from jobguard.observe.facts.subtasks import is_redone
-from jobguard.observe.health.check import job_health
-from jobguard.observe.health.hanging import may_hang
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.check import job_health
+from jobguard.observe.health.jobs.hanging import may_hang
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.ids import occurrence_of
 from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind

@@ -10,11 +10,11 @@ from typing import Annotated
 
 import msgspec
 
-from jobguard.runs.job_summary import Totals
 from jobguard.runs.keys import Occurrence, moment
 from jobguard.runs.records.encoding import Record, decode
 from jobguard.runs.records.run import Retries
-from jobguard.runs.setbacks import Recent
+from jobguard.runs.summary.job_summary import Totals
+from jobguard.runs.summary.setbacks import Recent
 from jobguard.system.struct_types import build_decoders, structs_in
 
 SUBTASK = "jobguard_subtask"

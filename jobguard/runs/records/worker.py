@@ -129,7 +129,7 @@ class RejectedDelivery(Record, frozen=True, kw_only=True):
 
     Each worker has a fixed number of slots, and overwrites the oldest one.
 
-    `reason` is a `claims.RejectionReason`, and `text` explains it to people. `token` and the `holder_` fields
+    `reason` is a `RejectionReason`, and `text` explains it to people. `token` and the `holder_` fields
     describe the process that has the run or has completed it. `token` is 0 if there is no such process.
     """
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from jobguard.runs.records.subtasks import Cause, Holding, Series, Subtask, SubtaskError, Tally, WorkflowEnd
-from jobguard.runs.same_error import error_pattern
+from jobguard.runs.summary.same_error import error_pattern
 
 SERIES_MAX, CHORDS_MAX = 2000, 1000
 ERRORS_MAX, FAILURES_MAX, TASKS_MAX = 10, 25, 50
@@ -63,7 +63,7 @@ class SubtaskRetry:
 
 
 @dataclass(slots=True)
-class Report:
+class SubtaskReport:
     """What a worker knows about the subtasks of one run, and has not stored yet.
 
     The series in `sent` have no bitmaps. `retries` says when the latest retry of each series is due, and
@@ -122,7 +122,7 @@ def _with_bits(before: bytes, size: int, outcomes: Iterable[SubtaskEnd]) -> tupl
 # --- adding a report ---
 
 
-def added(tally: Tally, report: Report) -> Tally:
+def added(tally: Tally, report: SubtaskReport) -> Tally:
     """Add a report to a tally. A subtask that was delivered twice has failed if either delivery has."""
     senders, is_cut = _with_sends(tally.senders, report)
     sent = tally.sent + sum(each.sent for each in senders.values())
@@ -189,7 +189,7 @@ def latest(*times: datetime | None) -> datetime | None:
     return max(filter(None, times), default=None)
 
 
-def _with_sends(known: Mapping[str, Series], report: Report) -> tuple[dict[str, Series], bool]:
+def _with_sends(known: Mapping[str, Series], report: SubtaskReport) -> tuple[dict[str, Series], bool]:
     """Return the series with all that a report says was sent, and whether some of it has no series."""
     # News of number 9 proves that ten were sent, even if the sending worker was killed before it reported.
     counts = Counter({name: each.sent for name, each in report.sent.items()})
@@ -218,7 +218,7 @@ def _with_sends(known: Mapping[str, Series], report: Report) -> tuple[dict[str, 
     return senders, is_cut
 
 
-def _with_chords(known: Mapping[str, str], report: Report) -> dict[str, str]:
+def _with_chords(known: Mapping[str, str], report: SubtaskReport) -> dict[str, str]:
     chords = dict(known)
     for digest in sorted(report.callbacks):
         if digest in chords or len(chords) < CHORDS_MAX:

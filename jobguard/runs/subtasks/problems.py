@@ -14,15 +14,6 @@ from msgspec.structs import replace
 
 from jobguard.runs.keys import Occurrence, period_of
 from jobguard.runs.records.subtasks import AllSkipped, Cause, Failing, Tally, Undone
-from jobguard.runs.setbacks import (
-    Recent,
-    Setback,
-    What,
-    after_failure,
-    after_success,
-    made_up,
-    with_setback,
-)
 from jobguard.runs.subtasks.counting import (
     TASKS_MAX,
     Counts,
@@ -32,6 +23,15 @@ from jobguard.runs.subtasks.counting import (
     reasons,
     silent,
     text,
+)
+from jobguard.runs.summary.setbacks import (
+    Recent,
+    Setback,
+    What,
+    after_failure,
+    after_success,
+    made_up,
+    with_setback,
 )
 
 RETIRED_FOR = timedelta(days=1)

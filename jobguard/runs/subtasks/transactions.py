@@ -12,14 +12,14 @@ from msgspec.structs import replace
 
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, prefix_end, put_op
 from jobguard.etcd.wire import RangeRequest, RequestOp, TxnResponse, int64
-from jobguard.runs.job_summary import DAYS, Totals, with_retried
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable, readable
 from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.subtasks import FailedDays, Failing, OpenAccount, Origin, Tally
 from jobguard.runs.subtasks import problems, retries
-from jobguard.runs.subtasks.counting import Report, added, concluded, has_too_many_failed, text
+from jobguard.runs.subtasks.counting import SubtaskReport, added, concluded, has_too_many_failed, text
 from jobguard.runs.subtasks.patience import Sight, deadlines, given_up
+from jobguard.runs.summary.job_summary import DAYS, Totals, with_retried
 from jobguard.runs.transaction_parts import Fence, Seen, Transaction, first, kvs, only_if, see
 
 # This many of a job's latest runs are searched for a success.
@@ -92,7 +92,7 @@ def store(
     keys: Keys,
     origin: Origin,
     seen: Stored,
-    report: Report,
+    report: SubtaskReport,
     sight: Sight | None = None,
     fence: Fence | None = None,
 ) -> Transaction[bool]:
@@ -148,11 +148,11 @@ def store(
     return only_if(compare, *writes)
 
 
-def with_report(before: Tally, report: Report, account: OpenAccount | None, now: datetime) -> Tally:
+def with_report(before: Tally, report: SubtaskReport, account: OpenAccount | None, now: datetime) -> Tally:
     """Add a worker's report, and the counts that the run's task has left in the open account."""
     tally = added(before, report)
     if account and (account.sent or account.cut):
-        tally = added(tally, Report(sent=account.sent, cut=account.cut))
+        tally = added(tally, SubtaskReport(sent=account.sent, cut=account.cut))
     has_started = any(each and each.running for each in report.holders.values())
     has_sent = tally.sent > before.sent
     if has_sent or has_started or report.ended or report.retries or before.reported_at is None:

@@ -3,7 +3,7 @@
 Nothing in this package reads a clock, opens a file, awaits, or draws its own randomness. So a test can replay
 any run from a seed.
 
-The next work comes as a `Ready`. The node carries it out in the order that `messages.Ready` describes. The
+The next work comes as a `Ready`. The node carries it out in the order that `Ready` describes. The
 node must also do the following.
 
 **Log.** The log begins after an entry called its base. `compact(index)` forgets the entries up to `index`,

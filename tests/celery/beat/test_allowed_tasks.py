@@ -11,7 +11,7 @@ import pytest
 from celery import chain, signature
 
 from jobguard import schedules
-from jobguard.celery.beat.schedule.job import Job, PlainMessage, stored_job
+from jobguard.celery.beat.schedule.job import PlainMessage, ScheduledJob, stored_job
 from jobguard.celery.beat.send.allowed_tasks import AllowedTasks
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
@@ -29,14 +29,14 @@ THEN = datetime(2020, 1, 1, tzinfo=UTC)
 GOOD, BAD = dict(signature("mail.send")), dict(signature("db.drop"))
 
 
-def stored(task: str = "mail.send", source: str = "run time", args: Any = (), **options: Any) -> Job:
+def stored(task: str = "mail.send", source: str = "run time", args: Any = (), **options: Any) -> ScheduledJob:
     record = Definition(task="t", every_seconds=60).record("job", by="ada", since=THEN)
     return stored_job(
         msgspec.structs.replace(record, task=task, source=source, args=list(args), options=options)
     )
 
 
-def refusal(job: Job, /, *patterns: str, **code: Job) -> str:
+def refusal(job: ScheduledJob, /, *patterns: str, **code: ScheduledJob) -> str:
     return AllowedTasks(patterns or ("mail.*",)).refusal(job, code)
 
 

@@ -14,7 +14,7 @@ from celery import Celery
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.namespace import Registration
 from jobguard.celery.beat.plan.planner import Planner
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send.sending import SendResult, Sent
 from jobguard.client import Client
@@ -42,7 +42,7 @@ EVERY_MINUTE = Every(timedelta(minutes=1))
 class Store:
     """A store in which all definitions are installed already. It counts the transactions."""
 
-    jobs: dict[str, Job]
+    jobs: dict[str, ScheduledJob]
     asked: int = 0
     store_replaced_at: float = 0.0
 
@@ -99,10 +99,10 @@ class Stage:
         return SendResult(Sent.YES)
 
 
-def job(number: int) -> Job:
+def job(number: int) -> ScheduledJob:
     """Return a job that is due every minute if its number is below DUE, and once a day otherwise."""
     period = timedelta(minutes=1) if number < DUE else timedelta(days=1)
-    return Job(f"job {number}", "t", Every(period), Policy(), 0)
+    return ScheduledJob(f"job {number}", "t", Every(period), Policy(), 0)
 
 
 @pytest.mark.covers("T6")
@@ -179,7 +179,10 @@ def test_a_thousand_that_are_due_at_once_are_planned_in_few_requests(
     kind: Kind, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each request waits for the disk. `make bench` measures the time."""
-    jobs = {f"job {number}": Job(f"job {number}", "t", EVERY_MINUTE, Policy(), 0) for number in range(1000)}
+    jobs = {
+        f"job {number}": ScheduledJob(f"job {number}", "t", EVERY_MINUTE, Policy(), 0)
+        for number in range(1000)
+    }
     now, sent = START, []
 
     def publish(record: Any, job: Any) -> SendResult:

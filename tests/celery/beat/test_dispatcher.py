@@ -10,8 +10,8 @@ from kombu import Queue
 
 from jobguard import observe
 from jobguard.celery.beat.plan.planner import Planner
-from jobguard.celery.beat.role import Setback
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.role import LastingError
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send.sending import SendResult, Sent
 from jobguard.jobs.times import At
@@ -87,7 +87,7 @@ def test_a_successor_knows_which_of_many_messages_were_never_sent(stage: Stage) 
     jobs = [job(f"{number:03}") for number in range(TOGETHER + 5)]
     leader = stage.term(*jobs)
 
-    def die(record: Open, job: Job) -> SendResult:
+    def die(record: Open, job: ScheduledJob) -> SendResult:
         raise KeyboardInterrupt
 
     leader.dispatcher.publish = die
@@ -176,7 +176,7 @@ def test_a_run_fails_if_its_message_is_at_fault_and_otherwise_waits_with_the_err
 def test_an_unsendable_message_is_tried_once_and_the_corrected_job_recovers(stage: Stage) -> None:
     leader = stage.term(job(every_s=3600))
     stage.broker, stage.error = Sent.UNSENDABLE, ERRORS["signature"]
-    assert setback_after(stage, leader, 3600, 3631) == Setback()
+    assert setback_after(stage, leader, 3600, 3631) == LastingError()
     assert (stage.tried, stage.open()) == (["work"], [])
     assert [(each.state, ERRORS["signature"] in each.text) for each in concerns(stage)] == [("failed", True)]
     stage.broker = Sent.YES
@@ -215,7 +215,7 @@ def test_the_next_leader_sends_what_has_certainly_failed_although_no_worker_answ
 # --- whether the beat itself is at fault ---
 
 
-def setback_after(stage: Stage, leader: Planner, *seconds: int) -> Setback:
+def setback_after(stage: Stage, leader: Planner, *seconds: int) -> LastingError:
     for each in seconds:
         stage.at(each)
         leader.plan_due()
@@ -230,18 +230,18 @@ def test_a_beat_whose_messages_are_all_rejected_has_a_setback_until_one_leaves(
 ) -> None:
     leader = stage.term(*(job(name, every_s=3600) for name in names))
     stage.broker, stage.error = Sent.REJECTED, "ACCESS_REFUSED"
-    assert setback_after(stage, leader, 3600) == Setback("ACCESS_REFUSED", 0)
-    assert setback_after(stage, leader, 3631) == Setback("ACCESS_REFUSED", 31)
+    assert setback_after(stage, leader, 3600) == LastingError("ACCESS_REFUSED", 0)
+    assert setback_after(stage, leader, 3631) == LastingError("ACCESS_REFUSED", 31)
     assert problems(stage) != []
     stage.broker = Sent.YES
-    assert setback_after(stage, leader, 3662) == Setback()
+    assert setback_after(stage, leader, 3662) == LastingError()
     assert ([each.job for each in work(stage)], problems(stage)) == (names, [])
 
 
 def test_rejected_messages_of_one_job_among_several_are_no_setback(stage: Stage) -> None:
     leader = stage.term(job(every_s=3600), job("nightly", every_s=86400))
     stage.broker, stage.error = Sent.REJECTED, "no such queue"
-    assert setback_after(stage, leader, 3600, 3631) == Setback()
+    assert setback_after(stage, leader, 3600, 3631) == LastingError()
     assert [each.jobs for each in concerns(stage)] == [["work"]]
 
 
@@ -249,5 +249,5 @@ def test_a_setback_ends_when_no_message_is_tried_any_more(stage: Stage) -> None:
     leader = stage.term(job(every_s=3600, start_deadline=10))
     stage.broker, stage.error = Sent.REJECTED, "ACCESS_REFUSED"
     assert setback_after(stage, leader, 3600, 3631).error
-    assert setback_after(stage, leader, 3661) == Setback()
+    assert setback_after(stage, leader, 3661) == LastingError()
     assert ["ACCESS_REFUSED" in each.text for each in concerns(stage)] == [True]

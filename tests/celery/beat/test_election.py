@@ -13,7 +13,7 @@ import pytest
 
 from jobguard.alarms.sender import EmptiedWatch
 from jobguard.celery.beat.leader_store import LeadershipEnded
-from jobguard.celery.beat.role import Seat
+from jobguard.celery.beat.role import ElectionSeat
 from jobguard.client import Client
 from jobguard.errors import Unavailable
 from jobguard.runs.transaction_parts import Fence
@@ -133,7 +133,7 @@ def test_a_beat_leads_on_after_a_long_election_of_the_store(
         with mock.patch.object(Client, "keepalive", side_effect=Unavailable("the store has no leader")):
             patch.setattr(time, "clock_gettime", lambda clock: read(clock) + passed_s.get(clock, 0.0))
             assert campaign.fence() is None
-            assert campaign._leading_seat() is Seat.UNCERTAIN
+            assert campaign._leading_seat() is ElectionSeat.UNCERTAIN
         session._renew()
         assert campaign.fence() == fence
 

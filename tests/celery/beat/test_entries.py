@@ -17,7 +17,7 @@ from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 import jobguard
 from jobguard import observe
 from jobguard.celery.beat.plan.planner import Planner
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.polled import PollAnswer, Polled
 from jobguard.jobs.times import At, due, next_look, times_of
@@ -36,7 +36,7 @@ def app() -> Iterator[Celery]:
         yield app
 
 
-def planned(app: Celery, times: Any, **policy: Any) -> Job:
+def planned(app: Celery, times: Any, **policy: Any) -> ScheduledJob:
     entry = ScheduleEntry(name="digest", task="send_digest", schedule=times, app=app)
     return jobs(app, {"digest": entry}, Settings(jobs={"digest": policy}))["digest"]
 
@@ -73,7 +73,7 @@ def test_a_moment_without_a_zone_is_refused() -> None:
 
 @pytest.mark.covers("B13")
 def test_a_job_that_is_due_once_is_planned_once_whoever_leads(stage: Stage) -> None:
-    once = Job("work", "t", At(stage.now + timedelta(seconds=90)), job().policy, 0)
+    once = ScheduledJob("work", "t", At(stage.now + timedelta(seconds=90)), job().policy, 0)
     stage.term(once)
     stage.at(89)
     stage.term(once).plan_due()
@@ -86,7 +86,7 @@ def test_a_job_that_is_due_once_is_planned_once_whoever_leads(stage: Stage) -> N
 
 @pytest.mark.parametrize("away_s", [0, 3600, 2 * 86400])
 def test_a_job_due_once_while_no_beat_led_is_caught_up_or_missed(stage: Stage, away_s: float) -> None:
-    once = Job("work", "t", At(stage.now + timedelta(seconds=90)), job().policy, 0)
+    once = ScheduledJob("work", "t", At(stage.now + timedelta(seconds=90)), job().policy, 0)
     stage.term(once)
     stage.at(90 + away_s)
     stage.term(once).plan_due()
@@ -206,7 +206,7 @@ def led(stage: Stage, leader: Planner, seconds: float) -> None:
 @pytest.mark.slow
 def test_a_schedule_that_reads_a_database_is_polled_as_often_as_it_says(stage: Stage, app: Celery) -> None:
     flag = Flag()
-    own = Job("work", "t", planned(app, flag).times, job().policy, 0)
+    own = ScheduledJob("work", "t", planned(app, flag).times, job().policy, 0)
     leader = stage.term(own)
     led(stage, leader, 3600)
     assert 1795 <= flag.asked <= 1805
@@ -220,11 +220,11 @@ def test_a_schedule_that_reads_a_database_is_polled_as_often_as_it_says(stage: S
 
 def test_the_next_leader_polls_it_only_about_the_present(stage: Stage, app: Celery) -> None:
     flag = Flag()
-    stage.term(Job("work", "t", planned(app, flag).times, job().policy, 0)).plan_due()
+    stage.term(ScheduledJob("work", "t", planned(app, flag).times, job().policy, 0)).plan_due()
     flag.up = True
     stage.at(3600.5)  # nobody has led for an hour
     asked = flag.asked
-    stage.term(Job("work", "t", planned(app, flag).times, job().policy, 0)).plan_due()
+    stage.term(ScheduledJob("work", "t", planned(app, flag).times, job().policy, 0)).plan_due()
     assert flag.asked == asked + 1
     assert stage.sent == [("03:00:00", 1, 0)]
     assert stage.done() == []
@@ -240,7 +240,7 @@ def test_an_answer_about_a_moment_is_final(stage: Stage, app: Celery) -> None:
             return schedstate(is_due=super().is_due(last_run_at).is_due and not ran_lately, next=2)
 
     both = Both()
-    leader = stage.term(Job("work", "t", planned(app, both).times, job().policy, 0))
+    leader = stage.term(ScheduledJob("work", "t", planned(app, both).times, job().policy, 0))
     led(stage, leader, 300)
     both.up = True
     led(stage, leader, 15)
@@ -262,7 +262,7 @@ def test_no_run_is_missed_because_a_database_has_changed_at_a_takeover(
     stage: Stage, app: Celery, successor: str, without_leader_s: int
 ) -> None:
     first, second = Dirty(), Dirty()
-    jobs = [Job("work", "t", planned(app, each).times, job().policy, 0) for each in (first, second)]
+    jobs = [ScheduledJob("work", "t", planned(app, each).times, job().policy, 0) for each in (first, second)]
     if successor == "led before":
         led(stage, stage.term(jobs[1]), 100)
     led(stage, stage.term(jobs[0]), 1830)
@@ -276,7 +276,7 @@ def test_no_run_is_missed_because_a_database_has_changed_at_a_takeover(
 
 def test_no_run_is_missed_if_the_same_beat_leads_again_after_an_outage(stage: Stage, app: Celery) -> None:
     dirty = Dirty()
-    own = Job("work", "t", planned(app, dirty).times, job().policy, 0)
+    own = ScheduledJob("work", "t", planned(app, dirty).times, job().policy, 0)
     led(stage, stage.term(own), 100)
     dirty.up = True
     stage.at(700)
@@ -287,8 +287,8 @@ def test_no_run_is_missed_if_the_same_beat_leads_again_after_an_outage(stage: St
 def test_a_schedule_that_reads_only_the_clock_is_caught_up_after_a_takeover(
     stage: Stage, app: Celery
 ) -> None:
-    def own() -> Job:
-        return Job("work", "t", planned(app, OfficeHours()).times, job().policy, 0)
+    def own() -> ScheduledJob:
+        return ScheduledJob("work", "t", planned(app, OfficeHours()).times, job().policy, 0)
 
     stage.at(6.5 * 3600)
     led(stage, stage.term(own()), 2400)  # until 09:10
@@ -312,7 +312,7 @@ def test_an_answer_survives_a_plan_that_failed(app: Celery) -> None:
 
 def test_a_polled_run_may_start_until_the_next_question_and_for_a_minute(stage: Stage, app: Celery) -> None:
     flag = Flag()
-    own = Job("work", "t", planned(app, flag).times, job().policy, 0)
+    own = ScheduledJob("work", "t", planned(app, flag).times, job().policy, 0)
     leader = stage.term(own)
     flag.up = True
     led(stage, leader, 2)

@@ -8,7 +8,7 @@ import pytest
 
 from jobguard import schedules
 from jobguard.celery.beat.plan.planner import Planner
-from jobguard.celery.beat.schedule.job import Job, PlainMessage
+from jobguard.celery.beat.schedule.job import PlainMessage, ScheduledJob
 from jobguard.jobs.message_times import timing_of
 from jobguard.runs import claims
 from jobguard.runs.records.run import Verdict
@@ -20,7 +20,7 @@ from tests.harness.workers import Bench, until
 WEEK = 604_800
 
 
-def expiring(expires: Any, **how: Any) -> Job:
+def expiring(expires: Any, **how: Any) -> ScheduledJob:
     options = {"expires": expires}
     return replace(job(**how), timing=timing_of(options), plain=PlainMessage(options=options))
 
@@ -49,7 +49,9 @@ def lead(stage: Stage, leader: Planner, *minutes: int) -> None:
         pytest.param(expiring(at(WEEK)), None, at(110), id="absolute"),
     ],
 )
-def test_a_run_that_is_planned_50_s_late(planned: Job, expires: datetime | None, deadline: datetime) -> None:
+def test_a_run_that_is_planned_50_s_late(
+    planned: ScheduledJob, expires: datetime | None, deadline: datetime
+) -> None:
     record = planned.opened(START, at(50), several=False, planner="")
     assert (record.expires, record.deadline) == (expires, deadline)
 
@@ -100,7 +102,7 @@ def test_a_job_that_is_slower_than_its_period_still_skips_runs(stage: Stage) -> 
 @pytest.mark.parametrize(
     "planned", [expiring(30), expiring(WEEK, overlap="allow"), expiring(WEEK, start_deadline=600)]
 )
-def test_the_runs_of_other_jobs_are_sent_at_once(stage: Stage, planned: Job) -> None:
+def test_the_runs_of_other_jobs_are_sent_at_once(stage: Stage, planned: ScheduledJob) -> None:
     leader = stage.term(planned)
     for minute in (1, 2):
         stage.at(60 * minute)

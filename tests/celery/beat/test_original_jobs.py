@@ -18,7 +18,7 @@ from jobguard.celery.at import at
 from jobguard.celery.beat.plan.planner import Planner
 from jobguard.celery.beat.schedule.definitions import Definitions
 from jobguard.celery.beat.schedule.entries import job_of
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.schedule.original_jobs import OTHER_CALL
 from jobguard.celery.beat.send.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.send.sending import SendResult, Sent
@@ -41,7 +41,7 @@ APP = Celery(set_as_current=False)
 DECEMBER = Definition(task="mail", cron="0 3 1 7 *", args=["december"])
 
 
-def entry(*args: Any, name: str = "work", task: str = "mail", times: Any = 1e9, **more: Any) -> Job:
+def entry(*args: Any, name: str = "work", task: str = "mail", times: Any = 1e9, **more: Any) -> ScheduledJob:
     policy = policy_of({name: more.pop("policy", {})}, name)
     return job_of(
         APP, name, beat.ScheduleEntry(name, task, schedule=times, args=args, app=APP, **more), policy
@@ -53,20 +53,20 @@ class Project:
     """Deploys, and a worker whose task stores a checkpoint."""
 
     stage: Stage
-    sent: list[Job] = field(default_factory=list)
+    sent: list[ScheduledJob] = field(default_factory=list)
     version: int = 0
     leader: Planner = field(init=False)
 
     def __post_init__(self) -> None:
         self.operator = operators(self.stage)
 
-    def deploy(self, *jobs: Job) -> None:
+    def deploy(self, *jobs: ScheduledJob) -> None:
         self.version += 1
         self.stage.now = datetime.now(UTC)
         self.leader = self.stage.term(entry(name="other"), *jobs, version=self.version)
         self.leader.dispatcher.publish = self._publish
 
-    def _publish(self, _: Open, job: Job) -> SendResult:
+    def _publish(self, _: Open, job: ScheduledJob) -> SendResult:
         self.sent.append(job)
         return SendResult(Sent.YES)
 
@@ -131,7 +131,9 @@ DEPLOYS = {
 
 @pytest.mark.parametrize("times", [1e9, Sunrise(app=APP)], ids=["interval", "times in the code"])
 @pytest.mark.parametrize("jobs", DEPLOYS.values(), ids=DEPLOYS)
-def test_a_run_resumes_as_it_began_after_a_deploy(project: Project, jobs: list[Job], times: Any) -> None:
+def test_a_run_resumes_as_it_began_after_a_deploy(
+    project: Project, jobs: list[ScheduledJob], times: Any
+) -> None:
     project.deploy(entry("december", times=times))
     project.work(project.trigger())
     project.deploy(*jobs)

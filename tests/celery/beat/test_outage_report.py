@@ -8,7 +8,7 @@ from celery import Celery
 
 from jobguard import observe, schedules
 from jobguard.celery.beat.report.outage_report import OutageReport
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.errors import Unavailable
 from jobguard.etcd.endpoints import Endpoints
@@ -25,7 +25,7 @@ def outage(stage: Stage, since_s: float, until_s: float, report: OutageReport | 
     return report
 
 
-def lead(stage: Stage, report: OutageReport, *jobs: Job, **planner: Any) -> None:
+def lead(stage: Stage, report: OutageReport, *jobs: ScheduledJob, **planner: Any) -> None:
     """Take the steps of a beat that leads again."""
     leader = stage.term(*jobs)
     vars(leader).update(planner, on_planned=report.note_planned)

@@ -14,7 +14,7 @@ from kombu.common import Broadcast
 
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send.outgoing import why_broadcast
-from jobguard.celery.beat.send.sending import Message, Sent
+from jobguard.celery.beat.send.sending import RunToSend, Sent
 from jobguard.celery.kept_scheduler.kept_jobs import _apply_entry
 from jobguard.runs.records.header import HEADER, read_header
 from tests.celery.beat.messages import NOWHERE, PerTenant, record
@@ -102,7 +102,7 @@ def test_so_is_the_broadcast_of_a_kept_scheduler(app: Celery, sent: Any) -> None
     broadcasting(app)
     scheduler = celery.beat.Scheduler(app)
     source: Any = SimpleNamespace(scheduler=scheduler, app=app, name="theirs")
-    seen = _apply_entry(source, scheduler.schedule["work"], Message(record(), Mock(), {"job": "work"}, ""))
+    seen = _apply_entry(source, scheduler.schedule["work"], RunToSend(record(), Mock(), {"job": "work"}, ""))
     assert (seen.has_left, seen.broadcast) == (True, why_broadcast(app, "all", None))
     assert [each[HEADER] for each in sent] == [None]
 
@@ -114,7 +114,7 @@ def test_a_kept_scheduler_keeps_what_the_project_has_wrapped_around_its_sending(
     wrapper = scheduler.apply_async = Mock(wraps=scheduler.apply_async)
     source: Any = SimpleNamespace(scheduler=scheduler, app=app, name="theirs")
     for _ in range(2):
-        _apply_entry(source, scheduler.schedule["work"], Message(record(), Mock(), {"job": "work"}, ""))
+        _apply_entry(source, scheduler.schedule["work"], RunToSend(record(), Mock(), {"job": "work"}, ""))
     assert (wrapper.call_count, len(sent)) == (2, 2)
 
 

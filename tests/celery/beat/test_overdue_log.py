@@ -13,7 +13,7 @@ from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send.sending import Sent
 from jobguard.client import Client
 from jobguard.jobs.message_times import timing_of
-from jobguard.observe.health.lateness import Lateness
+from jobguard.observe.health.jobs.lateness import Lateness
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Open

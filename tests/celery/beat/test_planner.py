@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from jobguard.celery.beat.leader_store import LeadershipEnded, Stale
-from jobguard.celery.beat.schedule.job import Job, PlainMessage
+from jobguard.celery.beat.schedule.job import PlainMessage, ScheduledJob
 from jobguard.celery.beat.send.sending import SendResult
 from jobguard.jobs.policy import policy_of
 from jobguard.jobs.times import Every
@@ -84,7 +84,7 @@ def test_a_tick_ends_though_jobs_are_due_again_meanwhile(stage: Stage) -> None:
     """A tick must end, because the recovery and operators' changes come after the planning."""
     leader, publish = stage.term(job(every_s=1)), stage._publish
 
-    def slowly(record: Open, job: Job) -> SendResult:
+    def slowly(record: Open, job: ScheduledJob) -> SendResult:
         stage.now += timedelta(seconds=1)
         if len(stage.sent) > 3:
             pytest.fail("the tick does not end")
@@ -130,7 +130,7 @@ def test_after_an_outage_a_job_is_planned_once_its_worker_has_reported(stage: St
 
 
 @dataclass(frozen=True)
-class BadJob(Job):
+class BadJob(ScheduledJob):
     """A job whose first run raises an error while it is planned."""
 
     def opened(self, nominal: datetime, now: datetime, **how: Any) -> Open:
@@ -139,7 +139,7 @@ class BadJob(Job):
         return super().opened(nominal, now, **how)
 
 
-def bad(name: str) -> Job:
+def bad(name: str) -> ScheduledJob:
     return BadJob(name, "t", Every(timedelta(seconds=60)), policy_of({}, name), 0)
 
 

@@ -5,9 +5,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from jobguard import observe
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.send.sending import SendResult, Sent
-from jobguard.celery.worker.dead_claims import lose_unstarted
+from jobguard.celery.worker.claims.dead_claims import lose_unstarted
 from jobguard.runs import claim_endings
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
@@ -16,7 +16,7 @@ from jobguard.runs.records.run import Attempt, Open, Verdict, Waiting
 from jobguard.runs.records.subtasks import Lookout, Origin, Series
 from jobguard.runs.recovery import LEASE_EXPIRED, Workers
 from jobguard.runs.subtasks import transactions
-from jobguard.runs.subtasks.counting import Report
+from jobguard.runs.subtasks.counting import SubtaskReport
 from jobguard.runs.subtasks.patience import Sight
 from tests.celery.stage import (
     START,
@@ -61,7 +61,7 @@ def test_a_run_whose_recovery_fails_stops_no_other(
     stage.broker = Sent.YES
     stage.at(66)
 
-    def publish(record: Open, job: Job) -> SendResult:
+    def publish(record: Open, job: ScheduledJob) -> SendResult:
         if record.job == "a":
             raise ValueError("kwargs that nobody can encode")
         return stage._publish(record, job)
@@ -403,15 +403,15 @@ def test_a_retry_on_an_unguarded_worker_does_not_block_its_job(stage: Stage) -> 
     ("report", "counts", "shown_as"),
     [
         (
-            Report({"a": Series(sent=1, queue="mail")}),
+            SubtaskReport({"a": Series(sent=1, queue="mail")}),
             "1 of 1 subtask has not reported",
             "subtasks not reported",
         ),
-        (Report(cut=True), "the counts are incomplete", "subtasks not counted"),
+        (SubtaskReport(cut=True), "the counts are incomplete", "subtasks not counted"),
     ],
 )
 def test_a_run_that_has_waited_is_not_said_to_have_run_if_its_subtasks_are_in_doubt(
-    stage: Stage, caplog: pytest.LogCaptureFixture, report: Report, counts: str, shown_as: str
+    stage: Stage, caplog: pytest.LogCaptureFixture, report: SubtaskReport, counts: str, shown_as: str
 ) -> None:
     """A worker of another namespace may have taken the subtask, and it may have failed there."""
     caplog.set_level("INFO", "jobguard.beat")

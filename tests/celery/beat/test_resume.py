@@ -17,12 +17,13 @@ from jobguard.observe import run_id
 from jobguard.operate.audited import Actor
 from jobguard.operate.definition import Definition
 from jobguard.operate.manual_runs import run_again
-from jobguard.runs import checkpoints, claims, job_summary, recovery
-from jobguard.runs.job_summary import JobSummary
+from jobguard.runs import checkpoints, claims, recovery
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Attempt, Done, Verdict
 from jobguard.runs.records.subtasks import Failing, OpenAccount, Origin, Tally
+from jobguard.runs.summary import job_summary
+from jobguard.runs.summary.job_summary import JobSummary
 from tests.celery.stage import START, Stage, job, operators
 
 ANN = Actor(by="ann", via="test", reason="why not")

@@ -6,18 +6,18 @@ from typing import Any, get_args
 
 import pytest
 
-from jobguard.celery.beat.role import Action, Condition, Seat, Setback, decide
+from jobguard.celery.beat.role import BeatAction, Condition, ElectionSeat, LastingError, decide
 from jobguard.runs.records.schedule import Obstacle
 from jobguard.system.beat_pulse import BeatState
 
-LEAD, HOLD, FOLLOW, RESIGN = Action
+LEAD, HOLD, FOLLOW, RESIGN = BeatAction
 BROKER, SCHEDULER, SENDING, PLANNING = Obstacle
 NO_BROKER = {"broker_error": "login refused"}
 FAILS = {"tick_error": "a bug", "idle_s": 10.0}
 IDLE = {"idle_s": 30.0}
 
 # What is wrong: the leader's action and state, the standby's action and state, and the fault.
-TABLE: dict[str, tuple[dict[str, Any], Action, str, Action, str, Obstacle | None]] = {
+TABLE: dict[str, tuple[dict[str, Any], BeatAction, str, BeatAction, str, Obstacle | None]] = {
     "nothing": ({}, LEAD, "leader", FOLLOW, "follower", None),
     "another project's namespace": (
         {"objection": "blog"},
@@ -58,9 +58,16 @@ TABLE: dict[str, tuple[dict[str, Any], Action, str, Action, str, Obstacle | None
         BROKER,
     ),
     "an offer that is no longer needed": ({"successor": "b"}, LEAD, "leader", FOLLOW, "follower", None),
-    "one broken connection": ({"reading": Setback("gone", 2.0)}, LEAD, "leader", FOLLOW, "follower", None),
+    "one broken connection": (
+        {"reading": LastingError("gone", 2.0)},
+        LEAD,
+        "leader",
+        FOLLOW,
+        "follower",
+        None,
+    ),
     "no database": (
-        {"reading": Setback("gone", 10.0)},
+        {"reading": LastingError("gone", 10.0)},
         LEAD,
         "no schedule",
         FOLLOW,
@@ -84,9 +91,9 @@ TABLE: dict[str, tuple[dict[str, Any], Action, str, Action, str, Obstacle | None
         "no schedule",
         SCHEDULER,
     ),
-    "one rejected message": ({"sending": Setback("nack")}, LEAD, "leader", FOLLOW, "follower", None),
+    "one rejected message": ({"sending": LastingError("nack")}, LEAD, "leader", FOLLOW, "follower", None),
     "only rejected messages": (
-        {"sending": Setback("nack", 30.0)},
+        {"sending": LastingError("nack", 30.0)},
         LEAD,
         "failing",
         FOLLOW,
@@ -108,12 +115,12 @@ TABLE: dict[str, tuple[dict[str, Any], Action, str, Action, str, Obstacle | None
 
 
 @pytest.mark.parametrize("case", TABLE)
-@pytest.mark.parametrize("seat", Seat)
-def test_the_role_of_a_beat(case: str, seat: Seat) -> None:
+@pytest.mark.parametrize("seat", ElectionSeat)
+def test_the_role_of_a_beat(case: str, seat: ElectionSeat) -> None:
     facts, action, state, standby_action, standby_state, obstacle = TABLE[case]
     expected = {
-        Seat.LEADER: (action, state),
-        Seat.UNCERTAIN: (HOLD if action is LEAD else action, state),
+        ElectionSeat.LEADER: (action, state),
+        ElectionSeat.UNCERTAIN: (HOLD if action is LEAD else action, state),
     }.get(seat, (standby_action, standby_state))
     role = decide(Condition(seat=seat, **facts))
     assert (role.action, role.state) == expected
@@ -131,12 +138,12 @@ def test_the_table_has_every_fact_and_every_state() -> None:
 
 def test_no_two_troubles_make_a_healthy_beat_or_hide_an_objection() -> None:
     troubles = [facts for facts, _, state, *_ in TABLE.values() if state != "leader"]
-    for (one, other), seat in product(combinations(troubles, 2), Seat):
+    for (one, other), seat in product(combinations(troubles, 2), ElectionSeat):
         beat = Condition(seat=seat, **one | other)
         assert not decide(beat).is_healthy
         assert decide(replace(beat, objection="blog")).action is RESIGN
 
 
 def test_the_reason_names_the_error_and_the_successor() -> None:
-    role = decide(Condition(seat=Seat.LEADER, successor="web2 pid 7", **NO_BROKER))
+    role = decide(Condition(seat=ElectionSeat.LEADER, successor="web2 pid 7", **NO_BROKER))
     assert role.why == "this beat cannot reach the broker: login refused; web2 pid 7 takes over"

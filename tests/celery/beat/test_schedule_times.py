@@ -13,7 +13,7 @@ from celery.schedules import crontab, schedule
 from celery.utils.time import LocalTimezone
 
 from jobguard.celery.beat.schedule import schedule_times
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.times import Cron, times_of, upcoming
 from jobguard.settings import Settings
@@ -41,7 +41,7 @@ def in_berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     schedule_times.process_zone.cache_clear()
 
 
-def planned(app: Celery, times: Any) -> Job:
+def planned(app: Celery, times: Any) -> ScheduledJob:
     entry = ScheduleEntry(name="digest", task="send_digest", schedule=times, app=app)
     return jobs(app, {"digest": entry}, Settings())["digest"]
 

@@ -11,9 +11,9 @@ import pytest
 from celery import Celery
 from celery.utils.imports import load_extension_class_names
 
-from jobguard.celery.beat.role import Action, Role
+from jobguard.celery.beat.role import BeatAction, Role
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.beat.services import Status
+from jobguard.celery.beat.services import BeatStatus
 from jobguard.errors import Unavailable
 from tests.celery.beat.messages import record
 from tests.celery.stage import publish
@@ -80,7 +80,9 @@ def test_sigterm_waits_for_the_tick_of_a_leader_unless_it_hangs(
         steps.append("published")
         return 1.0
 
-    monkeypatch.setattr(scheduler, "_loop", SimpleNamespace(status=Status(Role(Action.LEAD)), tick=tick))
+    monkeypatch.setattr(
+        scheduler, "_loop", SimpleNamespace(status=BeatStatus(Role(BeatAction.LEAD)), tick=tick)
+    )
     before = signal.signal(signal.SIGTERM, lambda *_: steps.append("exit"))
     try:
         if in_thread:

@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from jobguard import observe, schedules
-from jobguard.celery.beat.schedule.job import Job, PlainMessage
+from jobguard.celery.beat.schedule.job import PlainMessage, ScheduledJob
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import policy_of
 from jobguard.jobs.times import At, delay_of, within
-from jobguard.observe.health.lateness import Lateness
+from jobguard.observe.health.jobs.lateness import Lateness
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import Control, Cursor, Identity, StoredSchedule
 from tests.celery.stage import START, Stage, job, operators
@@ -23,7 +23,7 @@ DELAY_S = delay_of("digest", SPREAD_S).total_seconds()
 ANN = schedules.Actor(by="ann", via="test", reason="")
 
 
-def digest(**policy: object) -> Job:
+def digest(**policy: object) -> ScheduledJob:
     return job("digest", HOUR_S, spread=SPREAD_S, **policy)
 
 

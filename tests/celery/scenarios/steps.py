@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from celery import Celery
 
 from jobguard import Client, observe, schedules
-from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.operate.audited import Actor
 from jobguard.operate.release_holders import release
 from jobguard.runs.keys import Keys, Occurrence, task_id

@@ -16,7 +16,7 @@ import pytest
 from celery import Celery
 
 from jobguard import Client
-from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from tests.celery.scenarios.scenarios import ALONE, GROUPS, SIMULATED
 from tests.celery.scenarios.steps import PATIENCE_S, Ending, Play, Scenario, play
 from tests.harness.beats import Beats, beats

@@ -18,8 +18,8 @@ from celery.states import RETRY
 from jobguard.body.current import HandedOver
 from jobguard.celery.task import body_end, guard
 from jobguard.celery.task.body_end import BodyEnd, BodyFacts, ClaimStep, How
-from jobguard.celery.task.delivery import Revoked, notes_of
 from jobguard.celery.task.guard import TaskGuard
+from jobguard.celery.task.messages.delivery import Revoked, notes_of
 from jobguard.celery.task.stopping import RunAborted
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.errors import LockLost

@@ -8,8 +8,8 @@ import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
 from jobguard.celery.task.body_output import LOG_BYTES_MAX, BodyOutput
-from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.settings import Settings
 
 logger = logging.getLogger(__name__)

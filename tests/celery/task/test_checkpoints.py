@@ -17,11 +17,13 @@ from sqlalchemy.orm import Session
 
 import jobguard
 from jobguard import observe
-from jobguard.celery.task import call_limits, guard, resend
-from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.delivery import Delivery, notes_of
+from jobguard.celery.task import guard
 from jobguard.celery.task.guard import TaskGuard
-from jobguard.celery.task.shared_files import WorkerLease
+from jobguard.celery.task.messages import resend
+from jobguard.celery.task.messages.delivery import Delivery, notes_of
+from jobguard.celery.task.options import call_limits
+from jobguard.celery.task.options.call_limit_option import read_option
+from jobguard.celery.task.pool.shared_files import WorkerLease
 from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client

@@ -15,14 +15,16 @@ from celery import Celery
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
 from jobguard.body.current import current
-from jobguard.celery.task import call_limits, guard, resend
-from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.call_limits import HeldKey, LimitedCall
-from jobguard.celery.task.delivery import notes_of
+from jobguard.celery.task import guard
 from jobguard.celery.task.guard import TaskGuard
-from jobguard.celery.task.pool_process import PoolProcess
+from jobguard.celery.task.messages import resend
+from jobguard.celery.task.messages.delivery import notes_of
+from jobguard.celery.task.options import call_limits
+from jobguard.celery.task.options.call_limit_option import read_option
+from jobguard.celery.task.options.call_limits import HeldKey, LimitedCall
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.task.pool.shared_files import Activity, Rival, WorkerLease
 from jobguard.celery.task.rejected import _running_instead
-from jobguard.celery.task.shared_files import Activity, Rival, WorkerLease
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import LockLost, Unavailable
@@ -32,11 +34,11 @@ from jobguard.runs import claims
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed
 from jobguard.runs.claims import Claimed, Rejected, RejectionReason, overlap_text
 from jobguard.runs.holds import Hold
-from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import HOLD, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Active, Attempt, Open, Verdict
+from jobguard.runs.summary.job_summary import JobSummary
 from jobguard.system.clock import boottime
 from tests.harness.workers import Bench, until
 

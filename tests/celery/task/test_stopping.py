@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from jobguard.celery.task import stopping
-from jobguard.celery.task.shared_files import Rival, Sparing, WorkerDirectory, WorkerLease
+from jobguard.celery.task.pool.shared_files import Rival, Sparing, WorkerDirectory, WorkerLease
 from jobguard.celery.task.stopping import RunAborted, StoppableBody, Stopper, without_soft_limit
 from jobguard.errors import Unavailable
 from jobguard.system.clock import boottime

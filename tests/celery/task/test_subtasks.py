@@ -11,7 +11,7 @@ from kombu import Exchange, Queue
 
 from jobguard.celery import compat
 from jobguard.celery.task import subtasks
-from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.runs.keys import run_key
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.subtasks import SUBTASK, Origin, Series, Subtask

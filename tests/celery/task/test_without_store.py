@@ -16,11 +16,12 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry
 
 from jobguard import observe
-from jobguard.celery.task import body_end, claiming, held_hooks, resend
+from jobguard.celery.task import body_end, claiming, held_hooks
 from jobguard.celery.task.claiming import Claim
-from jobguard.celery.task.delivery import NAME, Delivery, Notes, notes_of
-from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
+from jobguard.celery.task.messages import resend
+from jobguard.celery.task.messages.delivery import NAME, Delivery, Notes, notes_of
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.task.pool.shared_files import WorkerDirectory, WorkerLease
 from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import Unavailable
 from jobguard.etcd.store_kinds import NODES
@@ -34,7 +35,7 @@ from jobguard.settings import Settings
 from jobguard.system.clock import boottime
 from tests.celery.beat.each_second import assert_every_second_once, runs_per_occurrence
 from tests.celery.stage import START, Stage, operators, status_of
-from tests.celery.worker.test_deaths import silent
+from tests.celery.worker.claims.test_deaths import silent
 from tests.harness.beats import beats
 from tests.harness.stores import Node, etcd
 from tests.harness.workers import Bench, until

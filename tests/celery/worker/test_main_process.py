@@ -20,19 +20,19 @@ from celery.states import RETRY
 from kombu.exceptions import EncodeError
 
 from jobguard.celery.task import guard
-from jobguard.celery.task.delivery import Delivery, notes_of
 from jobguard.celery.task.guard import TaskGuard
-from jobguard.celery.task.message_fate import Death
-from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.shared_files import (
+from jobguard.celery.task.messages.delivery import Delivery, notes_of
+from jobguard.celery.task.messages.message_fate import Death
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.task.pool.shared_files import (
     Activity,
     ActivityReport,
     ReportFile,
     WorkerDirectory,
     WorkerLease,
 )
-from jobguard.celery.worker import claim_audit, reaper
-from jobguard.celery.worker.lease_keeper import LeaseKeeper
+from jobguard.celery.worker.claims import claim_audit, reaper
+from jobguard.celery.worker.leases.lease_keeper import LeaseKeeper
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request, on_revoked
 from jobguard.celery.worker.shared import Shared
@@ -65,7 +65,7 @@ def test_each_reason_for_which_there_is_no_lease_is_said_once(
     def session(*_: Any) -> None:
         raise answers.pop(0)
 
-    monkeypatch.setattr("jobguard.celery.worker.lease_keeper.Session", session)
+    monkeypatch.setattr("jobguard.celery.worker.leases.lease_keeper.Session", session)
     while answers:
         main.keeper.have_lease()
     said = [record.args[0] for record in caplog.records if "others run" in record.msg]
@@ -396,7 +396,7 @@ def test_a_process_is_killed_once_however_long_the_store_is_away(
 
     monkeypatch.setattr(reaper, "free_claim", free)
     monkeypatch.setattr(reaper, "end_process_group", lambda pid: killed.append(pid) is None)
-    monkeypatch.setattr("jobguard.celery.worker.reaper.AGAIN_S", 0.05)
+    monkeypatch.setattr("jobguard.celery.worker.claims.reaper.AGAIN_S", 0.05)
     told = list[object]()
     main.reaper.process_ended(pid, delivery(SOME_RUN), Verdict.LOST, "killed", told.append)
     until(lambda: told, "its claim is freed")
@@ -457,7 +457,7 @@ def test_what_is_left_of_an_attempt_is_told_though_celery_could_not_wait_for_it(
     """If the store was away when its process died, a message that no beat can send was lost with it."""
     ((pid, _),) = main.shared.directory.reports().items()
     told = store_away_until_celery_is_told(monkeypatch)
-    monkeypatch.setattr("jobguard.celery.worker.reaper.AGAIN_S", 0.05)
+    monkeypatch.setattr("jobguard.celery.worker.claims.reaper.AGAIN_S", 0.05)
     main.shared.settings = dataclasses.replace(main.shared.settings, claim_timeout=0.0)
     os.kill(pid, signal.SIGKILL)
     main.reaper.process_ended(pid, delivery(SOME_RUN), Verdict.LOST, "killed", told.append, told.append)

@@ -11,10 +11,11 @@ from celery.app.task import Context
 from celery.exceptions import Ignore
 
 from jobguard import Client, observe
-from jobguard.celery.task import rejected, resend
-from jobguard.celery.task.delivery import Delivery
-from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.shared_files import REJECTED_MAX, WorkerDirectory
+from jobguard.celery.task import rejected
+from jobguard.celery.task.messages import resend
+from jobguard.celery.task.messages.delivery import Delivery
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.task.pool.shared_files import REJECTED_MAX, WorkerDirectory
 from jobguard.celery.worker.outbox import WorkerOutbox
 from jobguard.observe import Refusal
 from jobguard.runs.claims import Rejected, RejectionReason

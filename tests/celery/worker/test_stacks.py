@@ -40,7 +40,7 @@ OFFERS_ITS_STACK = """
 from pathlib import Path
 from jobguard.body.stacks import Call
 from jobguard.celery.task import stacks
-from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
 
 def handled():
     return [line for line in Path("/proc/self/status").read_text().splitlines() if "SigCgt" in line][0][-7:]

@@ -17,8 +17,8 @@ from celery.signals import after_task_publish, task_postrun, task_prerun, task_r
 from celery.worker.request import create_request_cls
 
 from jobguard.celery.message_header import header_kept
-from jobguard.celery.task.delivery import Dropped
 from jobguard.celery.task.guard import TaskGuard
+from jobguard.celery.task.messages.delivery import Dropped
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
 from jobguard.runs.keys import Occurrence, task_id

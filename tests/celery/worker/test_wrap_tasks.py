@@ -20,9 +20,9 @@ from celery.signals import worker_process_init
 from celery.worker.request import Request
 
 from jobguard.celery.install import install
-from jobguard.celery.task.delivery import notes_of
 from jobguard.celery.task.guard import TaskGuard
-from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.celery.task.messages.delivery import notes_of
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.celery.worker.boot import GuardTasks
 from jobguard.celery.worker.request import GuardedRequest
 from jobguard.runs.records.header import HEADER

@@ -115,7 +115,7 @@ _REGRESSIONS = [
             "alarms_while_a_run_may_wait",
             "Workers start from zero, and an alarm comes long before the message expires.",
             "1fe29fa0 Let a run wait for as long as its job allows before an alarm",
-            "jobguard.observe.health.open_run_problems",
+            "jobguard.observe.health.jobs.open_run_problems",
             "is_overdue",
             r"""
 -    if late.kind is not Kind.NOT_STARTED:

@@ -14,7 +14,7 @@ from jobguard.etcd.txn import get_prefix_op
 from jobguard.observe import Cluster, run_id
 from jobguard.observe.facts.locks import election_leaders
 from jobguard.observe.health.attention import attention
-from jobguard.observe.health.check import HealthCheck
+from jobguard.observe.health.jobs.check import HealthCheck
 from jobguard.observe.ids import occurrence_of
 from jobguard.runs.keys import REPEATS, Occurrence
 from jobguard.runs.records.encoding import decode

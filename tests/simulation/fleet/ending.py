@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from jobguard.jobs.times import Every
-from jobguard.runs.call_limits import Completed, Turn
+from jobguard.runs.call_limits import Completed, QueuedCall
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, read_header
@@ -122,7 +122,7 @@ class History:
         if not event.record.version:
             return
         if kind == "locks":
-            turn = decode(event.record.value, Turn)
+            turn = decode(event.record.value, QueuedCall)
             self._uses[key] = Use(turn.name, turn.task_id, now, token=event.record.create_revision)
         else:
             done = decode(event.record.value, Completed)

@@ -26,7 +26,7 @@ standard_library.install()
 from celery import Celery  # noqa: E402
 
 from jobguard import Client  # noqa: E402
-from jobguard.celery.task import shared_files  # noqa: E402
+from jobguard.celery.task.pool import shared_files  # noqa: E402
 from tests.celery.scenarios import app as project  # noqa: E402
 from tests.celery.scenarios import steps  # noqa: E402
 from tests.celery.scenarios.scenarios import SIMULATED  # noqa: E402

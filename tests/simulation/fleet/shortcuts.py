@@ -11,8 +11,8 @@ from kombu.utils.objects import cached_property
 
 from jobguard.body.stacks import StackRequests
 from jobguard.celery import compat
-from jobguard.celery.task import pool_process, shared_files, stacks
-from jobguard.celery.worker import reaper
+from jobguard.celery.task.pool import pool_process, shared_files, stacks
+from jobguard.celery.worker.claims import reaper
 from jobguard.etcd import wire
 from jobguard.observe.facts import schedules
 from jobguard.runs.keys import Keys

@@ -14,7 +14,7 @@ from functools import wraps
 from random import Random
 from typing import Any
 
-from jobguard.celery.task.shared_files import LeaseFile, ReportFile, WorkerDirectory
+from jobguard.celery.task.pool.shared_files import LeaseFile, ReportFile, WorkerDirectory
 from jobguard.etcd import wire
 from tests.simulation.fleet import broker, pool, standard_library, store
 from tests.simulation.fleet.records import kind_of

@@ -2,9 +2,9 @@
 
 from typing import TYPE_CHECKING
 
-from jobguard.runs.job_summary import JobSummary, Summarised, summed_up
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done
+from jobguard.runs.summary.job_summary import JobSummary, Summarised, summed_up
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.records import KEYS, records
 

@@ -255,7 +255,7 @@ _REGRESSIONS = [
             "lets_an_empty_run_cure",
             "The next run sends nothing, and the job recovers.",
             _ACCOUNTS,
-            "jobguard.observe.health.ended_run_problems",
+            "jobguard.observe.health.jobs.ended_run_problems",
             "problems_of_ended_runs",
             r"""
 -    if facts.failing:

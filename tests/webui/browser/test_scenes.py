@@ -13,11 +13,11 @@ from jobguard import Client, observe, schedules
 from jobguard.body.stacks import Call, StackRequests
 from jobguard.etcd.txn import put_op
 from jobguard.operate.audited import Actor
-from jobguard.runs.job_summary import Day, JobDays
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Open, Verdict
 from jobguard.runs.records.worker import Worker, task_digests
+from jobguard.runs.summary.job_summary import Day, JobDays
 from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
 from tests.webui.browser.conftest import signed_in

@@ -17,7 +17,7 @@ from werkzeug.wrappers import Response
 
 from jobguard import observe
 from jobguard.cli import main
-from jobguard.observe.health.check import job_health
+from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.problems import ABSENT
 from jobguard_webui.formats import state_name
 from jobguard_webui.reading import expire_all

@@ -4,7 +4,7 @@ from flask import Blueprint, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.operate.manual_runs import AT_ONCE, CannotResume, resumable, run_again
 from jobguard_webui.auth import by_form
 from jobguard_webui.reading import first_page, read, store

@@ -8,7 +8,7 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe
 from jobguard.inputs.harmful_text import without_controls
-from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.operate import release_holders
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.alarm import NOTIFY, WEBHOOK

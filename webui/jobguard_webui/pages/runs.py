@@ -21,7 +21,7 @@ from jobguard.observe.health.concern import Concern
 from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard.operate import stacks
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
-from jobguard.runs.same_error import error_pattern
+from jobguard.runs.summary.same_error import error_pattern
 from jobguard_webui.auth import by_form
 from jobguard_webui.charts import steps
 from jobguard_webui.reading import first_page, jobs_health, read, store

@@ -7,7 +7,7 @@ from celery.utils.log import get_logger
 
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeadershipEnded, log_postponed
 from jobguard.celery.beat.schedule.definitions import Definitions
-from jobguard.celery.beat.schedule.job import Job, occurrence_text
+from jobguard.celery.beat.schedule.job import ScheduledJob, occurrence_text
 from jobguard.celery.beat.send.sending import PublishRun
 from jobguard.runs.records.schedule import Control
 
@@ -60,7 +60,7 @@ class OfflineSender:
                 log_postponed(job.name, error)
                 self._postponed_until[job.name] = now + AFTER_FAILURE
 
-    def _send_due_of(self, job: Job, now: datetime) -> None:
+    def _send_due_of(self, job: ScheduledJob, now: datetime) -> None:
         found, control = job.due(self._after[job.name], now), self._controls.get(job.name, Control())
         for nominal in (each for each in found.starts if not control.skips(each + job.delay)):
             run = job.opened(nominal, now, several=False, planner="")

@@ -22,7 +22,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.beat.full_store import is_store_full
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, Stale, isolated
 from jobguard.celery.beat.plan import planning
-from jobguard.celery.beat.plan.planning import JobFacts
+from jobguard.celery.beat.plan.planning import PlanFacts
 from jobguard.celery.beat.schedule.definitions import READ_TOGETHER, Definitions, Installation, Planned
 from jobguard.celery.beat.schedule.job import occurrence_text
 from jobguard.celery.beat.send.dispatcher import Dispatcher
@@ -297,7 +297,7 @@ class Planner:
         )
         return Plan(name, following, opens, dones, step, now)
 
-    def _facts(self, planned: Planned, now: datetime, intent: str) -> JobFacts:
+    def _facts(self, planned: Planned, now: datetime, intent: str) -> PlanFacts:
         name, cursor, client = planned.job.name, planned.cursor.record, self.store.client
         control, own = self.definitions.controls[name], self.definitions.code.get(name)
         # Read the cluster only once. If the client finds a restored store before this plan is written, its
@@ -307,7 +307,7 @@ class Planner:
         unsure_until = may_have_run_until(
             cursor, cluster, self.store.past, replaced_at=replaced_at, clock_offset=offset, now=now
         )
-        return JobFacts(
+        return PlanFacts(
             job=planned.job,
             cursor=cursor,
             control=control.record if control else Control(),

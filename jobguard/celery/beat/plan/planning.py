@@ -1,6 +1,7 @@
 """Decide which runs of one job are due, and which of them start. `planner` does the reading and writing.
 
-Invariant: nothing here reads a clock or the store. Only a polled schedule is asked, through `Job.due`.
+Invariant: this module reads no clock and no store. It asks only a polled schedule, through
+`ScheduledJob.due`.
 """
 
 import heapq
@@ -10,7 +11,7 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.times import Due, Missed, next_look, period_after
 from jobguard.operate.moved_times import unless_kept_back
@@ -33,7 +34,7 @@ _FAULTY = "planning the job failed when it was due, and the leading beat's log h
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobFacts:
+class PlanFacts:
     """What the leader knows about a job when it plans it.
 
     `cluster` is the store's. After a restore, the runs up to `unsure_until` may have happened in the old
@@ -43,7 +44,7 @@ class JobFacts:
     that nonce, or empty if messages have to wait. `hold` is the latest hold, which is over.
     """
 
-    job: Job
+    job: ScheduledJob
     cursor: Cursor
     control: Control
     now: datetime
@@ -62,7 +63,7 @@ class JobFacts:
         return self.cursor.had_until is not None and nominal <= self.cursor.had_until
 
 
-def find_due(facts: JobFacts) -> tuple[Due, Cursor]:
+def find_due(facts: PlanFacts) -> tuple[Due, Cursor]:
     """Return the runs that are due, and the cursor after them. It equals the old one if nothing is new."""
     job, cursor, unsure_until = facts.job, facts.cursor, facts.unsure_until
     after, until = cursor.nominal, facts.now
@@ -94,7 +95,7 @@ def find_due(facts: JobFacts) -> tuple[Due, Cursor]:
     return found.not_started(RESTORED, unsure_until) if unsure_until else found, following
 
 
-def _spans_end_of_pause(job: Job, found: Due, control: Control) -> bool:
+def _spans_end_of_pause(job: ScheduledJob, found: Due, control: Control) -> bool:
     """Return whether one record would stand both for runs that a pause skips, and for missed runs."""
     return any(
         control.skips(each.nominal + job.delay) and not control.skips(each.until + job.delay)
@@ -102,7 +103,7 @@ def _spans_end_of_pause(job: Job, found: Due, control: Control) -> bool:
     )
 
 
-def needs_backlog(job: Job, found: Due, *, is_lined_up: bool) -> bool:
+def needs_backlog(job: ScheduledJob, found: Due, *, is_lined_up: bool) -> bool:
     """Return whether `records` depends on the job's open runs. Most plans do not, which saves a read."""
     if job.policy.overlap == "queue-one":
         return bool(found.starts)
@@ -110,7 +111,7 @@ def needs_backlog(job: Job, found: Due, *, is_lined_up: bool) -> bool:
     return is_one and (is_lined_up or _is_patient(job, found.starts[0]))
 
 
-def records(facts: JobFacts, found: Due, backlog: Backlog) -> tuple[list[Open], list[Done]]:
+def records(facts: PlanFacts, found: Due, backlog: Backlog) -> tuple[list[Open], list[Done]]:
     """Return the records of the due runs that start, and of those that do not."""
     made = [_missed(facts, each) for each in found.missed]
     made += [_started(facts, each, found, backlog) for each in found.starts]
@@ -118,7 +119,7 @@ def records(facts: JobFacts, found: Due, backlog: Backlog) -> tuple[list[Open], 
     return opens, [each for each in made if isinstance(each, Done)]
 
 
-def _missed(facts: JobFacts, missed: Missed) -> Open | Done:
+def _missed(facts: PlanFacts, missed: Missed) -> Open | Done:
     job = facts.job
     done = job.missed(missed, facts.now, facts.nonce)
     # A run that a restore has ruled out stays missed. The old store may have had it, or may have ended its
@@ -136,7 +137,7 @@ def _missed(facts: JobFacts, missed: Missed) -> Open | Done:
     return unless_kept_back(done, job.delay, facts.control, facts.hold)
 
 
-def _started(facts: JobFacts, nominal: datetime, found: Due, backlog: Backlog) -> Open | Done:
+def _started(facts: PlanFacts, nominal: datetime, found: Due, backlog: Backlog) -> Open | Done:
     job, now, several = facts.job, facts.now, len(found.starts) > 1
     if nominal in facts.sent_offline:
         return job.opened_offline(nominal, now, facts.nonce)
@@ -153,7 +154,7 @@ def _started(facts: JobFacts, nominal: datetime, found: Due, backlog: Backlog) -
     )
 
 
-def _why_not_started(facts: JobFacts, run: Open) -> tuple[Verdict, Ground, str] | None:
+def _why_not_started(facts: PlanFacts, run: Open) -> tuple[Verdict, Ground, str] | None:
     """Return the verdict, its ground and its reason if a due run does not start; None if it does."""
     job, control, now = facts.job, facts.control, facts.now
     if control.skips(run.nominal + job.delay):
@@ -182,6 +183,6 @@ def _why_not_started(facts: JobFacts, run: Open) -> tuple[Verdict, Ground, str] 
 # such jobs (`OpenRuns.starving`).
 
 
-def _is_patient(job: Job, nominal: datetime) -> bool:
+def _is_patient(job: ScheduledJob, nominal: datetime) -> bool:
     """Return whether runs of this job line up while no worker starts them."""
     return job.outwaits_period(nominal) and period_after(job.times, nominal) >= _PERIOD_MIN

@@ -5,7 +5,7 @@ from celery.app.task import Context
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.leader_store import LeaderStore
-from jobguard.celery.task.saved_results import store_revoked
+from jobguard.celery.task.messages.saved_results import store_revoked
 from jobguard.jobs.times import DAY
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Unanswered

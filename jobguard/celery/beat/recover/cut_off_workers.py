@@ -5,7 +5,7 @@ the job's `overlap` policy still applies, or it records how the body has ended.
 
 Invariant: an attempt is given up only if its worker has been silent for `Active.spared_s`. A body that may be
 rerun needs this beat's promise, and is also given up if it has had none for that long. See
-worker/spared_time.py.
+worker/leases/spared_time.py.
 """
 
 import time

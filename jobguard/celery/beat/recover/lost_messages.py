@@ -17,7 +17,7 @@ from celery import Celery
 from jobguard.celery.ask_workers import WorkerNode
 from jobguard.celery.beat.probe import Probe
 from jobguard.celery.beat.recover.message_search import UNANSWERED_MAX_S, Findings, MessageSearch, Routes
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Open
@@ -84,7 +84,7 @@ class LostMessages:
     def a_worker_stops(self) -> bool:
         return self._collect().a_worker_stops
 
-    def state_for(self, record: Open, job: Job | None) -> Workers:
+    def state_for(self, record: Open, job: ScheduledJob | None) -> Workers:
         """Return what is known of the workers that may have the message of the run's present attempt."""
         found, now = self._collect(), time.monotonic()
         unguarded = bool(self._may_run(found.unguarded, record, job))
@@ -103,11 +103,11 @@ class LostMessages:
         look = trail.last if (trail := self._collect().trail_of(record)) else None
         return bool(look and (look.held or look.busy or (look.length and any(look.taken.values()))))
 
-    def who_may_have_run(self, record: Open, job: Job | None) -> tuple[str, ...]:
+    def who_may_have_run(self, record: Open, job: ScheduledJob | None) -> tuple[str, ...]:
         """Return the names of unguarded workers that know the run's task and take messages from its queue."""
         return self._may_run(self._collect().unguarded, record, job)
 
-    def ask_about(self, jobs: Mapping[str, Job], due: Sequence[Open]) -> None:
+    def ask_about(self, jobs: Mapping[str, ScheduledJob], due: Sequence[Open]) -> None:
         """Have the workers asked whether they have the messages of the runs in `due`."""
         if self._probe.is_open():
             return
@@ -130,5 +130,7 @@ class LostMessages:
             self._findings = new
         return self._findings
 
-    def _may_run(self, nodes: Sequence[WorkerNode], record: Open, job: Job | None) -> tuple[str, ...]:
+    def _may_run(
+        self, nodes: Sequence[WorkerNode], record: Open, job: ScheduledJob | None
+    ) -> tuple[str, ...]:
         return tuple(node.name for node in nodes if node.may_run(self._routes.of_run(record, job)))

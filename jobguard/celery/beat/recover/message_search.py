@@ -28,7 +28,7 @@ from jobguard.celery.ask_workers import (
     urgency,
     why_no_remote_control,
 )
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.worker.remote_control import RECEIVED
 from jobguard.celery.worker.worker_entry import HELD_S
 from jobguard.client import Client
@@ -45,7 +45,7 @@ from jobguard.runs.records.worker import (
     has_digest,
     task_digests,
 )
-from jobguard.runs.recovery import Look, Trail, Workers, follow
+from jobguard.runs.recovery import MessageSearchResult, Trail, Workers, follow
 from jobguard.runs.transaction_parts import Fence
 
 logger = get_logger("jobguard.beat")
@@ -93,15 +93,15 @@ class Routes:
 
     def __init__(self, app: Celery) -> None:
         self._app = app
-        self._known: dict[str, tuple[Job, TaskRoute]] = {}
+        self._known: dict[str, tuple[ScheduledJob, TaskRoute]] = {}
 
-    def of_job(self, job: Job) -> TaskRoute:
+    def of_job(self, job: ScheduledJob) -> TaskRoute:
         known = self._known.get(job.name)
         if known is None or known[0] is not job:
             known = self._known[job.name] = job, route_of(self._app, job.task, job.options)
         return known[1]
 
-    def of_run(self, record: Open, job: Job | None) -> TaskRoute:
+    def of_run(self, record: Open, job: ScheduledJob | None) -> TaskRoute:
         """Return where a run's message went. A router, a retry or a replacement may choose another queue."""
         route = self.of_job(job) if job else TaskRoute(record.task, None)
         is_elsewhere = record.queue not in ("", route.queue)
@@ -158,7 +158,7 @@ class MessageSearch:
         self._said: set[str] = set()
 
     def run(
-        self, jobs: Mapping[str, Job], due: Sequence[Open], fence: Fence | None, before: Findings
+        self, jobs: Mapping[str, ScheduledJob], due: Sequence[Open], fence: Fence | None, before: Findings
     ) -> Findings:
         """Look for the messages of the runs in `due`. Never raises."""
         try:
@@ -256,7 +256,7 @@ class MessageSearch:
             # If one worker on this route has remote control off, workers without jobguard may have it off,
             # too.
             all_answer = can_ask and not any(self._may_hold(name, route) for name in census.unaskable)
-            looks[route] = Look(
+            looks[route] = MessageSearchResult(
                 at=now,
                 length=lengths[route.queue],
                 taken=self._taken(route, deliveries),

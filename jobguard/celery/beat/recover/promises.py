@@ -1,6 +1,6 @@
 """Promise the workers that this beat starts no rerun for a TTL, while it cannot reach the store either.
 
-cut_off_workers.py keeps the promise. The workers' side is in worker/spared_time.py.
+cut_off_workers.py keeps the promise. The workers' side is in worker/leases/spared_time.py.
 """
 
 import math

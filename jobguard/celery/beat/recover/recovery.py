@@ -24,7 +24,7 @@ from jobguard.celery.beat.recover.cut_off_workers import CutOffWorkers
 from jobguard.celery.beat.recover.lost_messages import LostMessages
 from jobguard.celery.beat.recover.open_runs import OpenRuns
 from jobguard.celery.beat.schedule.definitions import Definitions
-from jobguard.celery.beat.schedule.job import Job, occurrence_text
+from jobguard.celery.beat.schedule.job import ScheduledJob, occurrence_text
 from jobguard.celery.beat.send.dispatcher import Dispatcher
 from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import KeyValue
@@ -214,7 +214,7 @@ class Recovery:
             is_task_gone=workers is Workers.GUARDED and job is not None and self._is_task_gone(job),
         )
 
-    def _is_task_gone(self, original: Job) -> bool:
+    def _is_task_gone(self, original: ScheduledJob) -> bool:
         is_renamed = self.definitions.jobs.get(original.name, original).task != original.task
         return is_renamed and route(original.task, "", self._listed_workers()).problem == "unknown task"
 
@@ -271,7 +271,7 @@ class Recovery:
             case End():
                 self._end(opened, attempt, step)
 
-    def _job(self, opened: Seen[Open]) -> Job | None:
+    def _job(self, opened: Seen[Open]) -> ScheduledJob | None:
         return self.definitions.job_of(opened)
 
     def _unguarded_workers(self, opened: Seen[Open]) -> str:

@@ -25,7 +25,7 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.subtasks import Failing, OpenAccount, Origin, Outstanding, Tally
 from jobguard.runs.subtasks import transactions
-from jobguard.runs.subtasks.counting import Report
+from jobguard.runs.subtasks.counting import SubtaskReport
 from jobguard.runs.subtasks.patience import Sight
 from jobguard.runs.subtasks.problems import RETIRED_FOR
 from jobguard.runs.transaction_parts import only_if
@@ -116,7 +116,7 @@ class _Accounts:
         else:
             return
         sight = self._workers.with_lengths(sight, tally) if sight and tally else None
-        store.send(transactions.store(keys, origin, seen, Report(), sight, store.fence))
+        store.send(transactions.store(keys, origin, seen, SubtaskReport(), sight, store.fence))
 
     def _origin(self, run: Occurrence, tally: Tally) -> Origin:
         policies: dict[str, Any] = {"tolerated": tally.tolerated, "timeout_s": tally.timeout_s}

@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from jobguard.alarms.sender import Channel
+from jobguard.alarms.sender import AlarmChannel
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.role import FAULT_AFTER_S
 from jobguard.client import Client
@@ -44,7 +44,7 @@ class LeasedRecord:
 @dataclass
 class ClashReport:
     stored: LeasedRecord
-    channels: Sequence[Channel]
+    channels: Sequence[AlarmChannel]
     _since: float | None = None
     _is_reported: bool = False
 

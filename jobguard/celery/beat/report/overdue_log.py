@@ -5,7 +5,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.beat.election import beat_name
 from jobguard.client import Client
 from jobguard.observe.facts.beats import other_beats
-from jobguard.observe.health.lateness import Lateness
+from jobguard.observe.health.jobs.lateness import Lateness
 
 logger = get_logger("jobguard.beat")
 

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.report.clash import LeasedRecord
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.times import upcoming
 from jobguard.runs.keys import Keys
@@ -30,7 +30,7 @@ class OwnEntriesReport:
     version: int
     _report_at: dict[str, datetime] = field(default_factory=dict)
 
-    def look(self, own: Mapping[str, Job], planned: Container[str], now: datetime) -> None:
+    def look(self, own: Mapping[str, ScheduledJob], planned: Container[str], now: datetime) -> None:
         """Compare a standby's `own` jobs with the `planned` ones. Any other beat passes no jobs."""
         lacking = [name for name in own if name not in planned and name != CLEAN_UP]
         self._report_at = {name: self._report_at.get(name) or _too_long(own[name], now) for name in lacking}
@@ -45,7 +45,7 @@ class OwnEntriesReport:
         return active is not None and active.version != self.version <= max(active.version, active.over)
 
 
-def _too_long(job: Job, since: datetime) -> datetime:
+def _too_long(job: ScheduledJob, since: datetime) -> datetime:
     # A schedule class is not asked, because that would run the application's code.
     due = [] if isinstance(job.times, Polled) else upcoming(job.times, since, _DUE_TIMES)
     return min([since + _DEPLOY, *due[_DUE_TIMES - 1 :]])

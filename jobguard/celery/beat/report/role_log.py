@@ -5,7 +5,7 @@ import time
 
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.role import Action, Role
+from jobguard.celery.beat.role import BeatAction, Role
 
 logger = get_logger("jobguard.beat")
 
@@ -19,7 +19,9 @@ class RoleLog:
 
     def note(self, new: Role) -> None:
         old, now = self._logged, time.monotonic()
-        is_news = new.state != old.state or (new.action is Action.RESIGN) != (old.action is Action.RESIGN)
+        is_news = new.state != old.state or (new.action is BeatAction.RESIGN) != (
+            old.action is BeatAction.RESIGN
+        )
         if new.why == old.why or not (is_news or now >= self._logged_at + _AGAIN_S):
             return
         self._logged, self._logged_at = new, now
@@ -28,5 +30,5 @@ class RoleLog:
         elif old.state == "no store":
             logger.info("jobguard: the store is reachable again")
         # A beat that resigned for a fault may still have it, because some faults show only in a leader.
-        elif old.action is not Action.RESIGN or not old.fault:
+        elif old.action is not BeatAction.RESIGN or not old.fault:
             logger.info("jobguard: this beat is healthy again")

@@ -20,7 +20,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.beat.leader_store import Stale
 from jobguard.celery.beat.namespace import Registration, replaces_all
 from jobguard.celery.beat.schedule import former_beat
-from jobguard.celery.beat.schedule.job import Job, stored_job
+from jobguard.celery.beat.schedule.job import ScheduledJob, stored_job
 from jobguard.celery.beat.schedule.original_jobs import OriginalJobs
 from jobguard.celery.beat.schedule.scheduler_rows import SchedulerRows
 from jobguard.errors import ServerError
@@ -99,7 +99,7 @@ class Planned:
     Its definition was stored at `revision`, and it is planned up to `cursor`.
     """
 
-    job: Job
+    job: ScheduledJob
     revision: int
     cursor: Seen[Cursor]
 
@@ -111,7 +111,7 @@ class Installation:
     `what` describes the change for the log.
     """
 
-    job: Job
+    job: ScheduledJob
     cursor: Cursor
     step: Transaction[Led]
     what: str
@@ -129,7 +129,7 @@ class Definitions:
     """
 
     registration: Registration
-    code: Mapping[str, Job]
+    code: Mapping[str, ScheduledJob]
     is_code_current: bool = True
     left_out: dict[str, str] = field(default_factory=dict)
     planned: dict[str, Planned] = field(default_factory=dict)
@@ -139,7 +139,7 @@ class Definitions:
     _is_code_active: bool = False
     _stored: dict[str, _StoredJob] = field(default_factory=dict)
     # This caches `jobs` until a job changes.
-    _jobs: Mapping[str, Job] | None = None
+    _jobs: Mapping[str, ScheduledJob] | None = None
 
     def __post_init__(self) -> None:
         self.store, self.source = self.registration.store, self.registration.source
@@ -147,7 +147,7 @@ class Definitions:
         self.originals = OriginalJobs(self.store, self.source)
 
     @property
-    def jobs(self) -> Mapping[str, Job]:
+    def jobs(self) -> Mapping[str, ScheduledJob]:
         """The planned jobs, by name. A mapping that was returned never changes, so a probe may have it."""
         if self._jobs is None:
             self._jobs = {name: each.job for name, each in self.planned.items()}
@@ -157,7 +157,7 @@ class Definitions:
         """Return when a job's definition was stored; 0 if the job is not planned."""
         return self.planned[name].revision if name in self.planned else 0
 
-    def job_of(self, opened: Seen[Open]) -> Job | None:
+    def job_of(self, opened: Seen[Open]) -> ScheduledJob | None:
         """Return a run's job as it was when the run was opened; None if this beat cannot send the run."""
         planned = self.planned.get(opened.record.job)
         present = planned.job if planned else None
@@ -218,7 +218,9 @@ class Definitions:
         """Take over the cursor that the planner has written."""
         self.planned[name] = replace(self.planned[name], cursor=cursor)
 
-    def replace_code(self, code: Mapping[str, Job], disabled: Set[str], *, is_current: bool) -> list[str]:
+    def replace_code(
+        self, code: Mapping[str, ScheduledJob], disabled: Set[str], *, is_current: bool
+    ) -> list[str]:
         """Take over a new reading of a project's own scheduler. Return the names of the changed jobs."""
         old, self.code, self.is_code_current = self.code, code, is_current
         changed = [name for name in old.keys() | code.keys() if old.get(name) is not code.get(name)]
@@ -277,7 +279,7 @@ class Definitions:
         self._jobs = None
         self.rows.forget_finished(name)
 
-    def _plan_by(self, job: Job, revision: int, cursor: Seen[Cursor]) -> None:
+    def _plan_by(self, job: ScheduledJob, revision: int, cursor: Seen[Cursor]) -> None:
         """Have a job planned from `cursor` on. Its definition is in the store since `revision`."""
         self.planned[job.name], self._jobs = Planned(job, revision, cursor), None
 
@@ -289,7 +291,9 @@ class Definitions:
             *(record.job, record.by),
         )
 
-    def _adopt(self, job: Job | None, old: Seen[StoredSchedule], cursor: Seen[Cursor] | None) -> None:
+    def _adopt(
+        self, job: ScheduledJob | None, old: Seen[StoredSchedule], cursor: Seen[Cursor] | None
+    ) -> None:
         """Plan a job by its stored definition `old`, from the time when that became active."""
         if job is None:
             return
@@ -297,7 +301,7 @@ class Definitions:
         start = msgspec.structs.replace(start, nominal=max(start.nominal, old.record.since))
         self._plan_by(job, old.mod_revision, Seen(start, cursor.mod_revision if cursor else 0))
 
-    def _job_of_other_code(self, own: Job | None, record: StoredSchedule) -> Job | None:
+    def _job_of_other_code(self, own: ScheduledJob | None, record: StoredSchedule) -> ScheduledJob | None:
         """Return the job for a definition from other code; None if this beat cannot make its message.
 
         The store has only messages that are plain JSON. For any other, this beat sends the message of its
@@ -347,7 +351,7 @@ class Definitions:
     # --- writing the code's definition ---
 
     def _installation(
-        self, job: Job, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
+        self, job: ScheduledJob, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
     ) -> Installation | None:
         """Prepare to replace a job's stored definition `old` by this code's; None if both say the same."""
         if old and cursor and job.is_planned_as(old.record):
@@ -366,12 +370,12 @@ class Definitions:
         step = self._install_step(new, following, old, cursor, now)
         return Installation(job, following, step, f"task {job.task}{changes}")
 
-    def _definition(self, job: Job, since: datetime) -> StoredSchedule:
+    def _definition(self, job: ScheduledJob, since: datetime) -> StoredSchedule:
         return job.definition(since, self.registration.version, self.registration.host)
 
     def _begin_new_times(
-        self, job: Job, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
-    ) -> tuple[Job, datetime, datetime]:
+        self, job: ScheduledJob, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
+    ) -> tuple[ScheduledJob, datetime, datetime]:
         """Return a job whose times are new, since when these count, and after which time it is planned."""
         change = start_of_new_times(self.registration.owner, now)
         since = job.since if job.since and job.since < now else change

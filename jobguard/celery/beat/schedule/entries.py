@@ -1,4 +1,4 @@
-"""Read and check Celery's beat entries, and turn each into a `Job`.
+"""Read and check Celery's beat entries, and turn each into a `ScheduledJob`.
 
 Invariant: an entry that cannot be planned stops no other. It is in the reading with the reason, because a job
 that was quietly left out would be noticed only by its missing results.
@@ -16,7 +16,7 @@ from celery.beat import ScheduleEntry
 from celery.schedules import BaseSchedule
 
 from jobguard.celery import send_locks
-from jobguard.celery.beat.schedule.job import Job, PlainMessage
+from jobguard.celery.beat.schedule.job import PlainMessage, ScheduledJob
 from jobguard.celery.beat.schedule.schedule_times import celery_schedule, former_fingerprint, times_said
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.masking import error_text
@@ -38,7 +38,7 @@ class Reading:
     `JobSource.begin_term`.
     """
 
-    jobs: dict[str, Job] = field(default_factory=dict)
+    jobs: dict[str, ScheduledJob] = field(default_factory=dict)
     unsent: dict[str, str] = field(default_factory=dict)
     disabled: frozenset[str] = frozenset()
     stale_policies: frozenset[str] = frozenset()
@@ -65,11 +65,13 @@ def why_unplanned(error: Exception) -> str:
     return str(error) if isinstance(error, ConfigurationError) else f"it cannot be read ({error_text(error)})"
 
 
-def job_of(app: Celery, name: str, entry: Any, policy: Policy, last_sent: datetime | None = None) -> Job:
+def job_of(
+    app: Celery, name: str, entry: Any, policy: Policy, last_sent: datetime | None = None
+) -> ScheduledJob:
     """Return the job of one beat entry. Raises ConfigurationError if it cannot be planned."""
     times = within(times_said(name, entry.schedule, policy), None, policy.until)
     deadline = app.conf.beat_cron_starting_deadline if isinstance(times, Cron) else None
-    return Job(
+    return ScheduledJob(
         name=name,
         task=entry.task,
         times=times,

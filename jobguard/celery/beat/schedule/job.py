@@ -13,7 +13,7 @@ import msgspec
 from jobguard.jobs.message_times import AT_ONCE, Timing, timing_of
 from jobguard.jobs.policy import About, Policy, from_stored
 from jobguard.jobs.polled import Polled
-from jobguard.jobs.rows import Past, Row, settle
+from jobguard.jobs.rows import Row, RowPast, settle
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import (
     DAY,
@@ -45,7 +45,7 @@ class PlainMessage:
 
 
 @dataclass(frozen=True)
-class Job:
+class ScheduledJob:
     """A scheduled job, from a beat entry of this app or, if `stored` is set, from a stored definition.
 
     `options` are those of `apply_async`, and `digest` is a hash of the arguments. `former_fingerprint` is how
@@ -84,7 +84,7 @@ class Job:
         """How long `spread` holds back each run. A schedule that is polled about the present has no delay."""
         return timedelta() if isinstance(self.times, Polled) else delay_of(self.name, self.policy.spread)
 
-    def settled(self, stored: StoredSchedule | None, now: datetime, past: Past) -> "Job":
+    def settled(self, stored: StoredSchedule | None, now: datetime, past: RowPast) -> "ScheduledJob":
         """Return the job of a row with its planned times, which may depend on its `stored` definition."""
         assert self.row is not None
         before = stored.times if stored and not (stored.finished or stored.disabled) else None
@@ -216,14 +216,14 @@ def occurrence_text(occurrence: Occurrence) -> str:
     return f"{occurrence.job} of {occurrence.stamp}"
 
 
-def stored_job(record: StoredSchedule) -> Job:
+def stored_job(record: StoredSchedule) -> ScheduledJob:
     """Return the job that a stored definition describes, without the app's code.
 
     Raises ValueError or ConfigurationError if this version cannot read what a later one wrote.
     """
     policy = replace(from_stored(record.policy, fail_chosen=record.fail_chosen), spread=record.spread)
     times = times_of(record.fingerprint)
-    return Job(
+    return ScheduledJob(
         record.job,
         record.task,
         times,

@@ -13,7 +13,7 @@ from jobguard.celery.beat.schedule import former_beat
 from jobguard.celery.beat.schedule.definitions import Planned
 from jobguard.celery.beat.schedule.entries import Reading, check, read_entries, without_effect
 from jobguard.celery.beat.send.publisher import Publisher
-from jobguard.celery.beat.send.sending import Message, SendResult
+from jobguard.celery.beat.send.sending import RunToSend, SendResult
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.schedule import CODE
 from jobguard.settings import Settings
@@ -39,7 +39,7 @@ class JobSource(Protocol):
     def refresh(self) -> None:
         """Bring `reading` up to date, at the start of a tick. A new `loaded_at` counts as a deploy."""
 
-    def send(self, publisher: Publisher, message: Message) -> SendResult:
+    def send(self, publisher: Publisher, message: RunToSend) -> SendResult:
         """Send the message of a run, whose job may also come from the store."""
 
     def added_to(self, beat: Condition) -> Condition:
@@ -93,7 +93,7 @@ class BeatSchedule(JobSource):
         self.reading = read_entries(scheduler.app, scheduler.old_schedulers, self._settings, self._last_sent)
         self.loaded_at = boottime()
 
-    def send(self, publisher: Publisher, message: Message) -> SendResult:
+    def send(self, publisher: Publisher, message: RunToSend) -> SendResult:
         scheduler, name = self._scheduler, message.job.name
         entry = None if message.job.stored else scheduler.old_schedulers[name]
         result = publisher.send_entry(message, entry)

@@ -15,13 +15,13 @@ from datetime import datetime, timedelta
 import msgspec
 
 from jobguard.celery.beat.leader_store import LONG_AGO, LeaderStore
-from jobguard.celery.beat.schedule.job import Job, stored_job
+from jobguard.celery.beat.schedule.job import ScheduledJob, stored_job
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.times import At
 from jobguard.operate.schedules import record_at
-from jobguard.runs import trimming
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.summary import trimming
 from jobguard.runs.transaction_parts import TOGETHER, Seen
 
 OTHER_CALL = (
@@ -45,7 +45,7 @@ class OriginalJobs:
     _records: dict[tuple[str, int], StoredSchedule | None] = field(default_factory=dict)
     _tidy_at: datetime = LONG_AGO
 
-    def job_of(self, opened: Seen[Open], present: Job | None) -> Job | None:
+    def job_of(self, opened: Seen[Open], present: ScheduledJob | None) -> ScheduledJob | None:
         """Return the job by which to send a run; None if this beat has none. `present` is today's job."""
         asked = opened.record.job, opened.create_revision
         if asked not in self._records:
@@ -94,12 +94,12 @@ class OriginalJobs:
         return unneeded
 
 
-def _sends_the_same(present: Job, record: StoredSchedule) -> bool:
+def _sends_the_same(present: ScheduledJob, record: StoredSchedule) -> bool:
     now = present.stored or present.definition(record.since, record.version)
     return record.calls_the_same(now) and (not record.portable or record.options == now.options)
 
 
-def _sendable(record: StoredSchedule, present: Job | None) -> StoredSchedule:
+def _sendable(record: StoredSchedule, present: ScheduledJob | None) -> StoredSchedule:
     """Return a former definition with today's route, and with times that need none of the former code."""
     if record.times is None:
         record = msgspec.structs.replace(record, fingerprint=At(record.since).fingerprint)

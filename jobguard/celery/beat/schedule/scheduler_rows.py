@@ -9,10 +9,10 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 
 from jobguard.celery.beat.leader_store import LeaderStore
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.jobs.rows import Past, Row
+from jobguard.jobs.rows import Row, RowPast
 from jobguard.jobs.times import DAY, next_look
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.schedule import CODE, Cursor, StoredSchedule
@@ -46,7 +46,7 @@ class SchedulerRows:
     def note_planned(self) -> None:
         self._has_planned = True
 
-    def note_installed(self, job: Job) -> None:
+    def note_installed(self, job: ScheduledJob) -> None:
         if job.row and job.row.id:
             self._names[job.row.id] = job.name
 
@@ -55,8 +55,8 @@ class SchedulerRows:
             del self._names[row_id]
 
     def settled(
-        self, own: Job, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
-    ) -> Job:
+        self, own: ScheduledJob, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
+    ) -> ScheduledJob:
         """Return the job of a row with its planned times, which depend on what the store has of the row."""
         assert own.row is not None
         past = self._past(own.name, own.row, old, cursor)
@@ -65,7 +65,9 @@ class SchedulerRows:
             own = replace(own, row=replace(own.row, rewritten=now))
         return self._renamed(own, now) or own.settled(old.record if old else None, now, past)
 
-    def _was_sent_elsewhere(self, own: Job, old: StoredSchedule, cursor: Cursor, now: datetime) -> bool:
+    def _was_sent_elsewhere(
+        self, own: ScheduledJob, old: StoredSchedule, cursor: Cursor, now: datetime
+    ) -> bool:
         """Return whether the scheduler's own beat has sent the next run, while jobguard was switched off."""
         if own.last_sent is None or old.times is None or is_from_backup(cursor, self.store.cluster):
             return False
@@ -74,17 +76,17 @@ class SchedulerRows:
 
     def _past(
         self, name: str, row: Row, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None
-    ) -> Past:
+    ) -> RowPast:
         # A row that has no id and has run before may be a renamed row, and so not a new one.
         if cursor is None:
-            return Past(is_new=bool(row.id) or not (self._has_planned and row.last_run))
+            return RowPast(is_new=bool(row.id) or not (self._has_planned and row.last_run))
         if row.last_run or (old and not old.record.disabled):
-            return Past(planned_until=cursor.record.nominal)
+            return RowPast(planned_until=cursor.record.nominal)
         opened = self.store.client.prefix(self.store.keys.prefix("open", name), keys_only=True).kvs
         open_run = max((self.store.keys.occurrence(kv.key).nominal for kv in opened), default=None)
-        return Past(is_new=open_run is None, planned_until=cursor.record.nominal, open_run=open_run)
+        return RowPast(is_new=open_run is None, planned_until=cursor.record.nominal, open_run=open_run)
 
-    def _renamed(self, own: Job, now: datetime) -> Job | None:
+    def _renamed(self, own: ScheduledJob, now: datetime) -> ScheduledJob | None:
         """If a row is still stored under another name, return its job, which continues at that name's cursor.
 
         The planner reconciles the names in `code` first, so the former name has not been withdrawn yet.
@@ -97,7 +99,7 @@ class SchedulerRows:
         old, cursor = see(first(answer, 0), StoredSchedule), see(first(answer, 1), Cursor)
         if old is None or cursor is None:
             return None
-        job, planned = own.settled(old.record, now, Past()), cursor.record.nominal
+        job, planned = own.settled(old.record, now, RowPast()), cursor.record.nominal
         due = next_look(job.times, planned) if job.is_planned_as(old.record) else None
         is_owed = due is not None and due <= now and not is_from_backup(cursor.record, self.store.cluster)
         return replace(job, since=planned if is_owed else max(planned, job.since or now))

@@ -14,7 +14,7 @@ from typing import Any
 
 from celery.app.task import Context
 
-from jobguard.celery.beat.schedule.job import Job, PlainMessage
+from jobguard.celery.beat.schedule.job import PlainMessage, ScheduledJob
 from jobguard.inputs.harmful_text import is_too_deep
 
 _CALLBACKS = frozenset(("link", "link_error", "chain", "chord"))
@@ -39,10 +39,10 @@ class AllowedTasks:
         self._patterns = patterns
         self._refused: dict[str, str] = {}
         # These are `jobs` and `code` as they were at the last look.
-        self._checked: tuple[Mapping[str, Job], Mapping[str, Job]] = {}, {}
+        self._checked: tuple[Mapping[str, ScheduledJob], Mapping[str, ScheduledJob]] = {}, {}
         self._next_look = 0.0
 
-    def refusal(self, job: Job, code: Mapping[str, Job]) -> str:
+    def refusal(self, job: ScheduledJob, code: Mapping[str, ScheduledJob]) -> str:
         """Return why the job's message must not be sent, if so. `code` has this beat's own jobs."""
         record = job.stored
         if self._patterns is None or record is None:
@@ -56,7 +56,9 @@ class AllowedTasks:
             return ""
         return f"jobguard_allowed_tasks does not allow {found}: change that setting, or the schedule"
 
-    def refused(self, jobs: Mapping[str, Job], code: Mapping[str, Job]) -> Mapping[str, str]:
+    def refused(
+        self, jobs: Mapping[str, ScheduledJob], code: Mapping[str, ScheduledJob]
+    ) -> Mapping[str, str]:
         """Return the refusal of each job that has one, as of the last few seconds."""
         if self._patterns is None or time.monotonic() < self._next_look:
             return self._refused

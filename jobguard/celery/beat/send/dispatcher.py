@@ -18,7 +18,7 @@ import msgspec
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LONG_AGO, LeaderStore, isolated
-from jobguard.celery.beat.role import Setback
+from jobguard.celery.beat.role import LastingError
 from jobguard.celery.beat.schedule.definitions import Definitions
 from jobguard.celery.beat.schedule.job import occurrence_text
 from jobguard.celery.beat.send.sending import PublishRun, SendResult, Sent
@@ -92,20 +92,24 @@ class Dispatcher:
         """Return whether the broker has just failed to answer."""
         return self._broker_down_until > datetime.now(UTC)
 
-    def setback(self) -> Setback:
+    def setback(self) -> LastingError:
         """Return why no message leaves. If only one of several jobs fails, that is the job's own fault."""
         found, planned = self._rejections, self.definitions.planned
         if found is None or datetime.now(UTC) > found.last + _SETBACK_ENDS:
-            return Setback()
+            return LastingError()
         is_general = len(found.jobs) > 1 or len(planned) - (CLEAN_UP in planned) == 1
-        return Setback(found.error, (found.last - found.since).total_seconds()) if is_general else Setback()
+        return (
+            LastingError(found.error, (found.last - found.since).total_seconds())
+            if is_general
+            else LastingError()
+        )
 
     def maybe_sent(self, record: Open) -> bool:
         """Return whether this or an earlier leader may have sent the message of the run's present attempt."""
         if record.published or record.planner not in ("", self.nonce):
             return True
         # With an empty `planner`, no message is out. Either no beat has sent one, or a worker has taken it
-        # and returned the run (`claims.wait`).
+        # and returned the run (`wait` in runs/claims.py).
         return record.planner == self.nonce and _message_key(record) in self._attempted
 
     def forget_closed(self, opened: Collection[Seen[Open]]) -> None:

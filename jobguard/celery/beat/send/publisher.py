@@ -32,10 +32,10 @@ from kombu.exceptions import EncodeError, OperationalError
 from jobguard.celery import compat, send_locks
 from jobguard.celery.ask_workers import connection_error
 from jobguard.celery.beat.schedule.entries import stored_entry
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.send.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.send.outgoing import Departure, Outgoing
-from jobguard.celery.beat.send.sending import Message, SendResult, Sent
+from jobguard.celery.beat.send.sending import RunToSend, SendResult, Sent
 from jobguard.inputs.masking import error_text
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.header import HEADER, header
@@ -44,7 +44,7 @@ from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")
 
-Send = Callable[["Publisher", Message], SendResult]
+Send = Callable[["Publisher", RunToSend], SendResult]
 
 _CONFIRM_S = 3.0
 """How long to wait for RabbitMQ's confirmation. A broker that is out of memory never sends one, and the
@@ -65,7 +65,7 @@ class _Sending:
     `is_repeat` says that a message of this run has left before.
     """
 
-    message: Message
+    message: RunToSend
     is_repeat: bool
     result: SendResult = _UNSEEN
     calls: int = 0
@@ -74,7 +74,9 @@ class _Sending:
 class Publisher:
     """Publishes through `scheduler`, whose `apply_async` calls `apply`."""
 
-    def __init__(self, scheduler: Any, settings: Settings, own_jobs: Callable[[], Mapping[str, Job]]) -> None:
+    def __init__(
+        self, scheduler: Any, settings: Settings, own_jobs: Callable[[], Mapping[str, ScheduledJob]]
+    ) -> None:
         self._scheduler, self._namespace, self._own_jobs = scheduler, settings.namespace, own_jobs
         self._allowed = AllowedTasks(settings.allowed_tasks)
         # From this secret, all copies of a message get the same `result_key`.
@@ -92,7 +94,7 @@ class Publisher:
         return stored_error(error) if error else ""
 
     def publish(
-        self, send: Send, record: Open, job: Job, *, identity: str = "", without_store: bool = False
+        self, send: Send, record: Open, job: ScheduledJob, *, identity: str = "", without_store: bool = False
     ) -> SendResult:
         """Connect to the broker, and let the source `send` a run. `identity` is that of the namespace."""
         # An operator may have started the run, and could not see the message's options in the store.
@@ -103,7 +105,7 @@ class Publisher:
             return SendResult(Sent.NO, error)
         self._broker_failed = False
         ours = self._header(record, identity, without_store=without_store)
-        return send(self, Message(record, job, ours, self._allowed.refusal(job, self._own_jobs())))
+        return send(self, RunToSend(record, job, ours, self._allowed.refusal(job, self._own_jobs())))
 
     def _connect(self) -> str:
         try:
@@ -113,7 +115,7 @@ class Publisher:
         # After a failure, test the broker before sending. A message that got no answer might have arrived.
         return self.broker_error() if self._broker_failed else ""
 
-    def send_entry(self, message: Message, entry: Any) -> SendResult:
+    def send_entry(self, message: RunToSend, entry: Any) -> SendResult:
         """Send a run through Celery's `apply_entry`. Without an `entry`, send the job's stored definition."""
         scheduler, record, job = self._scheduler, message.record, message.job
         if message.refusal:
@@ -205,7 +207,7 @@ class Publisher:
             return bool((self._scheduler.app.conf.broker_transport_options or {}).get("confirm_publish"))
         return isinstance(error, EncodeError) or _sqs_code(error) == "InvalidParameterValue"
 
-    def _options(self, message: Message, options: dict[str, Any], *, is_run: bool) -> dict[str, Any]:
+    def _options(self, message: RunToSend, options: dict[str, Any], *, is_run: bool) -> dict[str, Any]:
         changed = timed_options(message.record, options)
         changed["headers"] = {**(options.get("headers") or {}), HEADER: message.header if is_run else None}
         if is_run:

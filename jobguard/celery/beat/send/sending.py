@@ -5,19 +5,19 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
 
-from jobguard.celery.beat.schedule.job import Job
+from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.runs.records.run import Ground, Open
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
+class RunToSend:
     """A run that is to be sent now.
 
     `refusal` says why `jobguard_allowed_tasks` forbids the job's stored message, if it does.
     """
 
     record: Open
-    job: Job
+    job: ScheduledJob
     header: dict[str, Any]
     refusal: str
 
@@ -79,4 +79,4 @@ class SendResult:
         return self.sent not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED, Sent.UNSENDABLE, Sent.LOCKED)
 
 
-PublishRun = Callable[[Open, Job], SendResult]
+PublishRun = Callable[[Open, ScheduledJob], SendResult]

@@ -41,7 +41,7 @@ _ROWS = [
         "if run is None or run.work",
         "if True or run.work",
     ),
-    ("kill", "quiet", "observe.health.open_run_problems _is_left", "(has_just_stopped or", "(False or"),
+    ("kill", "quiet", "observe.health.jobs.open_run_problems _is_left", "(has_just_stopped or", "(False or"),
     ("edit", "quiet", "apscheduler.attendance Attendance.look", "if stored is None or", "if True or"),
     ("hang", "alone", "hosts.start Turn._keep_claim", "if now.lapsed == me.nonce:", "if False:"),
     ("no_standby", "once", "apscheduler.executor OnceExecutor.__init__", "asbool(stand_by)", "True"),

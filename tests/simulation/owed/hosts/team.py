@@ -8,7 +8,7 @@ from jobguard import observe, schedules
 from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.observe.health.attention import job_concerns
-from jobguard.observe.health.check import HealthCheck
+from jobguard.observe.health.jobs.check import HealthCheck
 from jobguard.operate.manual_runs import next_repeat
 from jobguard.operate.release_holders import run_to_stop, stop_run
 from jobguard.runs.keys import Occurrence

@@ -638,7 +638,7 @@ class Model:
         self._finish(claim, attempt, Verdict.RAN, OpenAccount(origin=origin, sent=sent))
         time.sleep(SUBTASKS_S)
         self._wait_for(lambda: True)
-        at, report = datetime.now(UTC), counting.Report(sent=sent)
+        at, report = datetime.now(UTC), counting.SubtaskReport(sent=sent)
         for number in range(job.subtasks):
             subtask = Subtask(origin=origin, n=1, task_id=secrets.token_hex(8), sender="a", number=number)
             report.ended.append(

@@ -1,0 +1,80 @@
+"""Record in the store what became of a delivery whose pool process has died."""
+
+from functools import partial
+
+from jobguard.celery.task.body_output import log_left_by
+from jobguard.celery.task.guard import abandoning, verdict_of
+from jobguard.celery.task.messages.delivery import Delivery
+from jobguard.celery.task.messages.message_fate import Death
+from jobguard.celery.task.pool.shared_files import Activity, ActivityReport
+from jobguard.celery.worker.shared import Shared
+from jobguard.runs import claim_endings, claims
+from jobguard.runs.claims import Rejected, RejectionReason
+from jobguard.runs.records.header import Header
+from jobguard.runs.records.run import Attempt, Verdict
+from jobguard.runs.state import Standing, reads, state_of
+from jobguard.runs.transaction_parts import see
+from jobguard.system.threads import AGAIN_S
+
+
+def free_claim(
+    shared: Shared, delivery: Delivery, report: ActivityReport, ending: Verdict, reason: str
+) -> tuple[Death, Delivery]:
+    """Free the claim of a dead pool process, if it has one. `report` is the last report of that process.
+
+    Returns the moment at which the process died, and the delivery. That has `own_call` set if the run's
+    record has.
+    """
+    keys, run, at = shared.keys, delivery.occurrence, (delivery.header.n, delivery.r)
+    if ending is Verdict.LOST and report.activity is Activity.CLAIMING:
+        claim = see(shared.client.get(keys.attempt(run, *at)), Attempt)
+        if claim is not None and claim.record.nonce == report.nonce:
+            shared.send(claim_endings.give_back(keys, run, attempt=claim.record, lease=0, delete_child=False))
+    state = state_of(shared.client.txn(success=reads(keys, run, *at)))
+    active, opened, standing = state.active, state.open, state.standing(*at)
+    done = state.done.record if state.done and not opened else None
+    # If the lease has expired, the attempt's record is all that is left of the claim.
+    last = active or (state.attempt if state.attempt and not state.attempt.record.outcome else None)
+    if opened and last and last.record.child == report.incarnation:
+        held, token = last.record, int(last.create_revision)
+        log = log_left_by(shared.directory, held.pid, held.nonce) if shared.settings.record_output else None
+        if ending is Verdict.LOST:
+            killed = bool(shared.directory.why_killed(held.pid))
+            shared.send(abandoning(keys, run, held, token, reason, log, killed=killed))
+        else:
+            done = verdict_of(opened.record, held, token, Verdict.FAILED, reason=reason, error=reason)
+            kept = None if log is None else held.as_attempt(log=log)
+            finish = partial(claim_endings.finish, keys, run, token=token, done=done, with_output=kept)
+            late = report.sparing.keeps_claim
+            shared.send(finish(attempt=held.as_attempt(), counts_late=True) if late else finish())
+    elif opened and standing in (Standing.OPEN, Standing.EARLY):
+        # If a worker of an older version has sent this retry, only the record says `own_call`.
+        if opened.record.own_call:
+            return Death.BEFORE_BODY, delivery.with_header(own_call=True)
+        # If it had a body, that ran without the store, and a beat sends the run again.
+        return Death.NOT_NEEDED if report.has_body else Death.BEFORE_BODY, delivery
+    elif standing is Standing.RUNNING:
+        return Death.NOT_NEEDED, delivery
+    completed = done and done.n == at[0] and done.verdict in (Verdict.RAN, Verdict.FAILED)
+    return Death.AFTER_VERDICT if completed else Death.OTHERWISE, delivery
+
+
+def lose_unstarted(shared: Shared, header: Header, attempt: Attempt) -> float | None:
+    """Claim a retry that no process can begin, and give it up as lost.
+
+    Returns the seconds until the next try if the retry cannot be claimed yet.
+    """
+    keys, run, lease = shared.keys, header.occurrence, shared.lease.id
+    if not lease:
+        return AGAIN_S
+    claim = partial(
+        claims.claim, keys, run, attempt, lease=lease, overlap=header.overlap, identity=header.identity
+    )
+    answer = shared.send(claim())
+    if isinstance(answer, Rejected) and answer.earlier_retry:
+        answer = shared.send(claim(earlier_retry=answer.earlier_retry))
+    if isinstance(answer, Rejected):
+        return AGAIN_S if answer.reason in (RejectionReason.PREDECESSOR, RejectionReason.OVERLAP) else None
+    reason = "each process that had its message died before the body began, or ran it without the store"
+    shared.send(abandoning(keys, run, attempt, answer.token, reason))
+    return None

@@ -1,0 +1,76 @@
+"""Know which place in a queue belongs to which code, if threads or tasks share one lock or semaphore.
+
+Each block and each `acquire` takes a place of its own. The place belongs to the context that took it, as
+`contextvars` defines that: to its thread, greenlet or asyncio task, and to the tasks that this one starts.
+
+A block is also known by the frame of its `with` statement. That stays the same if a generator continues in
+another thread, as FastAPI's dependencies do. A thread's identity would not do, because pools reuse threads.
+"""
+
+import sys
+from contextvars import ContextVar
+from dataclasses import dataclass
+from types import FrameType
+
+from jobguard.etcd.client import EtcdClient
+from jobguard.locking.lock_queue import Kind, Place, root
+
+_taken: ContextVar[tuple["HeldPlace", ...]] = ContextVar("jobguard_holds", default=())
+
+
+@dataclass(eq=False, slots=True)
+class HeldPlace:
+    """A place whose turn has come. If a block holds it, `frame` runs that block's `with` statement."""
+
+    place: Place
+    frame: FrameType | None = None
+    task: object = None
+    has_ended: bool = False
+
+    def give_to_caller(self) -> None:
+        self.task = _running_task()
+        _taken.set((self, *(each for each in _taken.get() if not each.has_ended)))
+
+    def end(self) -> None:
+        # The context may keep this object for long, and must not keep the frame's variables.
+        self.frame, self.task, self.has_ended = None, None, True
+
+
+def callers_holds() -> tuple[HeldPlace, ...]:
+    """Return what the calling context has taken, newest first. Some of it may have ended."""
+    return _taken.get()
+
+
+def refuse_endless_wait(client: EtcdClient, kind: Kind, name: str) -> None:
+    """Raise RuntimeError if the caller would wait for itself, because a block around it holds `name`."""
+    queue = f"{root(client, kind, name)}/"
+    for hold in _taken.get():
+        place = hold.place
+        same_queue = place.key.startswith(queue) and not set(place.client.urls).isdisjoint(client.urls)
+        # A block that has lost its place is no obstacle.
+        if same_queue and place.is_in_queue and _is_around_caller(hold):
+            raise RuntimeError(
+                f"{kind} {name!r} is held by a `with` block around this one, so this thread would wait for "
+                f"itself forever: enter it once, or set a timeout"
+            )
+
+
+def _running_task() -> object:
+    # Programs without asyncio start faster if they do not import it.
+    current_task = getattr(sys.modules.get("asyncio"), "current_task", lambda: None)
+    try:
+        return current_task()
+    except RuntimeError:
+        return None
+
+
+def _is_around_caller(hold: HeldPlace) -> bool:
+    """Whether the caller runs inside the block that has this hold.
+
+    That is certain only if the block's frame is on the stack, and in the same asyncio task. A block in a
+    suspended generator may be ended by another thread, and an eager task begins on its parent's stack.
+    """
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame is not hold.frame:
+        frame = frame.f_back
+    return frame is not None and hold.task is _running_task()

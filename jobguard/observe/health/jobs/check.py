@@ -1,0 +1,316 @@
+"""Read the facts about all jobs at one revision, and let `judge` decide on each job.
+
+Pages and alarms do this every few seconds, with up to 100,000 jobs. So a reading asks only for the records
+that have changed, and a job at rest is judged again only if its facts have changed.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import cache
+from operator import is_
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from jobguard.client import Client
+from jobguard.history.one_offs import has_ended
+from jobguard.jobs.policy import NOTHING
+from jobguard.observe.facts.audit import schedule_changes
+from jobguard.observe.facts.runs import Run, open_ranges, open_runs
+from jobguard.observe.facts.schedules import no_such_job
+from jobguard.observe.facts.workers import route
+from jobguard.observe.health.jobs.ended_run_problems import bad_end
+from jobguard.observe.health.jobs.job_health import BadEnd, FindRoute, JobFacts, JobHealth
+from jobguard.observe.health.jobs.judge import judge
+from jobguard.observe.health.jobs.lateness import Late, PlannedJobs, late_runs
+from jobguard.observe.health.jobs.open_run_problems import is_overdue
+from jobguard.observe.paging import Page
+from jobguard.observe.problems import Kind
+from jobguard.observe.reader import ConsistentRead, KeyValues, Reader
+from jobguard.observe.records_by_job import JobSummaries, RecordsByJob, RecordsByRun, read_again
+from jobguard.runs.holds import NO_HOLD, HoldState
+from jobguard.runs.keys import HOLD, Keys
+from jobguard.runs.records.alarm import Acknowledgement, Silence
+from jobguard.runs.records.encoding import first_readable
+from jobguard.runs.records.run import Open
+from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, Gone
+from jobguard.runs.records.subtasks import FailedDays, Failing, OpenAccount
+from jobguard.runs.records.worker import Worker
+from jobguard.runs.subtasks.problems import RETIRED_FOR
+from jobguard.runs.summary.job_summary import JobSummary
+
+# This many changes are read from the audit log.
+_CHANGES_READ = 2000
+_NO_SUMMARY = JobSummary()
+_NO_CONTROL = Control()
+_OfJob = TypeVar("_OfJob", Run, Late, OpenAccount)
+
+
+@dataclass(frozen=True, slots=True)
+class LooseEnds:
+    """What a check has found that is no planned job's own problem.
+
+    `unguarded` are overdue runs that a worker without jobguard may have taken, and `without_job` are overdue
+    runs whose job is gone. `retired` are the recent bad runs of jobs that are gone or disabled.
+
+    The jobs in `unreadable` have a schedule, pause or open run that cannot be read. `unknown_times` and
+    `shared_names` name jobs that hosts start: the first have times that cannot be read here, and the second
+    have a name that a beat also uses. `gone` has the withdrawn jobs that have not come back. With
+    `is_emptied`, jobs are gone and the beats' own schedule has none left.
+    """
+
+    unguarded: Sequence[Open] = ()
+    without_job: Sequence[Late] = ()
+    retired: Sequence[BadEnd] = ()
+    unreadable: Sequence[str] = ()
+    unknown_times: Sequence[str] = ()
+    shared_names: Sequence[str] = ()
+    long_names: Sequence[str] = ()
+    gone: Mapping[str, Gone] = field(default_factory=dict)
+    is_emptied: bool = False
+
+
+class HealthReport(Page[JobHealth], frozen=True, kw_only=True):
+    """All planned jobs and their open `runs`. Urgent jobs come first, then other unhealthy ones, by name."""
+
+    runs: list[Run]
+    loose_ends: LooseEnds
+    hold: HoldState = NO_HOLD
+
+
+class HealthCheck:
+    """Decides how all jobs stand. It is cheap to repeat, because it keeps what has not changed."""
+
+    def __init__(self, client: Client) -> None:
+        self._client, keys = client, Keys(client.namespace)
+        self.jobs = PlannedJobs(keys)
+        self._summaries = JobSummaries(keys)
+        self._failing = RecordsByJob(keys, "failed-subtasks", Failing)
+        self._unreported = RecordsByJob(keys, "unreported-subtasks", Failing)
+        self._closed = RecordsByJob(keys, "closed-subtasks", Acknowledgement)
+        self._days = RecordsByJob(keys, "subtask-days", FailedDays)
+        self._accounts = RecordsByRun(keys, "open-accounts", OpenAccount)
+        self._silences = RecordsByJob(keys, "silenced", Silence)
+        self._gone = RecordsByJob(keys, "gone", Gone)
+        self._workers = RecordsByJob(keys, "workers", Worker)
+        self._at_rest: dict[str, tuple[tuple[object, ...], JobHealth]] = {}
+        # Jobs with setbacks are judged again when the minute or the number of jobs changes.
+        self._period = (0.0, 0)
+        self._zone = "UTC"
+
+    def look(self, *, stale: bool = False) -> HealthReport:
+        reader = Reader(self._client, stale)
+        snapshot = self._read(reader)
+        *unended, elections, held, mark, _ = snapshot.ranges
+        opened, running, *_ = unended
+        now = self._client.store_time()
+        runs = open_runs(reader, unended)
+        hold = HoldState.of(reader.keys, held)
+        behind = late_runs(reader.keys, self.jobs, opened, running, elections, now=now, hold=hold)
+        late, summaries = _by_job(behind.late), self._summaries.found(mark)
+        find = self._route_finder(reader)
+        items = list(self._judge_all(summaries, _by_job(runs), late, find, hold, now))
+        items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
+        gone = (late.keys() | summaries.keys() | self._failing.records.keys()) - {each.job for each in items}
+        retired = gone.union(each.job for each in items if each.disabled) - {CLEAN_UP}
+        waiting = (each for job in sorted(gone) for each in late.get(job, ()))
+        withdrawn = {job: each for job, each in self._gone.records.items() if not self._is_planned(job)}
+        loose_ends = LooseEnds(
+            unguarded=behind.unguarded,
+            without_job=[each for each in waiting if is_overdue(each, NOTHING, find)],
+            retired=list(self._bad_ends(retired, summaries, now)),
+            unreadable=self._unreadable(reader.keys, opened, runs),
+            unknown_times=self._unknown_times(),
+            shared_names=self._shared_names(),
+            long_names=self._long_names(),
+            gone=withdrawn,
+            is_emptied=bool(withdrawn) and self._is_schedule_empty(),
+        )
+        return HealthReport(
+            items=items, revision=snapshot.revision, stale=stale, runs=runs, loose_ends=loose_ends, hold=hold
+        )
+
+    def _read(self, reader: Reader) -> ConsistentRead:
+        """Bring all records up to date, and read the open runs, the elections and the latest verdicts."""
+        others: list[RecordsByJob[Any]] = [self._summaries.written, self._accounts]
+        others += self._failing, self._unreported, self._closed, self._days
+        others += self._silences, self._gone
+        while True:
+            wanted = [*open_ranges(reader), reader.part("elections"), reader.part(HOLD)]
+            wanted += self._summaries.asked(reader)
+            snapshot = read_again(reader, [*self.jobs.records, *others], *wanted)
+            if self._summaries.learn(snapshot.ranges[-1], snapshot.cluster, snapshot.revision):
+                self.jobs.update_times()
+                return snapshot
+
+    def _route_finder(self, reader: Reader) -> FindRoute:
+        """Return a function that finds routes. It reads the workers only if a run needs one."""
+
+        @cache
+        def workers() -> list[Worker]:
+            read_again(reader, [self._workers])
+            since = datetime.max.replace(tzinfo=UTC)
+            unknown = [Worker(worker=name, host="", pid=0, since=since) for name in self._workers.unreadable]
+            return [*self._workers.records.values(), *unknown]
+
+        return cache(lambda task, queue: route(task, queue, workers()))
+
+    def _judge_all(
+        self,
+        summaries: Mapping[str, JobSummary],
+        runs: Mapping[str, list[Run]],
+        late: Mapping[str, list[Late]],
+        find: FindRoute,
+        hold: HoldState,
+        now: datetime,
+    ) -> Iterator[JobHealth]:
+        """Yield the health of each job.
+
+        A job is at rest if it has no open or late run, no pause and no subtasks to report. Then its health
+        follows from its summary, its next time and its definition, and is kept until one of them is replaced.
+        Its health also changes with time if runs went wrong or were skipped. Then it is judged once a minute.
+        """
+        jobs, failing, unreported = self.jobs, self._failing.records, self._unreported.records
+        accounts, closed = _by_job(self._accounts.records.values()), self._closed.records
+        busy = {*runs, *late, *jobs.controls.revisions, *failing, *unreported, *accounts, *closed}
+        of_subtasks = {job: each.recent for job, each in self._days.records.items() if each.recent}
+        if (period := (now.timestamp() // 60, len(jobs.schedules.revisions))) != self._period:
+            self._period = period
+            busy.update(
+                job
+                for job, each in summaries.items()
+                if each.recent or (each.hours and each.hours.overlapped)
+            )
+            if (zone := _usual_zone(jobs)) != self._zone:
+                self._zone, self._at_rest = zone, {}
+        busy.update(of_subtasks)
+        before, self._at_rest = self._at_rest, {}
+        for job in (*jobs.schedules.revisions, *jobs.by_hosts()):
+            own = summaries.get(job, _NO_SUMMARY), jobs.due_next(job), jobs.definition(job)
+            days = self._days.records.get(job)
+            basis = (*own, days)
+            known, health = before.get(job, ((), None))
+            if job in busy or health is None or not all(map(is_, known, basis)):
+                by_hosts = job not in jobs.schedules.revisions
+                at_hosts = jobs.of_hosts.records.get(job) if by_hosts else None
+                cursor = jobs.cursors.records.get(job)
+                facts = JobFacts(
+                    job,
+                    *own,
+                    by_hosts=by_hosts,
+                    started_by=at_hosts.started_by if at_hosts else "",
+                    attended=bool(at_hosts and at_hosts.attended),
+                    left_by_hosts=jobs.left_by_hosts(job),
+                    control=jobs.controls.records.get(job, _NO_CONTROL),
+                    runs=runs.get(job, []),
+                    late=late.get(job, []),
+                    failing=failing.get(job),
+                    unreported=unreported.get(job),
+                    accounts=accounts.get(job, []),
+                    closed=closed.get(job),
+                    of_subtasks=of_subtasks.get(job),
+                    usual_zone=self._zone,
+                    hold=hold,
+                    sent_by_other=cursor.sent_by_other if cursor else None,
+                    totals=days.totals if days else None,
+                    all_skipped=days.all_skipped if days else None,
+                )
+                health = judge(facts, find, now)
+            # A health with a route is not kept, because routes change with the workers.
+            if job not in busy and not health.route:
+                self._at_rest[job] = basis, health
+            yield with_silence(health, self._silences.records.get(job), now)
+
+    def _bad_ends(
+        self, jobs: set[str], summaries: Mapping[str, JobSummary], now: datetime
+    ) -> Iterator[BadEnd]:
+        for job in sorted(jobs):
+            found = bad_end(job, summaries.get(job, _NO_SUMMARY).last, self._failing.records.get(job))
+            if found and now - found.finished < RETIRED_FOR:
+                yield found
+
+    def _unreadable(self, keys: Keys, opened: KeyValues, runs: Sequence[Run]) -> list[str]:
+        jobs = {job for each in self.jobs.records for job in each.unreadable}
+        if len(opened) > sum(run.trigger != "host" for run in runs):
+            shown = {keys.open(run.occurrence) for run in runs}
+            jobs |= {keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
+        return sorted(jobs)
+
+    def _is_planned(self, job: str) -> bool:
+        return job in self.jobs.schedules.revisions or job in self.jobs.of_hosts.revisions
+
+    def _is_schedule_empty(self) -> bool:
+        schedules = self.jobs.schedules
+        return not (
+            schedules.unreadable or any(each.fills_the_schedule for each in schedules.records.values())
+        )
+
+    def _unknown_times(self) -> list[str]:
+        records = self.jobs.of_hosts.records
+        return [job for job in self.jobs.by_hosts() if job in records and records[job].times is None]
+
+    def _shared_names(self) -> list[str]:
+        """Return the jobs of hosts whose name a deploy has taken. A name that an operator took is no
+        accident.
+        """
+        planned = self.jobs.schedules.records
+        return sorted(
+            job
+            for job, record in self.jobs.of_hosts.records.items()
+            if job in planned and not planned[job].made_at_run_time and not has_ended(record)
+        )
+
+    def _long_names(self) -> list[str]:
+        planned, by_hosts = self.jobs.schedules.records, self.jobs.of_hosts.records
+        jobs = {job for job in (*planned, *by_hosts) if len(job.encode()) > NAME_BYTES_MAX}
+        return sorted(jobs.union(job for job in planned if len(planned[job].task.encode()) > NAME_BYTES_MAX))
+
+
+def with_silence(job: JobHealth, silence: Silence | None, now: datetime) -> JobHealth:
+    if silence is None or silence.until <= now:
+        return job
+    return replace(job, silenced_until=silence.until, silenced_by=silence.by, silenced_why=silence.note)
+
+
+def job_health(client: Client, *, stale: bool = False) -> HealthReport:
+    return HealthCheck(client).look(stale=stale)
+
+
+def health_of(client: Client, job: str, *, stale: bool = False) -> JobHealth:
+    """Return the health of one job. Raises NotFound if it is not planned."""
+    found = next((each for each in job_health(client, stale=stale).items if each.job == job), None)
+    if found is None:
+        raise no_such_job(Reader(client, stale), job)
+    return found
+
+
+def ended_after_removal(reader: Reader, runs: Sequence[BadEnd]) -> list[BadEnd]:
+    """Of some `runs` of removed or disabled jobs, return those that ended only after that change.
+
+    Runs that an operator has acknowledged are left out.
+    """
+    if not runs:
+        return []
+    seen = first_readable(reader.read_one(reader.keys.acknowledged(Kind.ENDED_WITHOUT_JOB)), Acknowledgement)
+    runs = [each for each in runs if not seen or seen.at < each.finished]
+    changes = schedule_changes(reader.client, limit=_CHANGES_READ, stale=reader.stale).items
+    # A beat disables a job by installing it for the last time.
+    at = {each.job: each.at for each in reversed(changes) if each.action in ("withdraw", "remove", "install")}
+    return [each for each in runs if each.job in at and at[each.job] < each.finished]
+
+
+def _usual_zone(jobs: PlannedJobs) -> str:
+    """Return the zone that most crontabs have, which is the application's. Celery's own job comes last."""
+    definitions = (*jobs.schedules.records.values(), *jobs.of_hosts.records.values())
+    celerys = next((each.zone for each in definitions if each.job == CLEAN_UP), "UTC")
+    zones = Counter(each.zone for each in definitions if each.has_zone and each.job != CLEAN_UP)
+    return max(sorted(zones), key=zones.__getitem__, default=celerys)
+
+
+def _by_job(runs: Iterable[_OfJob]) -> dict[str, list[_OfJob]]:
+    found: dict[str, list[_OfJob]] = {}
+    for each in runs:
+        found.setdefault(each.job, []).append(each)
+    return found

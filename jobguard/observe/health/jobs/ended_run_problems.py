@@ -1,0 +1,153 @@
+"""Find the problem of a job whose last runs have ended badly, were skipped, or have left subtasks undone."""
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime, timedelta
+
+from msgspec.structs import replace
+
+from jobguard.observe.facts.runs import Run
+from jobguard.observe.facts.subtasks import repeat_warning
+from jobguard.observe.health.jobs.job_health import BadEnd, FindRoute, JobFacts, JobHealth
+from jobguard.observe.health.jobs.open_run_problems import is_due_soon, patience_s
+from jobguard.observe.problems import KINDS, Kind
+from jobguard.observe.wording import clock, why_dropped, why_ended
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.periods import Work, work_of
+from jobguard.runs.records.run import Done, Ground, Verdict
+from jobguard.runs.records.subtasks import Failing
+from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
+from jobguard.runs.summary.job_summary import Blocked
+
+SKIPS, SKIPS_FOR = 3, timedelta(minutes=1)
+"""A job is blocked if SKIPS runs in a row were skipped, over a time of at least SKIPS_FOR."""
+
+_PRINTED_MAX = 300
+_BY_GROUND = {Ground.NOT_PUBLISHED: Kind.NEVER_SENT, Ground.RESTORED: Kind.RESTORED}
+
+
+def problems_of_ended_runs(
+    job: JobHealth, facts: JobFacts, find: FindRoute, now: datetime
+) -> Iterator[JobHealth]:
+    last = facts.summary.last
+    if last and work_of(last) is Work.OWED:
+        found = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
+        is_replaced = _is_replaced(found, last, facts, now)
+        yield replace(found.having(Kind.REPLACED, found.why), state=found.state) if is_replaced else found
+        # If the run has failed by its subtasks, they are no second problem.
+        if found.subtasks:
+            return
+    elif due := _left_by_hosts(facts):
+        why = (
+            f"No host started the run due at {clock(due, job.zone)}, and a beat took the job over only later."
+        )
+        yield job.having(Kind.NO_HOST, why, since=due, nominal_time=due)
+    elif (skips := facts.summary.blocked) and _is_blocked(job, skips, facts.runs):
+        why = f"The last {skips.count} runs were skipped. {why_ended(skips.last, job.zone)}"
+        yield job.having(Kind.BLOCKED, why, skips.last.occurrence, since=skips.since)
+    if facts.failing:
+        yield _subtasks_undone(job, facts.failing)
+    elif last and last.killed and last.verdict is Verdict.RAN:
+        why = why_ended(last, job.zone)
+        yield job.having(Kind.AFTER_KILL, why, last.occurrence, since=last.finished, last_succeeded=False)
+
+
+def _left_by_hosts(facts: JobFacts) -> datetime | None:
+    """Return a run that the hosts left out. It has no verdict, and is a problem until a beat plans a run."""
+    last = facts.summary.last
+    has_run_of_beat = bool(facts.runs) or (last is not None and last.trigger != "host")
+    return None if has_run_of_beat else facts.left_by_hosts
+
+
+def _is_replaced(job: JobHealth, last: Done, facts: JobFacts, now: datetime) -> bool:
+    """Whether the job's last runs were only dropped, and a newer one can start before the job is overdue."""
+    # The beat that is back catches up, and reports the outage as a whole. After a change of the times, the
+    # next run takes the place of that catch-up.
+    if job.kind is Kind.MISSED:
+        is_moved = last.read_reason()[0] is Ground.OTHER and is_due_soon(facts, last.nominal)
+        return bool(facts.runs or is_moved) and not job.by_hosts
+    if job.kind not in (Kind.LATE, Kind.EXPIRED) or job.since is None:
+        return False
+    if job.running:
+        return True
+    has_newer = bool(facts.runs) or job.paused or is_due_soon(facts, job.since)
+    allowed_s = job.about.alert_if_waiting or patience_s(job.route)
+    return has_newer and (now - job.since).total_seconds() <= allowed_s
+
+
+def _is_blocked(job: JobHealth, skips: Blocked, runs: Sequence[Run]) -> bool:
+    """Whether runs keep being skipped, although no run of the job itself is in their way."""
+    is_at_work = job.running > 0 or any(run.retrying for run in runs)
+    # A library's lock is also held by an earlier run whose message is still queued.
+    is_locked = skips.last.read_reason()[0] is Ground.LOCKED
+    holds_own_lock = is_locked and any(run.nominal_time < skips.last.nominal for run in runs)
+    if job.paused or is_at_work or holds_own_lock:
+        return False
+    return skips.count >= SKIPS and skips.last.finished - skips.since >= SKIPS_FOR
+
+
+def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindRoute) -> JobHealth:
+    ground, detail = last.read_reason()
+    printed = last.output.strip().rpartition("\n")[2][:_PRINTED_MAX] if last.verdict is Verdict.FAILED else ""
+    if ground is Ground.EXIT_CODE:
+        # Unrelated commands end with the same exit code, so only their output can show a common cause.
+        detail = printed and f"{detail}: {printed}"
+    found = find(last.task, last.queue) if ground is Ground.NO_WORKER else None
+    # What the workers do now says nothing about this run, unless they still could not start it.
+    obstacle = found.text if found and found.problem else ""
+    return job.having(
+        _BY_GROUND.get(ground, KINDS[last.verdict]),
+        why_dropped(last, obstacle, job.zone) if found else why_ended(last, job.zone),
+        last.occurrence,
+        since=since,
+        host=last.host,
+        error=last.error or last.reason,
+        detail=last.error or last.reason if ground is Ground.SUBTASKS else detail,
+        failed_in=last.failed_in,
+        printed=printed,
+        subtasks=detail if ground is Ground.SUBTASKS else "",
+        route=found,
+    )
+
+
+def _with_subtasks(job: JobHealth, failing: Failing | None) -> JobHealth:
+    """Add to the problem of a bad verdict what is known of that run's subtasks."""
+    runs = runs_of(failing) if failing else ()
+    own = next((each for each in runs if each.nominal == job.nominal_time), None)
+    if failing is None or own is None:
+        return replace(job, repeat_warning=repeat_warning(None)) if job.subtasks else job
+    if not job.subtasks:
+        return replace(job, repeat_warning=repeat_warning(own))
+    # Subtasks that expired continue an earlier loss, so show the problem as a loss.
+    if own.is_loss and job.kind is Kind.FAILED:
+        return _subtasks_undone(job, failing)
+    return replace(job, repeat_warning=repeat_warning(own), dead_queue=own.dead_queue)
+
+
+def _subtasks_undone(job: JobHealth, failing: Failing) -> JobHealth:
+    run = foremost(runs_of(failing))
+    others = " It is not the only such run." if failing.runs[1:] else ""
+    why = f"In the run due at {clock(run.nominal, job.zone)}, {counts_of(run)}: {run.error}"
+    return job.having(
+        Kind.SUBTASKS_LOST if run.is_loss else Kind.SUBTASKS_FAILED,
+        f"{why.rstrip('.')}.{others}",
+        Occurrence(job.job, run.nominal),
+        since=failing.since,
+        subtasks=counts_of(run),
+        repeat_warning=repeat_warning(run),
+        dead_queue=run.dead_queue,
+        error=run.error,
+        detail=run.error,
+        failed_in_a_row=failing.in_a_row,
+        last_succeeded=False,
+    )
+
+
+def bad_end(job: str, last: Done | None, failing: Failing | None) -> BadEnd | None:
+    """Return what went wrong last: the job's latest run, or the subtasks of a run."""
+    if last and not last.is_fine and not (failing and failing.at > last.finished):
+        return BadEnd(job, last.nominal, last.finished, why_ended(last))
+    if failing:
+        return BadEnd(
+            job, failing.nominal, failing.at, f"{counts_of(foremost(runs_of(failing)))}: {failing.error}"
+        )
+    return None

@@ -1,0 +1,66 @@
+"""Decide from when on a running run counts as hanging. Pure."""
+
+from datetime import UTC, datetime, timedelta
+
+from jobguard.jobs.policy import WAIT_MIN_S
+from jobguard.observe.facts.runs import Run
+from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.summary.job_summary import EACH_DAY_KEPT, JobSummary, usual
+
+KNOWN_MIN = 3
+"""This many durations show what is usual. With fewer, a run hangs after one period of its job."""
+FAR_LONGER, SHORTEST_HANG = 3, timedelta(minutes=1)
+"""A run hangs after FAR_LONGER times the longest recent duration, but no sooner than SHORTEST_HANG."""
+
+_SHORTEST_ALLOWED = timedelta(seconds=WAIT_MIN_S)
+# After its time limit, a run gets this long to receive its verdict.
+_STOPPING = timedelta(seconds=10)
+_NEVER = datetime.max.replace(tzinfo=UTC)
+
+
+def may_hang(run: Run, now: datetime) -> bool:
+    """Whether a run has worked long enough that the strictest job would call it hanging."""
+    return run.is_at_work and now - (run.started_at or now) >= _SHORTEST_ALLOWED
+
+
+def hangs_from(
+    schedule: StoredSchedule | None, summary: JobSummary, run: Run, held_up_until: datetime | None
+) -> datetime:
+    """Return when a working run counts as hanging. Time before `held_up_until` is not unusual."""
+    if run.started_at is None:
+        return _NEVER
+    if schedule and (allowed := schedule.about.alert_if_running):
+        return run.started_at + timedelta(seconds=allowed)
+    unusual = _unusual_from(schedule, summary, run, held_up_until or run.started_at)
+    if not run.own_time_limit_seconds:
+        return unusual
+    # Some pools do not enforce the limit, so a job may usually take longer than that.
+    return max(unusual, run.started_at + timedelta(seconds=run.own_time_limit_seconds) + _STOPPING)
+
+
+def far_longer(summary: JobSummary) -> timedelta:
+    """Return a time that is far longer than a job's runs take."""
+    longest_s = max((*summary.took, *summary.longest.values()), default=0.0)
+    return max(timedelta(seconds=FAR_LONGER * longest_s), SHORTEST_HANG)
+
+
+def far_longer_than_most_days(summary: JobSummary) -> timedelta:
+    """The same without the job's slowest day, on which a run may have hung and then succeeded."""
+    recent = (took for day, took in summary.longest.items() if max(summary.longest) - day <= EACH_DAY_KEPT)
+    *other_days, _ = sorted((0.0, *recent))
+    return max(timedelta(seconds=FAR_LONGER * max((usual(summary.took) or 0.0, *other_days))), SHORTEST_HANG)
+
+
+def _unusual_from(
+    schedule: StoredSchedule | None, summary: JobSummary, run: Run, started_at: datetime
+) -> datetime:
+    """Return when a run has taken far too long. Each checkpoint gives it as much time as its start did."""
+    moved = max(started_at, run.progress.at) if run.progress else started_at
+    if len(summary.took) >= KNOWN_MIN:
+        return moved + far_longer(summary)
+    times = schedule.times if schedule else None
+    following = next(times.after(run.nominal_time), None) if times else None
+    if following is None:
+        return _NEVER
+    # The period counts from the start, because a repeat or a late run may begin when the next run is due.
+    return max(following, moved + max(following - run.nominal_time, SHORTEST_HANG))

@@ -1,0 +1,203 @@
+"""The facts about a job, and its health, which `judge` makes of them."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from jobguard.jobs.policy import NOTHING, About
+from jobguard.observe.facts.runs import Run
+from jobguard.observe.facts.workers import Route
+from jobguard.observe.health.jobs.episode import Episode
+from jobguard.observe.health.jobs.lateness import Late
+from jobguard.observe.ids import run_id
+from jobguard.observe.problems import FAILURES, URGENT, Kind
+from jobguard.runs.holds import NO_HOLD, HoldState
+from jobguard.runs.keys import Occurrence, period_of
+from jobguard.runs.records.alarm import Acknowledgement
+from jobguard.runs.records.schedule import Control, StoredSchedule
+from jobguard.runs.records.subtasks import AllSkipped, Failing, OpenAccount
+from jobguard.runs.summary.job_summary import JobSummary, Totals
+from jobguard.runs.summary.setbacks import Recent, Setback
+
+# This function takes a task and a queue.
+FindRoute = Callable[[str, str], Route]
+
+
+class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
+    """How a job stands.
+
+    `state` is "well", "new" until a run has succeeded, "paused" or "disabled". Or it says what is wrong:
+    "hanging" if a run takes far longer than usual, "retrying" or "keeps retrying" if a task does, the state
+    of a late run, the latest verdict, "fails often", or "slower" if runs take far longer than last month.
+    `why` explains it in a sentence, and `since` is when it began. `episode` sums up its recent failures, and
+    `setbacks` has the work that is undone. `run_id` names the run that is the cause, which was due at
+    `nominal_time`. `lock_id` releases it if it is running. `host` has it, or had it. `error` is what its task
+    or its verdict says. If `by_hosts`, hosts start the job themselves, so no beat can start or repeat it.
+    `started_by` is then "command", "function" or "apscheduler", if it is known. `route` explains why no
+    worker starts a run, or has started it. `kind` names the problem more exactly than `state`. `detail` is
+    the part of the error that other jobs can share. `failed_in` is as in a run.
+
+    The state is "stopped" if the job was due three times without a success, and no other problem says so. If
+    that has lasted for three hours, it `must_alarm`, whatever its problem is.
+
+    `usual_total_seconds` is how long a run usually takes until its last subtask has ended. `usual_seconds`
+    counts only until the run's verdict.
+    """
+
+    job: str
+    state: str
+    kind: Kind | None = None
+    urgent: bool = False
+    why: str = ""
+    since: datetime | None = None
+    run_id: str = ""
+    nominal_time: datetime | None = None
+    lock_id: str = ""
+    host: str = ""
+    error: str = ""
+    failed_in: str = ""
+    detail: str = ""
+    by_hosts: bool = False
+    started_by: str = ""
+    # Only a call on one of its hosts can repeat a run of such a job.
+    needs_a_call: bool = False
+    # This is the last line that a failed command printed. Viewers and alarms get neither it nor `detail`.
+    printed: str = ""
+    # If subtasks are the problem, `subtasks` counts them in a few words, and `repeat_warning` says what would
+    # go wrong with them in a repeat of the run. Lost subtasks may wait in a `dead_queue` that no worker
+    # consumes.
+    subtasks: str = ""
+    repeat_warning: str = ""
+    dead_queue: str = ""
+    # This is when an operator last closed a problem of the job's subtasks.
+    closed_at: datetime | None = None
+    route: Route | None = None
+    # The job is disabled in the project's own scheduler.
+    disabled: bool = False
+    paused: bool = False
+    paused_by: str = ""
+    paused_why: str = ""
+    paused_until: datetime | None = None
+    # This is null if a release before 0.5.0 paused the job.
+    paused_since: datetime | None = None
+    # The job raises no alarm before this time, which is null if it is not silenced now.
+    silenced_until: datetime | None = None
+    silenced_by: str = ""
+    silenced_why: str = ""
+    # This is the planned time of the latest run that has ended and was not skipped.
+    last_run: datetime | None = None
+    last_verdict: str = ""
+    last_succeeded: bool = False
+    running: int = 0
+    # This is the start of the run that has been running longest.
+    running_since: datetime | None = None
+    # `behind` counts the late runs, and `late_seconds` is the delay of the one that is furthest behind.
+    behind: int = 0
+    late_seconds: int = 0
+    # This counts the runs that were skipped since the last run that was not.
+    skipped: int = 0
+    failed_in_a_row: int = 0
+    # This counts the job's runs by their verdict.
+    ended: dict[str, int] = {}
+    succeeded_at: datetime | None = None
+    usual_seconds: float | None = None
+    usual_total_seconds: float | None = None
+    # The first run that is not planned yet is due then, and `spread` holds it back by `delay_seconds`. The
+    # time is null if the job is paused, or if it is not known.
+    due_next: datetime | None = None
+    delay_seconds: float = 0.0
+    # The times in `why` are in this zone, which is the job's own, or else the zone of most crontabs.
+    zone: str = "UTC"
+    about: About = NOTHING
+    episode: Episode | None = None
+    setbacks: list[Setback] = []
+    must_alarm: bool = False
+    # These are the planned times of the open runs that an operator has started, such as repeats.
+    started_by_hand: list[datetime] = []
+
+    @property
+    def starts_next(self) -> datetime | None:
+        return self.due_next and self.due_next + timedelta(seconds=self.delay_seconds)
+
+    @property
+    def troubled(self) -> bool:
+        return self.kind is not None
+
+    @property
+    def fails_often(self) -> bool:
+        return self.episode is not None and self.episode.fails_often
+
+    @property
+    def has_routine_failure(self) -> bool:
+        """Whether the job's problem is a failure like earlier ones, from which it recovered by itself.
+
+        This is false if `alert_after` is above 1, because that count then decides about the alarm.
+        """
+        is_routine = self.episode is not None and self.episode.is_routine
+        return is_routine and self.kind in FAILURES and self.about.alert_after == 1
+
+    def is_repeating(self, due: datetime) -> bool:
+        """Whether a repeat of the run that was `due` then is waiting or running."""
+        return period_of(due) in map(period_of, self.started_by_hand)
+
+    def having(self, kind: Kind, why: str, run: Occurrence | None = None, **facts: Any) -> "JobHealth":
+        """Return this job with a problem, whose cause may be a `run`."""
+        if run:
+            facts = {"run_id": run_id(run), "nominal_time": run.nominal, "since": run.nominal} | facts
+        urgent = kind.row.level is URGENT
+        return replace(self, kind=kind, state=kind.state, urgent=urgent, why=why, **facts)
+
+
+class BadEnd(msgspec.Struct, frozen=True):
+    """A run with a bad verdict or with failed subtasks. `finished` is when it last went wrong."""
+
+    job: str
+    nominal: datetime
+    finished: datetime
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class JobFacts:
+    """What the store says about one job. Its `definition` is None if that cannot be read.
+
+    `runs` are its open runs, and `late` has those furthest behind first. `left_by_hosts` is the planned time
+    of a run that no host had started when a beat took the job over. `usual_zone` is the zone that most jobs
+    have.
+    """
+
+    job: str
+    summary: JobSummary
+    due_next: datetime | None
+    definition: StoredSchedule | None
+    by_hosts: bool
+    started_by: str
+    left_by_hosts: datetime | None
+    control: Control
+    runs: Sequence[Run]
+    late: Sequence[Late]
+    failing: Failing | None
+    unreported: Failing | None
+    accounts: Sequence[OpenAccount]
+    closed: Acknowledgement | None
+    of_subtasks: Recent | None = None
+    attended: bool = False
+    usual_zone: str = "UTC"
+    hold: HoldState = NO_HOLD
+    totals: Totals | None = None
+    sent_by_other: datetime | None = None
+    all_skipped: AllSkipped | None = None
+
+    @property
+    def total_durations(self) -> list[float]:
+        """How long the latest runs took with their subtasks; empty unless most of them have any."""
+        return self.totals.of(self.summary) if self.totals else []
+
+
+def need_beat(jobs: Sequence[JobHealth]) -> bool:
+    """Whether a beat must lead. Not if hosts start all jobs themselves."""
+    return not jobs or not all(each.by_hosts for each in jobs)

@@ -1,0 +1,138 @@
+"""Find the problem of a job whose run has not ended: it is abandoned, hangs, is late or keeps crashing."""
+
+from collections.abc import Sequence
+from datetime import datetime
+from math import inf
+
+from msgspec.structs import replace
+
+from jobguard.jobs.policy import About
+from jobguard.observe.facts.runs import Run
+from jobguard.observe.facts.workers import Route
+from jobguard.observe.health.jobs.hanging import KNOWN_MIN, hangs_from
+from jobguard.observe.health.jobs.job_health import FindRoute, JobFacts, JobHealth
+from jobguard.observe.health.jobs.lateness import Late
+from jobguard.observe.health.jobs.retrying import held_up_until
+from jobguard.observe.problems import Kind
+from jobguard.observe.wording import duration, sentence, the_run
+from jobguard.runs.host_runs import HOSTS_GRACE
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.run import Verdict
+from jobguard.runs.summary.job_summary import JobSummary, usual
+
+CRASHES = 3
+"""A run with this many lost attempts is reported, even if each of them makes progress."""
+NO_WORKER_S, BUSY_WORKERS_S = 90.0, 3600.0
+"""How long a run may wait if its job does not say: with no worker for its queue, and with busy ones."""
+
+
+def problem_of_open_runs(
+    job: JobHealth, facts: JobFacts, overdue: Sequence[Late], find: FindRoute, now: datetime
+) -> JobHealth | None:
+    summary = facts.summary
+    # A run of hosts gets its verdict only from the next start, which may be a month away.
+    if not job.paused and (run := next((each for each in facts.runs if _is_left(each, facts, now)), None)):
+        return job.having(Kind.ABANDONED, run.why, run.occurrence, error=run.why, detail=Kind.ABANDONED.value)
+    running = (each for each in facts.runs if each.is_at_work)
+    for run in sorted(running, key=lambda each: each.started_at or now):
+        if now > hangs_from(facts.definition, summary, run, held_up_until(run, facts.accounts, now)):
+            return _hanging(job, summary, run, now)
+    if overdue:
+        found = with_late_run(job, overdue[0], overdue[0].kind, find)
+        # If the previous run was late, too, the problem began with that run.
+        continues = found.run_id and summary.last and summary.last.verdict is Verdict.LATE
+        return replace(found, since=summary.bad_since) if continues else found
+    if run := next((each for each in facts.runs if each.lost >= CRASHES), None):
+        progress = f" Progress so far: {run.progress.text}." if run.progress else ""
+        why = f"{run.lost} attempts of its run were lost.{progress}"
+        return job.having(Kind.CRASHING, why, run.occurrence)
+    return None
+
+
+def _is_left(run: Run, facts: JobFacts, now: datetime) -> bool:
+    """Whether a run is abandoned, and no process of a deploy is about to continue it."""
+    has_just_stopped = run.progress and run.progress.resumable and now - run.progress.at <= HOSTS_GRACE
+    return run.abandoned and not (facts.attended and (has_just_stopped or facts.hold.active(now)))
+
+
+def _hanging(job: JobHealth, summary: JobSummary, run: Run, now: datetime) -> JobHealth:
+    assert run.started_at
+    took = duration((now - run.started_at).total_seconds())
+    if run.waits_for:
+        why = f"The run is still waiting for its subtasks after {took}{_usually(summary)}."
+        return job.having(Kind.SUBTASKS_HANGING, why, run.occurrence, since=run.started_at)
+    why = f"{run.where} has been running it for {took}{_usually(summary)}."
+    if run.progress:
+        age = duration((now - run.progress.at).total_seconds())
+        why += f" Its last checkpoint is {age} old: {run.progress.text}."
+    return job.having(
+        Kind.HANGING, why, run.occurrence, since=run.started_at, lock_id=run.lock_id or "", host=run.host
+    )
+
+
+def _usually(summary: JobSummary) -> str:
+    text = ""
+    if len(summary.took) >= KNOWN_MIN:
+        text += f", and it usually takes {duration(usual(summary.took))}"
+    if summary.skipped:
+        runs = f"{summary.skipped} runs were" if summary.skipped > 1 else "one run was"
+        text += f"; {runs} skipped meanwhile"
+    return text
+
+
+def is_overdue(late: Late, about: About, find: FindRoute, facts: JobFacts | None = None) -> bool:
+    """Whether a late run is worth an alarm. A run that was sent may wait for as long as its job allows.
+
+    A short deadline is no reason for an alarm if the job is soon due again, because a newer run then follows.
+    """
+    if late.kind is not Kind.NOT_STARTED:
+        return True
+    if about.alert_if_waiting:
+        return late.waited_seconds > about.alert_if_waiting
+    if late.allowed_seconds is not None:
+        if (
+            facts
+            and late.waited_seconds > _without_workers_s(late, facts)
+            and find(late.task, late.queue).problem
+        ):
+            return True
+        has_successor = facts is not None and is_due_soon(facts, late.nominal_time)
+        if late.waited_seconds <= late.allowed_seconds or not has_successor:
+            return late.waited_seconds > late.allowed_seconds
+    return late.waited_seconds > patience_s(find(late.task, late.queue))
+
+
+def _without_workers_s(late: Late, facts: JobFacts) -> float:
+    """Return how long a run with `expires` may lack a worker. The alarm must come before it has expired."""
+    if late.allowed_seconds is None or (facts.definition and facts.definition.policy.get("start_deadline")):
+        return inf
+    # If workers start on demand, every run waits for them. So allow twice the last run's wait.
+    last = facts.summary.last
+    usual_s = (last.started - last.nominal).total_seconds() if last and last.started else 0.0
+    half_s = 0.0 if is_due_soon(facts, late.nominal_time) else late.allowed_seconds / 2
+    return max(NO_WORKER_S, half_s, 2 * usual_s)
+
+
+def is_due_soon(facts: JobFacts, moment: datetime) -> bool:
+    """Whether the job may be due again soon after `moment`. If only its beat knows its times, it may."""
+    if facts.due_next is None:
+        return facts.definition is not None and facts.definition.times is None
+    return (facts.due_next - moment).total_seconds() <= BUSY_WORKERS_S
+
+
+def patience_s(route: Route | None) -> float:
+    return BUSY_WORKERS_S if route is None or route.is_served else NO_WORKER_S
+
+
+def with_late_run(job: JobHealth, late: Late, kind: Kind, find: FindRoute) -> JobHealth:
+    why = sentence(late.why)
+    # These problems have no run to link to yet.
+    if kind in (Kind.NOT_PLANNED, Kind.NO_HOST):
+        return job.having(kind, why, since=late.nominal_time, nominal_time=late.nominal_time)
+    found = find(late.task, late.queue) if late.kind is Kind.NOT_STARTED else None
+    cause = Occurrence(late.job, late.nominal_time)
+    if found and found.problem:
+        why = f"{found.text.removesuffix('.')}, so {the_run(late.nominal_time, job.zone)} waits."
+    elif found:
+        why = f"{why} {found.text}"
+    return job.having(kind, why, cause, route=found, detail=late.error)

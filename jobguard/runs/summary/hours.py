@@ -1,0 +1,63 @@
+"""Count a job's runs that have no setback, for each hour of the last two days.
+
+The history of a minutely job holds less than a day. With these counts, the daily report still adds up.
+"""
+
+from collections.abc import Iterator
+from datetime import timedelta
+
+import msgspec
+
+from jobguard.runs.periods import Work, work_of
+from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.summary.setbacks import KEPT, hour_of, is_overlapped
+from jobguard.system.struct_types import build_decoders, structs_in
+
+_HOURS = KEPT // timedelta(hours=1)
+
+
+class Hours(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How many runs have `worked`, and how many were `overlapped` by another run and so were skipped.
+
+    Each list begins with the runs that ended in the hour `last`, as by `hour_of`, and goes back from there.
+    """
+
+    last: int = 0
+    worked: list[int] = []
+    overlapped: list[int] = []
+
+    def each(self) -> Iterator[tuple[int, int, int]]:
+        """Yield each hour with its two counts."""
+        for ago in range(max(len(self.worked), len(self.overlapped))):
+            yield self.last - ago, sum(self.worked[ago : ago + 1]), sum(self.overlapped[ago : ago + 1])
+
+
+def has_worked(done: Done) -> bool:
+    """Whether a run counts as a success. An unrecorded run needs a look, but its body has finished."""
+    return work_of(done) is Work.DONE or done.verdict is Verdict.UNRECORDED
+
+
+def counted(hours: Hours | None, done: Done) -> Hours:
+    """Return the counts with one more verdict."""
+    hours, hour = hours or Hours(), hour_of(done.finished)
+    last = max(hours.last, hour)
+    passed, ago = min(last - hours.last, _HOURS), last - hour
+    return Hours(
+        last=last,
+        worked=_plus(hours.worked, passed, ago, done.count * has_worked(done)),
+        overlapped=_plus(hours.overlapped, passed, ago, done.count * is_overlapped(done)),
+    )
+
+
+def _plus(counts: list[int], passed: int, ago: int, runs: int) -> list[int]:
+    """Move the counts back by the hours that have `passed`, and add some `runs` of so many hours `ago`."""
+    counts = ([0] * passed + counts)[:_HOURS]
+    if runs and ago < _HOURS:
+        counts += [0] * (ago + 1 - len(counts))
+        counts[ago] += runs
+    while counts and not counts[-1]:
+        counts.pop()
+    return counts
+
+
+build_decoders(*structs_in(globals()))

@@ -1,0 +1,326 @@
+"""Keep a job's recent record: which of its runs have gone wrong lately, and how its failures are spread.
+
+A later success hides a bad verdict, but it does not do that run's work. So the record has two parts. The
+`setbacks` count what is undone, for `status`, and for the daily report if the verdicts were trimmed. The
+`failures` are the facts from which `health/episode` tells a broken job from one that fails now and then.
+
+A job's summary has the record of its verdicts, and `FailedDays` has the record of its subtasks. A build
+before 0.5.0 drops either when it writes. Then the next failure is a first one, and raises an alarm.
+"""
+
+import re
+from collections.abc import Iterable, Sequence
+from datetime import datetime, timedelta
+from enum import StrEnum
+from hashlib import sha256
+
+import msgspec
+from msgspec.structs import replace
+
+from jobguard.runs.keys import Occurrence, period_of
+from jobguard.runs.periods import RunKind, kind_of
+from jobguard.runs.records.run import Done, Ground, Verdict
+from jobguard.runs.summary.same_error import error_pattern
+from jobguard.system.struct_types import build_decoders, structs_in
+
+EPISODE_GAP = timedelta(days=1)
+"""An episode of failures ends when the job has succeeded, and has had no failure for this long."""
+TOO_LONG = timedelta(hours=3)
+"""After this long without a success, a job's failures no longer count as routine."""
+CAUSES_MAX = 3
+"""With more causes than these in a day, a job's errors vary, and only a new class of exception is news."""
+KEPT = timedelta(days=2)
+"""For how long setbacks are kept. That is longer than from one report to the next, which may be delayed."""
+SETTLED = timedelta(seconds=10)
+"""A beat that is back has judged all its jobs within this time."""
+
+_CLASSES_MAX, _REPEATED_MAX, _ERROR_MAX, _SHORT_ERROR_MAX = 20, 100, 200, 100
+_BY_THE_HOUR = timedelta(hours=36)
+_CLASS = re.compile(r"(?:\w+\.)*[A-Z]\w{0,79}(?=[:(]|$)")
+
+
+class What(StrEnum):
+    """How a run has gone wrong. Later releases may add to these.
+
+    A run is DROPPED if no worker started it in time, and MISSED if no beat led or no host started it. It is
+    HELD if a deploy's hold skipped it, and STOPPED if an operator ended it. UNKNOWN means that it may have
+    run. SUBTASKS means that some subtasks failed or were lost. RERUN means that an attempt was lost, and its
+    rerun did the work.
+    """
+
+    FAILED = "failed"
+    LOST = "lost"
+    DROPPED = "dropped"
+    MISSED = "missed"
+    PAUSED = "paused"
+    HELD = "held"
+    # Another call has held the task's lock, or a hook has rejected the run.
+    REFUSED = "refused"
+    STOPPED = "stopped"
+    UNKNOWN = "unknown"
+    SUBTASKS = "subtasks"
+    RERUN = "rerun"
+
+
+_BY_GROUND = {
+    Ground.PAUSED: What.PAUSED,
+    Ground.HELD: What.HELD,
+    Ground.RESTORED: What.UNKNOWN,
+    Ground.BROADCAST: None,
+    Ground.NOT_WANTED: None,
+}
+_BY_VERDICT = {
+    Verdict.FAILED: What.FAILED,
+    Verdict.LOST: What.LOST,
+    Verdict.LATE: What.DROPPED,
+    Verdict.EXPIRED: What.DROPPED,
+    Verdict.MISSED: What.MISSED,
+    Verdict.SKIPPED: What.REFUSED,
+    Verdict.RELEASED: What.STOPPED,
+    Verdict.UNCLAIMED: What.UNKNOWN,
+}
+
+
+class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Some `runs` of a job that have gone wrong in the same way, and that no repeat has made up for.
+
+    `what` is failed, lost, dropped, missed, paused, held, refused, stopped, unknown, subtasks or rerun. The
+    first run was `due` at that time, and the last one at `until`. `at` is when the last one went wrong.
+    `repeated` has the planned times in between that a repeat has made up for, which `runs` does not count.
+
+    With `is_more`, a beat has missed too many runs to count, so there are more than `runs`. Only a job's
+    latest setback of each kind keeps its `error`. Stopped runs are `interrupted` if one of them had started.
+    """
+
+    what: str
+    due: datetime
+    at: datetime
+    until: datetime | None = None
+    runs: int = 1
+    is_more: bool = False
+    subtasks: int = 0
+    error: str = ""
+    repeated: tuple[datetime, ...] = ()
+    interrupted: bool = False
+
+    @property
+    def last_due(self) -> datetime:
+        return self.until or self.due
+
+    @property
+    def is_one(self) -> bool:
+        """Whether it is exactly the run that was `due` at that time."""
+        return self.last_due == self.due and not self.is_more
+
+    def has(self, run: Occurrence) -> bool:
+        """Whether a run, or the run that it repeats, is among these."""
+        first, planned = period_of(self.due), period_of(run.nominal)
+        return self.what != What.RERUN and first <= planned <= self.last_due and planned not in self.repeated
+
+    def and_then(self, later: "Setback") -> "Setback":
+        return Setback(
+            what=self.what,
+            due=min(self.due, later.due),
+            at=max(self.at, later.at),
+            until=max(self.last_due, later.last_due),
+            runs=self.runs + later.runs,
+            is_more=self.is_more or later.is_more,
+            subtasks=self.subtasks + later.subtasks,
+            error=later.error or self.error,
+            repeated=self.repeated + later.repeated,
+            interrupted=self.interrupted or later.interrupted,
+        )
+
+
+class Failures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The failed and lost runs of one episode. A *streak* is some of them with no success in between.
+
+    The latest failure was `at`. `succeeded` counts the successes before it, and `succeeded_after` those
+    since. `streak` is the length of the latest streak, which `is_frequent` if a run succeeded shortly before
+    it. `longest` has the length and end of the two longest streaks in the day before that one.
+
+    `relapses` counts the frequent streaks that began with a known cause, and `usual_cause` is the cause of
+    the first. `causes` and `classes` say when each cause and each exception class was first and last seen,
+    with the latest one last.
+    """
+
+    since: datetime
+    at: datetime
+    streak_since: datetime
+    failed: int = 0
+    succeeded: int = 0
+    succeeded_after: int = 0
+    streaks: int = 0
+    streak: int = 0
+    longest: list[tuple[int, datetime]] = []
+    is_frequent: bool = False
+    relapses: int = 0
+    usual_cause: str = ""
+    usual_error: str = ""
+    causes: dict[str, tuple[datetime, datetime]] = {}
+    classes: dict[str, tuple[datetime, datetime]] = {}
+
+    def is_over(self, now: datetime) -> bool:
+        return self.succeeded_after > 0 and now - self.at >= EPISODE_GAP
+
+    @property
+    def new_since(self) -> datetime | None:
+        """When the latest failure's cause was first seen, or its class of exception if the causes vary."""
+        seen = self.classes if len(self.causes) > CAUSES_MAX else self.causes
+        return [*seen.values()][-1][0] if seen else None
+
+
+class Recent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A job's recent setbacks, the oldest first, and its failures. After healthy days, a job has none."""
+
+    setbacks: list[Setback] = []
+    failures: Failures | None = None
+    succeeded_at: datetime | None = None
+
+
+def setback_of(done: Done) -> Setback | None:
+    """Return what has gone wrong in a run, by its verdict."""
+    ground, detail = done.read_reason()
+    what = None if is_overlapped(done) else _BY_GROUND.get(ground, _BY_VERDICT.get(done.verdict))
+    if (what := What.RERUN if done.verdict is Verdict.RAN and done.lost else what) is None:
+        return None
+    error = done.error or detail if what in (What.FAILED, What.LOST) else ""
+    if ground is Ground.NOT_PLANNED:
+        error = "an error in the job's planning"
+    return Setback(
+        what=what,
+        due=done.nominal,
+        at=done.finished,
+        until=done.until,
+        runs=max(done.count, 1),
+        is_more=not done.count,
+        error=error[:_ERROR_MAX],
+        interrupted=what is What.STOPPED and done.started is not None,
+    )
+
+
+def is_overlapped(done: Done) -> bool:
+    """Whether a run was skipped behind another run of its job. That alone is no setback."""
+    return done.verdict is Verdict.SKIPPED and done.read_reason()[0] in (Ground.IN_THE_WAY, Ground.LOCKED)
+
+
+def repeats_one_of(setbacks: Sequence[Setback], done: Done) -> bool:
+    return kind_of(done) is RunKind.REPEAT and any(each.has(done.occurrence) for each in setbacks)
+
+
+def made_up(setbacks: Sequence[Setback], repeat: Occurrence) -> list[Setback]:
+    """Return the setbacks without the one run whose work a `repeat` has done."""
+    found = min((each for each in setbacks if each.has(repeat)), key=lambda each: each.runs, default=None)
+    if found is None or len(found.repeated) >= _REPEATED_MAX:
+        return list(setbacks)
+    rest = replace(found, runs=found.runs - 1, repeated=(*found.repeated, repeat.original.nominal))
+    others = {found.due, found.last_due} - {repeat.original.nominal}
+    if rest.runs == len(others) == 1 and not (found.repeated or found.is_more):
+        rest = replace(rest, due=others.pop(), until=None)
+    return [rest if each is found else each for each in setbacks if each is not found or rest.runs]
+
+
+def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
+    """Return the record with one more verdict."""
+    repeats = recent is not None and repeats_one_of(recent.setbacks, done)
+    if done.verdict is Verdict.RAN:
+        recent = after_success(recent, done.finished, done.occurrence if repeats else None)
+    if (new := setback_of(done)) is None:
+        return recent
+    recent = recent or Recent()
+    if new.what in (What.FAILED, What.LOST):
+        ground, detail = done.read_reason()
+        # The detail of a run that has waited for its subtasks has only their counts.
+        cause = done.error or detail if ground is Ground.SUBTASKS else detail
+        recent = after_failure(recent, done.job, f"{new.what} {cause}", new.error, done.finished)
+    # A failed repeat adds no setback, because the run that it repeats is counted already.
+    return recent if repeats_one_of(recent.setbacks, done) else with_setback(recent, new)
+
+
+def after_success(recent: Recent | None, at: datetime, repeat: Occurrence | None) -> Recent | None:
+    """Return the record after a run has done its work. If it is a `repeat`, that work is no longer undone."""
+    if recent is None:
+        return None
+    setbacks, failures = made_up(recent.setbacks, repeat) if repeat else recent.setbacks, recent.failures
+    # Age setbacks by the previous success, so that the end of a monthly job's alarm can still count its runs.
+    if recent.succeeded_at:
+        setbacks = [each for each in setbacks if recent.succeeded_at - each.at <= KEPT]
+    if failures:
+        failures = replace(failures, succeeded_after=failures.succeeded_after + 1)
+        failures = None if failures.is_over(at) else failures
+    return Recent(setbacks=setbacks, failures=failures, succeeded_at=at) if setbacks or failures else None
+
+
+def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime) -> Recent:
+    """Return the record with one more failure. Causes that differ only in ids and numbers count as one."""
+    was = recent.failures
+    if was is None or was.is_over(at):
+        was = Failures(since=at, at=at, streak_since=at)
+    cause = sha256(error_pattern(cause, job).encode(errors="replace")).hexdigest()[:12]
+    causes, classes = (
+        {name: seen for name, seen in each.items() if at - seen[1] < EPISODE_GAP or not was.succeeded_after}
+        for each in (was.causes, was.classes)
+    )
+    if was.succeeded_after or not was.streaks:
+        is_frequent = bool(was.streaks and recent.succeeded_at and at - recent.succeeded_at < TOO_LONG)
+        if is_frequent and (cause in causes or len(causes) >= CAUSES_MAX):
+            was = replace(was, relapses=was.relapses + 1, usual_cause=was.usual_cause or cause)
+            was = replace(was, usual_error=error[:_ERROR_MAX])
+        earlier = (
+            each for each in (*was.longest, (was.streak, was.at)) if each[0] and at - each[1] < EPISODE_GAP
+        )
+        was = replace(was, longest=sorted(earlier)[-2:])
+        was = replace(was, streaks=was.streaks + 1, streak=0, streak_since=at, is_frequent=is_frequent)
+    causes[cause] = causes.pop(cause, (at, at))[0], at
+    if found := _CLASS.match(error):
+        classes[found[0]] = classes.pop(found[0], (at, at))[0], at
+    failures = replace(
+        was,
+        at=at,
+        failed=was.failed + 1,
+        succeeded=was.succeeded + was.succeeded_after,
+        succeeded_after=0,
+        streak=was.streak + 1,
+        causes=dict(list(causes.items())[-CAUSES_MAX - 2 :]),
+        classes=dict(list(classes.items())[-_CLASSES_MAX:]),
+    )
+    return replace(recent, failures=failures)
+
+
+def with_setback(recent: Recent, new: Setback) -> Recent:
+    """Add a setback. The earlier ones are added up by their kind and hour.
+
+    Those of the latest outage stay apart, because they show how long it has lasted. So do repeats, because
+    a sum of an old period and today's would seem to cover all periods in between.
+    """
+    setbacks = [replace(each, error="") if each.what == new.what else each for each in recent.setbacks]
+    outage = of_latest_outage([*setbacks, new])
+    sums: dict[tuple[str, int, bool, bool], Setback] = {}
+    for each in setbacks:
+        is_repeat = each.due != period_of(each.due)
+        key = each.what, hour_of(max(each.at, new.at - _BY_THE_HOUR)), each in outage, is_repeat
+        sums[key] = sums[key].and_then(each) if key in sums else each
+    error = new.error if len(new.error) <= _SHORT_ERROR_MAX else f"{new.error[:_SHORT_ERROR_MAX]}…"
+    return replace(recent, setbacks=[*sums.values(), replace(new, error=error)])
+
+
+def of_latest_outage(setbacks: Sequence[Setback]) -> list[Setback]:
+    """Return the missed runs that a beat found when it last came back."""
+    missed = [each for each in setbacks if each.what == What.MISSED]
+    latest = max((each.at for each in missed), default=None)
+    return [each for each in missed if latest and latest - each.at < SETTLED]
+
+
+def hour_of(moment: datetime) -> int:
+    return int(moment.timestamp() // 3600)
+
+
+def by_kind(setbacks: Iterable[Setback]) -> list[Setback]:
+    """Add up the setbacks of each kind."""
+    sums: dict[str, Setback] = {}
+    for each in setbacks:
+        sums[each.what] = sums[each.what].and_then(each) if each.what in sums else each
+    return [*sums.values()]
+
+
+build_decoders(*structs_in(globals()))
