@@ -59,7 +59,8 @@ class _Default(str):
     """The default of an argument, which differs from the same string passed by the caller."""
 
 
-_LOCAL_NODE, _DEFAULT_NAMESPACE = _Default("http://127.0.0.1:2379"), _Default("default")
+_LOCAL_NODE = _Default("http://127.0.0.1:2379")
+_DEFAULT_NAMESPACE = _Default("default")
 
 
 class Client(EtcdClient):
@@ -92,12 +93,16 @@ class Client(EtcdClient):
         """
         if endpoints is _LOCAL_NODE and variable(config_dir.VARIABLE):
             found = Settings.from_environment()
-            endpoints, cacert = found.endpoints, cacert or found.cacert
-            cert, key, username = cert or found.cert, key or found.key, username or found.username
+            endpoints = found.endpoints
+            cacert = cacert or found.cacert
+            cert = cert or found.cert
+            key = key or found.key
+            username = username or found.username
             if namespace is _DEFAULT_NAMESPACE:
                 namespace = found.namespace
             if password is None and password_file is None:
-                password, password_file = found.password, found.password_file
+                password = found.password
+                password_file = found.password_file
         elif endpoints is _LOCAL_NODE:
             # To obey these variables would move the locks of programs that were written for 0.4.0 or earlier.
             _warn_if_ignored("JOBGUARD_ENDPOINTS", _LOCAL_NODE)

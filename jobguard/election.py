@@ -96,8 +96,10 @@ class Election(Block):
 
     def _wait_for_turn(self, value: str, wait: Wait) -> bool:
         # Any earlier leadership has ended.
-        self._waiting, self._elected = wait, None
-        contender, place = Contender.ours("election", self.name, value), None
+        self._waiting = wait
+        self._elected = None
+        contender = Contender.ours("election", self.name, value)
+        place = None
         try:
             place = take_turn(self._client, contender, self.ttl, wait, self._earlier_keys)
             if place is None:
@@ -127,7 +129,8 @@ class Election(Block):
         # Cancel first, because a campaign sets `_elected` and then looks whether it was cancelled.
         if (waiting := self._waiting) is not None:
             waiting.cancel()
-        place, self._elected = self._elected, None
+        place = self._elected
+        self._elected = None
         if place is not None:
             place.leave(timeout)
 

@@ -39,7 +39,8 @@ class Lock(Places):
     ...     lock.release()
     """
 
-    _WHAT, _BUSY = "lock", "was not free"
+    _WHAT = "lock"
+    _BUSY = "was not free"
 
     def __init__(
         self, client: EtcdClient, name: str, ttl: float = 15.0, *, timeout: float | None = None

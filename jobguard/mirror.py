@@ -231,7 +231,8 @@ class _Follower:
     def _load(self) -> None:
         answer = self._client.prefix(self._prefix)
         first = self._revision == 0
-        before, now = self.items, {kv.key: kv for kv in answer.kvs}
+        before = self.items
+        now = {kv.key: kv for kv in answer.kvs}
         self._publish(now, answer.revision)
         self._has_loaded.set()
         if not first:
@@ -255,7 +256,8 @@ class _Follower:
 
     def _publish(self, items: dict[bytes, KeyValue], revision: int) -> None:
         with self._changed:
-            self.items, self._revision = items, revision
+            self.items = items
+            self._revision = revision
             self._changed.notify_all()
 
     def _call_back(self, changes: list[tuple[bytes, KeyValue | None]]) -> None:

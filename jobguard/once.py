@@ -68,7 +68,8 @@ class Once:
         """Whether the next `take` starts the run although it has ended, or the job is paused."""
         self.start_over = False
         """Whether a run that is started `again` ignores its last checkpoint."""
-        self._zone_chosen, self._has_period = bool(zone), bool(every)
+        self._zone_chosen = bool(zone)
+        self._has_period = bool(every)
         self._zone = zone or local_zone()
         check_arguments("once", name, ttl)
         if isinstance(every, timedelta):
@@ -82,7 +83,9 @@ class Once:
             self._times = host_times.host_times(cron_fields=cron, every=every, zone=self._zone)
         except ValueError as error:
             raise ConfigurationError(f"once {name!r}: {error}") from None
-        self._queues, self._stands_by, self._tries = wait, stand_by, tries
+        self._queues = wait
+        self._stands_by = stand_by
+        self._tries = tries
         # Open blocks are kept by their thread or task. There can be several if a lease was lost.
         self._blocks: dict[object, Body] = {}
         # `take` keeps its start here for the next call.
@@ -105,11 +108,13 @@ class Once:
         clock or time zone is wrong.
         """
         start = self._taken or self._new_start("", "")
-        found, self._taken = start.take(), start
+        found = start.take()
+        self._taken = start
         return found
 
     def _new_start(self, function: str, work: str) -> "_ClockStart":
-        at, planned = datetime.now(UTC), self.due()
+        at = datetime.now(UTC)
+        planned = self.due()
         return _ClockStart(
             job=self,
             at=at,
@@ -246,7 +251,8 @@ class _ClockStart(Start):
 
     def _has_our_work(self, run: datetime) -> bool:
         """Whether the run with this planned time began when this start was due."""
-        began, step = self.read(run).began(run), host_times.step_before(self.job._times, self.planned)
+        began = self.read(run).began(run)
+        step = host_times.step_before(self.job._times, self.planned)
         early = min(host_times.CLOCK_OFF_MAX + host_times.EARLY_MAX, step / 2)
         return began is not None and began >= self.planned - early
 

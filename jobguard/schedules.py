@@ -160,11 +160,13 @@ def trigger(client: "Client", job: str, *, actor: Actor, key: str = "") -> Occur
     The leading beat sends the run under the job's policies. A caller that sends the same request again, with
     the same `key`, gets the same run. During a hold, the run waits for its end. See also `wait_for`.
     """
-    keys, request = Keys(client.namespace), IdempotentRequest(client, key, f"trigger {job} {actor.reason}")
+    keys = Keys(client.namespace)
+    request = IdempotentRequest(client, key, f"trigger {job} {actor.reason}")
     while True:
         if known := request.runs():
             return occurrence_of(known[0])
-        schedule, now = defined(client, job), store_time(client)
+        schedule = defined(client, job)
+        now = store_time(client)
         # With a fraction of a second, this run cannot be taken for a planned one or its repeat. A whole
         # millisecond leaves room for its own repeats: see `Occurrence.original`.
         nominal = now.replace(microsecond=max(now.microsecond // 1000, 1) * 1000)

@@ -23,7 +23,8 @@ class Semaphore(Places):
     'the place of Oslo'
     """
 
-    _WHAT, _BUSY = "semaphore", "had no room"
+    _WHAT = "semaphore"
+    _BUSY = "had no room"
 
     def __init__(
         self, client: EtcdClient, name: str, limit: int, ttl: float = 15.0, *, timeout: float | None = None

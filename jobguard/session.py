@@ -266,7 +266,8 @@ class Session:
 
     def _look_for_key(self) -> bool:
         """Return False if the holder's key is gone. A release by hand deletes it, and leaves the lease."""
-        key, left_s = self._holders_key, self._next_renewal - boottime()
+        key = self._holders_key
+        left_s = self._next_renewal - boottime()
         if key is None or self.state is not State.HELD or left_s <= 0:
             return True
         try:
@@ -319,7 +320,8 @@ class Session:
             callbacks = {State.SUSPECT: list(self._on_suspect), State.LOST: self._on_lost}.get(state, [])
             # This thread ends now, so a callback that is added later needs a new one.
             if state is State.LOST:
-                self._on_lost, self._watcher = [], None
+                self._on_lost = []
+                self._watcher = None
         for callback in callbacks:
             Thread(target=callback, name=f"jobguard-{state.value}", daemon=True).start()
 
@@ -376,7 +378,9 @@ def borrow(client: EtcdClient, ttl: float) -> Session:
 def give_back(session: Session) -> None:
     """Keep the session of a released lock for the next lock. Its lease must have no keys left."""
     # The callbacks and the recovery time belonged to the last holder.
-    session._on_suspect, session._on_lost, session._recovery_s = [], [], 0.0
+    session._on_suspect = []
+    session._on_lost = []
+    session._recovery_s = 0.0
     renew_when_lost(session, False)
     if session.state is State.LOST:
         session.abandon()

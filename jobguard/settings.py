@@ -38,9 +38,12 @@ _warn_once = cache(logger.warning)
 
 _RIVALS = "the Celery apps %s name different stores or namespaces: call set_default() on the app that applies"
 _STORE = ("config_dir", "endpoints", "namespace")
-_PREFIX, _NAMESPACE, _DEFAULT = "jobguard_", "JOBGUARD_NAMESPACE", "default"
+_PREFIX = "jobguard_"
+_NAMESPACE = "JOBGUARD_NAMESPACE"
+_DEFAULT = "default"
 _LOGIN = ("cacert", "cert", "key", "username", "password", "password_file")
-_ON, _OFF = ("1", "true", "yes", "on"), ("0", "false", "no", "off")
+_ON = ("1", "true", "yes", "on")
+_OFF = ("0", "false", "no", "off")
 
 _OTHER_VARIABLES = (
     *("STORE_", "WEB_", "DEMO_", "TEST_", "WORKER_DIRECTORY"),
@@ -52,7 +55,8 @@ _OTHER_VARIABLES = (
 """Variables whose names begin so after JOBGUARD_ are not settings."""
 
 # A URL's scheme may come after Apprise's tags.
-_SCHEME, _NOTIFY_MAX = r"(?:[\w-]+(?:,[\w-]+)*=)?[A-Za-z0-9]{1,32}://", 20
+_SCHEME = r"(?:[\w-]+(?:,[\w-]+)*=)?[A-Za-z0-9]{1,32}://"
+_NOTIFY_MAX = 20
 
 
 def _task_names(value: Any) -> tuple[str, ...]:
@@ -91,7 +95,8 @@ def _amount(of: str, unit_s: float, example: str) -> Callable[[Any], float]:
     return read
 
 
-_seconds, _days = _amount("seconds", 1, "30s"), _amount("days", 86400, "30d")
+_seconds = _amount("seconds", 1, "30s")
+_days = _amount("days", 86400, "30d")
 
 
 _SIGNALS_IN_USE = frozenset({"SIGKILL", "SIGSTOP", "SIGTERM", "SIGUSR1", "SIGCHLD"})
@@ -126,7 +131,8 @@ def _whole(least: int) -> Callable[[Any], int]:
     return read
 
 
-_count, _positive = _whole(0), _whole(1)
+_count = _whole(0)
+_positive = _whole(1)
 
 
 def _jobs(value: Any) -> Mapping[str, Mapping[str, Any]]:
@@ -541,7 +547,8 @@ def current_app() -> Any:
     """
     if (state := sys.modules.get("celery._state")) is None:
         return None
-    current, default = getattr(state._tls, "current_app", None), state.default_app
+    current = getattr(state._tls, "current_app", None)
+    default = state.default_app
     is_stand_in = default is not None and default.main == "default" and not default.fixups
     chosen = list(dict.fromkeys(filter(None, (current, None if is_stand_in else default))))
     # If the project has named a default, no other app has a say.

@@ -165,7 +165,8 @@ class TypedConfig(Generic[T]):
             items = self._mirror.snapshot()
             if items is self._seen:
                 return
-            before, self._refused = self._refused, ""
+            before = self._refused
+            self._refused = ""
             try:
                 value = self._validated(self._read(items))
                 if value != self._value:
@@ -193,7 +194,8 @@ class TypedConfig(Generic[T]):
     def _write(self, wanted: Mapping[str, bytes]) -> int | None:
         """Write what differs, and return the revision, or 0 if nothing differs. None: try again."""
         found = {kv.key: kv for kv in self._client.prefix(self._root).kvs}
-        stored, new = self._read(found), {name: read_value(value) for name, value in wanted.items()}
+        stored = self._read(found)
+        new = {name: read_value(value) for name, value in wanted.items()}
         try:
             self._validated(stored | new)
         except ConfigurationError as error:
@@ -202,7 +204,8 @@ class TypedConfig(Generic[T]):
         if not changed:
             return 0
         seen = {name: found.get(self._key(name)) for name in self._stored_names.values()}
-        by, at = f"{socket.gethostname()} pid {os.getpid()}", datetime.now(UTC)
+        by = f"{socket.gethostname()} pid {os.getpid()}"
+        at = datetime.now(UTC)
         audits = [
             Audit(
                 at=at,
@@ -259,7 +262,8 @@ def config_of(client: EtcdClient, prefix: str, kind: type[T]) -> TypedConfig[T]:
         raise ConfigurationError(
             f"the configuration {prefix!r} needs a subclass of msgspec.Struct as its type, not {kind!r}"
         )
-    configs, key = _configs.setdefault(client, {}), (trimmed_prefix(prefix), kind)
+    configs = _configs.setdefault(client, {})
+    key = (trimmed_prefix(prefix), kind)
     return configs.get(key) or configs.setdefault(key, TypedConfig(client, prefix, kind))
 
 
@@ -287,7 +291,8 @@ class _Report:
 
     def _write(self) -> None:
         with self._writing:
-            session, self._session = self._session, None
+            session = self._session
+            self._session = None
             if session is not None:
                 # Closing the session deletes the last report.
                 session.close()

@@ -302,6 +302,7 @@ class Watch:
         self._disconnect()
 
     def _disconnect(self) -> None:
-        stream, self._stream = self._stream, None
+        stream = self._stream
+        self._stream = None
         if stream is not None:
             stream.connection.close()

@@ -35,7 +35,8 @@ def endings(
 ) -> list[AlarmChange]:
     """Return the changes that end `alarms`. `alarming` has the concerns that are worth one, by cause."""
     system = [each for each in alarming.values() if not each.is_about_jobs and each.kind not in DISMISSIBLE]
-    over, in_part = [], []
+    over = []
+    in_part = []
     for alarm in (each for each in alarms if not _is_hidden(each, system, settled)):
         if _is_over(alarm, alarming, jobs, unended):
             over.append(alarm)

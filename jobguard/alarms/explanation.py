@@ -18,7 +18,9 @@ def explain(client: Client, view: Overview, job: str, *, stale: bool = False) ->
     if all(each.name == WEBHOOK for each in view.alarms.receivers):
         return NO_SENDER
     alarms = {each.cause: each for each in Reader(client, stale).records("alarms", Alarm)}
-    causes, jobs, held = Causes(), {each.job: each for each in view.health}, view.may_restart
+    causes = Causes()
+    jobs = {each.job: each for each in view.health}
+    held = view.may_restart
     # Only the sender knows how long it has seen a problem. So play two rounds, as if that were a minute.
     for now in (view.at - UNSERVED, view.at):
         causes.steps(view.attention, jobs, alarms, now, settled=not held, held=held, unended=view.unended)

@@ -39,7 +39,8 @@ _RETRY_AFTER_MAX_S = 3600.0
 
 _COMBINED_EVERY_S = 120.0
 
-BURST, BURST_WINDOW = 10, timedelta(minutes=10)
+BURST = 10
+BURST_WINDOW = timedelta(minutes=10)
 """BURST messages, or new incidents, may come within BURST_WINDOW. Further ones are combined."""
 
 RECOVERED = "recovered"
@@ -107,7 +108,9 @@ class Outbox(Generic[Item]):
         self.name = name
         # Messages about the store itself cannot be stored, so only this process has them.
         self.unstored: deque[Item] = deque()
-        self._client, self._keys, self._prefix = client, Keys(client.namespace), prefix
+        self._client = client
+        self._keys = Keys(client.namespace)
+        self._prefix = prefix
         self._stored: RecordsByJob[Item] = RecordsByJob(self._keys, prefix, kind)
         self._deliver: Callable[[Item], None] = deliver
         self._combine: Callable[[Sequence[Item]], Item] | None = combine
@@ -150,12 +153,14 @@ class Outbox(Generic[Item]):
     def _capped(self, due: Iterator[Item]) -> Iterator[tuple[Item, Sequence[Item]]]:
         """Yield each message to send, with the stored messages that it stands for."""
         for item in due:
-            now, window_s = time.monotonic(), BURST_WINDOW.total_seconds()
+            now = time.monotonic()
+            window_s = BURST_WINDOW.total_seconds()
             if self._combine is None or sum(now - each < window_s for each in self._accepted_at) < BURST:
                 yield item, [item]
                 continue
             if now - self._combined_at >= _COMBINED_EVERY_S:
-                items, self._combined_at = list(chain([item], due)), now
+                items = list(chain([item], due))
+                self._combined_at = now
                 listed = [each for each in items if not _is_report(each)]
                 if listed:
                     yield self._combine(listed) if listed[1:] else listed[0], listed
@@ -200,7 +205,8 @@ class Outbox(Generic[Item]):
         return True
 
     def _put_off(self, item: Item, error: NotTaken) -> None:
-        now, (shortest, longest) = datetime.now(UTC), _PAUSE_S
+        now = datetime.now(UTC)
+        (shortest, longest) = _PAUSE_S
         pause = min(max((now - item.at).total_seconds() / 5, shortest), longest)
         self._next_try[item.id] = time.monotonic() + pause
         self._quiet_until = time.monotonic() + min(error.retry_after, _RETRY_AFTER_MAX_S)

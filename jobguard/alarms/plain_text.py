@@ -8,7 +8,8 @@ import re
 import shlex
 from urllib.parse import quote, urlsplit
 
-_LINE_MAX, LONG_LINE_MAX = 500, 2000
+_LINE_MAX = 500
+LONG_LINE_MAX = 2000
 
 _INVISIBLE = "\N{ZERO WIDTH SPACE}"
 _LOOK_ALIKES = str.maketrans(
@@ -65,7 +66,8 @@ def fitted(text: str, room: int) -> str:
     first, *rest = re.split(r"\n(?! )", text)
     if len(text) <= room or not rest:
         return _cut(text, room)
-    kept, left_out = "", False
+    kept = ""
+    left_out = False
     for line in rest:
         if min(len(first), room // 2) + len(f"{kept}\n{line}\n…") <= room:
             kept += f"\n{line}"

@@ -39,7 +39,8 @@ from jobguard.system.threads import BackgroundWork
 
 logger = logging.getLogger("jobguard.alarms")
 
-BEAT, WEB = "beat", "web"
+BEAT = "beat"
+WEB = "web"
 
 ALARM_ROUND_S = 5.0
 SETTLED_S = 15.0
@@ -75,7 +76,8 @@ class Sender:
         self, client: Client, channel: AlarmChannel, role: str, ttl: float, may_send: Callable[[], bool]
     ) -> None:
         self.channel = channel
-        self._client, self._role = client, role
+        self._client = client
+        self._role = role
         self._election = client.election(channel.election, ttl)
         self._page = ProblemsOnly(client)
         self._fence: Fence | None = None
@@ -131,7 +133,8 @@ class Sender:
         else:
             if self._has_reported_outage:
                 self.channel.report_store("")
-            self._failing_since, self._has_reported_outage = None, False
+            self._failing_since = None
+            self._has_reported_outage = False
 
     def _is_elected(self, timeout: float) -> bool:
         if not self._election.is_leader():
@@ -207,7 +210,8 @@ class EmptiedWatch:
     """
 
     def __init__(self, client: Client) -> None:
-        self._client, self._keys = client, Keys(client.namespace)
+        self._client = client
+        self._keys = Keys(client.namespace)
         self._known: tuple[str, datetime] | None = None
 
     def check(self) -> None:
@@ -216,7 +220,8 @@ class EmptiedWatch:
         # Nodes that have not formed their cluster yet answer without an id.
         if not number or (self._known and self._known[0] == cluster):
             return
-        now, key = self._client.store_time(), self._keys.emptied()
+        now = self._client.store_time()
+        key = self._keys.emptied()
         if self._known and self._was_founded_after(self._known[1], cluster):
             record = Emptied(at=now, cluster=cluster, former=self._known[0])
             self._client.txn([compare_absent(key)], [put_op(key, encode(record))])

@@ -39,7 +39,9 @@ class Service:
             import apprise
         except ModuleNotFoundError:
             raise ConfigurationError(f"jobguard_notify needs: {install_command('notify')}") from None
-        self.name, self.tags, self._url = name, tags, url
+        self.name = name
+        self.tags = tags
+        self._url = url
         asset = apprise.AppriseAsset(async_mode=False, interpret_emojis=False)
         asset.app_id = asset.app_desc = "jobguard"
         asset.http_redirects = False
@@ -101,7 +103,8 @@ class Service:
             raise NotTaken(_reason(logged))
 
     def _fitted(self, message: Message) -> tuple[str, str]:
-        title_max, room = self._plugin.title_maxlen, self._plugin.body_maxlen
+        title_max = self._plugin.title_maxlen
+        room = self._plugin.body_maxlen
         if title_max > 0 and not self._plugin.overflow_amalgamate_title:
             return fitted(message.title, title_max), fitted(message.body, room)
         title = fitted(message.title, room // 2)

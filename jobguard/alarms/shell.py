@@ -39,7 +39,9 @@ class Shell:
 
 def own_shell(settings: Settings, client: Client) -> Shell:
     """Return a shell with this process's user and venv, and with its way to the store."""
-    preset, urls, app = _preset(settings.config_dir), tuple(client.urls), celery_app(sys.argv)
+    preset = _preset(settings.config_dir)
+    urls = tuple(client.urls)
+    app = celery_app(sys.argv)
     withheld = "JOBGUARD_PASSWORD" if settings.password not in (None, preset.password) else ""
     has_own_urls = urls != preset.endpoints
     if has_own_urls and client.endpoints.kind.has_options_in_url and (withheld or "?" in urls[0]):

@@ -16,7 +16,9 @@ from jobguard.runs.records.alarm import Alarm, Sighting
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.summary.setbacks import Setback, What
 
-_IN_FULL, _COUNTED, _NAMED = 5, 20, 50
+_IN_FULL = 5
+_COUNTED = 20
+_NAMED = 50
 """The worst jobs have their times and errors, the next ones their counts, and further ones their names."""
 _ERROR_MAX = 80
 
@@ -71,7 +73,8 @@ def _cause(setback: Setback, zone: tzinfo, *, in_full: bool) -> str:
     text = f"{'far more than ' * setback.is_more}{setback.runs:,} {_CAUSES.get(setback.what, 'went wrong')}"
     if not in_full:
         return text
-    first, last = _short(setback.due, zone), _short(setback.last_due, zone)
+    first = _short(setback.due, zone)
+    last = _short(setback.last_due, zone)
     due = first if first == last else f"{first} to {last}"
     # The cause of a loss is a long sentence, which would not fit here.
     if setback.error and setback.what != What.LOST:
@@ -133,7 +136,8 @@ def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:
     if not (left := [each for each in left if each not in repeating]):
         return
     (job, first), *others = left
-    name, due = as_argument(job), stamp(first.due)
+    name = as_argument(job)
+    due = stamp(first.due)
     if all(jobs[each].needs_a_call for each, _ in left):
         steps = "start the work again on a host, a command with --again"
     elif others or not first.is_one:

@@ -24,7 +24,9 @@ from jobguard.runs.keys import Keys
 
 class Attendance:
     def __init__(self, client: Client, jobs: KnownJobs) -> None:
-        self._client, self._keys, self._jobs = client, Keys(client.namespace), jobs
+        self._client = client
+        self._keys = Keys(client.namespace)
+        self._jobs = jobs
         self._stored = RecordsByJob(self._keys, "once", OnceJob)
 
     def look(self, joined: Container[tuple[str, datetime]]) -> Iterator[tuple[Any, datetime, bool]]:
@@ -50,7 +52,8 @@ class Attendance:
         # A process with the stored times may be about to start the run that has just become due.
         if due is None or ((known.is_stored or due <= at) and at < due + CLOCK_OFF_MAX):
             return
-        now, job = host_runs.read(self._keys, known.name, due).send(self._client), self._jobs.present(job_id)
+        now = host_runs.read(self._keys, known.name, due).send(self._client)
+        job = self._jobs.present(job_id)
         if job is None or now.job is None or now.job.record != stored or known.times == stored.text:
             return
         timetable = Timetable(job.trigger, at)

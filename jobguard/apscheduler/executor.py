@@ -67,16 +67,21 @@ class _Due(Start):
     def __init__(
         self, client: Client, job: Any, known: KnownJob, fired: datetime, *, queues: bool, ttl: float
     ) -> None:
-        timetable, work = Timetable(job.trigger, fired), JobCall(job)
+        timetable = Timetable(job.trigger, fired)
+        work = JobCall(job)
         planned, self._at_start_up = known.run_of(fired, timetable, catches_up=fired != job.next_run_time)
-        self.job_id, self.jobstore, self.fired = job.id, job._jobstore_alias, fired
+        self.job_id = job.id
+        self.jobstore = job._jobstore_alias
+        self.fired = fired
         self.call = partial(job.func, *job.args, **job.kwargs)
         self.following = None if timetable.is_one_off else timetable.after(planned)
         self._without_start = timetable.without_start(planned)
         # The store may have forgotten an older last run, which would then run twice.
         limits = [timedelta(seconds=job.misfire_grace_time or 0), None if self.following else REMEMBERED]
         self._grace = min(filter(None, limits), default=timedelta.max)
-        self._is_waiting, self._is_stopped, self._other_times = False, False, ""
+        self._is_waiting = False
+        self._is_stopped = False
+        self._other_times = ""
         self.is_over = False
         super().__init__(
             client=client,
@@ -257,7 +262,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
             known = KnownJob(self._jobs.get(job).name, None)
             due = _Due(self._client, job, known, planned, queues=False, ttl=self._ttl)
             # A start that has `seen` its run is never too late, and does not open the run again.
-            due.joined, due.seen = planned, True
+            due.joined = planned
+            due.seen = True
             with self._lock:
                 if not self._stopping.is_set():
                     self._start_thread([due], stands_by=resumes)
@@ -351,7 +357,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         event = partial(
             events.JobExecutionEvent, job_id=due.job_id, jobstore=due.jobstore, scheduled_run_time=due.fired
         )
-        job, due.is_over = f'Job "{due.name}" (scheduled at {due.fired})', True
+        job = f'Job "{due.name}" (scheduled at {due.fired})'
+        due.is_over = True
         try:
             if isinstance(found, Exception):
                 raise found
@@ -415,7 +422,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
             coroutine.close()
             raise TypeError("the job is a coroutine, which needs an AsyncIOScheduler")
         tasks: list[asyncio.Task[Any]] = []
-        ended, cancelled = threading.Event(), False
+        ended = threading.Event()
+        cancelled = False
 
         def begin() -> None:
             tasks.append(loop.create_task(coroutine))

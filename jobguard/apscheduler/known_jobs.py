@@ -69,7 +69,8 @@ def anchored(trigger: Any, now: datetime, first: datetime | None = None) -> Any:
         return trigger
     if not (trigger.start_date - _EPOCH) % trigger.interval:
         return trigger
-    period, is_default = trigger.interval, _has_default_start(trigger, now)
+    period = trigger.interval
+    is_default = _has_default_start(trigger, now)
     start = (first if is_default and first else trigger.start_date).astimezone(UTC)
     is_from_clock = min(abs(start - now), abs(start - period - now)) < _JUST_NOW
     if (start - _EPOCH) % _QUARTER < timedelta(seconds=1) and not is_from_clock:
@@ -123,11 +124,14 @@ class Timetable:
 
         When APScheduler `catches_up` on an interval, it adds the jitter of each run to that of the next.
         """
-        fired, drifts = fired.astimezone(UTC), catches_up and isinstance(self._trigger, IntervalTrigger)
+        fired = fired.astimezone(UTC)
+        drifts = catches_up and isinstance(self._trigger, IntervalTrigger)
         earliest = fired - (self._trigger.interval if drifts else self.jitter)
-        found, following = None, self.after(earliest - _INSTANT)
+        found = None
+        following = self.after(earliest - _INSTANT)
         while following and following <= fired:
-            found, following = following, self.after(following)
+            found = following
+            following = self.after(following)
         return found
 
     def after(self, moment: datetime) -> datetime | None:
@@ -192,7 +196,8 @@ class JobCall:
 
     def __init__(self, job: Any) -> None:
         self.has_objects = False
-        function, given = inspect.unwrap(job.func, stop=inspect.ismethod), [job.args, job.kwargs]
+        function = inspect.unwrap(job.func, stop=inspect.ismethod)
+        given = [job.args, job.kwargs]
         while isinstance(function, partial):
             given += [function.args, function.keywords]
             function = inspect.unwrap(function.func, stop=inspect.ismethod)
@@ -270,7 +275,8 @@ class KnownJobs:
     """Listens to a scheduler, for the jobs of the executor `alias`."""
 
     def __init__(self, scheduler: Any, alias: str) -> None:
-        self._scheduler, self._alias = scheduler, alias
+        self._scheduler = scheduler
+        self._alias = alias
         self._by_id: dict[str, KnownJob] = {}
         scheduler.add_listener(self._on_event, _EVENTS)
 
@@ -343,9 +349,12 @@ class KnownJobs:
             # Each run of the job raises this error again.
             log.error("%s", error)
             return
-        known.work, times = JobCall(job).digest, timetable.text if job.next_run_time else ""
+        known.work = JobCall(job).digest
+        times = timetable.text if job.next_run_time else ""
         if known.times != times:
-            known.since, known.times, known.is_stored = now, times, False
+            known.since = now
+            known.times = times
+            known.is_stored = False
         if not isinstance(trigger, IntervalTrigger):
             return
         if trigger.start_date > job.trigger.start_date and not _has_default_start(job.trigger, now):

@@ -25,7 +25,8 @@ from jobguard.runs.summary.job_summary import JobSummary
 _ASK_S = 1.0
 _PAUSE_S = 0.05
 # These are numbers of verdicts. The first page is short, because the previous run has usually succeeded.
-_PAGE_FIRST, _PAGE = 4, 200
+_PAGE_FIRST = 4
+_PAGE = 200
 
 
 @dataclass(kw_only=True)
@@ -116,7 +117,8 @@ class StoredProgress:
         except (Unavailable, OutcomeUnknown):
             return False
         if not isinstance(answer, NotWritten):
-            self._latest, self.revision = new, answer.mod_revision
+            self._latest = new
+            self.revision = answer.mod_revision
             return True
         if not answer.holds and (token := self.token_now(answer.claim)):
             self.token = token
@@ -139,7 +141,8 @@ def last_success(client: EtcdClient, keys: Keys, run: Occurrence) -> datetime | 
     before = run.nominal - REPEATS
     # Within a second, keys are not in the order of their times: "00Z" follows "00.000001Z".
     end = keys.done(Occurrence(run.job, before.replace(microsecond=0))) + b"\0"
-    prefix, limit = keys.prefix("done", run.job), _PAGE_FIRST
+    prefix = keys.prefix("done", run.job)
+    limit = _PAGE_FIRST
     found: list[datetime] = []
     while page := client.range(prefix, end, limit=limit, sort_order="DESCEND", uncounted=True).kvs:
         verdicts = readable(page, Done)

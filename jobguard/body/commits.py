@@ -82,7 +82,8 @@ class Commits:
         return bool(watchers)
 
     def flush(self, *, may_leave: bool) -> None:
-        ready, self.ready = [each for each in self.ready if each.number > self._stored], []
+        ready = [each for each in self.ready if each.number > self._stored]
+        self.ready = []
         if ready and self._store:
             ready.sort(key=lambda each: each.number)
             self._stored = ready[-1].number
@@ -225,7 +226,8 @@ class _SessionEvents:
 
     def _end(self, _session: Any, transaction: Any) -> None:
         inside = self._waiting.pop(transaction, [])
-        committed, self._has_committed = inside if self._has_committed else [], False
+        committed = inside if self._has_committed else []
+        self._has_committed = False
         # The checkpoints of a savepoint now wait for the transaction around it.
         if transaction.parent is not None:
             self._waiting.setdefault(transaction.parent, []).extend(committed)
@@ -270,8 +272,10 @@ class _ConnectionEvents:
         return self._savepoints.pop() if self._savepoints else 0
 
     def _take(self, first: int = 0) -> list[_Waiting]:
-        taken, self._waiting = self._waiting[first:], self._waiting[:first]
+        taken = self._waiting[first:]
+        self._waiting = self._waiting[:first]
         return taken
 
     def _roll_back(self) -> None:
-        self._waiting, self._savepoints = [], []
+        self._waiting = []
+        self._savepoints = []

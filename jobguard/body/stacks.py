@@ -102,7 +102,8 @@ class StackRequests:
     """
 
     def __init__(self, client: EtcdClient, stack_of: StackOf) -> None:
-        self._client, self._stack_of = client, stack_of
+        self._client = client
+        self._stack_of = stack_of
         self._keys = Keys(client.namespace)
         self._stopped = threading.Event()
         self._watch: Watch | None = None

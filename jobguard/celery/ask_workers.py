@@ -33,7 +33,9 @@ between two answers, the beat would have to take it for one without jobguard, an
 REPORTS = "jobguard_reports"
 """Another key in that answer: the namespace to which the worker reports, and its `Worker.incarnation`."""
 
-SPARED, PROMISE, CLOCK = "jobguard_spared", "jobguard_promise", "jobguard_clock"
+SPARED = "jobguard_spared"
+PROMISE = "jobguard_promise"
+CLOCK = "jobguard_clock"
 """Two commands and an argument of `ping`, for bodies that outlive their lease: see spared_time.py."""
 
 _VISIBILITY_S = {"sqs": 1800.0, "amqp": 0.0}
@@ -270,7 +272,8 @@ def redelivery_s(app: Celery, kind: str = "") -> float:
 
 def urgency(app: Celery, queue: str) -> Callable[[int], int]:
     """Return a function that ranks the priorities of a queue. A higher rank is delivered first."""
-    kind, declared = broker_kind(app), app.amqp.queues.get(queue)
+    kind = broker_kind(app)
+    declared = app.amqp.queues.get(queue)
     if kind == "redis":
         steps = (app.conf.broker_transport_options or {}).get("priority_steps", (0, 3, 6, 9))
         return lambda priority: -bisect(steps, priority)

@@ -195,7 +195,8 @@ def give_up_answers(app: Any) -> None:
     Kombu would try forever, in the event loop, so the worker would not even stop. Beats ask so often that an
     outage of the broker meets that moment, and they wait only a second for the answer.
     """
-    mailbox, briefly = app.control.mailbox, {"max_retries": 2, "interval_start": 0, "interval_step": 0.2}
+    mailbox = app.control.mailbox
+    briefly = {"max_retries": 2, "interval_start": 0, "interval_step": 0.2}
     mailbox._publish_reply = partial(mailbox._publish_reply, retry_policy=briefly)
 
 

@@ -31,7 +31,8 @@ class cron(BaseSchedule):  # type: ignore[misc]
         super().__init__(**options)
 
     def remaining_estimate(self, last_run_at: datetime) -> timedelta:
-        last, now = self.maybe_make_aware(last_run_at), self.maybe_make_aware(self.now())
+        last = self.maybe_make_aware(last_run_at)
+        now = self.maybe_make_aware(self.now())
         remaining: timedelta = next(replace(self.times, zone=self.tz).after(last)) - now
         return remaining
 

@@ -24,7 +24,8 @@ def read_failover(client: Client) -> Failover | None:
     key = Keys(client.namespace).failover()
     while True:
         stored = client.get(key)
-        known, cluster = first_readable([stored], Failover), client.cluster_id()
+        known = first_readable([stored], Failover)
+        cluster = client.cluster_id()
         if known and known.cluster == cluster_name(cluster):
             return known
         status = database_status(client)
@@ -42,7 +43,8 @@ def read_failover(client: Client) -> Failover | None:
 
 
 def _as_it_began(client: Client, status: DatabaseStatus, before: Failover | None) -> Failover:
-    keys, read = Keys(client.namespace), partial(client.range, revision=status.first_revision)
+    keys = Keys(client.namespace)
+    read = partial(client.range, revision=status.first_revision)
     # Before 0.6.0, two workers with one name have only one key under workers/.
     prefixes = map(keys.prefix, ("workers", "consumers", "children"))
     leases = {kv.lease for each in prefixes for kv in read(each, prefix_end(each), keys_only=True).kvs}

@@ -21,7 +21,8 @@ def ensure_output() -> None:
         logger.disabled = False
     if _has_output(logging.root):
         return
-    top, celery = logging.getLogger("jobguard"), logging.getLogger("celery")
+    top = logging.getLogger("jobguard")
+    celery = logging.getLogger("celery")
     if top.propagate and not _has_output(top):
         if _has_output(celery):
             top.parent = celery

@@ -48,7 +48,8 @@ def header_kept(task_id: str, read: Callable[[], Any]) -> Iterator[None]:
         if "id" not in headers or (header := read()) is None:
             return
         if headers["id"] == task_id or (sender == threading.get_ident() and headers.get(HEADER) == header):
-            headers[HEADER], sender = {**header, "task_id": headers["id"]}, None
+            headers[HEADER] = {**header, "task_id": headers["id"]}
+            sender = None
 
     before_task_publish.connect(put_back, weak=False)
     try:

@@ -110,14 +110,17 @@ def _row(app: Celery, row: Any) -> OldSchedule:
     )
 
     now = datetime.now(UTC)
-    paused, paused_until, until = "", None, end if end and end > now else None
+    paused = ""
+    paused_until = None
+    until = end if end and end > now else None
     # A one-off row that has run counts as disabled, even if its beat has yet to disable it.
     if not row.enabled or (row.one_off and row.total_run_count):
         paused = "it was disabled in django-celery-beat"
     elif end and not until:
         paused = "it has expired"
     elif start and start > now:
-        paused, paused_until = "it starts later", start.replace(microsecond=0)
+        paused = "it starts later"
+        paused_until = start.replace(microsecond=0)
 
     # django-celery-results stores this header with each result.
     sent = message | {"options": message["options"] | {"headers": headers | {"periodic_task_name": row.name}}}
@@ -176,7 +179,8 @@ def _entry(app: Celery, key: str) -> OldSchedule:
         if error.args != (key,):
             raise
         raise ConfigurationError("its key has no definition") from None
-    times, last = times_said(entry.name, entry.schedule, Policy()), entry.last_run_at
+    times = times_said(entry.name, entry.schedule, Policy())
+    last = entry.last_run_at
     message = _message(app, entry.task, list(entry.args or ()), dict(entry.kwargs or {}), entry.options or {})
     return OldSchedule(
         job=entry.name,

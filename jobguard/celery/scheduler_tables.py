@@ -89,7 +89,8 @@ class RedbeatKeys:
 
     def __init__(self, app: Celery) -> None:
         redbeat = import_module("redbeat.schedulers")
-        self._conf, self._redis = redbeat.ensure_conf(app), redbeat.get_redis(app)
+        self._conf = redbeat.ensure_conf(app)
+        self._redis = redbeat.get_redis(app)
 
     def by_name(self) -> dict[str, str]:
         """Return the key of each entry that is in redbeat's schedule. It sends no other."""

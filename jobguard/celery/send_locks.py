@@ -19,7 +19,8 @@ from jobguard.inputs.masking import error_text
 
 logger = get_logger(__name__)
 
-_SINGLETON, _ONCE = "celery_singleton", "celery_once"
+_SINGLETON = "celery_singleton"
+_ONCE = "celery_once"
 _BASES = {"Singleton": _SINGLETON, "QueueOnce": _ONCE}
 _REFUSALS = {"DuplicateTaskError": _SINGLETON, "AlreadyQueued": _ONCE}
 _DELETE_IF_OURS = """
@@ -74,11 +75,14 @@ def free_for_sending(task: Task | None, entry: Any, task_ids: Collection[str]) -
 
 def _lock(task: Any, args: Any, kwargs: Any) -> tuple[Any, str] | None:
     """Return the Redis client and the key of a call's lock. None if the library has another backend."""
-    args, kwargs = list(args or ()), dict(kwargs or {})
+    args = list(args or ())
+    kwargs = dict(kwargs or {})
     if library_of(task) == _SINGLETON:
-        backend, key = task.singleton_backend, task.generate_lock(task.name, args, kwargs)
+        backend = task.singleton_backend
+        key = task.generate_lock(task.name, args, kwargs)
     else:
-        backend, key = task.once_backend, task.get_key(args, kwargs)
+        backend = task.once_backend
+        key = task.get_key(args, kwargs)
     return (backend.redis, key) if hasattr(backend, "redis") else None
 
 

@@ -79,7 +79,8 @@ class StockBeat:
     """Wraps the `tick` of another scheduler than jobguard's, so its beat can end before it sends more."""
 
     def __init__(self, scheduler: Any, settings: Settings) -> None:
-        self._scheduler, self._settings = scheduler, settings
+        self._scheduler = scheduler
+        self._settings = settings
         self._tick = scheduler.tick
         self._leading: LeadingSchedule | None = None
         self._compared: LeadingSchedule | None = None

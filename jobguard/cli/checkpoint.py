@@ -24,7 +24,8 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Checkpoint
 from jobguard.runs.transaction_parts import see
 
-LAST, _RUN = "JOBGUARD_ONCE_CHECKPOINT", "JOBGUARD_ONCE_RUN"
+LAST = "JOBGUARD_ONCE_CHECKPOINT"
+_RUN = "JOBGUARD_ONCE_RUN"
 _WITHOUT_STORE = "unguarded"
 # An option whose name has one of these endings names a path.
 _FILES = ("cacert", "cert", "key", "_file", "_dir")
@@ -44,7 +45,8 @@ def variables(turn: Turn | None, options: Mapping[str, str | None]) -> dict[str,
     """Return what a command needs to resume and to store checkpoints. Without a `turn`, it has no store."""
     if turn is None:
         return {LAST: "", _RUN: _WITHOUT_STORE}
-    progress, last = turn.progress, turn.progress.last_checkpoint()
+    progress = turn.progress
+    last = turn.progress.last_checkpoint()
     # Make the paths absolute, because the command may change its directory.
     given = {
         name: str(config_dir.absolute(v)) if name.endswith(_FILES) else v for name, v in options.items() if v
@@ -92,7 +94,8 @@ def _store(attempt: _Attempt, value: str, done: int | None, total: int | None) -
             raise OutcomeUnknown("the store does not answer, so the checkpoint may not be stored")
 
     with connect(attempt.options) as client:
-        keys, run = Keys(client.namespace), Occurrence(attempt.job, attempt.nominal)
+        keys = Keys(client.namespace)
+        run = Occurrence(attempt.job, attempt.nominal)
         before = see(client.get(keys.checkpoint(run)), Checkpoint)
         StoredProgress(
             client=client,

@@ -194,7 +194,8 @@ def add(call: Invocation, name: str, peer_urls: str, client_urls: str | None, le
 def print_start_command(added: wire.Member, words: list[str]) -> None:
     how = "Start it with an empty --data-dir of its own"
     click.echo(f"Member {int(added.ID):x} was added. {how}:", err=True)
-    program, flags = words[:2], words[2:]
+    program = words[:2]
+    flags = words[2:]
     pairs = [f"{flag} {shlex.quote(value)}" for flag, value in zip(flags[::2], flags[1::2], strict=True)]
     click.echo(" \\\n  ".join((" ".join(program), *pairs)))
     if any(flag.endswith("cert-file") for flag in flags):
@@ -236,7 +237,8 @@ def replace(call: Invocation, which: str, yes: bool) -> None:
 
     Then start the node with its usual flags. It copies the data from the others.
     """
-    found, seen = members.find(call.client, which), observe.cluster(call.client)
+    found = members.find(call.client, which)
+    seen = observe.cluster(call.client)
     if not yes and any(
         each.id == f"{int(found.ID):x}" and each.state in ("leader", "follower", "learner", "unknown")
         for each in seen.members

@@ -108,7 +108,8 @@ def command(
         def run(output: str, stale: bool = False, **given: Any) -> None:
             begin_request()
             options = {name: given.pop(name) for name in list(given) if name.startswith(SETTING)}
-            not_set, login = "", None
+            not_set = ""
+            login = None
             changes = "reason" in given
             try:
                 settings = read_settings(options)
@@ -153,7 +154,8 @@ def print_error_and_exit(error: JobguardError, output: str, *, changes: bool, no
     error = error_to_report(error)
     kind = kind_of(error)
     if not_set and type(error) is Unavailable:
-        error, kind = Unavailable(not_set), replace(kind, next_step=sentence(NAME_THE_STORE))
+        error = Unavailable(not_set)
+        kind = replace(kind, next_step=sentence(NAME_THE_STORE))
     if output == "json":
         click.echo(msgspec.json.encode(body(kind, str(error), current=current(error))), err=True)
     else:

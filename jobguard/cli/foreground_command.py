@@ -91,7 +91,8 @@ class Foreground:
                 command.extend(until())
             return ended
         finally:
-            self._starting, self._command = False, None
+            self._starting = False
+            self._command = None
 
 
 def _open_standard_files() -> None:

@@ -42,7 +42,8 @@ from jobguard.runs.holds import HoldPhase, staying
 from jobguard.runs.keys import Keys
 from jobguard.settings import is_switched_off
 
-LASTS, LASTS_MAX = timedelta(hours=1), timedelta(hours=12)
+LASTS = timedelta(hours=1)
+LASTS_MAX = timedelta(hours=12)
 """A hold's default and longest length. After 12 h of waiting and 12 h of hold, a daily run can still be
 caught up.
 """
@@ -207,7 +208,8 @@ class _Deploy:
             return OUR_FAILURE
 
     def _begin(self, child: HeldCommand, deadline: float) -> KeptHold:
-        ttl_s, announced = 2 * self.call.settings.session_ttl, ""
+        ttl_s = 2 * self.call.settings.session_ttl
+        announced = ""
         while True:
             try:
                 return KeptHold(
@@ -228,7 +230,9 @@ class _Deploy:
 
     def _wait(self, kept: KeptHold, child: HeldCommand, deadline: float) -> Standstill:
         """Return when no work is running or about to."""
-        renew_at, say_at, said = 0.0, 0.0, list[str]()
+        renew_at = 0.0
+        say_at = 0.0
+        said = list[str]()
         while True:
             found = None
             try:
@@ -247,7 +251,8 @@ class _Deploy:
                 raise GaveUp.waiting_for(self.timeout, found.awaited if found else [])
             if lines and lines != said and time.monotonic() >= say_at:
                 _list("no new run starts. Waiting for:", lines)
-                said, say_at = lines, time.monotonic() + _LIST_AGAIN_S
+                said = lines
+                say_at = time.monotonic() + _LIST_AGAIN_S
             time.sleep(_LOOK_S)
 
     def _use(self, kept: KeptHold, found: Standstill, child: HeldCommand) -> int:

@@ -21,7 +21,8 @@ class GaveUp(NotHeld):
     def __init__(self, timeout: timedelta, advice: str, commands: Sequence[str], also: str = "") -> None:
         waited = duration(timeout.total_seconds())
         super().__init__(f"gave up after {waited}. Try again with a longer --timeout{also}")
-        self.advice, self.commands = advice, commands
+        self.advice = advice
+        self.commands = commands
 
     @classmethod
     def behind(cls, timeout: timedelta, other: Hold) -> Self:
@@ -40,7 +41,8 @@ class GaveUp(NotHeld):
 
 def as_pasted(*words: str) -> str:
     """Return a command of jobguard that reaches the same store as this one. It names no password."""
-    program, given = ["jobguard"], sys.orig_argv
+    program = ["jobguard"]
+    given = sys.orig_argv
     # `celery -A proj jobguard` and `manage.py jobguard` have their project's settings.
     if "hold" in given[2:] and given[(position := given.index("hold", 2)) - 1] == "jobguard":
         program = given[:position]

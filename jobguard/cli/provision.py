@@ -81,7 +81,8 @@ def add_host(word: str, out: Path) -> None:
     with _provisioning():
         from jobguard.provision import folders
 
-        host, app = folders.parse_host(word), out / folders.APP
+        host = folders.parse_host(word)
+        app = out / folders.APP
         folders.load_authority(out)
         with Client.from_settings(Settings.from_folder(str(out / folders.ADMIN))) as client:
             found = client.members()

@@ -192,8 +192,11 @@ def run(
                     tries=tries or 1,
                     ttl=ttl,
                 )
-                job.about, job.command_timeout = about.checked(), timeout
-                job.command, job.again, job.start_over = _readable(shlex.join(command)), again, start_over
+                job.about = about.checked()
+                job.command_timeout = timeout
+                job.command = _readable(shlex.join(command))
+                job.again = again
+                job.start_over = start_over
                 ended = _run_once(foreground, command, job, options, without_store=without_store)
     except JobguardError as error:
         say(why(error))
@@ -292,9 +295,11 @@ def _finish(
         ended = replace(ended, exit_code=OUR_FAILURE, signal=0)
     elif not failure and signal.SIGTERM in foreground.ending_signals:
         # Another try could do finished work twice, so leave that to a person.
-        failure, final = "the command exited with 0 after SIGTERM: check that its work is complete", True
+        failure = "the command exited with 0 after SIGTERM: check that its work is complete"
+        final = True
         say(failure)
-    output, stays = ended.output.decode(errors="replace"), not foreground.ending_signals
+    output = ended.output.decode(errors="replace")
+    stays = not foreground.ending_signals
     # With an `error`, the exit code is ours and not the command's.
     ground = Ground.OTHER if ended.error else Ground.EXIT_CODE
     with _recording_the_end():

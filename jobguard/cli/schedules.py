@@ -127,7 +127,8 @@ def change(call: Invocation, job: str, definition: Callable[[Definition], Defini
         call.client, job, lambda before: sent_back(definition(before), before), actor=by_cli(reason)
     )
     _answer_with_schedule(call, schedule, definition(old))
-    given, now = definition(old).policy, operations.get(call.client, job).policy
+    given = definition(old).policy
+    now = operations.get(call.client, job).policy
     if reset := [
         f"{name}={was}" for name, was in old.policy.items() if name not in given and now.get(name) != was
     ]:
@@ -137,7 +138,8 @@ def change(call: Invocation, job: str, definition: Callable[[Definition], Defini
 
 
 def _answer_with_schedule(call: Invocation, schedule: observe.Schedule, wanted: Definition) -> None:
-    project, due = current_project(), schedule.due_next
+    project = current_project()
+    due = schedule.due_next
     # The time is also printed in the app's time zone, because a crontab in code uses that zone.
     local = due.astimezone(project.zone()) if project and due else None
     in_zone = ""
@@ -277,13 +279,16 @@ def resume(call: Invocation, job: str, reason: str) -> None:
 
 
 def _about_skipped(runs: operations.SkippedRuns) -> Iterator[str]:
-    is_one, first, last = runs.count == 1, stamp(runs.first), stamp(runs.last)
+    is_one = runs.count == 1
+    first = stamp(runs.first)
+    last = stamp(runs.last)
     many = f"{'at least ' * runs.at_least}{runs.count:,} runs, due from {first} to {last}"
     yield f"Its last pause skipped {f'the run due at {last}' if is_one else many}."
     if runs.by_hosts:
         yield "If that work is still needed, start the job on one of its hosts."
         return
-    dashes, name = "-- " * runs.job.startswith("-"), quote(runs.job)
+    dashes = "-- " * runs.job.startswith("-")
+    name = quote(runs.job)
     if runs.run_id:
         yield f"To start {'it' if is_one else 'the last one'}: jobguard runs again {dashes}{name} {last}"
     if not (is_one and runs.run_id):

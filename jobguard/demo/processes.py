@@ -92,7 +92,9 @@ class DemoSystem:
 
     def __post_init__(self) -> None:
         ports = free_ports(8)
-        clients, peers, (web, broker) = ports[:3], ports[3:6], ports[6:]
+        clients = ports[:3]
+        peers = ports[3:6]
+        (web, broker) = ports[6:]
         names = [f"s{number}" for number in (1, 2, 3)]
         cluster = ",".join(f"{n}=http://127.0.0.1:{p}" for n, p in zip(names, peers, strict=True))
         self.endpoints = {

@@ -28,7 +28,8 @@ Say = Callable[[str], None]
 
 def printer() -> Say:
     """Return a function that prints whole lines from any thread, each with the seconds since this call."""
-    start, lock = time.monotonic(), Lock()
+    start = time.monotonic()
+    lock = Lock()
 
     def say(line: str) -> None:
         with lock:
@@ -89,7 +90,8 @@ class LiveReport:
                 run = title(self._keys.occurrence(event.kv.key))
                 return f"{run}  checkpoint {last.value}, {last.done} of {last.total}"
             case "subtasks":
-                tally, run = decode(event.kv.value, Tally), title(self._keys.occurrence(event.kv.key))
+                tally = decode(event.kv.value, Tally)
+                run = title(self._keys.occurrence(event.kv.key))
                 bar = "#" * tally.succeeded + "x" * tally.failed + "." * tally.waiting
                 return f"{run}  [{bar}] {tally.succeeded} of {tally.sent} subtasks succeeded"
             case "done":

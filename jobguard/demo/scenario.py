@@ -283,7 +283,8 @@ class Scenario:
         kv = self.client.get(self.keys.cursor(JOB))
         if kv is None:
             raise DemoError("the store has no cursor for the digest")
-        last, period = decode(kv.value, Cursor).nominal, timedelta(seconds=self.system.period_seconds)
+        last = decode(kv.value, Cursor).nominal
+        period = timedelta(seconds=self.system.period_seconds)
         return [Occurrence(JOB, first + period * n) for n in range((last - first) // period + 1)]
 
 
@@ -294,7 +295,8 @@ def deliver_again(system: DemoSystem, client: Client) -> tuple[Occurrence, Activ
     """
     keys = Keys(client.namespace)
     for kv in client.prefix(keys.prefix("active", JOB)).kvs:
-        occurrence, active = keys.occurrence(kv.key), decode(kv.value, Active)
+        occurrence = keys.occurrence(kv.key)
+        active = decode(kv.value, Active)
         opened = client.get(keys.open(occurrence))
         if opened is not None:
             record = decode(opened.value, Open)

@@ -32,7 +32,8 @@ class Refused(Exception):
 
 def role_of(request: HttpRequest) -> Role:
     """Return the role of the request's user. Raises Refused if they have none."""
-    user, site = request.user, admin_site()
+    user = request.user
+    site = admin_site()
     if not (user.is_active and getattr(user, "is_staff", False)):
         raise Refused("These pages are for signed-in users who have is_staff.")
     # A project's admin site may demand more, such as a second factor.
@@ -73,7 +74,8 @@ def admin_url(view: str, *args: object) -> str:
 
 def admin_around() -> str:
     """Return the name of the admin site below whose path our pages are, or an empty text."""
-    ours, sites = url_of("jobguard:page", ""), get_resolver(get_urlconf()).app_dict.get("admin", ())
+    ours = url_of("jobguard:page", "")
+    sites = get_resolver(get_urlconf()).app_dict.get("admin", ())
     around = {index: name for name in sites if (index := url_of(f"{name}:index")) and ours.startswith(index)}
     return str(around[max(around)]) if around else ""
 

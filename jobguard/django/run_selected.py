@@ -54,7 +54,8 @@ def _call_of(row: Any) -> tuple[str, Any, Any] | None:
 def run_selected(model_admin: Any, request: HttpRequest, queryset: Any) -> Any:
     """Start a guarded run for each row. Return the rows that django-celery-beat has to send itself."""
     actor = schedules.Actor(by=request.user.get_username(), via="web", reason="Run selected tasks")
-    rows, ordinary = list(queryset), []
+    rows = list(queryset)
+    ordinary = []
     for number, row in enumerate(rows):
         try:
             if number == 0 and (why := project.web_ui().another_environment()):

@@ -118,7 +118,8 @@ class WorkerReports:
 
 
 def check_app(app: Celery, client: Client) -> Iterator[Finding]:
-    another_sends, store_answers = False, True
+    another_sends = False
+    store_answers = True
     for finding in check_store(client):
         another_sends |= finding.check == "schedulers"
         store_answers &= (finding.check, finding.status) != ("endpoints", "fail")
@@ -419,10 +420,8 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
             yield warned("workers", "the store lists no worker", "start one, with JOBGUARD_ENABLED=1")
         return
     if not workers.answered:
-        text, fix = (
-            "no worker answers",
-            "start one; if one runs, check that worker_enable_remote_control is on",
-        )
+        text = "no worker answers"
+        fix = "start one; if one runs, check that worker_enable_remote_control is on"
         if workers.guarding:
             text += f", although the store lists {named(workers.guarding)}"
             fix = "check that it reaches this broker, and that no task blocks its main process"

@@ -244,7 +244,8 @@ def fixed_in(version: str) -> str:
     if numbers is None:
         return ""
     major, minor, patch = map(int, numbers.groups())
-    series, newest = (major, minor), max(_FIXED)
+    series = (major, minor)
+    newest = max(_FIXED)
     if series > newest or patch >= _FIXED.get(series, math.inf):
         return ""
     major, minor = series if series in _FIXED else newest

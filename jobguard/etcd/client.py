@@ -352,7 +352,8 @@ class EtcdClient:
             except WrongCluster:
                 raise
             except OutcomeUnknown as error:
-                unknown, request = error, whole
+                unknown = error
+                request = whole
             except Unavailable:
                 if left <= try_s and unknown is None:
                     raise
@@ -505,7 +506,9 @@ class EtcdClient:
         login_by: float = 0.0,
     ) -> wire.M:
         timeout = self.timeout if timeout is None else timeout
-        body, asked, deadline = wire.encode(request), boottime(), time.monotonic() + timeout
+        body = wire.encode(request)
+        asked = boottime()
+        deadline = time.monotonic() + timeout
         for tries in count(1):
             try:
                 answer = self.endpoints.ask(
@@ -534,7 +537,8 @@ class EtcdClient:
 
         Only our store reports that, and there a request that was refused for lack of space was not done.
         """
-        untried, detour = len(self.endpoints.nodes) - tries, self.endpoints.detour
+        untried = len(self.endpoints.nodes) - tries
+        detour = self.endpoints.detour
         if untried + bool(detour and detour.announcement.others()) <= 0:
             return False
         node, _ = self.endpoints.next()
@@ -554,7 +558,8 @@ class EtcdClient:
 
     def _go_over_to(self, new: int) -> None:
         """Take the `new` cluster as the store. Raises WrongCluster if the old cluster may still be there."""
-        before, urls = self._cluster_id, ", ".join(self.urls)
+        before = self._cluster_id
+        urls = ", ".join(self.urls)
         if not new:
             self.endpoints.next()[0].failed()
             raise Unavailable(f"a node at {urls} is new and empty, and waits for the others")
@@ -563,7 +568,8 @@ class EtcdClient:
                 f"cluster {new:x} answered, and {before:x} before: do {urls} belong together? "
                 + (_SWITCHES_SOON if self._new_cluster else _TWO_CLUSTERS)
             )
-        self._cluster_id, self._new_cluster = new, None
+        self._cluster_id = new
+        self._new_cluster = None
         if before:
             if self.urls not in _arrivals or _arrivals[self.urls][0] != new:
                 _arrivals[self.urls] = new, boottime()

@@ -84,7 +84,9 @@ def offset_text(offset: float) -> str:
 
 
 def our_clock() -> Clock:
-    before, now, after = boottime(), time.time(), boottime()
+    before = boottime()
+    now = time.time()
+    after = boottime()
     return Clock(now - after, now - before)
 
 
@@ -113,7 +115,8 @@ class StoreClock:
         """Return by how many seconds the store's clock is ahead of this host's. This may ask the nodes."""
         if not self.last_date[0]:
             return None
-        answering, vote = Clock.of_answer(*self.last_date), self._vote
+        answering = Clock.of_answer(*self.last_date)
+        vote = self._vote
         offset = answering.ahead_of(our_clock())
         if vote and abs(offset) <= AGREE_S and answering.agrees_with(vote.majority):
             return offset
@@ -129,7 +132,8 @@ class StoreClock:
             # Most likely there is no other node to ask.
             return _Vote(answering, answering, boottime())
         clocks, size = _clocks_of_nodes(endpoints)
-        clocks, size = clocks or [("", answering)], size or len(endpoints.nodes)
+        clocks = clocks or [("", answering)]
+        size = size or len(endpoints.nodes)
         ours = our_clock()
         by_offset = [(clock.ahead_of(ours), clock) for _, clock in clocks]
         # One node alone does not overrule the earlier majority.
@@ -192,7 +196,8 @@ def _ways_to_nodes(
 
 def _ask_for_clock(endpoints: Endpoints, endpoint: Address) -> tuple[wire.MemberListResponse, Clock] | None:
     # Ask on a new connection, which a load balancer may lead to another node.
-    node, asked = Node(endpoint, endpoints.certificates, endpoints.login), boottime()
+    node = Node(endpoint, endpoints.certificates, endpoints.login)
+    asked = boottime()
     try:
         answer = node.exchange("/v3/cluster/member/list", b"{}", time.monotonic() + _CLOCK_TIMEOUT_S)
         if answer.status != 200 or not answer.date:

@@ -111,7 +111,8 @@ class Node:
         answer = self._exchange(path, body, token, deadline, connect_by)
         if not asks_for_new_token(answer, token):
             return answer
-        began, login_by = time.monotonic(), max(deadline, login_by) + self.login.extra_s
+        began = time.monotonic()
+        login_by = max(deadline, login_by) + self.login.extra_s
         refusal = self.log_in(token, login_by)
         took_s = time.monotonic() - began
         return refusal or self._exchange(
@@ -219,7 +220,8 @@ class Detour:
 
     def member(self) -> Node | None:
         """Return the member to ask in place of the own nodes, if one is needed and has been found."""
-        found, is_needed = self.found, all(node.failures for node in self._own)
+        found = self.found
+        is_needed = all(node.failures for node in self._own)
         if found and (found.failures or not is_needed):
             found.close()
             found = self.found = None
@@ -261,7 +263,8 @@ class Detour:
 
 def _serves(node: Node) -> bool:
     """Whether a node reaches a quorum. A real etcd may ask for a login instead, which counts too."""
-    request, deadline = node.endpoint.request(MEMBERS, b'{"linearizable":true}'), time.monotonic() + _LOOK_S
+    request = node.endpoint.request(MEMBERS, b'{"linearizable":true}')
+    deadline = time.monotonic() + _LOOK_S
     try:
         with closing(node.dial(deadline)) as connection:
             return connection.exchange(request, deadline).status < 500
@@ -319,7 +322,8 @@ class Endpoints:
         errors: dict[Node, str] = {}
         is_patient = deadline - time.monotonic() >= HURRY_S
         while time.monotonic() < deadline:
-            node, limit = self.next()[0], time.monotonic() + node_timeout
+            node = self.next()[0]
+            limit = time.monotonic() + node_timeout
             answer_by = min(deadline, limit) if repeatable else deadline
             try:
                 answer = node.exchange(path, body, answer_by, limit, max(deadline, login_by))

@@ -84,7 +84,8 @@ class Certificates:
             write_log(log.warning, _KEPT, error)
         else:
             write_log(log.info, "read again: %s", ", ".join(map(str, self._files())))
-        self._in_use, self._logged = (found, context), []
+        self._in_use = (found, context)
+        self._logged = []
         return context
 
     def _files(self) -> list[Path]:
@@ -200,7 +201,8 @@ def _words(error: ssl.SSLError) -> str:
 
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
 # These are tags of DER.
-_VERSION, _UTC_TIME = 0xA0, 0x17
+_VERSION = 0xA0
+_UTC_TIME = 0x17
 
 
 class _Validity(NamedTuple):
@@ -216,7 +218,8 @@ def expiries(cert: Path | None, cacert: Path | None) -> dict[str, datetime]:
     decides, because an old one stays in the file during a renewal. Files that cannot be read are left out:
     loading them for a connection reports that.
     """
-    chain, trusted = _validities(cert), _validities(cacert)
+    chain = _validities(cert)
+    trusted = _validities(cacert)
     signers = [each for each in trusted if any(each.subject == link.issuer for link in chain)]
     found = {str(cacert): max(each.expires for each in signers or trusted)} if trusted else {}
     return found | ({str(cert): min(each.expires for each in chain)} if chain else {})
@@ -247,7 +250,8 @@ def _decode(der: bytes) -> _Validity:
 def _fields(der: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the tag and the content of each value in `der`."""
     while der:
-        length, start = der[1], 2
+        length = der[1]
+        start = 2
         if length & 0x80:
             start += length & 0x7F
             length = int.from_bytes(der[2:start], "big")

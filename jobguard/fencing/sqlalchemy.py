@@ -113,7 +113,8 @@ def move(
     """
     # This call only rejects an async connection or an engine.
     _connection(transaction, table)
-    old, new = stored_cluster(old_cluster_id), stored_cluster(new_cluster_id)
+    old = stored_cluster(old_cluster_id)
+    new = stored_cluster(new_cluster_id)
     moved = update(table).where(table.c.cluster == old).values(cluster=new, token=0)
     return _row_count(transaction.execute(moved))
 

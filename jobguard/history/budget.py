@@ -40,7 +40,8 @@ _PAGE_MAX = 1000
 # Each round cuts the largest histories to at most this share of their size.
 _LOWERED = 0.8
 _AUDIT_SHARE = 1 / 4
-_SOON, _NEVER = timedelta(minutes=1), timedelta.max
+_SOON = timedelta(minutes=1)
+_NEVER = timedelta.max
 
 # The history is cut to this share of its budget, so that the next looks have nothing to do.
 SHRUNK_TO = 0.8
@@ -89,7 +90,8 @@ def _weigh_audit(client: EtcdClient) -> tuple[int, float]:
 
 def _by_job(client: EtcdClient, prefix: bytes) -> Iterator[tuple[str, int, Sequence[KeyValue]]]:
     """Yield each job below `prefix`, with the number of its keys and some of them."""
-    start, limit = prefix, _SAMPLE
+    start = prefix
+    limit = _SAMPLE
     while (page := client.range(start, prefix_end(prefix), limit=limit, uncounted=True)).kvs:
         jobs: dict[bytes, list[KeyValue]] = defaultdict(list)
         for kv in page.kvs:
@@ -178,7 +180,8 @@ class Shrink:
         count, size = _weigh_audit(self.client)
         if size <= target:
             return
-        prefix, surplus = self._keys.prefix("audit"), count - max(int(count * target / size), 1)
+        prefix = self._keys.prefix("audit")
+        surplus = count - max(int(count * target / size), 1)
         if surplus and (oldest := first_keys(self.client, prefix, surplus).kvs):
             self.client.delete(prefix, oldest[-1].key + b"\0")
             self.size -= size * surplus / count
@@ -194,7 +197,8 @@ class Shrink:
         while left := [each for each in left if each.verdicts > spared.get(each.job, 0)]:
             if self.size <= target:
                 return
-            level, exhausted = min(_LOWERED, target / self.size) * max(each.bytes for each in left), set()
+            level = min(_LOWERED, target / self.size) * max(each.bytes for each in left)
+            exhausted = set()
             for history in [each for each in left if each.bytes >= level]:
                 if self.size <= target:
                     return
@@ -218,7 +222,8 @@ class Shrink:
                 break
         left = history.bytes * count / history.verdicts
         self.size -= history.bytes - left
-        history.verdicts, history.bytes = count, left
+        history.verdicts = count
+        history.bytes = left
 
     def _dispensable(
         self, job: str, count: int, spared: int, routine_only: bool
@@ -238,7 +243,8 @@ class Shrink:
             return is_routine(done) or not routine_only
 
         prefix = self._keys.prefix("done", job)
-        start, unread = prefix, count - spared
+        start = prefix
+        unread = count - spared
         while unread > 0:
             page = self.client.range(start, prefix_end(prefix), limit=min(unread, TOGETHER), uncounted=True)
             part = [
@@ -252,7 +258,8 @@ class Shrink:
                 yield sorted(part)
             if not page.more:
                 return
-            start, unread = page.kvs[-1].key + b"\0", unread - len(page.kvs)
+            start = page.kvs[-1].key + b"\0"
+            unread = unread - len(page.kvs)
 
 
 def weighed(client: EtcdClient) -> Shrink:

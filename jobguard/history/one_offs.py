@@ -40,10 +40,12 @@ def remove_finished(client: EtcdClient, now: datetime, fine: timedelta, other: t
     Their verdicts stay, like those of any removed job. Imported one-offs stay too, because the next import
     would bring them back.
     """
-    keys, removed = Keys(client.namespace), 0
+    keys = Keys(client.namespace)
+    removed = 0
     imported = {keys.parts(kv.key)[-1] for kv in client.prefix(keys.prefix("imported"), keys_only=True).kvs}
     for seen in stored_schedules(client, keys.prefix("schedules"), StoredSchedule):
-        job, moment = seen.record.job, _only_time(seen.record)
+        job = seen.record.job
+        moment = _only_time(seen.record)
         if moment is None or job in imported or now - moment < min(fine, other):
             continue
         last = _last_verdict(client, job, moment)

@@ -66,7 +66,8 @@ class Summariser:
     """
 
     def __init__(self, client: EtcdClient) -> None:
-        self._client, self._closed = client, Event()
+        self._client = client
+        self._closed = Event()
         self._watch: _PausingWatch | None = None
         self._thread = BackgroundWork("summaries").every(_ROUND_S, self._follow, first_s=0.0)
 
@@ -97,7 +98,8 @@ class Summariser:
 
 def _round(watch: Watch, *, enough: float = math.inf, lull_s: float = math.inf) -> list[KeyValue]:
     """Collect the verdicts of one round. It ends early with `enough` of them, or after a lull."""
-    verdicts, until = list[KeyValue](), time.monotonic() + _ROUND_S
+    verdicts = list[KeyValue]()
+    until = time.monotonic() + _ROUND_S
     while len(verdicts) < enough and (left_s := until - time.monotonic()) > 0:
         if (batch := watch.poll(min(left_s, lull_s))) is None:
             break
@@ -151,7 +153,8 @@ def _summed(
     """Return the summaries and days that change by one of the `_parts`. Unreadable records are left out."""
     ended = _by_job(verdicts)
     answer = client.txn(success=[get_op(key(job)) for job in ended for key in (keys.summary, keys.days)])
-    summaries, days = {}, {}
+    summaries = {}
+    days = {}
     for position, (job, dones) in enumerate(ended.items()):
         try:
             summary, ended_days = summed_up(_known(first(answer, 2 * position), JobSummary()), dones)
@@ -189,7 +192,8 @@ def _parts(verdicts: Iterable[KeyValue]) -> Iterator[list[KeyValue]]:
         theirs = {kv.key.rpartition(b"/")[0] for kv in revision}
         if part and len(jobs | theirs) > TOGETHER:
             yield part
-            part, jobs = [], set()
+            part = []
+            jobs = set()
         part += revision
         jobs |= theirs
     if part:

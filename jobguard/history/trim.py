@@ -148,7 +148,8 @@ class Trimmer:
         self._resume_at["done"] = prefix_end(prefix)
         # Read only one verdict first, because there is usually nothing to delete.
         oldest = self.client.range(prefix, prefix_end(prefix), limit=1)
-        surplus, can_be_read = oldest.count - self.limits.count, first_readable(oldest.kvs, Done) is not None
+        surplus = oldest.count - self.limits.count
+        can_be_read = first_readable(oldest.kvs, Done) is not None
         if surplus < _STEP and can_be_read and not self._is_past(oldest.kvs[0]):
             return False
         gone = list(self.client.range(prefix, prefix_end(prefix), limit=_STEP, uncounted=True).kvs)

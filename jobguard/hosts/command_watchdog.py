@@ -32,7 +32,8 @@ GRACE_S = 10.0
 LEFT_BEHIND_S = 2.0
 """How long the command's children may outlive it. One may be a `tee` that still reads its output."""
 
-LEASE, TIMEOUT = "lease", "timeout"
+LEASE = "lease"
+TIMEOUT = "timeout"
 """Why a command was stopped."""
 
 _NEVER = float("inf")
@@ -52,7 +53,8 @@ IGNORED = (
 It is started with these signals blocked. If one ended it just after the fork, the command would get SIGKILL.
 """
 
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 
 Process = namedtuple("Process", "pid parent group session start_tick is_zombie")
 
@@ -86,7 +88,8 @@ class Group:
         self.cut_short = False
         self.witnessed_at = -_NEVER
         self._clock = clock
-        self._spared, self._others = spared, others
+        self._spared = spared
+        self._others = others
         self._stop_early_at = self._timeout_at = self._pass_on_at = _NEVER
         self._stopping = ""
         # These processes have got SIGTERM.
@@ -203,7 +206,8 @@ class Group:
 
     def extend(self, stop_at: float, kill_at: float) -> None:
         if not self._stopping:
-            self.stop_at, self.kill_at = stop_at, kill_at
+            self.stop_at = stop_at
+            self.kill_at = kill_at
 
 
 def signal_each(pids: set[int], number: int) -> None:

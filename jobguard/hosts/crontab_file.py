@@ -185,10 +185,12 @@ def _converted(
     users: bool,
 ) -> str | None:
     """Return the new line, or None if it has `jobguard run` already. Raises _NotConverted."""
-    user, command = "", line["command"]
+    user = ""
+    command = line["command"]
     if users:
         name, gap, command = re.split(r"([ \t]+)", f"{command} ", maxsplit=1)
-        user, command = name + gap, command.rstrip(_BLANKS)
+        user = name + gap
+        command = command.rstrip(_BLANKS)
         if not command:
             raise _NotConverted("it names no user, or no command")
     if "jobguard run " in command:
@@ -289,7 +291,8 @@ def _with_if(command: str) -> tuple[str, str]:
     """Rewrite `TEST && WORK`, so that a wrong day is no failure. Return the command, and its work."""
     if not (found := _TESTS.match(_bare(command))):
         return command, command
-    tests, work = command[: found.end("tests")], command[found.end() :].rstrip(_BLANKS)
+    tests = command[: found.end("tests")]
+    work = command[found.end() :].rstrip(_BLANKS)
     outer = _GROUP.sub("_", _bare(work))
     # What follows one of these also runs if the test is false, and gives the exit code.
     if found["then"] == "||" or ";" in outer or "||" in outer or _BACKGROUND.search(outer):

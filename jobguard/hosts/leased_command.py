@@ -22,7 +22,8 @@ from jobguard.hosts.command_watchdog import LEASE, TIMEOUT, Group
 from jobguard.hosts.terminal import WANTS_TERMINAL, LentTerminal
 from jobguard.system.clock import CLOCK, boottime
 
-NOT_EXECUTABLE, NOT_FOUND = 126, 127
+NOT_EXECUTABLE = 126
+NOT_FOUND = 127
 """The exit codes of shells and `env` for a command that cannot be run."""
 
 NOT_WRITTEN = 125

@@ -180,7 +180,8 @@ class Start(ABC):
             )
 
     def _take_on_a_lease(self) -> "Turn | Ended":
-        seen, found = self.seen, None
+        seen = self.seen
+        found = None
         while found is None:
             session = borrow(self.client, self.ttl)
             try:
@@ -188,7 +189,8 @@ class Start(ABC):
             # This host was suspended, or cut off from the store.
             except (LeaseExpired, LeaseNotFound) as error:
                 log.warning("%s: %s; waiting again", self.name, error)
-                seen, self.survived = True, False
+                seen = True
+                self.survived = False
             finally:
                 if not isinstance(found, Turn):
                     session.discard()
@@ -196,8 +198,11 @@ class Start(ABC):
         return found
 
     def _candidate(self, lease: int, seen: bool) -> host_runs.Candidate:
-        host, nonce, now = socket.gethostname(), secrets.token_hex(8), self.client.store_time()
-        planned, cluster = self.joined or self.planned, cluster_name(self.client.cluster_id())
+        host = socket.gethostname()
+        nonce = secrets.token_hex(8)
+        now = self.client.store_time()
+        planned = self.joined or self.planned
+        cluster = cluster_name(self.client.cluster_id())
         self._began_in = self._began_in or cluster
         return host_runs.Candidate(
             host_runs.OnceJob(
@@ -240,12 +245,14 @@ class Start(ABC):
         )
 
     def _wait_for_turn(self, me: host_runs.Candidate, session: Session) -> "Turn | Ended":
-        answered, told_of = False, ""
+        answered = False
+        told_of = ""
         session.on_suspect(self._was_cut_off.set)
         while not self.wait.cancelled:
             session.check()
             try:
-                now, answered = self.read(me.nominal), True
+                now = self.read(me.nominal)
+                answered = True
                 if (other := self._run_to_join(now, me)) and not self.joined:
                     self.joined = other
                     me = self._candidate(me.lease, me.seen)
@@ -291,7 +298,8 @@ class Start(ABC):
 
     def _wait_for_change(self, revision: int, session: Session) -> None:
         """Wait until something has changed about the job since `revision`. The caller reads it again."""
-        until, wait = time.monotonic() + _WATCH_MAX_S, self.wait
+        until = time.monotonic() + _WATCH_MAX_S
+        wait = self.wait
         prefix = self.keys.prefix("once-hosts", self.name)
         with suppress(Compacted), Watch(self.client, prefix, start_revision=revision + 1) as watch:
             wait.stop_with(watch.close)
@@ -315,7 +323,8 @@ class Turn:
         warning: str = "",
         found: host_runs.Situation | None = None,
     ) -> None:
-        self._start, self._me = owner, me
+        self._start = owner
+        self._me = me
         self.session = session
         self.fencing_token = token
         """A number larger than that of every earlier run of this job, for jobguard.fencing."""
@@ -390,7 +399,8 @@ class Turn:
 
     def _keep_claim(self, ended: Event) -> None:
         """Claim the run again until its body has `ended`. After a hang, the store ends leases at once."""
-        start, me = self._start, self._me
+        start = self._start
+        me = self._me
         with ExitStack() as sessions:
             while not ended.wait(_PAUSE_S):
                 with suppress(JobguardError):
@@ -436,7 +446,9 @@ class Turn:
         return again
 
     def _write_end(self, error: str, ground: Ground, output: str, *, stays: bool, final: bool) -> bool:
-        start, until, sent = self._start, time.monotonic() + _STORE_WAIT_S, False
+        start = self._start
+        until = time.monotonic() + _STORE_WAIT_S
+        sent = False
         while True:
             try:
                 now, at = start.read(self.planned), start.client.store_time()
@@ -485,9 +497,14 @@ class Body:
         resumes: bool = False,
         interruptions: tuple[type[BaseException], ...] = (),
     ) -> None:
-        self._turn, self._start, self._first = turn, turn._start, first
-        self._retries, self._resumes, self._interruptions = retries, resumes, interruptions
-        self._context, self._ended = ExitStack(), Event()
+        self._turn = turn
+        self._start = turn._start
+        self._first = first
+        self._retries = retries
+        self._resumes = resumes
+        self._interruptions = interruptions
+        self._context = ExitStack()
+        self._ended = Event()
 
     def __enter__(self) -> Turn:
         self._context.enter_context(self._turn.as_current())

@@ -40,7 +40,8 @@ def without_controls(text: str) -> str:
 
 class _EscapingStream:
     # Without these attributes, click would write to `buffer` itself.
-    encoding, errors = "utf-8", "strict"
+    encoding = "utf-8"
+    errors = "strict"
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -86,7 +87,8 @@ def _escape(record: logging.LogRecord) -> None:
     text = record.getMessage()
     # Further lines are indented, so that none can pass for a record of its own.
     if (safe := escaped(text).replace("\n", "\n  ")) != text:
-        record.msg, record.args = safe, ()
+        record.msg = safe
+        record.args = ()
     if record.exc_info and _CONTROL.search(text := "".join(traceback.format_exception(*record.exc_info))):
         record.exc_text = escaped(text.rstrip())
 

@@ -91,15 +91,18 @@ def masked(value: Any) -> Any:
 
 def masked_command(command: str) -> str:
     """Return a shell's command line with its passwords masked, also those in a script after `sh -c`."""
-    before, special = "", ""
+    before = ""
+    special = ""
 
     def mask(found: re.Match[str]) -> str:
         nonlocal before, special
         word = "".join(shlex.split(found[0]))
-        pair, before = f"{before}\0{word}", word
+        pair = f"{before}\0{word}"
+        before = word
         for pattern in (*_BEFORE_SECRET, *filter(None, [special])):
             if (shown := re.match(pattern, pair)) and shown.end() < len(pair):
-                before, special = "", "" if pattern == special else special
+                before = ""
+                special = "" if pattern == special else special
                 return shown[0].partition("\0")[2] + MASK
         program = word.rpartition("/")[2]
         special = next((it for name, it in _BEFORE_SECRET_OF.items() if re.fullmatch(name, program)), special)

@@ -18,9 +18,11 @@ from types import TracebackType
 from jobguard.inputs.masking import kept_text
 
 TRACEBACK_MAX = 4000
-_FRAME_MAX, _PLACE_MAX = 600, 200
+_FRAME_MAX = 600
+_PLACE_MAX = 200
 # If a traceback is too long, its long messages share this room. None gets less than the minimum.
-_MESSAGES_MAX, _MESSAGE_MIN = 1200, 100
+_MESSAGES_MAX = 1200
+_MESSAGE_MIN = 100
 # Far more is masked than is kept, so that no cut can hide where a secret ends.
 _MASKED_MAX = 10 * TRACEBACK_MAX
 
@@ -91,13 +93,17 @@ def _is_around_task(calls: TracebackType) -> bool:
 
 
 def _frame(found: re.Match[str], app: Sequence[str]) -> TracebackPart:
-    file, packages = found["file"] or "", {re.split(r"[./]", each)[0] for each in app if each}
+    file = found["file"] or ""
+    packages = {re.split(r"[./]", each)[0] for each in app if each}
     if installed := _INSTALLED.match(file):
-        path, library, is_own = installed[1], installed[2], installed[2] in packages
+        path = installed[1]
+        library = installed[2]
+        is_own = installed[2] in packages
     else:
         names = file.split("/")
         starts = (at for at, each in enumerate(names) if each.removesuffix(".py") in packages)
-        path, library = "/".join(names[max(starts, default=-2) :]), ""
+        path = "/".join(names[max(starts, default=-2) :])
+        library = ""
         is_own = bool(file) and not _NO_APPLICATION.search(file) and not file.startswith(_JOBGUARD)
     if is_own:
         return TracebackPart(

@@ -139,7 +139,8 @@ def _for_libpq(pairs: Iterable[str]) -> dict[str, str]:
             raise ValueError("each parameter of a database's URL needs a value; write & in a password as %26")
         # asyncpg says `ssl` for `sslmode`.
         if name == "ssl":
-            name, value = "sslmode", {"true": "require", "false": "disable"}.get(value.lower(), value)
+            name = "sslmode"
+            value = {"true": "require", "false": "disable"}.get(value.lower(), value)
         elif name == "options":
             value = re.sub(r"(?<=-c)\+|\+(?=-[c-])| ", "%20", value).replace("=", "%3D")
         elif name == "host":

@@ -15,7 +15,8 @@ ANOTHER_START = timedelta(seconds=50)
 CLOCK_OFF_MAX = timedelta(minutes=1)
 """How far a host's clock may be from the store's. Beyond that the host must not say which run is due."""
 
-_MINUTE, _HOUR = timedelta(minutes=1), timedelta(hours=1)
+_MINUTE = timedelta(minutes=1)
+_HOUR = timedelta(hours=1)
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 _PART = re.compile(r"(\d+(?:\.\d+)?)\s*((?:sec|second|min|minute|hr|hour|day|week)s?|[smhdw])(?![a-z])")
 _PERIOD = re.compile(rf"(?:{_PART.pattern}\s*)+")
@@ -76,7 +77,8 @@ def planned_time(times: HostTimes, now: datetime) -> datetime:
     That is the latest time that the host's clock has reached. A start that comes a little early counts for
     the coming one, because cron and the command may have read different clocks.
     """
-    coming, last = next(times.after(now), None), latest(times, now)
+    coming = next(times.after(now), None)
+    last = latest(times, now)
     gap = coming - last if coming and last else DAY
     if coming and coming - now <= _early(gap):
         return coming
@@ -91,7 +93,8 @@ def fits(times: HostTimes, planned: datetime, start: datetime) -> bool:
     It cannot if the start falls into a pause of the schedule, such as the night of `*/15 9-17 * * *`. All
     starts in that pause would count as the last run before it.
     """
-    step, following = step_before(times, planned), next(times.after(planned), None)
+    step = step_before(times, planned)
+    following = next(times.after(planned), None)
     # The factor is 1.5, because the lengths of months and days vary by less.
     pauses = following is None or following - planned > 1.5 * step
     return not pauses or start - planned < step - _early(step)

@@ -52,7 +52,8 @@ def timing_of(options: Mapping[str, Any], zone: tzinfo = UTC) -> Timing:
 
     `zone` is the time zone of times without an offset.
     """
-    countdown, expires = options.get("countdown"), options.get("expires")
+    countdown = options.get("countdown")
+    expires = options.get("expires")
     return Timing(
         countdown=_seconds(countdown) or timedelta(),
         eta=_moment(options.get("eta"), zone),

@@ -28,8 +28,10 @@ from jobguard.jobs.window import in_utc
 DEFAULTS = "*"
 """The name in `jobguard_jobs` that stands for all jobs."""
 
-_FAILURES_MAX, _DESCRIPTION_MAX = 1000, 500
-WAIT_MIN_S, _WAIT_MAX_S = 30, 30 * 86400
+_FAILURES_MAX = 1000
+_DESCRIPTION_MAX = 500
+WAIT_MIN_S = 30
+_WAIT_MAX_S = 30 * 86400
 # One transaction of the store has room for this many runs, together with the missed ones.
 _CATCH_UP_MAX = 50
 _SPREAD_MAX_S = 86400

@@ -23,7 +23,8 @@ from urllib.parse import quote
 
 from jobguard.jobs.window import ALWAYS, TimeBounds
 
-_SECOND, _MICROSECOND = timedelta(seconds=1), timedelta(microseconds=1)
+_SECOND = timedelta(seconds=1)
+_MICROSECOND = timedelta(microseconds=1)
 # After this many questions in a row about the past without a run, ask about the present instead.
 _LOOKS = 5000
 # A run's period is searched with this many questions, each of which may query a database in the beat's loop.
@@ -115,9 +116,11 @@ class Polled:
             # Several questions are overdue, so first see whether the last answer still holds.
             found.next = found.not_due_at
         looks = fruitless = 0
-        known, denied = found.times[-1], found.denied
+        known = found.times[-1]
+        denied = found.denied
         while found.next <= now and not self.window.has_ended(found.next):
-            looks, fruitless = looks + 1, fruitless + 1
+            looks = looks + 1
+            fruitless = fruitless + 1
             too_many = fruitless > _LOOKS or looks > _LOOKS_IN_ALL
             if self._look(now.replace(microsecond=0) if too_many else found.next, now):
                 fruitless = 0
@@ -178,7 +181,10 @@ class Polled:
         position = bisect_left(found.times, nominal)
         if found.times[position : position + 1] != [nominal]:
             # Another beat found this nominal time, so the search continues from there.
-            found.times, found.next, found.timeless, found.not_due_at = [nominal], nominal, False, None
+            found.times = [nominal]
+            found.next = nominal
+            found.timeless = False
+            found.not_due_at = None
         return found
 
     def _look(self, at: datetime, now: datetime) -> bool:
@@ -196,7 +202,8 @@ class Polled:
                 del found.times[:-_REMEMBERED]
         # If it is due again within the second of the last run, ask again in the next second.
         found.next = at + _SECOND if timeless and answer.due and not due else _following(at, answer)
-        found.timeless, found.not_due_at = timeless, None if timeless or answer.due else at
+        found.timeless = timeless
+        found.not_due_at = None if timeless or answer.due else at
         if found.not_due_at and at > last:
             found.denied = last, at
         return due

@@ -32,7 +32,8 @@ class Fire:
 
 def preview(times: Times, moment: datetime, count: int) -> list[Fire]:
     """Return the next `count` times after `moment`, or fewer if they end."""
-    fires, before = [], moment
+    fires = []
+    before = moment
     for nominal in upcoming(times, moment, count):
         notes = _notes(times, before, nominal) if isinstance(times, Cron) else []
         zone = times.zone if isinstance(times, Cron | FromMidnight) else UTC
@@ -47,7 +48,8 @@ def at_clock_changes(times: Times, moment: datetime) -> Iterator[str]:
         # Such times follow elapsed time, so a change of the clocks does not affect them.
         return
     for change in clock_changes(times.zone, moment):
-        start, end = change - 2 * _HOUR, change + 2 * _HOUR
+        start = change - 2 * _HOUR
+        end = change + 2 * _HOUR
         for wall in times.missing(start, end)[:1]:
             then = "does not run" if times.dst == "skip" else "runs right afterwards"
             yield f"{wall:%Y-%m-%d %H:%M} does not exist, so the job {then}"
@@ -122,7 +124,8 @@ def by_the_clock(text: str) -> str:
 
 def cron_surprises(times: Cron) -> Iterator[str]:
     """Say where the fields that a user has typed mean something else than they seem to."""
-    written, (minutes, hours, days, _, weekdays) = times.spelled.split(), times.fields
+    written = times.spelled.split()
+    (minutes, hours, days, _, weekdays) = times.fields
     for step in _uneven_steps(written):
         yield f"{step}. For equal gaps, use an interval."
     if "*" not in (days, weekdays) and not times.either_day:
@@ -161,7 +164,8 @@ def _explained(fields: str) -> str:
 
 
 def _notes(times: Cron, before: datetime, nominal: datetime) -> list[str]:
-    local, last = nominal.astimezone(times.zone), before.astimezone(times.zone)
+    local = nominal.astimezone(times.zone)
+    last = before.astimezone(times.zone)
     shift = (local.utcoffset() or timedelta()) - (last.utcoffset() or timedelta())
     notes = []
     if shift:

@@ -10,7 +10,8 @@ from datetime import UTC, datetime, timedelta
 from jobguard.jobs.times import At, Cron, Every, Times, latest, within
 
 _ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
-_SECOND, _INSTANT = timedelta(seconds=1), timedelta(microseconds=1)
+_SECOND = timedelta(seconds=1)
+_INSTANT = timedelta(microseconds=1)
 # This much time may pass between an edit and the reading that finds it.
 _EDIT_DELAY = timedelta(seconds=5)
 
@@ -59,10 +60,13 @@ def settle(said: Times, row: Row, stored: Times | None, now: datetime, past: Row
 
     `stored` has the times by which the row has been planned so far, if there are any.
     """
-    row, is_new = _completed(row, past), past.is_new
-    start, seen = row.start and _rounded_up(row.start), row.rewritten or now
+    row = _completed(row, past)
+    is_new = past.is_new
+    start = row.start and _rounded_up(row.start)
+    seen = row.rewritten or now
     if row.rewritten and not row.once:
-        stored, is_new = None, True
+        stored = None
+        is_new = True
     after = row.last_run or min(row.changed or now, now)
     if start and (row.last_run is None or row.last_run < start):
         after = max(start, _rounded_up(min(after, now))) - _INSTANT
@@ -80,7 +84,8 @@ def settle(said: Times, row: Row, stored: Times | None, now: datetime, past: Row
         last = after if is_new else max(after, past.planned_until or after)
         if (is_new or is_shortened) and not row.once and next(times.after(last), seen) < seen - _EDIT_DELAY:
             # It is overdue. As with Celery's own beat, it runs at once, and counts from then.
-            times, after = _in_phase(times, _rounded_up(seen)), seen - _INSTANT
+            times = _in_phase(times, _rounded_up(seen))
+            after = seen - _INSTANT
     if row.once:
         return _one_run(times, min(after, now), stored, now)
     # The row was edited or enabled again, and that must not start an extra run.

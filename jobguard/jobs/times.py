@@ -35,7 +35,8 @@ COUNTED = 5000
 # This many results are cached, because thousands of jobs have the same few schedules.
 _SHARED = 2048
 # These appear in the last word of a cron's fingerprint.
-_EACH, _EITHER = "each-", "+either-day"
+_EACH = "each-"
+_EITHER = "+either-day"
 # This matches a day that is named by its position in the month.
 _BY_POSITION = re.compile(r"LW?|[0-6](L|#[1-5])")
 
@@ -326,7 +327,8 @@ def cron(fields: str, zone: str = "UTC", dst: str = "once", *, either_day: bool 
         read = CronSim(" ".join(spelled), _ANCHOR)
     except CronSimError as error:
         raise ValueError(f"{fields!r} names no times: {error}") from None
-    minutes, hours = read.minutes, read.hours
+    minutes = read.minutes
+    hours = read.hours
     # L and LW pass this test, because cronsim's numbers for them are below any day.
     if not a_date_exists(read.days, read.months):
         raise ValueError(f"{fields!r} names no times: none of these months has such a day")
@@ -362,7 +364,9 @@ def _unwrapped(term: str, whole: range, names: Sequence[str]) -> str:
         return term
     numbers = {spelling: each for each in whole for spelling in (str(each), f"{each:02}")}
     numbers |= {name[:3]: each for name, each in zip(names, whole, strict=False)}
-    start, end, step = numbers.get(found[1].lower()), numbers.get(found[2].lower()), found[3] or ""
+    start = numbers.get(found[1].lower())
+    end = numbers.get(found[2].lower())
+    step = found[3] or ""
     if start is None or end is None or start <= end:
         return term
     if names is _WEEKDAYS and end == 0:
@@ -520,7 +524,8 @@ def _missed(
     policy = {0: "none", 1: "last"}.get(catch_up, f"all, {catch_up}")
     reason = f"no beat led when it was due; catch_up is {policy}"
     detail = f"no beat led when it was due, and the job's catch_up policy ({policy}) does not include it"
-    single, merged = rest[-_KEEP:], rest[:-_KEEP]
+    single = rest[-_KEEP:]
+    merged = rest[:-_KEEP]
     if merged:
         first = merged[0] if complete else next(times.after(cursor))
         yield Missed(
@@ -639,7 +644,8 @@ def owed_run(
     # A day, or a longer period, begins at another moment in the old zone.
     periods = new if new.fields[1:] == ("*",) * 4 else replace(new, zone=old.zone)
     old_start = _same_local_time(start, new.zone, periods.zone)
-    promised, wanted = _in_period(old, periods, old_start), _in_period(new, new, start)
+    promised = _in_period(old, periods, old_start)
+    wanted = _in_period(new, new, start)
     # The old times up to the cursor count as runs. Another scheduler has sent those from before `since`.
     had = max(sum(each <= cursor for each in promised), sum(each >= old_start for each in runs))
     to_come = sum(each > passed for each in wanted)

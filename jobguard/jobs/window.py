@@ -40,7 +40,8 @@ class TimeBounds:
 
     def narrowed(self, start: datetime | None, until: datetime | None) -> "TimeBounds":
         """Return the part of this window from `start` on, and before `until`. Raises ValueError."""
-        start, until = start and in_utc(start), until and in_utc(until)
+        start = start and in_utc(start)
+        until = until and in_utc(until)
         if start and start >= _START_MAX:
             raise ValueError(f"a schedule must start before the year {_START_MAX.year}")
         return TimeBounds(
@@ -60,7 +61,8 @@ ALWAYS = TimeBounds()
 
 def split_window(fingerprint: str) -> tuple[list[str], TimeBounds]:
     """Return the words of a fingerprint without those of its window, and the window."""
-    words, limits = fingerprint.split(), {}
+    words = fingerprint.split()
+    limits = {}
     for name in ("until", "start"):
         if words[-3::2] == [name, "us"]:
             limits[name] = _EPOCH + int(words[-2]) * _MICROSECOND

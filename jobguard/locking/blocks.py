@@ -35,7 +35,8 @@ class Wait:
     """
 
     def __init__(self, timeout: float | None = None, on_entry: Callable[[Any], None] | None = None) -> None:
-        self.timeout, self.on_entry = timeout, on_entry or (lambda _: None)
+        self.timeout = timeout
+        self.on_entry = on_entry or (lambda _: None)
         self.deadline = math.inf if timeout is None else time.monotonic() + timeout
         self.cancelled = self.is_patient = False
         self.admitted: Future[Exception | None] = Future()

@@ -22,7 +22,8 @@ class Gate:
     """The waiters of one object, oldest first. The store's answer to one of them counts for all."""
 
     def __init__(self, limit: int) -> None:
-        self._limit, self._store_answers = limit, False
+        self._limit = limit
+        self._store_answers = False
         self.holders: set[Place] = set()
         self._line: dict[Wait, None] = {}
         self._changed = threading.Condition()

@@ -33,7 +33,9 @@ class HeldPlace:
 
     def end(self) -> None:
         # The context may keep this object for long, and must not keep the frame's variables.
-        self.frame, self.task, self.has_ended = None, None, True
+        self.frame = None
+        self.task = None
+        self.has_ended = True
 
 
 def callers_holds() -> tuple[HeldPlace, ...]:

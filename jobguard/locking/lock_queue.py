@@ -218,7 +218,8 @@ class Place:
             former[:] = [*former[1 - _FORMER_MAX :], self.key]
             raise
         former[:] = [self.key]
-        self._seen, self.cluster_id = answer.revision, answer.cluster_id
+        self._seen = answer.revision
+        self.cluster_id = answer.cluster_id
         if answer.succeeded:
             own, *before = _keys_read(answer, -1)
             self._set_position(own, before)
@@ -253,7 +254,8 @@ class Place:
 
     def wait(self, deadline: float) -> bool:
         """Wait for this place's turn. Returns False at the deadline, or if cancelled. Raises LeaseExpired."""
-        in_time, began = True, time.monotonic()
+        in_time = True
+        began = time.monotonic()
         while not self._has_turn and in_time and not self._cancelled:
             in_time = self._wait_for_predecessor(deadline)
             if self._cancelled:
@@ -321,7 +323,8 @@ class Place:
             (get_op(self.key), self._newest_keys(self._most, older_than=self.create_revision)),
             timeout=timeout,
         )
-        own, before = _keys_read(answer, 0), _keys_read(answer, 1)
+        own = _keys_read(answer, 0)
+        before = _keys_read(answer, 1)
         if not own or own[0].create_revision != self.create_revision:
             raise self._gone()
         self._seen = answer.revision
@@ -347,7 +350,8 @@ class Place:
         if not self._leaving.acquire(blocking=False):
             return True
         hold_by(self.session, None)
-        held, over = not self.is_lost, not self.session.may_recover()
+        held = not self.is_lost
+        over = not self.session.may_recover()
         try:
             answer = self.client.txn_known((self.guard,), (delete_op(self.key),), timeout=timeout)
         except (Unavailable, OutcomeUnknown):
@@ -402,7 +406,8 @@ def wait_in_queue(
     It is time when fewer than `most` of the keys `before` are left, when the waiter's `own` key is deleted,
     when `stop` says so, or when the `watch` may have missed a deletion.
     """
-    left, read_at = set(before), time.monotonic() + _WATCH_MAX_S
+    left = set(before)
+    read_at = time.monotonic() + _WATCH_MAX_S
     while len(left) >= most and not stop():
         seconds = deadline - time.monotonic()
         if seconds <= 0:

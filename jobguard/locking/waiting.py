@@ -27,12 +27,15 @@ def take_turn(
     wrong. With a timeout, every contender does, and gets LeaseExpired if its lease ends.
     """
     only_if_free = contender.kind == "lock" and contender.most == 1 and wait.left_s() == 0
-    queue, keys = root(client, contender.kind, contender.name), [] if earlier_keys is None else earlier_keys
-    has_queued, level = wait.is_patient or bool(keys), logging.WARNING
+    queue = root(client, contender.kind, contender.name)
+    keys = [] if earlier_keys is None else earlier_keys
+    has_queued = wait.is_patient or bool(keys)
+    level = logging.WARNING
     while not wait.cancelled:
         try:
             place = Place.enter(client, queue, contender, ttl, only_if_free=only_if_free, former=keys)
-            has_queued, level = True, logging.WARNING
+            has_queued = True
+            level = logging.WARNING
             if place is None:
                 wait.on_entry(None)
             return place if place and _wait_in(place, wait) else None

@@ -131,7 +131,8 @@ class Kind(StrEnum):
 
     def __new__(cls, row: KindRow) -> Self:
         kind = str.__new__(cls, row.name)
-        kind._value_, kind.row = row.name, row
+        kind._value_ = row.name
+        kind.row = row
         return kind
 
     @property

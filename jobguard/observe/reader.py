@@ -41,7 +41,8 @@ class Reader:
     """Reads the namespace of a client. With `stale`, a single node answers, which needs no leader."""
 
     def __init__(self, client: Client, stale: bool = False) -> None:
-        self.client, self.stale = client, stale
+        self.client = client
+        self.stale = stale
         self.keys = Keys(client.namespace)
 
     def part(self, *names: str, **options: Any) -> RangeRequest:

@@ -31,7 +31,9 @@ class RecordsByJob(Generic[R]):
     """The records under one prefix, such as schedules/<job>, as of the last reading."""
 
     def __init__(self, keys: Keys, prefix: str, kind: type[R]) -> None:
-        self._keys, self._prefix, self._kind = keys, prefix, kind
+        self._keys = keys
+        self._prefix = prefix
+        self._kind = kind
         self._all = under(keys.prefix(prefix))
         self.forget()
 
@@ -85,7 +87,8 @@ class RecordsByJob(Generic[R]):
             return
         self._has_deleted = False
         jobs = {self._key(job): job for job in self.revisions}
-        known, size = sorted(jobs), max(PAGE, math.ceil(len(jobs) / _PARTS_MAX))
+        known = sorted(jobs)
+        size = max(PAGE, math.ceil(len(jobs) / _PARTS_MAX))
         parts = [known[start : start + size] for start in range(0, len(known), size)]
         counts = reader.read(*(_spanning(part, count_only=True) for part in parts)).counts
         gone: set[bytes] = set()
@@ -158,7 +161,8 @@ class JobSummaries:
         mark = self._keys.summarised()
         if self._known is None:
             counted = reader.read(mark)
-            self._known, self._later = (counted.cluster, _revision(counted.ranges[0])), {}
+            self._known = (counted.cluster, _revision(counted.ranges[0]))
+            self._later = {}
         return [mark, ended_after(self._keys, self._known[1], limit=NEWER_MAX, newest=True)]
 
     def learn(self, ended: Iterable[KeyValue], cluster: int, revision: int) -> bool:

@@ -59,7 +59,8 @@ def in_zone(text: str, zone: str, written_in: Iterable[str] = (), *, keep: str =
 
     The part `keep` stays as it is. It is what a user has written, such as an error.
     """
-    sources, target = [zone_or_utc(each) for each in ("UTC", *written_in)], zone_or_utc(zone)
+    sources = [zone_or_utc(each) for each in ("UTC", *written_in)]
+    target = zone_or_utc(zone)
 
     def moved(found: re.Match[str]) -> str:
         for source in sources:

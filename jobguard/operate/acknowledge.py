@@ -40,8 +40,10 @@ def acknowledge(
     if until:
         return _silence(client, problem, until, actor)
     check_note(actor)
-    view, keys = observe.overview(client), Keys(client.namespace)
-    concern, now = _find(view.attention, problem), client.store_time()
+    view = observe.overview(client)
+    keys = Keys(client.namespace)
+    concern = _find(view.attention, problem)
+    now = client.store_time()
     # This includes the store's problems that were dismissed.
     concerns = [*view.attention, *store_concerns(view.cluster)]
     # This kind of problem has no alarm to mute.

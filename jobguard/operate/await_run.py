@@ -37,7 +37,8 @@ def wait_for(client: Client, started: Occurrence, *, timeout: float | None = Non
     Raises RunFailed unless the work was done, and StillRunning after `timeout` seconds. The wait continues
     through an outage of the store.
     """
-    reader, deadline = Reader(client), monotonic() + (math.inf if timeout is None else timeout)
+    reader = Reader(client)
+    deadline = monotonic() + (math.inf if timeout is None else timeout)
     while True:
         with suppress(Unavailable, OutcomeUnknown):
             # A run's verdict and the account of its subtasks are written together, so read them together.

@@ -119,7 +119,10 @@ def _here(client: Client, part: Sequence[KeyValue]) -> list[KeyValue | None]:
 
 def _parts(source: Client, prefix: str) -> Iterator[list[KeyValue]]:
     """Yield all keys below `prefix`, as of one revision, in parts that fit into a transaction."""
-    start, end, revision, more = to_bytes(prefix) or b"\0", prefix_end(prefix), 0, True
+    start = to_bytes(prefix) or b"\0"
+    end = prefix_end(prefix)
+    revision = 0
+    more = True
     while more:
         try:
             page = source.range(start, end, limit=TOGETHER, revision=revision, uncounted=True)
@@ -127,14 +130,16 @@ def _parts(source: Client, prefix: str) -> Iterator[list[KeyValue]]:
             raise SourceUnavailable(str(error)) from error
         except NotPermitted as error:
             raise NotPermitted(error.code, f"{', '.join(source.urls)}: {error}") from error
-        revision, more = revision or page.revision, page.more
+        revision = revision or page.revision
+        more = page.more
         part: list[KeyValue] = []
         size = 0
         for kv in page.kvs:
             size += len(kv.key) + len(kv.value)
             if part and size > _PART_BYTES:
                 yield part
-                part, size = [], len(kv.key) + len(kv.value)
+                part = []
+                size = len(kv.key) + len(kv.value)
             part.append(kv)
             start = kv.key + b"\0"
         if part:

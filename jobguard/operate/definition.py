@@ -102,7 +102,8 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
             raise ConfigurationError(
                 f"{MASK} stands for a secret, but none is stored there: write the value out"
             )
-        times, policy = self.times(), chosen(self.policy, Policy(), "policy")
+        times = self.times()
+        policy = chosen(self.policy, Policy(), "policy")
         dst = {"dst": self.dst} if self.dst and isinstance(times, Cron) else {}
         record = StoredSchedule(
             job=job,

@@ -72,14 +72,18 @@ class KeptHold:
 
         A hold that only waits for its old workers is `taken_over`, and comes back when this one ends.
         """
-        self._client, self._keys, self._actor = client, Keys(client.namespace), actor
+        self._client = client
+        self._keys = Keys(client.namespace)
+        self._actor = actor
         _check_beats(Reader(client).read_one(Reader(client).part("elections", "beat")))
         while not self._begin(lasts, ttl_s):
             pass
 
     def _begin(self, lasts: timedelta, ttl_s: float) -> bool:
         """Return False if another operator has changed the record meanwhile."""
-        keys, state, now = self._keys, hold_state(self._client), store_time(self._client)
+        keys = self._keys
+        state = hold_state(self._client)
+        now = store_time(self._client)
         if (other := state.active(now)) and other.phase is not HoldPhase.AWAITS_RESTART:
             raise AlreadyHeld(other, state.end)
         self.taken_over, lease = other, self._client.grant(ttl_s)
@@ -108,7 +112,8 @@ class KeptHold:
         reader = Reader(self._client)
         found = reader.read(reader.part("elections", "beat"), *map(reader.part, (HOLD, *PARTS)))
         beats, hold, *parts = found.ranges
-        state, now = HoldState.of(self._keys, hold), self._client.store_time()
+        state = HoldState.of(self._keys, hold)
+        now = self._client.store_time()
         self._check_ours(state, now)
         _check_beats(beats)
         return Standstill(
@@ -124,7 +129,8 @@ class KeptHold:
         """
         is_alive = self._client.keepalive(self._lease)
         while True:
-            state, now = hold_state(self._client), self._client.store_time()
+            state = hold_state(self._client)
+            now = self._client.store_time()
             self._check_ours(state, now)
             if not is_alive:
                 raise NotHeld("the hold is lost, because its lease was not renewed in time")
@@ -143,7 +149,8 @@ class KeptHold:
         lease = self._client.grant(max((until - self._client.store_time()).total_seconds(), 1))
         process = put_op(self._keys.key(HOLD, "process"), self.hold.id.encode(), lease.id)
         while True:
-            state, now = hold_state(self._client), self._client.store_time()
+            state = hold_state(self._client)
+            now = self._client.store_time()
             self._check_ours(state, now)
             hold = replace(self.hold, until=until, renewed_until=None, old_workers=old_workers)
             if self._write(state, hold, process):
@@ -204,7 +211,8 @@ def end_hold(client: Client, *, actor: Actor, only: str = "") -> HoldState:
     """
     keys = Keys(client.namespace)
     while True:
-        state, now = hold_state(client), client.store_time()
+        state = hold_state(client)
+        now = client.store_time()
         hold = state.active(now) if only else state.latest
         if hold is None or hold.phase is HoldPhase.ENDED or only not in ("", hold.id):
             return state

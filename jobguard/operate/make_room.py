@@ -39,7 +39,9 @@ def make_room(client: Client, *, include_uncounted: bool = False) -> Room:
     A full store accepts no summaries. With `include_uncounted`, the last resort is to delete successes that
     no summary counts yet.
     """
-    space, deleted, unsummarised = _space(client), 0, 0
+    space = _space(client)
+    deleted = 0
+    unsummarised = 0
     is_full = bool(space_alarms(client))
     # The first step does not count the store's other data, because its size is not known until old revisions
     # are gone.
@@ -76,13 +78,15 @@ def _space(client: Client) -> Space:
 
 def _alarm_goes(client: Client) -> bool:
     """Wait while our store compacts, which it does by itself. Return whether its alarm has gone."""
-    least, until = _space(client).used, time.monotonic() + _ALARM_GOES_S
+    least = _space(client).used
+    until = time.monotonic() + _ALARM_GOES_S
     while space_alarms(client):
         if time.monotonic() > until:
             return False
         time.sleep(0.2)
         if (used := _space(client).used) < least:
-            least, until = used, time.monotonic() + _ALARM_GOES_S
+            least = used
+            until = time.monotonic() + _ALARM_GOES_S
     return True
 
 

@@ -71,7 +71,9 @@ def started_by_hand(schedule: StoredSchedule, nominal: datetime, now: datetime, 
     """Return the record of a run that an operator starts by hand, with the policies of its job."""
     # The field `planner` stays empty, which tells the leading beat that no beat has published the run yet.
     policy = schedule.policy
-    overlap, on_lost, seconds = policy.get("overlap"), policy.get("on_lost"), policy.get("start_deadline")
+    overlap = policy.get("overlap")
+    on_lost = policy.get("on_lost")
+    seconds = policy.get("start_deadline")
     timing = timing_of(schedule.options)
     try:
         period_s = known_period_s(times_of(schedule.fingerprint), nominal)
@@ -125,7 +127,8 @@ def repeat_of(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
     """Start a run again, or return the run that repeats it already. Raises NotFound if it is not known."""
     if started := run_again(client, run_id, actor=actor, start_over=start_over):
         return started
-    keys, repeat = Keys(client.namespace), _repeat(occurrence_of(run_id))
+    keys = Keys(client.namespace)
+    repeat = _repeat(occurrence_of(run_id))
     at_hosts = host_runs.read(keys, repeat.job, repeat.nominal).send(client).has_open(repeat.nominal)
     if at_hosts or client.get(keys.open(repeat)) or client.get(keys.done(repeat)):
         return repeat
@@ -138,11 +141,13 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
     A resumable run continues at its last checkpoint, unless it is to `start_over`. Return None if the run was
     started again before, or is not known any more. Raises NotFound if the job is gone, and CannotResume.
     """
-    keys, before = Keys(client.namespace), occurrence_of(run_id)
+    keys = Keys(client.namespace)
+    before = occurrence_of(run_id)
     if is_attended(client, before.job):
         return _offer_to_hosts(client, before, actor, start_over=start_over)
     while True:
-        schedule, now = defined(client, before.job), store_time(client)
+        schedule = defined(client, before.job)
+        now = store_time(client)
         opened = _repeating(schedule.record, _repeat(before).nominal, now, client.cluster_id())
         # The run is not late, although it was due long ago.
         opened = msgspec.structs.replace(opened, not_before=now.replace(microsecond=0))
@@ -153,7 +158,8 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
             compare_absent(keys.open(after)),
             compare_absent(keys.done(after)),
         ]
-        writes, how = [put_op(keys.open(after), encode(opened))], ""
+        writes = [put_op(keys.open(after), encode(opened))]
+        how = ""
         if not start_over and (last := next(_checkpoints(Reader(client), [before]))):
             if client.txn(seen).succeeded:
                 _check_same_call(client, before, last, schedule.record)
@@ -171,10 +177,12 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
 
 
 def _offer_to_hosts(client: Client, run: Occurrence, actor: Actor, *, start_over: bool) -> Occurrence | None:
-    keys, after = Keys(client.namespace), _repeat(run)
+    keys = Keys(client.namespace)
+    after = _repeat(run)
     audit = actor.audit("run again", f"schedule {run.job}", before=run.stamp, after=after.stamp)
     while True:
-        now, at = host_runs.read(keys, run.job, run.nominal).send(client), store_time(client)
+        now = host_runs.read(keys, run.job, run.nominal).send(client)
+        at = store_time(client)
         step = host_runs.offer_repeat(keys, now, run.nominal, after, at, start_over=start_over)
         if step is None or client.get(keys.done(after)):
             return None
@@ -207,7 +215,8 @@ def _checkpoints(reader: Reader, runs: Sequence[Occurrence]) -> Iterator[Checkpo
         reader.read_each(of(run) for run in runs for of in (reader.keys.done, reader.keys.checkpoint))
     )
     for verdicts, checkpoints in zip(found[::2], found[1::2], strict=True):
-        done, last = first_readable(verdicts, Done), first_readable(checkpoints, Checkpoint)
+        done = first_readable(verdicts, Done)
+        last = first_readable(checkpoints, Checkpoint)
         yield last if not (done and done.verdict is Verdict.RAN) and last and last.resumable else None
 
 
@@ -369,7 +378,8 @@ def backfill(
     schedule, nominals = _planned_times(client, job, start, end)
     if len(nominals) != count:
         raise NotConfirmed(f"the window holds {len(nominals)} runs, and {count} were confirmed")
-    now, shift = store_time(client), _shift(client, job, nominals)
+    now = store_time(client)
+    shift = _shift(client, job, nominals)
     opens = [_backfilled(schedule.record, nominal + shift, now, client.cluster_id()) for nominal in nominals]
     for position in range(0, len(opens), _BACKFILL_STEP):
         part = opens[position : position + _BACKFILL_STEP]
@@ -399,7 +409,8 @@ def _planned_times(
 
 def _shift(client: Client, job: str, nominals: Sequence[datetime]) -> timedelta:
     """Return how much later the new runs are due, because two runs of a job cannot share a time."""
-    keys, shift = Keys(client.namespace), _MICROSECOND
+    keys = Keys(client.namespace)
+    shift = _MICROSECOND
     if not nominals:
         return shift
     # The stamp of a whole second, without its Z, is the prefix of the stamps of all its fractions.
@@ -435,7 +446,8 @@ def _overlap(schedule: StoredSchedule) -> str:
 def _plan(
     client: Client, schedule: Seen[StoredSchedule], opens: Sequence[Open], actor: Actor, part: str
 ) -> None:
-    keys, job = Keys(client.namespace), schedule.record.job
+    keys = Keys(client.namespace)
+    job = schedule.record.job
     window = f"{part}: {opens[0].occurrence.stamp} to {opens[-1].occurrence.stamp}"
     audit = actor.audit("backfill", f"schedule {job}", after=window)
     absent = [compare_absent(of(each.occurrence)) for each in opens for of in (keys.open, keys.done)]

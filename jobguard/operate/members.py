@@ -163,7 +163,8 @@ def cost_of_removing(seen: observe.Cluster, member_id: int) -> str:
         return ""
     if not rest:
         return "This is the only member that votes: without it there is no store"
-    alive, needed = sum(each.state != "unreachable" for each in rest), len(rest) // 2 + 1
+    alive = sum(each.state != "unreachable" for each in rest)
+    needed = len(rest) // 2 + 1
     if alive < needed:
         return (
             f"This costs the store its quorum: {alive} of the {len(rest)} voters left would answer, "

@@ -21,7 +21,8 @@ def owed_by_move(
     client: Client, keys: Keys, old: StoredSchedule, new: Times | None, cursor: Cursor, now: datetime
 ) -> datetime | None:
     """Return the time of a run that the job would lose because its crontab is moved."""
-    before, reader = old.times, Reader(client)
+    before = old.times
+    reader = Reader(client)
     if old.disabled or not isinstance(before, Cron) or not isinstance(new, Cron):
         return None
     newest = {"limit": RUNS_COMPARED, "sort_order": "DESCEND", "keys_only": True}
@@ -46,11 +47,14 @@ def left_behind(old: StoredSchedule, new: StoredSchedule, planned: datetime, now
 
 def unless_kept_back(missed: Done, delay: timedelta, pause: Control, hold: HoldState) -> Done:
     """Return the verdict of missed runs as a skip, if a pause or a hold has kept them back."""
-    first, last = missed.nominal + delay, (missed.until or missed.nominal) + delay
+    first = missed.nominal + delay
+    last = (missed.until or missed.nominal) + delay
     if pause.skips(last):
-        reason, ground = pause.skip_reason, Ground.PAUSED
+        reason = pause.skip_reason
+        ground = Ground.PAUSED
     elif hold.covers(first, last):
-        reason, ground = f"{hold.skip_reason}, and its catch_up policy does not include this run", Ground.HELD
+        reason = f"{hold.skip_reason}, and its catch_up policy does not include this run"
+        ground = Ground.HELD
     else:
         return missed
     return replace(missed, verdict=Verdict.SKIPPED, reason=reason, ground=ground, detail=None)

@@ -139,7 +139,8 @@ def _take_lock(client: Client, lock: observe.Lock, audit: Audit, then: Then) -> 
 
 def _run_holding(client: Client, place: bytes) -> observe.Lock | None:
     """Return the scheduled run whose task has this place in the queue of a lock, if there is one."""
-    keys, nonce = Keys(client.namespace), place.rpartition(b"/")[2].decode(errors="replace")
+    keys = Keys(client.namespace)
+    nonce = place.rpartition(b"/")[2].decode(errors="replace")
     claims = client.prefix(keys.prefix("active")).kvs if nonce.endswith(KEY_OF_RUN) else ()
     own = [kv for kv in claims for each in readable([kv], Active) if each.nonce + KEY_OF_RUN == nonce]
     return next(iter(held_locks(keys, active=own)), None)
@@ -275,7 +276,8 @@ def stop_waiting(client: Client, id: str, *, actor: Actor) -> Audit:
 
 def _end_for_workers(client: Client, run: Occurrence, audit: Audit) -> bool:
     """End a run that waits for its first attempt or its subtasks. A worker rejects its message."""
-    keys, nonce = Keys(client.namespace), secrets.token_hex(8)
+    keys = Keys(client.namespace)
+    nonce = secrets.token_hex(8)
     seen = see(client.get(keys.open(run)), Open)
     if seen is None:
         return False

@@ -99,7 +99,8 @@ def add(client: Client, job: str, definition: Definition, *, actor: Actor) -> ob
     """Add a schedule. Raises ScheduleExists, and ConfigurationError if the schedule cannot be planned."""
     record = _added(client, job, definition, actor)
     audit = actor.audit("add", f"schedule {job}", after=_text(record))
-    keys, hosts_revision = Keys(client.namespace), 0
+    keys = Keys(client.namespace)
+    hosts_revision = 0
     while True:
         free = compare_mod(keys.schedule(job), 0), compare_mod(keys.once(job), hosts_revision)
         if commit(client, audit, free, [put_op(keys.schedule(job), encode(record))]):
@@ -199,8 +200,10 @@ def _forget(
     client: Client, seen: Seen[OnceJob], actor: Actor, revision: int | None, *, keep_pause: bool
 ) -> Definition:
     """Remove what hosts have said of a job. Runs that a dead host has left end as lost."""
-    record, keys = seen.record, Keys(client.namespace)
-    job, hosts = record.job, keys.prefix("once-hosts", record.job)
+    record = seen.record
+    keys = Keys(client.namespace)
+    job = record.job
+    hosts = keys.prefix("once-hosts", record.job)
     if client.prefix(hosts, keys_only=True).kvs:
         raise ConfigurationError(
             f"a host runs {job!r} at this moment, or is waiting to: try again when it has finished"
@@ -278,7 +281,8 @@ def _changed(
     actor: Actor,
     revision: int | None,
 ) -> tuple[Seen[StoredSchedule], StoredSchedule]:
-    seen, now = _made_at_run_time(client, job, revision), store_time(client)
+    seen = _made_at_run_time(client, job, revision)
+    now = store_time(client)
     old = seen.record
     before = _definition_of(old)
     definition = _unmasked(changing if isinstance(changing, Definition) else changing(before), before)
@@ -293,7 +297,8 @@ def _changed(
 
 def _since_of_new_times(client: Client, old: StoredSchedule, new: StoredSchedule, now: datetime) -> datetime:
     """Return when the `new` times begin. In another zone, that is after the local times that have run."""
-    keys, since = Keys(client.namespace), old.since_of_new_times(now)
+    keys = Keys(client.namespace)
+    since = old.since_of_new_times(now)
     cursor = first_readable([client.get(keys.cursor(old.job))], Cursor)
     # Without a cursor the job has never been due, so more likely a mistake is being corrected.
     is_in_doubt = cursor and is_from_backup(cursor, cluster_name(client.cluster_id()))
@@ -309,9 +314,11 @@ def _missed(client: Client, old: StoredSchedule, new: StoredSchedule) -> Iterato
     """Yield the write of a verdict, if runs of the `old` times were due while no beat planned them."""
     if new.fingerprint == old.fingerprint:
         return
-    reader, keys = Reader(client), Keys(client.namespace)
+    reader = Reader(client)
+    keys = Keys(client.namespace)
     cursors, pauses, held = reader.read(keys.cursor(old.job), keys.control(old.job), reader.part(HOLD)).ranges
-    cursor, pause = first_readable(cursors, Cursor), first_readable(pauses, Control) or Control()
+    cursor = first_readable(cursors, Cursor)
+    pause = first_readable(pauses, Control) or Control()
     if found := left_behind(old, new, cursor.nominal if cursor else old.since, store_time(client)):
         yield put_new_run(keys, unless_kept_back(found, old.delay, pause, HoldState.of(keys, held)))
 

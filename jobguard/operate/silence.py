@@ -26,7 +26,9 @@ def check_note(actor: Actor) -> None:
 def silence(client: Client, jobs: Sequence[JobHealth], until: datetime, *, actor: Actor) -> observe.Concern:
     """Silence jobs, in place of any earlier silence. Raises ConfigurationError if `until` has passed."""
     check_note(actor)
-    keys, now, until = Keys(client.namespace), store_time(client), until.astimezone(UTC)
+    keys = Keys(client.namespace)
+    now = store_time(client)
+    until = until.astimezone(UTC)
     if until <= now:
         raise ConfigurationError(f"a silence until {stamp(until)} would end in the past: choose a later time")
     record = Silence(by=actor.by, until=until, note=actor.reason)

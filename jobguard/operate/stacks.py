@@ -96,7 +96,9 @@ def _whom_to_ask(client: Client, run: observe.Run) -> tuple[str, str]:
 
 
 def _ask(client: Client, nonce: str) -> StackAnswer | None:
-    keys, id, lease = Keys(client.namespace), secrets.token_hex(8), client.grant(_LEASE_S).id
+    keys = Keys(client.namespace)
+    id = secrets.token_hex(8)
+    lease = client.grant(_LEASE_S).id
     try:
         asked = client.put(keys.stack_request(id), encode(StackRequest(nonce=nonce)), lease)
         with Watch(client, keys.stack_answer(id), prefix=False, start_revision=asked.revision) as watch:

@@ -50,7 +50,8 @@ class UnfinishedWork:
 def unfinished_work(reader: Reader, parts: Collection[KeyValues], now: datetime) -> list[UnfinishedWork]:
     """Return all unfinished work. Subtasks come first, because only they can continue during a hold."""
     listed, opened, running, active, accounts, hosts = parts
-    keys, workers = reader.keys, list(readable(listed, Worker))
+    keys = reader.keys
+    workers = list(readable(listed, Worker))
     states = states_of(keys, opened, running, active, unreadable=lambda *_: None)
     waiting = {
         run: each.open.record.waiting.done
@@ -58,10 +59,8 @@ def unfinished_work(reader: Reader, parts: Collection[KeyValues], now: datetime)
         if each.open and each.open.record.waiting
     }
     senders = sorted({*waiting, *(keys.occurrence(kv.key) for kv in accounts)})
-    tallies, verdicts = (
-        reader.read_each(map(keys.subtasks, senders)),
-        reader.read_each(map(keys.done, senders)),
-    )
+    tallies = reader.read_each(map(keys.subtasks, senders))
+    verdicts = reader.read_each(map(keys.done, senders))
     found = [
         of_subtasks(
             run, first_readable(tally, Tally), waiting.get(run) or first_readable(done, Done), workers, now

@@ -73,12 +73,16 @@ class Channel:
     def __init__(self, url: str, credentials: Callable[[], tuple[str, str] | None], deadline: float) -> None:
         """Connect, unless this process has a connection. Raises NotConnected."""
         self._url = url
-        self._credentials, self._login, self._has_failed = credentials, credentials(), False
+        self._credentials = credentials
+        self._login = credentials()
+        self._has_failed = False
         self._parameters = parameters_of(url, self._login)
         self._database = shared_database(url, self._parameters)
         self._interrupted = Event()
         self._watched = wire.WatchCreateRequest()
-        self._polled_at, self._pause_s, self._changed_at = 0.0, 0.0, time.monotonic()
+        self._polled_at = 0.0
+        self._pause_s = 0.0
+        self._changed_at = time.monotonic()
         # This is the only attribute that the polls of other threads set.
         self._report: _Report | None = None
         # The pace varies, so that one watch asks first, and the others wake after it.
@@ -93,7 +97,8 @@ class Channel:
 
     def still_open(self) -> bool:
         """Whether the password is still the same. After a failure, its file is read again."""
-        has_failed, self._has_failed = self._has_failed, False
+        has_failed = self._has_failed
+        self._has_failed = False
         return not has_failed or self._credentials() == self._login
 
     def exchange(self, request: bytes, deadline: float) -> HttpAnswer:
@@ -136,7 +141,8 @@ class Channel:
         if due > max(deadline, time.monotonic()):
             raise TimeoutError("timed out")
         self._pause_s = next_pause_s(self._pause_s, time.monotonic() - self._changed_at)
-        seen, report = self._database.seen, self._report
+        seen = self._database.seen
+        report = self._report
         if self._polled_at and seen.at > self._polled_at and seen.revision < self._watched.start_revision:
             # Another request of this process has found nothing new since the last poll.
             self._polled_at = seen.at
@@ -148,7 +154,8 @@ class Channel:
         return self._poll()
 
     def _poll(self) -> bytes:
-        asked, seen = time.monotonic(), self._database.seen
+        asked = time.monotonic()
+        seen = self._database.seen
         behind = (
             each for each in tuple(self._database.waiting_watches) if each._needs_report(seen.revision, asked)
         )

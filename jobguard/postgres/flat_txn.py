@@ -171,8 +171,11 @@ class _Responder:
     """Writes the responses to the operations that were taken. They must come in their order."""
 
     def __init__(self, result: _Result, writes: list[_Write]) -> None:
-        self._result, self._writes = result, writes
-        self._got, self._answers, self._revision = iter(result.got), iter(result.answers), result.began
+        self._result = result
+        self._writes = writes
+        self._got = iter(result.got)
+        self._answers = iter(result.answers)
+        self._revision = result.began
 
     def to_txn(self, txn: _Outline, header: bytes) -> bytes:
         succeeded = txn.number in self._result.taken
@@ -184,15 +187,19 @@ class _Responder:
         if isinstance(op, _Outline):
             return b'{"response_txn":%s}' % self.to_txn(op, b"{}")
         if isinstance(op, int):
-            is_put, has_written = self._writes[op].value is not None, op in self._result.written
+            is_put = self._writes[op].value is not None
+            has_written = op in self._result.written
             kind = b"put" if is_put else b"delete_range"
             fields = b',"deleted":1' if has_written and not is_put else b""
         elif op is _Op.GET:
-            kind, has_written, found = b"range", False, next(self._got)
+            kind = b"range"
+            has_written = False
+            found = next(self._got)
             fields = b"" if found == _NO_KEY else b',"count":1,"kvs":[%s]' % found
         else:
             step = bytes(next(self._answers))
-            kind, fields = b"range" if op is _Op.RANGE else b"delete_range", b"," + step[1:-1]
+            kind = b"range" if op is _Op.RANGE else b"delete_range"
+            fields = b"," + step[1:-1]
             has_written = op is _Op.DELETE_RANGE and msgspec.json.decode(step)["deleted"] > 0
         if has_written:
             self._revision = self._result.began + 1
@@ -200,7 +207,8 @@ class _Responder:
 
 
 def _compare(txn: int, compare: wire.Compare) -> _Compare:
-    field, signs = _FIELDS[compare.target], _SIGNS[compare.result]
+    field = _FIELDS[compare.target]
+    signs = _SIGNS[compare.result]
     high = _AFTER_ALL_KEYS if compare.range_end == b"\0" else compare.range_end or compare.key + b"\0"
     # A missing key has no value, but its numbers count as 0.
     if field == "value":

@@ -9,8 +9,11 @@ from ctypes import CDLL, PyDLL, c_char_p, c_int, c_size_t, c_void_p, string_at
 from typing import Any
 
 # These are libpq's numbers for the states of connections, logins and results, and for an error's fields.
-CONNECTION_BAD, CONNECTION_STARTED = 1, 2
-POLLING_READING, POLLING_WRITING, POLLING_OK = 1, 2, 3
+CONNECTION_BAD = 1
+CONNECTION_STARTED = 2
+POLLING_READING = 1
+POLLING_WRITING = 2
+POLLING_OK = 3
 FATAL_ERROR = 7
 SEVERITY, SQLSTATE, MESSAGE = b"VCM"
 
@@ -50,10 +53,12 @@ class Library:
     def __init__(self, path: str) -> None:
         """Find them through a shared library that is linked with libpq. Raises ImportError."""
         try:
-            quick, slow = PyDLL(path), CDLL(path)
+            quick = PyDLL(path)
+            slow = CDLL(path)
             for name, (result, *arguments) in _SIGNATURES.items():
                 function = getattr(slow if name in _SLOW else quick, f"PQ{name}")
-                function.restype, function.argtypes = result, arguments
+                function.restype = result
+                function.argtypes = arguments
                 setattr(self, name, function)
         except (OSError, AttributeError) as error:
             raise ImportError(f"this build of psycopg2 hides its libpq ({error})") from None
@@ -63,7 +68,8 @@ class StatementResult:
     """The result of one statement."""
 
     def __init__(self, pq: Any, pointer: int) -> None:
-        self._pq, self._pointer = pq, pointer
+        self._pq = pq
+        self._pointer = pointer
         self.status: int = pq.resultStatus(pointer)
         self.ntuples: int = pq.ntuples(pointer)
 
@@ -84,7 +90,9 @@ class LibpqConnection:
 
     def __init__(self, pq: Any, conninfo: bytes, error: type[Exception]) -> None:
         """A call that fails raises `error`."""
-        self._pq, self._error, self._pid = pq, error, os.getpid()
+        self._pq = pq
+        self._error = error
+        self._pid = os.getpid()
         self._pointer = pq.connectStart(conninfo)
         # libpq would print the server's notices. A C function that does nothing receives them instead.
         pq.setNoticeReceiver(self._pointer, pq.libVersion, None)
@@ -95,7 +103,8 @@ class LibpqConnection:
             self.finish()
 
     def finish(self) -> None:
-        pointer, self._pointer = self._pointer, None
+        pointer = self._pointer
+        self._pointer = None
         self._pq.finish(pointer)
 
     @property

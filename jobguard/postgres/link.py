@@ -189,7 +189,8 @@ class Link:
 def ready(links: Iterable[Link], deadline: float) -> list[Link]:
     """Wait until some of the links can take their next step, and return those. Empty at the deadline."""
     # After the deadline it still takes what has arrived, because this process may not have run in time.
-    poll, by_socket = select.poll(), {}
+    poll = select.poll()
+    by_socket = {}
     for link in links:
         poll.register(socket := link._connection.socket, link._awaited)
         by_socket[socket] = link

@@ -34,7 +34,8 @@ IDLE_S = 30.0
 
 READ_ONLY = "the database is read-only: either it is a replica, or its disk may be full"
 
-_READ_ONLY_STATE, _CANCELLED_STATE = "25006", "57014"
+_READ_ONLY_STATE = "25006"
+_CANCELLED_STATE = "57014"
 _LOOK_S = 0.001
 _PAUSED_LOOK_S = 0.02
 # After a slow login, a request may need this long on the new connection.

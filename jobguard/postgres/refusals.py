@@ -38,7 +38,8 @@ class Refusals:
         self._reason, self.at = reason, time.monotonic()
 
     def end(self) -> None:
-        self._reason, self.at = "", 0.0
+        self._reason = ""
+        self.at = 0.0
 
     @property
     def recent(self) -> str:

@@ -74,7 +74,8 @@ class KnownAnswers:
         if position != self.position or not position.cluster_id:
             return
         self._confirmed = max(self._confirmed, asked)
-        key, size = (request.kind, request.body), len(request.body) + len(answer)
+        key = (request.kind, request.body)
+        size = len(request.body) + len(answer)
         has_room = self._bytes + size <= _BYTES_MAX and len(self._answers) < _ANSWERS_MAX
         if has_room and key not in self._answers and _depends_only_on(position, request):
             self._answers[key] = answer

@@ -86,7 +86,8 @@ def _check_txn(txn: wire.TxnRequest, ops_max: int) -> None:
 
 
 def _check_op(op: wire.RequestOp) -> None:
-    put, delete = op.request_put, op.request_delete_range
+    put = op.request_put
+    delete = op.request_delete_range
     request = op.request_range or put or delete
     if request is None:
         raise ServerError(3, "etcdserver: key not found")

@@ -29,7 +29,8 @@ class Authority:
 
     @classmethod
     def create(cls) -> "Authority":
-        key, name = _new_key(), _name(f"jobguard authority {secrets.token_hex(4)}")
+        key = _new_key()
+        name = _name(f"jobguard authority {secrets.token_hex(4)}")
         builder = (
             _builder(name, name, key.public_key(), AUTHORITY_LIFETIME)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)

@@ -45,7 +45,8 @@ def create_file(path: Path, content: bytes) -> None:
 def replace_file(path: Path, content: bytes) -> None:
     """Replace a file in one step. It keeps its owner and mode, so its readers can still read it."""
     with explained(), tempfile.TemporaryDirectory(dir=path.parent) as folder:
-        new, old = Path(folder, path.name), path.stat()
+        new = Path(folder, path.name)
+        old = path.stat()
         create_file(new, content)
         # After `chown -R user`, the file may have a group that the user is not in.
         with suppress(PermissionError):

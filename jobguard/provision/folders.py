@@ -24,14 +24,18 @@ from jobguard.inputs.urls import endpoint_urls
 from jobguard.provision.certificates import Authority, expiry
 from jobguard.provision.files import Files, create_folders, explained, replace_file
 
-APP, ADMIN = "app", "admin"
+APP = "app"
+ADMIN = "admin"
 """The folders of the clients. No node may have these names."""
 
 CLIENT_PORT = 2379
 
-CA, CA_KEY = "ca.pem", "ca-key.pem"
-NODE_CERT, NODE_KEY = "node.pem", "node-key.pem"
-PASSWORD, USERS = "password", "users.json"
+CA = "ca.pem"
+CA_KEY = "ca-key.pem"
+NODE_CERT = "node.pem"
+NODE_KEY = "node-key.pem"
+PASSWORD = "password"
+USERS = "users.json"
 
 _WRONG_OUT = "--out must be the folder that `jobguard cluster init` wrote"
 # The store uses the same cost, so the time of a login does not reveal which users exist.
@@ -252,7 +256,8 @@ def _authority_in(admin: Path, if_missing: str) -> Authority:
     with explained():
         if not (admin / CA_KEY).exists():
             raise ConfigurationError(f"there is no {admin / CA_KEY}: {if_missing}")
-        certificate, key = (admin / CA).read_bytes(), (admin / CA_KEY).read_bytes()
+        certificate = (admin / CA).read_bytes()
+        key = (admin / CA_KEY).read_bytes()
     try:
         return Authority.load(certificate, key)
     except ValueError as error:

@@ -40,7 +40,9 @@ class _Ahead:
     """The runs ahead of a new run. The first is the `head`, and `started` is its start if it has begun."""
 
     def __init__(self, runs: Sequence[tuple[Open, datetime | None]], usual_s: float, now: datetime) -> None:
-        self._count, self._usual_s, self._now = len(runs), usual_s, now
+        self._count = len(runs)
+        self._usual_s = usual_s
+        self._now = now
         self.head, self.started = runs[0]
         self.waiting = [each for each, since in runs if not since and kind_of(each) is not RunKind.REPEAT]
         self.is_backlog = any(each.takes_turns for each in (self.head, *self.waiting))
@@ -108,7 +110,8 @@ class Backlog:
 
     def _is_worth_waiting(self, run: Open, ahead: _Ahead) -> bool:
         """Whether the runs ahead work through earlier periods, or are late and will catch up."""
-        head, kind = ahead.head, kind_of(ahead.head)
+        head = ahead.head
+        kind = kind_of(ahead.head)
         if kind is RunKind.REPEAT or (kind is RunKind.CATCH_UP and head.takes_turns):
             return True
         was_overtaken = self.succeeded_for is not None and self.succeeded_for > head.nominal

@@ -71,7 +71,8 @@ def plan(
 def put_new_run(keys: Keys, record: Open | Done) -> RequestOp:
     # While the store is unreachable, a beat may publish a run whose record it or another beat can write only
     # later. By then, the run may have ended. After a failover, a worker may have opened the run again.
-    done, opened = keys.done(record.occurrence), keys.open(record.occurrence)
+    done = keys.done(record.occurrence)
+    opened = keys.open(record.occurrence)
     put = put_op(opened if isinstance(record, Open) else done, encode(record))
     return nested((compare_absent(done), compare_absent(opened)), (put,))
 
@@ -123,7 +124,8 @@ def mark_published(
 
 def give_way(keys: Keys, fence: Fence, seen: Seen[Open]) -> Transaction[Led]:
     """Let other runs of the job start, although this one waits for a retry or a rerun."""
-    run, record = seen.record.occurrence, msgspec.structs.replace(seen.record, gave_way=True)
+    run = seen.record.occurrence
+    record = msgspec.structs.replace(seen.record, gave_way=True)
     goes = [delete_op(keys.running(run))]
     return put_as_leader(fence, keys.open(run), record, _unclaimed_as_seen(keys, seen), goes)
 
@@ -139,7 +141,8 @@ def reopen(
     record = next_attempt(seen.record, lost=seen.record.lost + 1, not_before=not_before)
     if attempt is not None and attempt.killed:
         record = msgspec.structs.replace(record, killed=True)
-    occurrence, key = record.occurrence, keys.open(record.occurrence)
+    occurrence = record.occurrence
+    key = keys.open(record.occurrence)
     also = list(put_attempt(keys, occurrence, attempt))
     if attempt is not None and attempt.ended is not None:
         also += notify_callers(keys, seen.record, f"lost: {attempt.error}", attempt.ended)
@@ -195,7 +198,8 @@ def keep_for_open_runs(keys: Keys, old: Seen[StoredSchedule] | None) -> Ops:
     if old is None or old.record.message_bytes > MESSAGE_BYTES_MAX:
         # The request has no room for a copy, so the open runs rely on the audit entry.
         return ()
-    opened, key = keys.prefix("open", old.record.job), keys.former(old.record.job, old.mod_revision)
+    opened = keys.prefix("open", old.record.job)
+    key = keys.former(old.record.job, old.mod_revision)
     return (nested((compare_none(opened, prefix_end(opened)),), (), (put_op(key, encode(old.record)),)),)
 
 
@@ -251,7 +255,8 @@ def withdraw(
     keys: Keys, fence: Fence, old: Seen[StoredSchedule], *, deploy_mod: int, audit: Audit, nonce: str
 ) -> Transaction[bool]:
     """Stop planning a job, by deleting its schedule, and note that it is gone."""
-    job, gone = old.record.job, Gone.of(old.record, audit.at, audit.by)
+    job = old.record.job
+    gone = Gone.of(old.record, audit.at, audit.by)
     return only_if(
         (
             fence.holds(),

@@ -143,7 +143,8 @@ def enter(
     In the result, `ours` is None if the call did not enter.
     """
     place = keys.turn(turn.name, lease, turn.nonce)
-    line, completed = keys.turns(turn.name), keys.completed(turn.name, within)
+    line = keys.turns(turn.name)
+    completed = keys.completed(turn.name, within)
     unused: tuple[Compare, ...] = ()
     if old_completion is not None:
         unused = (compare_mod(completed, old_completion) if old_completion else compare_absent(completed),)
@@ -175,7 +176,8 @@ def regain(
 
     Returns False if the entry has expired, and another call has entered the queue or completed since.
     """
-    line, put = keys.turns(turn.name), put_op(place, encode(turn), lease)
+    line = keys.turns(turn.name)
+    put = put_op(place, encode(turn), lease)
     unused = compare_none(line, prefix_end(line)), compare_absent(keys.completed(turn.name, within))
     return Transaction(
         compare=(compare_present(place),),

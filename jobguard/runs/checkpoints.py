@@ -69,7 +69,8 @@ def following(
     if before and before.value == position.value:
         # The same value is no progress. Otherwise a body that dies at the same step each time would be rerun
         # as if it advanced.
-        lost, now = before.lost, before.at if before.done == position.done else now
+        lost = before.lost
+        now = before.at if before.done == position.done else now
     return Checkpoint(
         value=position.value, at=now, done=position.done, total=position.total, resumable=resumable, lost=lost
     )
@@ -102,7 +103,8 @@ def store(
     def read(answer: TxnResponse) -> Seen[Checkpoint] | NotWritten:
         if answer.succeeded:
             return Seen(checkpoint, answer.revision)
-        held, there = first(answer, 0), see(first(answer, 1), Checkpoint)
+        held = first(answer, 0)
+        there = see(first(answer, 1), Checkpoint)
         holds = held is not None and held.create_revision == token
         return there if holds and there and there.record == checkpoint else NotWritten(holds, there, held)
 

@@ -99,7 +99,8 @@ def finish(
     kept = with_output
     if attempt and traceback:
         kept = msgspec.structs.replace(kept or attempt, traceback=traceback)
-    active, ended = keys.active(occurrence), put_verdict(keys, occurrence, done)
+    active = keys.active(occurrence)
+    ended = put_verdict(keys, occurrence, done)
     waiting = held.waiting if held else None
     if held and waiting and attempt:
         outcome = Outcome.REPLACED if waiting.workflow else Outcome.RETURNED
@@ -120,7 +121,8 @@ def finish(
             return Written(answer.revision)
         if own and kept and (stored := first(answer, -1)) and stored.value == encode(kept):
             return Written(stored.mod_revision)
-        verdict, holder = see(first(answer, 0), Done), see(first(answer, 1), Active)
+        verdict = see(first(answer, 0), Done)
+        holder = see(first(answer, 1), Active)
         if verdict and verdict.record.nonce == done.nonce and verdict.record.verdict is done.verdict:
             return Written(verdict.mod_revision)
         written = answer.responses[2].response_txn if attempt else None
@@ -205,7 +207,8 @@ def retry(
     recorded as lost or released. If it has, the result is Gone, and the store rejects the retry's message.
     """
     following = next_retry(record, ended.r + 1, due=eta, own_call=own_call)
-    before, at = record.retries, ended.ended or eta
+    before = record.retries
+    at = ended.ended or eta
     since, count = (before.since, before.count) if before else (at, 0)
     retries = None if is_replaced else Retries(since=since, at=at, count=count + 1, error=ended.error)
     following = msgspec.structs.replace(following, retries=retries)
@@ -231,7 +234,8 @@ def _continue_as(
     keys: Keys, record: Open, following: Open, token: int, claimed: Attempt, ended: Attempt
 ) -> Transaction[Written | ClaimGone]:
     occurrence = record.occurrence
-    active, own = keys.active(occurrence), keys.attempt(occurrence, ended.n, ended.r)
+    active = keys.active(occurrence)
+    own = keys.attempt(occurrence, ended.n, ended.r)
     # Compare only the attempt and the retry, because the leading beat may have changed other fields since.
     still_open = open_at(keys, occurrence, ended.n, ended.r)
     writes: Ops = (put_op(keys.open(occurrence), encode(following)), put_op(own, encode(ended)))
@@ -239,7 +243,8 @@ def _continue_as(
     def read(answer: TxnResponse) -> Written | ClaimGone:
         if answer.succeeded:
             return Written(answer.revision)
-        before, late = see(first(answer, 0), Attempt), answer.responses[1].response_txn
+        before = see(first(answer, 0), Attempt)
+        late = answer.responses[1].response_txn
         if before and before.record.nonce == ended.nonce and before.record.outcome == ended.outcome:
             return Written(before.mod_revision)
         return Written(answer.revision) if late and late.succeeded else ClaimGone()
@@ -320,7 +325,8 @@ def release(
     log. Returns False if the run has changed since the operator saw it.
     """
     occurrence = seen.record.occurrence
-    active, entry = keys.active(occurrence), keys.audit(audit.at, nonce)
+    active = keys.active(occurrence)
+    entry = keys.audit(audit.at, nonce)
     again = next_attempt(seen.record, lost=seen.record.lost, not_before=audit.at)
     outcome = put_verdict(keys, occurrence, done) if done else (put_op(keys.open(occurrence), encode(again)),)
     # A spared body outlives its lease. If its worker is cut off from the store, the leading beat reads this

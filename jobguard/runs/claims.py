@@ -121,7 +121,8 @@ def claim(
     A claim is rejected while a hold has a process, and the result has that `hold`. The store has no clock, so
     the hold's time may be up. In that case, pass it to the next call as `past_hold`.
     """
-    n, r = attempt.n, attempt.r
+    n = attempt.n
+    r = attempt.r
     active = attempt.as_active()
     alone = _nothing_else_running(keys, occurrence) if overlap != "allow" else ()
     # If the pool process dies, the worker's main process deletes this key. A claim that arrives later is
@@ -169,7 +170,8 @@ def _compare_open(
         return open_at(keys, occurrence, attempt.n, attempt.r), ()
     # A worker without jobguard has run the earlier retry, and has not updated the record. So this claim does.
     # A worker with jobguard would update the record itself, so the earlier retry must be unclaimed.
-    before, key = earlier_retry.record, keys.open(occurrence)
+    before = earlier_retry.record
+    key = keys.open(occurrence)
     # The retry may have another task or other arguments than planned, which only this message has. Assume
     # that it does.
     ours = next_retry(before, attempt.r, due=attempt.since, own_call=True)
@@ -191,7 +193,9 @@ def _read_claim(
         assert seen is not None, "the claim compared it"
         return Claimed(answer.revision, seen, first(answer, -2))
     state = state_of(answer)
-    opened, own, active = state.open, state.attempt, state.active
+    opened = state.open
+    own = state.attempt
+    active = state.active
     mine = attempt.nonce
     if own and own.record.nonce == mine and active and active.record.nonce == mine and opened:
         # An earlier sending of this claim had succeeded.
@@ -233,8 +237,10 @@ def _read_claim(
         return Rejected(RejectionReason.HELD, "a deploy holds all jobs", waiting=opened, hold=hold)
     others = [kv for kv in kvs(answer, -3) if keys.occurrence(kv.key) != occurrence]
     if others and overlap != "allow":
-        other, which = decode(others[0].value, Active), keys.occurrence(others[0].key)
-        text, token = overlap_text(which, other), others[0].mod_revision
+        other = decode(others[0].value, Active)
+        which = keys.occurrence(others[0].key)
+        text = overlap_text(which, other)
+        token = others[0].mod_revision
         return Rejected(RejectionReason.OVERLAP, text, other, token=token, other=which, waiting=opened)
     # If the previous retry has handed over since `earlier_retry` was read, the next claim does not need it.
     before = opened if standing is Standing.EARLY and same_attempt else None
@@ -280,7 +286,8 @@ def wait(keys: Keys, seen: Seen[Open], changed: Open | None = None) -> Transacti
     has changed since it was read, nothing is written, and the result is the run as it is now.
     `changed` replaces the record that was `seen`.
     """
-    record, key = changed or seen.record, keys.open(seen.record.occurrence)
+    record = changed or seen.record
+    key = keys.open(seen.record.occurrence)
     expires = None if record.claimed or not record.deadline else record.expiry_lasting(record.deadline)
     unpublished = msgspec.structs.replace(record, published=0, published_at=None, planner="", expires=expires)
 
@@ -317,7 +324,8 @@ def note_escape(keys: Keys, seen: Seen[Open], r: int, done: Done | None, *, work
     for another retry. Returns False if the run has changed since it was read, or if a worker has claimed
     retry `r`.
     """
-    record, key = seen.record, keys.open(seen.record.occurrence)
+    record = seen.record
+    key = keys.open(seen.record.occurrence)
     noted = put_op(key, encode(msgspec.structs.replace(record, unguarded=worker)))
     compare = (compare_mod(key, seen.mod_revision), *_unclaimed(keys, record.occurrence, record.n, r))
     return only_if(compare, *(put_verdict(keys, record.occurrence, done) if done else (noted,)))
@@ -332,7 +340,8 @@ def _unclaimed(keys: Keys, occurrence: Occurrence, n: int, r: int, identity: str
 
 
 def _nothing_else_running(keys: Keys, occurrence: Occurrence) -> tuple[Compare, ...]:
-    prefix, own = keys.prefix("running", occurrence.job), keys.running(occurrence)
+    prefix = keys.prefix("running", occurrence.job)
+    own = keys.running(occurrence)
     return (
         compare_none(prefix, own),
         compare_none(own + b"\0", prefix_end(prefix)),

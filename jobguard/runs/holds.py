@@ -105,7 +105,8 @@ class HoldState:
     def of(cls, keys: Keys, kvs: Iterable[KeyValue]) -> "HoldState":
         """Read the keys under deploy-hold/."""
         found = {keys.parts(kv.key)[1]: kv for kv in kvs}
-        record, obeyed = found.get("record"), found.get("obeyed")
+        record = found.get("record")
+        obeyed = found.get("obeyed")
         return cls(
             latest=first_readable([record], Hold),
             mod_revision=record.mod_revision if record else 0,

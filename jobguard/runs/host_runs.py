@@ -303,9 +303,13 @@ class Situation:
     def other_work(self, me: Candidate) -> str:
         """If another process has used this run for a different command or call, describe that work."""
         if self.job and self.job.record.latest_run == me.nominal and (run := self.open_run(me.nominal)):
-            task, host, work = self.job.record.task, self.job.record.by, run.work
+            task = self.job.record.task
+            host = self.job.record.by
+            work = run.work
         elif self.done and (self.done.started or self.checkpoint):
-            task, host, work = self.done.task, self.done.host, self.done.work
+            task = self.done.task
+            host = self.done.host
+            work = self.done.work
         else:
             return ""
         # Older code masks fewer secrets, so mask the stored command again.
@@ -393,8 +397,10 @@ def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
     asked = [keys.once(job), holder_key(keys, job), keys.done(Occurrence(job, nominal)), keys.schedule(job)]
     runs, holder, done, planned = map(get_op, asked)
     waiting = get_prefix_op(keys.prefix("once-hosts", job, "waiting"))
-    control, checkpoint = get_op(keys.control(job)), get_prefix_op(keys.prefix("checkpoints", job))
-    cursor, hold = get_op(keys.cursor(job)), get_prefix_op(keys.prefix(HOLD))
+    control = get_op(keys.control(job))
+    checkpoint = get_prefix_op(keys.prefix("checkpoints", job))
+    cursor = get_op(keys.cursor(job))
+    hold = get_prefix_op(keys.prefix(HOLD))
     reads = runs, holder, waiting, done, planned, control, checkpoint, cursor, hold
     return Transaction((), reads, (), situation)
 
@@ -433,7 +439,8 @@ def _unheld_step(keys: Keys, now: Situation, me: Candidate) -> HostStep:
     is_resumable = now.checkpoint and now.checkpoint.record.resumable and not now.holder
     if is_resumable and me.again and not (me.start_over or me.former) and now.other_work(me):
         return Refuse(_OTHER_CHECKPOINT)
-    known, mine = now.job.record if now.job else None, now.open_run(me.nominal)
+    known = now.job.record if now.job else None
+    mine = now.open_run(me.nominal)
     if known is None or mine is None:
         return _arrive(keys, now, known, me)
     head = known.runs[0]
@@ -563,7 +570,8 @@ def _with_survivor(now: Situation, job: OnceJob, me: Candidate) -> OnceJob:
 
 def _unchanged(keys: Keys, now: Situation, job: str) -> tuple[Compare, ...]:
     """Return comparisons that hold while the job's runs and their holder are as they were read."""
-    runs, holder = keys.once(job), holder_key(keys, job)
+    runs = keys.once(job)
+    holder = holder_key(keys, job)
     return (
         compare_mod(runs, now.job.mod_revision) if now.job else compare_absent(runs),
         compare_created(holder, now.holder.create_revision) if now.holder else compare_absent(holder),
@@ -641,7 +649,8 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
     The transaction fails if a process waits for the run, unless too many hosts have lost it already.
     """
     run = known.runs[0]
-    lost, verdict = run.lost_by_now, Verdict.LOST
+    lost = run.lost_by_now
+    verdict = Verdict.LOST
     if is_given_up := _is_given_up(now, run, me):
         reason = f"{lost} hosts died or lost their lease while they had it"
     elif now.is_from_backup(run):
@@ -649,7 +658,8 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
     elif run.offered:
         reason = "no process took it up"
     elif run.gave_up:
-        verdict, reason = Verdict.FAILED, "no host was left to try again"
+        verdict = Verdict.FAILED
+        reason = "no host was left to try again"
     elif run.holder:
         reason = "its host died or lost its lease, and no other one stood by"
     else:
@@ -718,7 +728,8 @@ def end(
     if run.gave_up:
         return HostEnding(None, again=True)
     # If the lease has ended and nobody has taken the run since, it is still this process's to end.
-    left, rest = delete_op(holder_key(keys, known.job)), known.runs[1:]
+    left = delete_op(holder_key(keys, known.job))
+    rest = known.runs[1:]
     if error and not final and run.tries + 1 < me.tries and (stays or _others_wait(now, me)):
         failed = msgspec.structs.replace(run, gave_up=True, failed=run.failed + 1, error=error, ground=ground)
         changed = msgspec.structs.replace(known, runs=(failed, *rest))
@@ -736,7 +747,8 @@ def release(keys: Keys, now: Situation, by: Audit, *, end: bool) -> Transaction[
     """Take the first run from its holder, and `end` it, or else leave it to a host that waits for it."""
     assert now.job, "somebody has its first run"
     assert now.holder, "somebody has its first run"
-    known, holder = now.job.record, now.holder
+    known = now.job.record
+    holder = now.holder
     run, *rest = known.runs
     writes = [delete_op(holder_key(keys, known.job))]
     if end:
@@ -791,12 +803,15 @@ def offer_repeat(
     is_busy = run and (now.holder or now.waiting or (left and at - left <= HOSTS_GRACE))
     if not now.job or not (original := run or now.done) or is_busy or now.has_open(repeat.nominal):
         return None
-    known, writes, work = now.job.record, [], ""
+    known = now.job.record
+    writes = []
+    work = ""
     if run:
         how = {"reason": "no process had it when it was repeated", "lost": run.lost_by_now, "work": run.work}
         writes.append(_put_verdict(keys, known, nominal, Verdict.LOST, "", at, **how))
     if now.checkpoint and now.checkpoint.record.resumable and not start_over:
-        copy, work = msgspec.structs.replace(now.checkpoint.record, lost=0), original.work
+        copy = msgspec.structs.replace(now.checkpoint.record, lost=0)
+        work = original.work
         writes.append(put_op(keys.checkpoint(repeat), encode(copy)))
     opened = OnceRun(nominal=repeat.nominal, work=work, offered=at, cluster=now.cluster)
     runs = *(each for each in now.runs if each is not run), opened

@@ -62,7 +62,8 @@ def present_after(done: Done, present: datetime | None) -> datetime | None:
 
 def speaks_for_job(done: Done, last: Done, present: datetime | None) -> bool:
     """Whether a verdict says how its job is doing, in place of the `last` one that did."""
-    work, before = work_of(done), work_of(last)
+    work = work_of(done)
+    before = work_of(last)
     # A stop does no work. So a job stays failed if an operator repeats its failed run, and stops the repeat.
     if work is Work.GIVEN_UP:
         return before is not Work.OWED

@@ -202,7 +202,10 @@ def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
     not started for a day, and no worker has had the message in that time.
     """
     assert state.open, "only an open run needs something"
-    record, start, now, workers = state.open.record, state.open.record.due, facts.now, facts.workers
+    record = state.open.record
+    start = state.open.record.due
+    now = facts.now
+    workers = facts.workers
     lacks_outcome = record.waiting or (state.attempt and not state.attempt.record.outcome)
     if state.phase is Phase.RUNNING or facts.may_still_run or (facts.after_outage and lacks_outcome):
         return DoNothing()
@@ -290,10 +293,13 @@ def _while_job_is_busy(record: Open, workers: Workers) -> RecoveryStep:
 
 
 def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: datetime) -> RecoveryStep:
-    lost, why = f"{attempt_text(record)} on {attempt.holder} was lost", attempt.error or LEASE_EXPIRED
-    stalled, allowed = record.lost, record.reruns
+    lost = f"{attempt_text(record)} on {attempt.holder} was lost"
+    why = attempt.error or LEASE_EXPIRED
+    stalled = record.lost
+    allowed = record.reruns
     if checkpoint and checkpoint.resumable and record.lost < RESUMES_MAX:
-        stalled, allowed = record.lost - checkpoint.lost, record.reruns or RERUNS
+        stalled = record.lost - checkpoint.lost
+        allowed = record.reruns or RERUNS
     if stalled >= allowed:
         again = f" after {record.lost} rerun{'s' * (record.lost > 1)}" if record.lost else ""
         return End(Verdict.LOST, f"{lost}{again}: {why}", detail=why)
@@ -339,7 +345,8 @@ def _unstarted_for_long(record: Open, workers: Workers) -> RecoveryStep:
 
 def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) -> RecoveryStep:
     if record.unguarded or workers in (Workers.MIXED, Workers.VANISHED):
-        verdict, reason = Verdict.UNCLAIMED, "no guarded worker claimed it; an unguarded one may have run it"
+        verdict = Verdict.UNCLAIMED
+        reason = "no guarded worker claimed it; an unguarded one may have run it"
     elif workers is Workers.UNKNOWN:
         return AskWorkers()
     elif workers is Workers.NONE:

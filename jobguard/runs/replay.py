@@ -69,7 +69,9 @@ def replay_claim(
     If the body is still running, pass its worker's new `lease`. The run then moves to the new cluster at
     once, because no later attempt can have started. With 0, the claim is written as if it had expired.
     """
-    run, claim, opened = entry.run.occurrence, entry.attempt, state.open
+    run = entry.run.occurrence
+    claim = entry.attempt
+    opened = state.open
     if entry.is_given_back or (state.done and not opened):
         return None
     if opened and (

@@ -127,7 +127,8 @@ def put_as_leader(
     def read(answer: TxnResponse) -> Led:
         if answer.succeeded:
             return Written(answer.revision)
-        leader, there = first(answer, 0), first(answer, 1)
+        leader = first(answer, 0)
+        there = first(answer, 1)
         # An earlier sending has written the record, and its answer was lost.
         if there and there.value == value:
             return Written(there.mod_revision)

@@ -76,7 +76,8 @@ class Pulse:
     """Writes what this process's beat does to a file, for `jobguard health`."""
 
     def __init__(self, namespace: str, urls: Sequence[str] = ()) -> None:
-        self._namespace, self._urls_checksum = namespace, _checksum(urls)
+        self._namespace = namespace
+        self._urls_checksum = _checksum(urls)
         self._path: Path | None = None
         self._record: MappedRecord | None = None
         self._failed = False

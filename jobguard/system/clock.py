@@ -7,7 +7,8 @@ from pathlib import Path
 
 from jobguard.errors import ConfigurationError
 
-_LINK, _NAME = Path("/etc/localtime"), Path("/etc/timezone")
+_LINK = Path("/etc/localtime")
+_NAME = Path("/etc/timezone")
 _UTC = re.compile(r"(Etc/)?(UTC|UCT|Zulu|Universal)")
 _RULE = re.compile(r"(?:[A-Za-z]{3,}|<[\w+-]+>)(?P<west>[+-]?\d[\d:]*)(?P<summer>[A-Za-z<].*)?")
 """A zone that POSIX spells out, such as CET-1CEST."""

@@ -8,7 +8,8 @@ import _signal  # type: ignore[import-not-found]
 from contextlib import suppress
 from typing import Any
 
-_set, _get = _signal.signal, _signal.getsignal
+_set = _signal.signal
+_get = _signal.getsignal
 
 
 class _Marking:
@@ -42,7 +43,8 @@ def _wrap_in_place(number: int) -> None:
         _set_wrapped(number, _get(number))
         return
     # The buffer is larger than any system's `struct sigaction`.
-    sigaction, entry = ctypes.CDLL(None).sigaction, ctypes.create_string_buffer(512)
+    sigaction = ctypes.CDLL(None).sigaction
+    entry = ctypes.create_string_buffer(512)
     sigaction(number, None, entry)
     _set_wrapped(number, _get(number))
     sigaction(number, entry, None)

@@ -19,7 +19,8 @@ class MappedRecord:
 
     def __init__(self, path: Path, record: struct.Struct, *, create: bool, writes: bool = True) -> None:
         """Open the file, or create it. A reader needs `writes=False` if the file belongs to another user."""
-        self._record, self._check = record, struct.Struct("<I")
+        self._record = record
+        self._check = struct.Struct("<I")
         self._size = record.size + self._check.size
         flags = (os.O_RDWR if writes else os.O_RDONLY) | (os.O_CREAT if create else 0)
         descriptor = os.open(path, flags | os.O_CLOEXEC, 0o600)

@@ -106,7 +106,8 @@ class MemoryFiles:
         return at // _ENTRY if at >= 0 else None
 
     def _create(self, entry: bytes, whole: bytes) -> None:
-        taken, slot = self._index[::_ENTRY].ljust(_SLOTS, b"\0"), -1
+        taken = self._index[::_ENTRY].ljust(_SLOTS, b"\0")
+        slot = -1
         while (slot := taken.find(0, slot + 1)) >= 0:
             # If the slot is locked, another process is taking it.
             with suppress(BlockingIOError), self._locked(slot, wait=False):
@@ -118,7 +119,8 @@ class MemoryFiles:
 
     @contextmanager
     def _locked(self, byte: int, wait: bool) -> Iterator[None]:
-        key, ours = (os.getpid(), byte), object()
+        key = (os.getpid(), byte)
+        ours = object()
         try:
             while self._locks.setdefault(key, ours) is not ours or not self._try_lock(byte):
                 if not wait:

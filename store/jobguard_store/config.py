@@ -24,7 +24,8 @@ DEFAULT_CLIENT_URL = "http://127.0.0.1:2379"
 DEFAULT_PEER_URL = "http://127.0.0.1:2380"
 DEFAULT_TOKEN = "etcd-cluster"
 # These are the values of --initial-cluster-state.
-NEW, EXISTING = "new", "existing"
+NEW = "new"
+EXISTING = "existing"
 HEARTBEAT_INTERVAL_MS = 100
 ELECTION_TIMEOUT_MS = 1000
 ELECTION_TIMEOUT_MS_MAX = 50_000

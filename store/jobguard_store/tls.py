@@ -317,5 +317,6 @@ class AlertingContext(ssl.SSLContext):
     ) -> ssl.SSLObject:
         handshake = super().wrap_bio(incoming, outgoing, server_side, server_hostname, session)
         assert isinstance(handshake, _Handshake)
-        handshake.connection, handshake.outgoing = _handshake_socket.get(), outgoing
+        handshake.connection = _handshake_socket.get()
+        handshake.outgoing = outgoing
         return handshake

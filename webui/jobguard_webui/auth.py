@@ -57,7 +57,8 @@ KEPT_S = 30.0
 NEW_S = 0.2
 """For an unknown name or token, the store is asked again after this time. It may just have been added."""
 
-HEADER, FROM = "JOBGUARD_WEB_SIGN_ON_HEADER", "JOBGUARD_WEB_SIGN_ON_FROM"
+HEADER = "JOBGUARD_WEB_SIGN_ON_HEADER"
+FROM = "JOBGUARD_WEB_SIGN_ON_FROM"
 SOCKET = "unix"
 """Stands for a proxy that reaches this server through a Unix socket, and so has no address."""
 
@@ -289,7 +290,8 @@ def _admit() -> ResponseReturnValue | None:
     if login := _site_login():
         if (user := login(request)) is None:
             return NOT_OF_THE_SITE, 403, {"Content-Type": "text/plain; charset=utf-8"}
-        g.site_user, g.visitor = user, user.visitor
+        g.site_user = user
+        g.visitor = user.visitor
     else:
         g.visitor = _by_proxy() or _by_session()
     if g.visitor is None:
@@ -414,7 +416,8 @@ def _reject_forged(asked: Request) -> None:
     """Raise Forbidden for an unsafe request that another site made this browser send."""
     if asked.method in SAFE:
         return
-    site, origin = asked.headers.get("Sec-Fetch-Site"), asked.headers.get("Origin")
+    site = asked.headers.get("Sec-Fetch-Site")
+    origin = asked.headers.get("Origin")
     if site is not None:
         ours = site in ("same-origin", "none")
     # Browsers send Sec-Fetch-Site only over TLS and to localhost.

@@ -111,8 +111,10 @@ class Steps:
 
 def steps(run: observe.Run, now: datetime) -> Steps:
     """Return what has happened to a run, one after the other."""
-    end, done = run.finished_at or now, run.nominal_time
-    waits, attempts = [], []
+    end = run.finished_at or now
+    done = run.nominal_time
+    waits = []
+    attempts = []
     # The store sorts attempt 10 before attempt 2.
     history = sorted(run.history or _only_attempt(run), key=lambda attempt: attempt.started_at)
     for number, attempt in enumerate(history, 1):

@@ -39,7 +39,8 @@ def web(bind: str, **options: str | None) -> None:
     try:
         settings = read_settings(options)
         if configured := configured_token(settings.config_dir):
-            token, sign_in = configured.value, f"Sign in with the token in {configured.source}"
+            token = configured.value
+            sign_in = f"Sign in with the token in {configured.source}"
         else:
             token = generate_token()
             sign_in = f"Sign in with this token, which is valid until the next start: {token}"

@@ -46,7 +46,8 @@ def _library_error(first: JobguardError) -> ResponseReturnValue:
     if isinstance(first, Unavailable | OutcomeUnknown):
         store().note(first)
     error = error_to_report(first)
-    kind, changes = kind_of(error), request.method not in SAFE
+    kind = kind_of(error)
+    changes = request.method not in SAFE
     if is_api(request):
         nothing = "nothing was changed: " if changes and isinstance(error, Unavailable) else ""
         return _problem(kind, f"{nothing}{error}", current=error_codes.current(error))

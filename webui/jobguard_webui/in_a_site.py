@@ -23,7 +23,8 @@ _STORE = ("endpoints", "cacert", "cert", "key", "username", "password", "passwor
 
 def start_once_asked(app: Flask, senders: list[Sender], given: Settings | None) -> None:
     """Choose the store, and start the senders. `given` is from the environment. None keeps the client."""
-    starting, has_started = Lock(), False
+    starting = Lock()
+    has_started = False
 
     def start() -> tuple[str, int] | None:
         nonlocal has_started, senders

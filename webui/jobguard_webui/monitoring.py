@@ -55,7 +55,8 @@ def metrics() -> Response:
 
 
 def _lines(view: observe.Overview) -> Iterator[str]:
-    now, jobs = datetime.now(UTC), view.health
+    now = datetime.now(UTC)
+    jobs = view.health
     beat_leads = all(each.kind is not Kind.NO_LEADER for each in view.attention)
     yield from _family(
         "jobguard_beat_has_leader", "gauge", "1 if a beat leads, or if none is needed.", [({}, beat_leads)]

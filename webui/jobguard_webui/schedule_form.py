@@ -42,7 +42,8 @@ def empty_fields() -> MultiDict[str, str]:
 def fields_of(definition: Definition) -> MultiDict[str, str]:
     """Return the fields that make this definition."""
     policy = definition.policy
-    on_lost, catch_up = policy.get("on_lost"), policy.get("catch_up", "last")
+    on_lost = policy.get("on_lost")
+    catch_up = policy.get("catch_up", "last")
     given = {
         "task": definition.task,
         "args": _json(definition.args),
@@ -76,7 +77,8 @@ def read_definition(form: MultiDict[str, str]) -> Definition:
     """Return the definition that the fields make. Raises WrongField."""
     if not (task := form.get("task", "").strip()):
         raise WrongField("task", "a schedule needs the name of a task")
-    reruns, missed = _number(form, "reruns", 1000, 0), _number(form, "catch_up", _MISSED_MAX, 1)
+    reruns = _number(form, "reruns", 1000, 0)
+    missed = _number(form, "catch_up", _MISSED_MAX, 1)
     policy: dict[str, Any] = {
         "overlap": form.get("overlap") or "skip",
         "catch_up": {0: "none", 1: "last"}.get(missed, {"all": missed}),
@@ -285,7 +287,8 @@ def end_of_pause(form: Mapping[str, str]) -> datetime | None:
     field of that name. The Enter key sends "enter", which means that time if there is one, and else "2h".
     Times are in the `zone` that the page had shown.
     """
-    end, typed = form.get("end", ""), form.get("until", "").strip()
+    end = form.get("end", "")
+    typed = form.get("until", "").strip()
     if end == "2h" or (end == "enter" and not typed):
         return datetime.now(UTC) + timedelta(hours=2)
     if end == "until" and not typed:

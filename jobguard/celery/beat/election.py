@@ -86,14 +86,19 @@ class BeatElection:
 
     def __init__(self, settings: Settings, owner: NamespaceOwner, source: str = "") -> None:
         """`source` names the project's own scheduler, if this beat has its jobs from one."""
-        self._settings, self._owner, self._source = settings, owner, source
+        self._settings = settings
+        self._owner = owner
+        self._source = source
         self._client = Client.from_settings(settings)
         self._election = self._client.election("beat", settings.session_ttl)
         self._emptied = EmptiedWatch(self._client)
-        self._checking, self._campaigning = Probe[_Check]("check"), Probe[Exception | None]("campaign")
-        self._seat, self._objection = ElectionSeat.OUTSIDE, ""
+        self._checking = Probe[_Check]("check")
+        self._campaigning = Probe[Exception | None]("campaign")
+        self._seat = ElectionSeat.OUTSIDE
+        self._objection = ""
         self._error: Exception | None = None
-        self._check_at, self._has_passed = 0.0, False
+        self._check_at = 0.0
+        self._has_passed = False
         self._closed = False
         self.campaigning_since = 0.0
 
@@ -118,7 +123,8 @@ class BeatElection:
 
     def carry_out(self, action: BeatAction) -> None:
         """Enter or leave the election, and start the next check when it is due."""
-        has_passed, self._has_passed = self._has_passed, False
+        has_passed = self._has_passed
+        self._has_passed = False
         if self._closed:
             return
         if action is BeatAction.RESIGN and self._seat is not ElectionSeat.OUTSIDE:
@@ -142,10 +148,8 @@ class BeatElection:
     def _note_seat(self) -> None:
         # Read this before the leadership, because the campaign may win at any moment.
         is_queued = self._campaigning.is_open()
-        before, self._seat = (
-            self._seat,
-            self._leading_seat() or (ElectionSeat.QUEUED if is_queued else ElectionSeat.OUTSIDE),
-        )
+        before = self._seat
+        self._seat = self._leading_seat() or (ElectionSeat.QUEUED if is_queued else ElectionSeat.OUTSIDE)
         if error := self._campaigning.take():
             self._error, self._check_at = error, time.monotonic() + _AGAIN_S
         elif self._seat is ElectionSeat.LEADER or self._campaigning.open_s() >= _ENTERED_S:

@@ -29,7 +29,8 @@ from jobguard.runs.records.schedule import Unfit
 from jobguard.runs.transaction_parts import Fence, Seen, first, see
 
 # The leader and each standby look at the record this often.
-_LEADER_S, _STANDBY_S = 2.0, 5.0
+_LEADER_S = 2.0
+_STANDBY_S = 5.0
 # The loop waits at most this long for the store here.
 _STORE_S = 1.0
 # A fault counts as over when no leader has asked for a successor for this long.
@@ -58,10 +59,13 @@ class Handover:
 
     def __init__(self, client: Client, broker_error: Callable[[], str], can_read: Callable[[], bool]) -> None:
         """`broker_error` and `can_read` are the two tests. They may hang."""
-        self._client, self._keys = client, Keys(client.namespace)
+        self._client = client
+        self._keys = Keys(client.namespace)
         self._key = self._keys.unfit()
-        self._broker_error, self._can_read = broker_error, can_read
-        self._testing, self._test = Probe[_SelfTest]("self-test"), _SelfTest()
+        self._broker_error = broker_error
+        self._can_read = can_read
+        self._testing = Probe[_SelfTest]("self-test")
+        self._test = _SelfTest()
         self._look_at = self._no_offer_until = 0.0
         # This is set for one tick after a test has ended.
         self._may_offer = False
@@ -73,7 +77,8 @@ class Handover:
         if test := self._testing.take():
             if test.broker_error != self._test.broker_error:
                 self._look_at = 0.0
-            self._test, self._may_offer = test, True
+            self._test = test
+            self._may_offer = True
         ours = _of_term(self._test.request, fence)
         return replace(
             beat,
@@ -129,7 +134,8 @@ class Handover:
             self._client.txn(success=[told], timeout=_STORE_S)
         request = self._read()
         if request and now < self._no_offer_until:
-            self._no_offer_until, request = now + _CALM_S, None
+            self._no_offer_until = now + _CALM_S
+            request = None
         if (request and not request.record.reached_by) or self._test.broker_error:
             self._start_test(request, is_standby=True)
 

@@ -64,10 +64,13 @@ class Loop:
     pace = PACE
 
     def __init__(self, app: Celery, settings: Settings, source: JobSource, publisher: Publisher) -> None:
-        self.source, self.publisher = source, publisher
+        self.source = source
+        self.publisher = publisher
         self.status = BeatStatus()
         self.term: Term | None = None
-        self._app, self._settings, self._keys = app, settings, Keys(settings.namespace)
+        self._app = app
+        self._settings = settings
+        self._keys = Keys(settings.namespace)
         self._client = client = Client.from_settings(settings)
         self._owner = NamespaceOwner(app, settings, lambda: source.reading.jobs)
         self._election = BeatElection(settings, self._owner, "" if source.name == CODE else source.name)
@@ -80,9 +83,12 @@ class Loop:
         self._registered: dict[float, datetime] = {}
         # These say how the last ticks went.
         self._contact = StoreContact(self._lasting.outage)
-        self._tick_error, self._worked_at, self._ticks_led = "", 0.0, 0
+        self._tick_error = ""
+        self._worked_at = 0.0
+        self._ticks_led = 0
         # These work alongside the loop.
-        self._pulse, self._log = Pulse(settings.namespace, client.urls), RoleLog()
+        self._pulse = Pulse(settings.namespace, client.urls)
+        self._log = RoleLog()
         self._promises = Promises(
             app, settings.session_ttl, self._store_answers, lambda: self._election.campaigning_since
         )
@@ -111,7 +117,8 @@ class Loop:
         self._contact.note(is_down=bool(beat.store_error))
         began = datetime.now(UTC)
         try:
-            pause, self._tick_error = self._carry_out(decided), ""
+            pause = self._carry_out(decided)
+            self._tick_error = ""
         except Exception as error:  # noqa: BLE001 - it would end beat, and with it every job
             self._survive(error, began)
             return _AFTER_ERROR_S

@@ -155,7 +155,8 @@ class Registration:
         step = beat_transactions.register(keys, self.store.fence, ours, deploy_mod, identity, owner_mod)
         if not isinstance(outcome := self.store.send(step), Written):
             raise Stale("deploy")
-        self.deploy, self.owner = Seen(ours, outcome.revision), identity
+        self.deploy = Seen(ours, outcome.revision)
+        self.owner = identity
         return True
 
     def _identify(self, owner: Seen[Identity] | None) -> None:
@@ -170,7 +171,9 @@ class Registration:
         self.owner = identity
 
     def _our_identity(self, owner: Seen[Identity] | None) -> Identity:
-        app, broker, cluster = self.project.app, self.project.broker, self.store.cluster
+        app = self.project.app
+        broker = self.project.broker
+        cluster = self.store.cluster
         known = owner.record if owner else None
         if known is None or (is_from_backup(known, cluster) and not self.store.past.is_replayed(known)):
             # The store that the backup came from may still be in use, so this one needs an identity of its
@@ -216,7 +219,9 @@ class NamespaceOwner:
         self, app: Celery, settings: Settings, jobs: Callable[[], Mapping[str, ScheduledJob]]
     ) -> None:
         self.project = Project.of(app)
-        self._app, self._settings, self._jobs = app, settings, jobs
+        self._app = app
+        self._settings = settings
+        self._jobs = jobs
         self._keys = Keys(settings.namespace)
         self._asking = Probe[dict[str, Any] | None]("namespace-owner")
         # These are the known addresses of our broker. An empty address proves nothing, so it counts as ours.
@@ -244,7 +249,8 @@ class NamespaceOwner:
     def _ensure_identity(self, client: Client) -> Identity:
         # The identity names no app and no broker, because this beat may never lead. The first leader adds
         # them.
-        key, cluster = self._keys.identity(), cluster_name(client.cluster_id())
+        key = self._keys.identity()
+        cluster = cluster_name(client.cluster_id())
         new = Identity(id=secrets.token_hex(8), since=client.store_time(), cluster=cluster)
         answer = client.txn([compare_absent(key)], [put_op(key, encode(new))], [get_op(key)])
         there = None if answer.succeeded else see(first(answer, 0), Identity)

@@ -28,7 +28,8 @@ class RollCall:
 
     def past(self) -> DatabasePast | None:
         """Return what the next term may assume about the former cluster; None while workers are missing."""
-        client, keys = self.client, Keys(self.client.namespace)
+        client = self.client
+        keys = Keys(self.client.namespace)
         if not client.endpoints.kind.may_lose_writes:
             return DatabasePast()
         if (failover := read_failover(client)) is None:

@@ -61,7 +61,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._loop = Loop(app, settings, source, Publisher(self, settings, lambda: source.reading.jobs))
         self._greenlet = _greenlet()
         self._closed_at: float | None = None
-        self._tick_ended, self._has_ticked = threading.Event(), False
+        self._tick_ended = threading.Event()
+        self._has_ticked = False
         super().__init__(app, *args, **kwargs)
 
     def setup_schedule(self) -> None:

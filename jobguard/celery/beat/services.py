@@ -64,8 +64,10 @@ def services(app: Celery, settings: Settings, status: Callable[[], BeatStatus]) 
     """Return the services of a beat. Work has a thread of its own if it waits for more than the store."""
     # The services have their own client, because they may read thousands of keys and would hold up the loop.
     client = Client.from_settings(settings)
-    budget, trimmer = Budget(), Trimmer(client, HistoryLimits.of(settings))
-    log, callers = overdue_log.OverdueLog(client), CallerNotifier(app)
+    budget = Budget()
+    trimmer = Trimmer(client, HistoryLimits.of(settings))
+    log = overdue_log.OverdueLog(client)
+    callers = CallerNotifier(app)
     subtasks = SubtaskWatch(app, all_guarded=settings.all_workers_guarded)
     ttl = 3 * overdue_log.OVERDUE_CHECK_S
     own_entries = OwnEntriesReport(LeasedRecord(client, "own-entries", ttl), settings.schedule_version)

@@ -30,7 +30,8 @@ class StoreContact:
 
     def in_touch(self) -> None:
         """Note that the store has answered. Another beat may lead by now, so nothing more is sent."""
-        self.error, self._sender = "", None
+        self.error = ""
+        self._sender = None
 
     def send_due(self) -> None:
         if self._sender is not None:

@@ -33,7 +33,8 @@ from jobguard.runs.recovery import PACE, ResendPace
 
 logger = get_logger("jobguard.beat")
 
-_RECOVERY_S, _RECOVERY_S_MAX = 0.5, 5.0
+_RECOVERY_S = 0.5
+_RECOVERY_S_MAX = 5.0
 _OPEN_RUNS_PER_S = 250
 _IDLE_S = 1.0
 # If more rows than this have changed, the beat reads the whole stored schedule again.
@@ -72,15 +73,18 @@ class Term:
         self.begun = False
         # This continues the last plan while the store is unreachable.
         self.offline: OfflineSender | None = None
-        self._beat, self._number = beat, beat.source.begin_term()
+        self._beat = beat
+        self._number = beat.source.begin_term()
         self.definitions = definitions = Definitions(registration, beat.source.reading.jobs)
         self.dispatcher = Dispatcher(store, definitions, self._publish)
         self.planner = Planner(
             store, definitions, self.dispatcher, beat.sent_offline, beat.outage.note_planned
         )
         self.recovery = Recovery(store, definitions, self.dispatcher, beat.lost_messages, beat.pace, cut_off)
-        self._unsent, self._allowed = UnsentReport(store), AllowedTasks(beat.allowed_tasks)
-        self._changes, self._summaries = Changes(store.client), Summariser(store.client)
+        self._unsent = UnsentReport(store)
+        self._allowed = AllowedTasks(beat.allowed_tasks)
+        self._changes = Changes(store.client)
+        self._summaries = Summariser(store.client)
         self._reading: Reading | None = None
         # This stays set until the jobs that were imported from this scheduler are given back to it.
         self._has_imports = registration.source != CODE
@@ -138,7 +142,8 @@ class Term:
 
     def _begin(self) -> None:
         """Read the whole schedule from the store, and watch it from then on."""
-        definitions, keys = self.definitions, self.store.keys
+        definitions = self.definitions
+        keys = self.store.keys
         self._stop_watching()
         self.planner.begin()
         watched = (
@@ -169,7 +174,9 @@ class Term:
         """Apply the pauses, holds and definitions that have changed in the store."""
         if not self.begun:
             return
-        new, definitions, keys = [], self.definitions, self.store.keys
+        new = []
+        definitions = self.definitions
+        keys = self.store.keys
         for kv in self._changes.take():
             if kv.key.startswith(keys.prefix("controls")):
                 definitions.note_control(kv)
@@ -184,10 +191,12 @@ class Term:
 
     def follow_source(self) -> None:
         """Apply the rows that have changed in a project's own scheduler."""
-        definitions, reading = self.definitions, self._beat.source.reading
+        definitions = self.definitions
+        reading = self._beat.source.reading
         changed: list[str] = []
         if reading is not self._reading:
-            was_current, is_current = definitions.is_code_current, reading.term == self._number
+            was_current = definitions.is_code_current
+            is_current = reading.term == self._number
             changed = definitions.replace_code(reading.jobs, reading.disabled, is_current=is_current)
             self._reading = reading
             if is_current != was_current or len(changed) > _RELOADED_MAX:
@@ -205,9 +214,11 @@ class Term:
     # --- reports, after each round of the recovery ---
 
     def report(self, leftovers: Mapping[str, str]) -> None:
-        definitions, source = self.definitions, self._beat.source
+        definitions = self.definitions
+        source = self._beat.source
         with isolated("reporting the entries that are not sent"):
-            reading, faults = source.reading, {**self.planner.faults, **definitions.left_out}
+            reading = source.reading
+            faults = {**self.planner.faults, **definitions.left_out}
             reasons = {**leftovers, **reading.unsent, **self._refused(), **faults}
             # A job that was made at run time, or by newer code, is in no reading.
             stale = [name for name in reading.stale_policies if name not in definitions.planned]
@@ -220,7 +231,8 @@ class Term:
 
     def _refused(self) -> dict[str, str]:
         """Return the jobs that `jobguard_allowed_tasks` forbids, each with the reason."""
-        jobs, source = self.definitions.jobs, self._beat.source
+        jobs = self.definitions.jobs
+        source = self._beat.source
         refused = self._allowed.refused(jobs, source.reading.jobs)
         # A project's own scheduler sends its own entry instead of the stored message.
         own = {name for name in refused.keys() & jobs.keys() if jobs[name].source == source.name != CODE}

@@ -65,7 +65,8 @@ class AnyScheduler:
 
     def __init__(self, scheduler: Any, started_at: datetime | None = None) -> None:
         """`started_at` is a time before the scheduler has loaded its entries, unless it does that later."""
-        self.scheduler, self.app = scheduler, scheduler.app
+        self.scheduler = scheduler
+        self.app = scheduler.app
         self.name = name_of(type(scheduler))
         self.sends_itself = overrides(type(scheduler), celery.beat.Scheduler, *_SENDING)
         self.policies = Settings.from_app(self.app).jobs
@@ -89,11 +90,13 @@ class AnyScheduler:
         if schedule is not self._hidden[0]:
             self._hidden = schedule, disabled_sqlalchemy_rows(self.scheduler)
         self._entries = {str(key): entry for key, entry in schedule.items()}
-        found, disabled = Reading(), set(self._hidden[1])
+        found = Reading()
+        disabled = set(self._hidden[1])
         for name, entry in self._entries.items():
             with self._one_entry(name, found):
                 if _is_enabled(self.scheduler, entry):
-                    job, before = self._job(name, entry, _row_of(entry)), self._last.jobs.get(name)
+                    job = self._job(name, entry, _row_of(entry))
+                    before = self._last.jobs.get(name)
                     found.jobs[name] = before if before and _is_same(before, job) else job
                 else:
                     disabled.add(name)
@@ -146,7 +149,8 @@ class AnyScheduler:
 
 
 def _row_of(entry: Any) -> Row:
-    last_run, now = entry.last_run_at and maybe_make_aware(entry.last_run_at), datetime.now(UTC)
+    last_run = entry.last_run_at and maybe_make_aware(entry.last_run_at)
+    now = datetime.now(UTC)
     once = type(entry.schedule).__name__ == "clocked"
     if last_run is None or now - last_run < _MADE_UP:
         return Row(last_run=last_run, once=once)

@@ -103,12 +103,13 @@ class DjangoRows(AnyScheduler):
     # --- reading ---
 
     def read(self) -> Reading:
-        stamp, columns, now = self.scheduler.Changes.last_change(), self._read_columns(), datetime.now(UTC)
-        last, found = (
-            self._last,
-            Reading(disabled=self._disabled_names(), stale_policies=self._stale(columns)),
-        )
-        stale, rewritten = set(), set()
+        stamp = self.scheduler.Changes.last_change()
+        columns = self._read_columns()
+        now = datetime.now(UTC)
+        last = self._last
+        found = Reading(disabled=self._disabled_names(), stale_policies=self._stale(columns))
+        stale = set()
+        rewritten = set()
         for name, (values, runs) in columns.items():
             job = last.jobs.get(name)
             old_values, old_runs = self._columns.get(name, ((), runs))
@@ -131,7 +132,8 @@ class DjangoRows(AnyScheduler):
         ids = {name: job.row.id for name, job in found.jobs.items() if job.row}
         planned = set(ids.values())
         self._ids = {name: id for name, id in self._ids.items() if id in planned} | ids
-        self._stamp, self._last = stamp, found
+        self._stamp = stamp
+        self._last = found
         return found
 
     def _read_columns(self, **only: str) -> dict[str, _Columns]:
@@ -210,7 +212,8 @@ class DjangoRows(AnyScheduler):
     def note_runs(self, name: str, planned: Sequence[datetime]) -> None:
         """Count the runs in their row, without touching a column that a person may be editing."""
         models = import_module("django.db.models")
-        former, name = name, self._name_now(name)
+        former = name
+        name = self._name_now(name)
         rows = self.scheduler.Model.objects.filter(name=name)
         job = self._last.jobs.get(name) or self._last.jobs.get(former)
         once = job is not None and job.row is not None and job.row.once

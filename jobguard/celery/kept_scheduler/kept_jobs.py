@@ -44,7 +44,9 @@ class KeptJobs(JobSource):
     """Gives the loop the jobs that the main thread reads from the project's scheduler."""
 
     def __init__(self, main: MainThread) -> None:
-        self._main, self.name, self.loaded_at = main, main.source.name, boottime()
+        self._main = main
+        self.name = main.source.name
+        self.loaded_at = boottime()
         self.reading = Reading()
         self._counter = main.counter
         # The messages that the scheduler has not sent in time, by run, attempt and retry.
@@ -131,7 +133,8 @@ class KeptJobs(JobSource):
 
 def _send(source: AnyScheduler, message: RunToSend) -> _Answer:
     """Have the scheduler send its own entry for a run. Never raises."""
-    record, job = message.record, message.job
+    record = message.record
+    job = message.job
     try:
         entry = source.entry_to_send(job)
     except Exception as error:  # noqa: BLE001 - each database has errors of its own
@@ -162,7 +165,8 @@ def _apply_entry(source: AnyScheduler, entry: Any, message: RunToSend) -> Depart
     Its methods may choose the task id, replace the options, write rows of their own, or send nothing at all.
     So our header does not travel through them, and is added as the message leaves.
     """
-    scheduler, own_apply_async = source.scheduler, source.scheduler.apply_async
+    scheduler = source.scheduler
+    own_apply_async = source.scheduler.apply_async
     out = Outgoing(source.app, entry.task, message.header | {"own_call": True})
 
     def apply_async(*args: Any, **kwargs: Any) -> Any:
@@ -173,7 +177,8 @@ def _apply_entry(source: AnyScheduler, entry: Any, message: RunToSend) -> Depart
             out.note_error(error)
             raise
 
-    is_wrapped, scheduler.apply_async = "apply_async" in vars(scheduler), apply_async
+    is_wrapped = "apply_async" in vars(scheduler)
+    scheduler.apply_async = apply_async
     with out, denied_join_result(), source.app.producer_or_acquire() as producer:
         entry = copy_of(entry)
         entry.options = timed_options(message.record, entry.options or {})

@@ -71,13 +71,15 @@ class MainThread:
 
     def __init__(self, source: AnyScheduler) -> None:
         self.source = source
-        self.reading, self.vitals = Reading(), Vitals(time.monotonic(), time.monotonic())
+        self.reading = Reading()
+        self.vitals = Vitals(time.monotonic(), time.monotonic())
         self._scheduler = scheduler = source.scheduler
         self._own_tick = scheduler.tick if overrides(type(scheduler), celery.beat.Scheduler, "tick") else None
         self._calls: SimpleQueue[Callable[[], None]] = SimpleQueue()
         # This numbers the loop's terms of leadership.
         self._terms = itertools.count(1)
-        self._term, self._leads = 0, False
+        self._term = 0
+        self._leads = False
         self.counter = RunCounter(source, partial(self._calls.put, self._count_soon))
         self._count_at = self._round_at = self._tick_at = self._read_at = 0.0
         self._sync_at = time.monotonic() + scheduler.sync_every
@@ -88,10 +90,12 @@ class MainThread:
 
     def take_charge(self, planner: Scheduler) -> None:
         """From now on `planner` decides what is due. It starts with beat's first tick."""
-        scheduler, own_close = self._scheduler, self._scheduler.close
+        scheduler = self._scheduler
+        own_close = self._scheduler.close
 
         def close() -> None:
-            was_closed, self._closed = self._closed, True
+            was_closed = self._closed
+            self._closed = True
             planner.close()
             # Count only at the second call. The first is in beat's signal handler, which may have interrupted
             # a query.
@@ -119,7 +123,8 @@ class MainThread:
             self._serve_loop()
             return 0.0
 
-        scheduler.tick, scheduler.close = tick, close
+        scheduler.tick = tick
+        scheduler.close = close
         scheduler.populate_heap = lambda *_, **__: None
 
     def _plan(self, planner: Scheduler) -> None:
@@ -183,7 +188,8 @@ class MainThread:
         self._look(must_read="read" in self._errors)
 
     def _begin_term(self, term: int) -> None:
-        self._term, self._leads = term, True
+        self._term = term
+        self._leads = True
         self.source.forget()
         self._read_at = 0.0
         self._round()
@@ -201,7 +207,8 @@ class MainThread:
         return is_well
 
     def _note_vitals(self, *, is_well: bool) -> None:
-        now, error = time.monotonic(), next(iter(self._errors.values()), "")
+        now = time.monotonic()
+        error = next(iter(self._errors.values()), "")
         self.vitals = Vitals(now, now) if is_well else Vitals(now, self.vitals.well_at, error)
 
     def _read_if_due(self) -> None:
@@ -214,7 +221,8 @@ class MainThread:
         pause = min((time.thread_time() - began) / _READING_SHARE, _READING_PAUSE_MAX_S)
         if _differs(reading, self.reading):
             # Building the changed jobs took most of the time, so this reading does not earn a pause.
-            self.reading, pause = reading, 0.0
+            self.reading = reading
+            pause = 0.0
         self._read_at = time.monotonic() + pause
 
     def _count_soon(self) -> None:

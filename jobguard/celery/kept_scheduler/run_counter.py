@@ -38,7 +38,8 @@ class RunCounter:
     """
 
     def __init__(self, source: AnyScheduler, wake_main_thread: Callable[[], None]) -> None:
-        self._source, self._wake = source, wake_main_thread
+        self._source = source
+        self._wake = wake_main_thread
         # This says when each run is to be counted, by the monotonic clock.
         self._due: dict[Occurrence, float] = {}
         # Jobs whose counting has failed come last, so that a bad row holds up no other.
@@ -100,7 +101,8 @@ class RunCounter:
         self._count(time.monotonic() + _HOLD_S, for_s)
 
     def _count(self, due_by: float, for_s: float) -> bool:
-        until, waiting = time.monotonic() + for_s, set()
+        until = time.monotonic() + for_s
+        waiting = set()
         ready: dict[str, list[Occurrence]] = {}
         for run, due in sorted(self._due.copy().items()):
             if due > due_by:
@@ -121,7 +123,9 @@ class RunCounter:
 
 def _uncounted(store: LeaderStore, planned: Planned) -> Iterator[Occurrence]:
     """Yield the runs of a job that were sent, and that its row lacks."""
-    job, client, keys = planned.job, store.client, store.keys
+    job = planned.job
+    client = store.client
+    keys = store.keys
     if job.row is None or job.since is None:
         return
     counted = max(job.row.last_run or job.row.changed or job.since, job.since)

@@ -38,7 +38,8 @@ class BodyOutput:
         self._lines: bytes | None = None
         self._last: logging.LogRecord | None = None
         self._files: MemoryFiles | None = None
-        self._nonce, self._pid = b"", 0
+        self._nonce = b""
+        self._pid = 0
 
     @property
     def log(self) -> str | None:
@@ -50,7 +51,8 @@ class BodyOutput:
         if not process.settings.record_output:
             yield
             return
-        self._nonce, self._pid = nonce.encode(), process.pid
+        self._nonce = nonce.encode()
+        self._pid = process.pid
         self._files = process.directory.files if process.report_file else None
         self._keep(b"")
         _listen_to_handlers()

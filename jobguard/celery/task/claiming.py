@@ -79,7 +79,8 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | RunWithout
         )
     earlier_retry: Seen[Open] | None = None
     past_hold: HoldState | None = None
-    claiming, pause = delivery, _PAUSE_FIRST_S
+    claiming = delivery
+    pause = _PAUSE_FIRST_S
     try:
         give_up_at = time.monotonic() + process.settings.claim_timeout
         while True:
@@ -186,7 +187,8 @@ def _enter_in_journal(
     """
     if process.journal is None:
         return None
-    run, cluster = claimed.open.record, cluster_name(process.client.cluster_id())
+    run = claimed.open.record
+    cluster = cluster_name(process.client.cluster_id())
     if is_from_backup(run, cluster):
         step = claim_endings.give_back(
             process.keys, run.occurrence, attempt=attempt, lease=lease, delete_child=False
@@ -219,7 +221,8 @@ def _sparing(process: PoolProcess, run: Open, checkpoint: Checkpoint | None) -> 
         return Sparing(Rival.NEXT_RUN, math.inf)
     if not run.period_s:
         return Sparing(Rival.NEXT_RUN)
-    now, age = boottime(), process.client.store_time() - run.nominal
+    now = boottime()
+    age = process.client.store_time() - run.nominal
     return Sparing(Rival.NEXT_RUN, now - age.total_seconds() + run.period_s)
 
 
@@ -235,7 +238,8 @@ def _wait_until(process: PoolProcess, delivery: Delivery, lease: WorkerLease, gi
     # A beat has just sent this message, so the store may be back, and a new lease may be a moment away. Wait
     # for it, but seldom, because perhaps only this worker is cut off.
     elif left_s <= 0 and not (lease.id or delivery.message.handed_on) and boottime() >= process.may_wait_at:
-        left_s, process.may_wait_at = _NEW_LEASE_S, boottime() + 10 * _NEW_LEASE_S
+        left_s = _NEW_LEASE_S
+        process.may_wait_at = boottime() + 10 * _NEW_LEASE_S
     # While the lease lives, a claim is worth a try. Perhaps only the main process hangs.
     return min(give_up_at, time.monotonic() + max(left_s, _ASK_MAX_S if lease.may_start() else 0.0))
 

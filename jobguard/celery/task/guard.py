@@ -74,7 +74,8 @@ class TaskGuard:
 
     def run(self, task: Task, request: Context, header: object, body: Callable[[], Any]) -> Any:
         """Claim a scheduled run and call its body. Raises Ignore if the body must not run."""
-        delivery, notes = Delivery.read(task, request, header), notes_of(request)
+        delivery = Delivery.read(task, request, header)
+        notes = notes_of(request)
         body = partial(body_end.failing_at_exit, body)
         try:
             process = self.own_process()
@@ -154,7 +155,8 @@ def after_delivery(task: Task, state: str, **_: Any) -> None:
     # celery-aio-pool keeps the delivery in the task's default request.
     for request in (task.request, compat.default_request(task)):
         if (notes := noted(request)) and notes.hand_over:
-            hand_over, notes.hand_over = notes.hand_over, None
+            hand_over = notes.hand_over
+            notes.hand_over = None
             hand_over(state)
 
 
@@ -216,7 +218,8 @@ class ClaimedRun:
         return CLAIM_TAKEN if held is not None and held.get(key) != self.claim.token else ""
 
     def call(self, body: Callable[[], Any]) -> Any:
-        process, claim = self.process, self.claim
+        process = self.process
+        claim = self.claim
         check = partial(process.check, self.delivery, claim.stoppable, claim.lease)
         self.progress = StoredProgress(
             client=process.client,
@@ -246,10 +249,12 @@ class ClaimedRun:
 
     def record(self, end: BodyEnd) -> None:
         """Record how the body ended. Raises LockLost if its result must not count."""
-        request, progress = self.delivery.request, self.progress
+        request = self.delivery.request
+        progress = self.progress
         if progress:
             progress.commits.close()
-        notes, refused = notes_of(request), bool(progress and progress.is_interrupted)
+        notes = notes_of(request)
+        refused = bool(progress and progress.is_interrupted)
         flagged = self.claim.stoppable.flagged
         ended = ending(end, notes.body, flagged=flagged, refused=refused, revoked=request.id in revoked)
         match ended.step:
@@ -282,8 +287,10 @@ class ClaimedRun:
 
     def _leave_to_next_attempt(self) -> NoReturn:
         """Open the next attempt, and raise Ignore. That attempt has another task id, and calls the links."""
-        claim, now = self.claim, self.process.client.store_time()
-        keys, expires = self.process.keys, bool(self.delivery.request.expires)
+        claim = self.claim
+        now = self.process.client.store_time()
+        keys = self.process.keys
+        expires = bool(self.delivery.request.expires)
         step = claim_endings.hand_over(
             keys, claim.opened.record, token=claim.token, claimed=claim.attempt, at=now, expires=expires
         )
@@ -296,7 +303,9 @@ class ClaimedRun:
         raise Revoked(why) from None
 
     def _give_back(self) -> None:
-        keys, delivery, claim = self.process.keys, self.delivery, self.claim
+        keys = self.process.keys
+        delivery = self.delivery
+        claim = self.claim
         step = claim_endings.give_back(
             keys, delivery.occurrence, attempt=claim.attempt, lease=claim.lease.id, delete_child=False
         )
@@ -309,10 +318,13 @@ class ClaimedRun:
 
         Raises LockLost if a success cannot be recorded.
         """
-        keys, run, claim = self.process.keys, self.delivery.occurrence, self.claim
+        keys = self.process.keys
+        run = self.delivery.occurrence
+        claim = self.claim
         done = verdict_of(claim.opened.record, claim.attempt, claim.token, verdict, **how)
         kept = self.output.added_to(claim.attempt, verdict)
-        notes, store_time = notes_of(self.delivery.request), self.process.client.store_time
+        notes = notes_of(self.delivery.request)
+        store_time = self.process.client.store_time
         waiting = subtasks.awaited(notes, done, is_replaced=is_replaced) if verdict is Verdict.RAN else None
         step = claim_endings.finish(
             keys,
@@ -362,7 +374,9 @@ class ClaimedRun:
         # Beats compare `eta` with the store's clock. If this host's clock is behind, they would think the
         # retry overdue and send it again. A clock that is ahead does no harm.
         eta += timedelta(seconds=max(self.process.client.clock_offset() or 0.0, 0.0))
-        attempt, record, notes = self.claim.attempt, self.claim.opened.record, notes_of(self.delivery.request)
+        attempt = self.claim.attempt
+        record = self.claim.opened.record
+        notes = notes_of(self.delivery.request)
         step = claim_endings.retry(
             self.process.keys,
             # Beats look for the retry's message in this queue.
@@ -387,7 +401,9 @@ class ClaimedRun:
 
     def abandon(self, reason: str) -> LockLost:
         """Free the claim, and record the attempt as lost. Returns the error that the callers get."""
-        keys, run, claim = self.process.keys, self.delivery.occurrence, self.claim
+        keys = self.process.keys
+        run = self.delivery.occurrence
+        claim = self.claim
         step = abandoning(keys, run, claim.attempt, claim.token, reason, self.output.log)
         if self.process.watchdog.is_retiring:
             self.process.leave_unsent(self.unsent_name, step)
@@ -407,7 +423,8 @@ class ClaimedRun:
         return self.claim.attempt.spared_s > 0 and not has_noticed
 
     def _send(self, step: Transaction[T], *, is_given_back: bool = False) -> T | None:
-        process, timeout_s = self.process, math.inf
+        process = self.process
+        timeout_s = math.inf
         if self.claim.entry:
             process.note_ending(self.claim.entry, step, is_given_back=is_given_back)
         # Callers and the next task need not wait for the store, unless the main process is about to end.
@@ -417,7 +434,8 @@ class ClaimedRun:
 
     def _log_end(self, at: datetime, how: str, why: str, level: int = logging.INFO) -> None:
         # The first line is enough, because Celery logs the error in full.
-        attempt, why = self.claim.attempt, why.partition("\n")[0]
+        attempt = self.claim.attempt
+        why = why.partition("\n")[0]
         logger.log(
             level,
             "%s ended on %s, token %d, after %.3f s: %s",

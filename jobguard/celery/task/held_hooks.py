@@ -35,7 +35,8 @@ def hold_back(task: Any) -> None:
 
 def catch_up(notes: Notes) -> bool:
     """Do what was held back, in Celery's order, and return whether there was anything."""
-    held, notes.held_back = notes.held_back, HeldBack(began=True)
+    held = notes.held_back
+    notes.held_back = HeldBack(began=True)
     steps = (held.prerun, *held.steps) if held.prerun else held.steps
     try:
         for step in steps:
@@ -70,7 +71,8 @@ def _held_prerun(send: Callable[..., Any], *, task: Any, **named: Any) -> None:
 
 
 def _paired_postrun(send: Callable[..., Any], *, task: Any, **named: Any) -> None:
-    notes, error = noted(task.request), named["retval"]
+    notes = noted(task.request)
+    error = named["retval"]
     if notes and notes.passed and not notes.held_back.began:
         if isinstance(error, Dropped):
             # The traceback refers to the frame of Celery's tracer, which refers to the error. Python would
@@ -95,7 +97,8 @@ def _held_hook(task: Any, hook: Callable[..., Any]) -> Callable[..., Any]:
 def _held_state(store: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(store)
     def store_result(backend: Any, *args: Any, **kwargs: Any) -> Any:
-        request, step = kwargs.get("request"), partial(store, backend, *args, **kwargs)
+        request = kwargs.get("request")
+        step = partial(store, backend, *args, **kwargs)
         return _now_or_later(request, step) if request and args[2:3] == (STARTED,) else step()
 
     setattr(store_result, _MARK, True)

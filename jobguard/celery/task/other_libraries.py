@@ -58,7 +58,8 @@ def run_batch(task: Task, previous: Callable[..., Any], /, requests: Any, *args:
         return body(requests)
     # All claims of a batch have the same nonce, because a process can report only one nonce at a time to the
     # worker's main process.
-    process, nonce = task._jobguard_guard.own_process(), secrets.token_hex(16)
+    process = task._jobguard_guard.own_process()
+    nonce = secrets.token_hex(16)
     process.mark_guarded(task.name)
     # All runs of the batch share this, because they have one body. The dicts below are by position in
     # `requests`, and `gone` has the reason why each of its claims is gone.

@@ -71,7 +71,8 @@ def recorded_result(done: Done, delivery: Delivery) -> Any:
 
 
 def reject_other_namespace(process: PoolProcess, delivery: Delivery) -> None:
-    theirs, ours = delivery.header.ns, process.settings.namespace
+    theirs = delivery.header.ns
+    ours = process.settings.namespace
     if theirs == ours:
         return
     text = (
@@ -122,7 +123,9 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
 
 def _event(process: PoolProcess, delivery: Delivery, refused: Rejected) -> tuple[NotRun, str]:
     """Return which `NotRun` a rejection means, with a text for the log and the callers."""
-    holder, text, nominal = refused.holder, refused.text, delivery.occurrence.nominal
+    holder = refused.holder
+    text = refused.text
+    nominal = delivery.occurrence.nominal
     match refused.reason:
         case RejectionReason.DONE if refused.done is not None and refused.done.n == delivery.header.n:
             return _completed(delivery, refused.done)
@@ -135,7 +138,8 @@ def _event(process: PoolProcess, delivery: Delivery, refused: Rejected) -> tuple
             outcome = holder.outcome if isinstance(holder, Attempt) else ""
             return _BY_OUTCOME.get(outcome, NotRun.IN_USE), f"second delivery, {text}"
         case RejectionReason.ELSEWHERE:
-            replaced_at, stray = process.client.store_replaced_at, delivery.message.is_stray
+            replaced_at = process.client.store_replaced_at
+            stray = delivery.message.is_stray
             if is_of_former_store(nominal, replaced_at=replaced_at, began=refused.since, stray=stray):
                 return NotRun.FORMER_STORE, "it was planned in the store that was here before"
     return _BY_REASON[refused.reason], text
@@ -216,7 +220,8 @@ def _running_instead(process: PoolProcess, refused: Rejected) -> tuple[str, str]
 
     Returns None if that run has ended since, or may be dead. This run then waits until the beat knows.
     """
-    other, claim = refused.other, refused.holder
+    other = refused.other
+    claim = refused.holder
     assert other is not None, "it overlaps with something"
     assert claim is not None, "which has begun"
     running = f"running on {claim.holder}"
@@ -262,7 +267,8 @@ def _wait_for_turn(
 
 
 def _skip_if_in_the_way(process: PoolProcess, delivery: Delivery, refused: Rejected) -> None:
-    header, blocked_by = delivery.header, refused.other and refused.other.nominal
+    header = delivery.header
+    blocked_by = refused.other and refused.other.nominal
     skipped = delivery.done_without_claim(Verdict.SKIPPED, "", pid=process.pid, blocked_by=blocked_by)
     # This may take seconds, which is why the verdict above is dated first.
     if not (other := _running_instead(process, refused)):

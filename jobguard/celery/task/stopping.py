@@ -149,7 +149,8 @@ class Watchdog:
     """A thread that stops a running body when its worker's lease is about to expire, or its claim is gone."""
 
     def __init__(self, directory: WorkerDirectory, signum: int) -> None:
-        self._directory, self._lease_file = directory, directory.lease_file()
+        self._directory = directory
+        self._lease_file = directory.lease_file()
         self._stopper = Stopper(signum)
         self._watched: tuple[StoppableBody, WorkerLease] | None = None
         self._wake = threading.Event()
@@ -201,7 +202,8 @@ class Watchdog:
                 if not body.regain(new):
                     body.flag(KEY_TAKEN, boottime())
                 body.regained_on = new
-        now, current = boottime(), self._lease_file.read().for_body(lease.id, lease.ttl, body.sparing)
+        now = boottime()
+        current = self._lease_file.read().for_body(lease.id, lease.ttl, body.sparing)
         if current.id != lease.id:
             body.flag("the worker's lease was lost, so the job may start elsewhere", now)
         elif now >= current.stop_at:

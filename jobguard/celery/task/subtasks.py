@@ -135,7 +135,8 @@ def awaited(notes: Notes, done: Done, *, is_replaced: bool) -> Waiting | None:
     """Return what a run still waits for after its task has succeeded, or None if `done` ends the run."""
     if notes.parent is None or not (notes.parent.origin.waits or is_replaced):
         return None
-    waits, timeout_s = notes.parent.origin.waits, notes.parent.origin.timeout_s
+    waits = notes.parent.origin.waits
+    timeout_s = notes.parent.origin.timeout_s
     # The run waits only for its workflow. It holds up no other run, and the user has set no limit for that.
     if not waits:
         timeout_s = max(timeout_s, RERUN_WAIT_MAX.total_seconds())
@@ -155,7 +156,8 @@ def _mark(headers: dict[str, Any], **message: Any) -> None:
     # Version 1 of Celery's message protocol has no id in the headers.
     if request is None or "id" not in headers:
         return
-    notes, task_id = noted(request) or Notes(), headers["id"]
+    notes = noted(request) or Notes()
+    task_id = headers["id"]
     parent = notes.parent or read_subtask(getattr(request, SUBTASK, None), request.id)
     if parent is None or headers.get(HEADER) is not None:
         return
@@ -165,7 +167,9 @@ def _mark(headers: dict[str, Any], **message: Any) -> None:
             headers[SUBTASK] = encode(parent).decode()
         return
     headers.pop(SUBTASK, None)
-    behind_once, numbered, is_callback = parent.behind_once or notes.in_once_body, None, False
+    behind_once = parent.behind_once or notes.in_once_body
+    numbered = None
+    is_callback = False
     try:
         if directory := WorkerDirectory.announced():
             is_callback = _note_callback(directory, parent.origin, request, headers["task"])
@@ -253,7 +257,8 @@ def _next_number(directory: WorkerDirectory, origin: Origin, one: Series) -> Cou
         if known is None:
             counter = Counter(origin=origin, name=secrets.token_hex(6), series=one)
         elif (series := known.series).sent < NUMBERS_MAX:
-            due, expires = latest(series.due, one.due), latest(series.expires, one.expires)
+            due = latest(series.due, one.due)
+            expires = latest(series.expires, one.expires)
             counter = replace(known, series=replace(series, sent=series.sent + 1, due=due, expires=expires))
         else:
             counter = replace(known, cut=True)
@@ -287,13 +292,16 @@ def _after_return(task: Task, state: str, **_: object) -> None:
     Celery reports such a task to the main process as a success. It does so after this signal, so our news is
     there first.
     """
-    request, directory = task.request, WorkerDirectory.announced()
+    request = task.request
+    directory = WorkerDirectory.announced()
     notes = noted(request) or Notes()
     option: CallLimitOption | None = getattr(task, "_jobguard_option", None)
     skipped_by = option.kind if option and notes.asked_for_key and notes.body.skipped else ""
-    error, cause = notes.body.failure[:ERROR_TEXT_MAX] if state == SUCCESS else "", ""
+    error = notes.body.failure[:ERROR_TEXT_MAX] if state == SUCCESS else ""
+    cause = ""
     if skipped_by == "limit":
-        error, cause = DROPPED, Cause.DROPPED
+        error = DROPPED
+        cause = Cause.DROPPED
     # A call that `once` skips is a success, because another call does the same work.
     has_news = error or skipped_by == "lock"
     if has_news and directory and (subtask := read_subtask(getattr(request, SUBTASK, None), request.id)):
@@ -304,7 +312,8 @@ def _after_return(task: Task, state: str, **_: object) -> None:
 def explain(error: Exception, request: Context | None) -> None:
     """Tell the main process what a subtask's `Ignore` means. The error is all that Celery passes to it."""
     if isinstance(error, Ignore) and (notes := noted(request)) and hasattr(request, SUBTASK):
-        error.jobguard_replaced, error.jobguard_failure = notes.replacing, notes.body.failure
+        error.jobguard_replaced = notes.replacing
+        error.jobguard_failure = notes.body.failure
 
 
 build_decoders(Counter, News)

@@ -52,8 +52,10 @@ class RunWithoutStore:
 
     def __init__(self, process: PoolProcess, delivery: Delivery, store_error: str) -> None:
         logger.warning("%s runs unguarded: %s", delivery, store_error)
-        self._process, self._delivery = process, delivery
-        self._why, self._started = f"{WITHOUT_STORE}: {store_error}", datetime.now(UTC)
+        self._process = process
+        self._delivery = delivery
+        self._why = f"{WITHOUT_STORE}: {store_error}"
+        self._started = datetime.now(UTC)
 
     def call(self, body: Callable[[], Any]) -> Any:
         # If the process dies now, the main process knows that the body had begun.
@@ -67,7 +69,8 @@ class RunWithoutStore:
 
         Some endings have no verdict. The run then continues in another message, which a beat may send.
         """
-        process, delivery = self._process, self._delivery
+        process = self._process
+        delivery = self._delivery
         ended = ending(end, body := notes_of(delivery.request).body)
         if ended.step is ClaimStep.GIVE_BACK:
             resend.carry_out(delivery, delivery.fate(NotRun.HANDED_BACK))

@@ -181,7 +181,8 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
     _held: Sequence[GuardedRequest] = ()
 
     def start(self, worker: Any) -> None:
-        hub, main = worker.hub, getattr(worker, _MAIN)
+        hub = worker.hub
+        main = getattr(worker, _MAIN)
         if hub is not None:
             compat.finish_reading_before_reset(hub)
         main.start(hub.call_soon if hub is not None else None)

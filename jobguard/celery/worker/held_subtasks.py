@@ -47,7 +47,8 @@ class HeldSubtasks:
         """Yield each run whose subtasks on this worker have changed since the last call, with what it holds
         now.
         """
-        before, self._reported = self._reported, self._holdings()
+        before = self._reported
+        self._reported = self._holdings()
         for origin in before | self._reported:
             if before.get(origin) != self._reported.get(origin):
                 yield origin, self._reported.get(origin)

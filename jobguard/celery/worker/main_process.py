@@ -43,10 +43,12 @@ class MainProcess:
     """Holds the parts of the main process, and gives their work to its threads."""
 
     def __init__(self, shared: Shared, worker: Worker) -> None:
-        self.shared, self._pid = shared, os.getpid()
+        self.shared = shared
+        self._pid = os.getpid()
         # This is the lease that has the claims of all spared bodies.
         self._regained_on = 0
-        self.outbox, self.unclaimed_runs = WorkerOutbox(shared), UnclaimedRuns(shared)
+        self.outbox = WorkerOutbox(shared)
+        self.unclaimed_runs = UnclaimedRuns(shared)
         self.entry = WorkerEntry(shared, worker, self.unclaimed_runs)
         self.replay = ClaimReplay(shared) if shared.client.endpoints.kind.may_lose_writes else None
         self.keeper = LeaseKeeper(shared, self.entry, self.replay, has_remote_control=bool(worker.answers))
@@ -61,7 +63,8 @@ class MainProcess:
     def start(self, in_loop: Callable[[Callable[[], None]], None] | None = None) -> None:
         """Start the threads. `in_loop` hands a call to the worker's event loop, if it has one."""
         self.reaper.in_loop = in_loop or self.reaper.in_loop
-        background, other_beats = self.shared.background, OtherBeatMessages(self.shared)
+        background = self.shared.background
+        other_beats = OtherBeatMessages(self.shared)
         background.add(self.keeper.have_lease)
         background.add(self.entry.leave_broker, LOOK_S)
         background.add(self.outbox.send_unsent, LOOK_S)

@@ -62,7 +62,8 @@ class WorkerOutbox:
 
     def write_rejected(self) -> float:
         """Write the records of rejected deliveries. The store deletes them with the worker's lease."""
-        left, lease = self._shared.directory.take_rejected(), self._shared.lease.id
+        left = self._shared.directory.take_rejected()
+        lease = self._shared.lease.id
         if left and lease:
             writes = [put_op(key, each, lease) for each, key in zip(left, self._slots, strict=False)]
             try:

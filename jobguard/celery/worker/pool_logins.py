@@ -79,7 +79,8 @@ class PoolLogins:
 
     def _refused(self, reason: str) -> None:
         """Store a refusal if it is the second in a row. A single one may come from the end of an outage."""
-        shared, lease = self._shared, self._shared.lease.id
+        shared = self._shared
+        lease = self._shared.lease.id
         if self._refused_since is None:
             shared.client.txn(timeout=_ASK_S)
             self._refused_since = datetime.now(UTC)
@@ -92,7 +93,9 @@ class PoolLogins:
             self._written = lease, record
 
     def _end(self) -> None:
-        shared, self._written, self._refused_since = self._shared, None, None
+        shared = self._shared
+        self._written = None
+        self._refused_since = None
         if self._may_be_stored:
             shared.client.txn(success=(delete_op(shared.keys.refused_login(shared.name)),), timeout=_ASK_S)
         self._is_in_doubt = self._may_be_stored = False

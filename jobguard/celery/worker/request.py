@@ -57,7 +57,8 @@ _LATE_S = 0.5
 DEADLINE_GRACE, because an overloaded worker gives its pool only messages that are almost this late, and their
 claims must still be in time.
 """
-_LATE_IN_A_ROW, _late_messages = 50, itertools.count(1)
+_LATE_IN_A_ROW = 50
+_late_messages = itertools.count(1)
 """After a dropped message, Celery takes the next by recursion. So every 50th late one goes to the pool."""
 _UNSTARTED = (Death.BEFORE_BODY, Death.NOT_NEEDED)
 _PROCESS_IS_GONE = (WorkerLostError, Terminated, TimeLimitExceeded, SystemExit, KeyboardInterrupt)
@@ -121,14 +122,16 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
         Asking the store about the deadline may cost as much as running the task, so a worker that has fallen
         behind would never catch up. The leading beat gives the run its verdict, and notifies its callers.
         """
-        header, offset = read_header(self.request_dict[HEADER]), self._main.shared.clock_offset
+        header = read_header(self.request_dict[HEADER])
+        offset = self._main.shared.clock_offset
         if header is None or offset is None or not 0 < header.deadline < time.time() + offset - _LATE_S:
             return
         # A library's lock must be freed, which may block. So leave this message to a pool process.
         if send_locks.library_of(self.task):
             return
         delivery = Delivery(self.task, context_of(self), header, header.occurrence)
-        message, is_ours = delivery.message, header.ns == self._main.shared.keys.namespace
+        message = delivery.message
+        is_ours = header.ns == self._main.shared.keys.namespace
         is_first = not (message.r or message.redelivered or message.is_redelivery or header.own_call)
         if is_first and is_ours and next(_late_messages) % _LATE_IN_A_ROW:
             logger.info("%s not run: its start_deadline has passed", delivery)
@@ -225,7 +228,8 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
 
     def _leave_to_others(self, exc: BaseException, death: Death, delivery: Delivery) -> bool:
         """Let another delivery give the result, if one can. Returns False if Celery must handle `exc`."""
-        task, ended_by_us = self.task, isinstance(exc, Terminated) or was_cancelled(self) or was_revoked(self)
+        task = self.task
+        ended_by_us = isinstance(exc, Terminated) or was_cancelled(self) or was_revoked(self)
         settled = death is Death.AFTER_VERDICT and is_settled(task, delivery.request)
         if settled or (death in _UNSTARTED and ended_by_us):
             death = Death.OTHERWISE
@@ -329,16 +333,21 @@ def on_revoked(
     if delivery is None or by_jobguard or (terminated and request.id not in revoked):
         return
     why = "its message expired" if expired else "its task was revoked"
-    verdict, reason = Verdict.EXPIRED, f"{why} before a worker started it"
+    verdict = Verdict.EXPIRED
+    reason = f"{why} before a worker started it"
     # The body may have begun without the store, and so without a claim.
     if terminated and any(each.runs_without_store for each in shared.reports()):
-        verdict, reason = Verdict.FAILED, "terminated by a revoke"
+        verdict = Verdict.FAILED
+        reason = "terminated by a revoke"
     done = delivery.done_without_claim(verdict, reason, nonce=f"{request.id}-expired")
     shared.background.add(partial(_settle, shared, delivery, done))
 
 
 def _settle(shared: Shared, delivery: Delivery, done: Done) -> float | None:
-    keys, run, n, r = shared.keys, delivery.occurrence, done.n, done.r
+    keys = shared.keys
+    run = delivery.occurrence
+    n = done.n
+    r = done.r
     # If the store was unreachable, the attempt that asked for this retry may have yet to hand over the run.
     opened = see(shared.client.get(keys.open(run)), Open)
     waits = RunState(opened).standing(n, r) is Standing.EARLY

@@ -35,7 +35,9 @@ class Shared:
         runs/lock_leases.py. The keeper's thread sets `lease` to what the pool processes know, and takes the
         `events`, to which any thread may append.
         """
-        self.settings, self.directory, self.keys = settings, directory, Keys(settings.namespace)
+        self.settings = settings
+        self.directory = directory
+        self.keys = Keys(settings.namespace)
         self.name = name
         self.reports_here = reports_here
         self.client = Client.from_settings(settings, timeout=min(settings.timeout, settings.session_ttl / 3))

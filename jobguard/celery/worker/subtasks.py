@@ -61,7 +61,8 @@ _TRIES = 3
 
 class SubtaskReports:
     def __init__(self, shared: Shared, worker: Worker) -> None:
-        self._shared, self._incarnation = shared, worker.incarnation
+        self._shared = shared
+        self._incarnation = worker.incarnation
         self.held = HeldSubtasks(worker.worker)
         # Each outcome comes with whether it ends a workflow.
         self._noted: deque[tuple[SubtaskEnd, bool]] = deque()
@@ -80,7 +81,8 @@ class SubtaskReports:
 
     def note(self, ended: SubtaskEnd, chain: object, chord: object, *, is_replaced: bool = False) -> None:
         """Note a subtask's outcome. Its `chain` and its `chord` were to follow it."""
-        subtask, error = ended.subtask, ended.error[:ERROR_TEXT_MAX]
+        subtask = ended.subtask
+        error = ended.error[:ERROR_TEXT_MAX]
         if subtask.task_id == subtask.workflow:
             ends_workflow = not is_replaced
         else:
@@ -145,7 +147,8 @@ class SubtaskReports:
 
     def _collect(self) -> None:
         """Gather the outcomes, and then the counters."""
-        directory, namespace = self._shared.directory, self._shared.keys.namespace
+        directory = self._shared.directory
+        namespace = self._shared.keys.namespace
         # Read what the worker holds before the outcomes, so that a subtask that is ending just now is in at
         # least one of the two.
         for origin, holding in self.held.changes():
@@ -155,7 +158,8 @@ class SubtaskReports:
         for subtask in taken(self._in_batches):
             self._report_of(subtask.origin).doubts[subtask.sender] = "tasks of celery-batches cannot report"
         for retry in taken(self._retries):
-            report, sender = self._report_of(retry.subtask.origin), retry.subtask.sender
+            report = self._report_of(retry.subtask.origin)
+            sender = retry.subtask.sender
             report.retries[sender] = max(retry.due, report.retries.get(sender, retry.due))
             if len(report.retrying) < _RETRIES_MAX:
                 report.retrying[sender, retry.subtask.number] = retry
@@ -195,8 +199,10 @@ class SubtaskReports:
 
     def _store(self, origin: Origin, report: SubtaskReport) -> bool:
         """Try to store a report. Return whether nothing of it is left to do."""
-        shared, keys = self._shared, self._shared.keys
-        now, has_failures = shared.client.store_time(), any(each.error for each in report.ended)
+        shared = self._shared
+        keys = self._shared.keys
+        now = shared.client.store_time()
+        has_failures = any(each.error for each in report.ended)
         seen = shared.send(transactions.look(keys, origin.occurrence, now, may_fail=has_failures))
         if not seen.is_known:
             # The run's history was trimmed. Or it ran without the store, and its verdict is still on its way.

@@ -40,7 +40,8 @@ _TAKEN_S = 10.0
 
 class WorkerEntry:
     def __init__(self, shared: Shared, worker: Worker, unclaimed_runs: UnclaimedRuns) -> None:
-        self._shared, self._unclaimed_runs = shared, unclaimed_runs
+        self._shared = shared
+        self._unclaimed_runs = unclaimed_runs
         self._stops = False
         # This key says from which broker the worker takes messages.
         self._consumer = b""
@@ -80,7 +81,8 @@ class WorkerEntry:
             return
         if self._written[0] != lease:
             entry = msgspec.structs.replace(entry, since=datetime.now(UTC))
-        keys, writes = self._shared.keys, []
+        keys = self._shared.keys
+        writes = []
         if entry.broker and not self._stops:
             self._consumer = keys.consumer(entry.broker, entry.worker, lease)
             writes.append(put_op(self._consumer, b'{"v":1}', lease))
@@ -99,7 +101,8 @@ class WorkerEntry:
 
     def _put(self, send: Callable[..., TxnResponse], lease: int, entry: Worker, *also: RequestOp) -> None:
         """Store the entry under its node name. If another worker has that name, move its entry aside."""
-        keys, aside = self._shared.keys, list[RequestOp]()
+        keys = self._shared.keys
+        aside = list[RequestOp]()
         key = keys.worker(entry.worker)
         ours = delete_op(keys.namesake(entry.worker, entry.process_name)), put_op(key, encode(entry), lease)
         while True:
@@ -107,13 +110,15 @@ class WorkerEntry:
             if answer.succeeded:
                 self._revision = answer.revision
                 return
-            kv, aside = first(answer, 0), []
+            kv = first(answer, 0)
+            aside = []
             self._revision = kv.mod_revision if kv else 0
             if kv and (other := first_readable([kv], Worker)) and other.process_name != entry.process_name:
                 aside = [put_op(keys.namesake(other.worker, other.process_name), kv.value, kv.lease)]
 
     def _is_full(self) -> bool:
-        now, size = time.monotonic(), self._written[1].concurrency
+        now = time.monotonic()
+        size = self._written[1].concurrency
         size = getattr(getattr(self._celery, "autoscaler", None), "max_concurrency", size)
         # Celery's reserved requests are those that are running or ready to run.
         if self._stops or not size or len(worker_state.reserved_requests) < size:
@@ -126,7 +131,8 @@ class WorkerEntry:
             self._held_at, taken = now, self._deliveries.taken
             if now - self._taken_at >= _TAKEN_S:
                 self._taken_at, taken = now, remote_control.counts()
-            requests, is_unclaimed = remote_control.held_requests(), self._unclaimed_runs.awaits_claim
+            requests = remote_control.held_requests()
+            is_unclaimed = self._unclaimed_runs.awaits_claim
             held = (each.id for each in requests if not each.hangs_before_claim(is_unclaimed))
             self._deliveries = Deliveries(held=task_digests(held), taken=taken)
         return self._deliveries

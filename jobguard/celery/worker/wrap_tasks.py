@@ -120,7 +120,8 @@ def _wrapped_call(cls: type) -> Method:
         request = self.request_stack.top
         if request is None and (left := other_libraries.request_left_by_pool(self)) is not None:
             return other_libraries.call_with_request(self, left, lambda: __call__(self, *args, **kwargs))
-        header, option = getattr(request, HEADER, None), getattr(self, "_jobguard_option", None)
+        header = getattr(request, HEADER, None)
+        option = getattr(self, "_jobguard_option", None)
         # Plain and eager calls pass, because no message was delivered. A message without our header, for a
         # task without our option, passes after four look-ups.
         if (header is None and option is None) or not request or request.called_directly or request.is_eager:
@@ -141,7 +142,8 @@ def _wrapped_call(cls: type) -> Method:
             if option is None or notes.asked_for_key:
                 return previous(self, *args, **kwargs)
             notes.asked_for_key = True
-            key, body = option.name(args, kwargs), partial(previous, self, *args, **kwargs)
+            key = option.name(args, kwargs)
+            body = partial(previous, self, *args, **kwargs)
             return call_limits.run(guard.own_process(), option, self, request, key, body)
 
         try:

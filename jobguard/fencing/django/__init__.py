@@ -43,7 +43,8 @@ def advance(resource: str, token: int, cluster_id: int, *, using: str | None = N
             f"fence {resource!r} and write in one transaction.atomic(using={connection.alias!r}), because "
             "otherwise a former holder can still write after its check"
         )
-    guards, cluster = _guards(using), str(cluster_id)
+    guards = _guards(using)
+    cluster = str(cluster_id)
     # In MySQL the insert comes first, because an UPDATE of a missing row would lock a gap, and deadlock.
     if connection.vendor == "mysql":
         with connection.cursor() as cursor:

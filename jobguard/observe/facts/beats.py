@@ -97,7 +97,8 @@ class OtherBeat(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def text(self) -> str:
-        jobs, last = named(self.jobs), f"{self.last_at:%H:%M:%S} UTC"
+        jobs = named(self.jobs)
+        last = f"{self.last_at:%H:%M:%S} UTC"
         return f"a beat without jobguard ({self.where}) sends {jobs} a second time, last at {last}"
 
 

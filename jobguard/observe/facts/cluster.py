@@ -119,7 +119,8 @@ def survey(client: Client) -> Survey:
     answered = list(zip(listed, answers, strict=True))
     heard = [answer for answer in answers if isinstance(answer, StatusResponse)]
     release = _etcd_release(client)
-    leader_id, serves = _agreed_leader([answer for each, answer in answered if not each.isLearner]), False
+    leader_id = _agreed_leader([answer for each, answer in answered if not each.isLearner])
+    serves = False
     led = [answer for answer in heard if answer.leader]
     # Too few members may name a leader only because they are slow, or because of the user's rights or their
     # addresses. So try a read. Skip it if every member that answered has no leader, because it would only
@@ -287,7 +288,8 @@ def _member(listed: WireMember, answer: Answer, majority: _Majority, release: st
     )
     if isinstance(answer, NoStatus):
         return replace(known, state="unknown") if answer.is_denied else replace(known, trouble=answer.why)
-    report, errors = answer.jobguard_node or NodeReport(), _errors(answer)
+    report = answer.jobguard_node or NodeReport()
+    errors = _errors(answer)
     clock_error_s = _clock_error_s(answer, majority)
     troubles = [_FULL if "alarm:NOSPACE" in each else each for each in errors]
     troubles = list(dict.fromkeys(troubles)) if answer.cluster_id else [EMPTY]

@@ -134,7 +134,8 @@ def locks(
 def lock(client: Client, id: str, *, stale: bool = False) -> Lock:
     """Return one lock or run that is held now. Raises NotFound."""
     reader = Reader(client, stale)
-    keys, key = reader.keys, _lock_key(reader.keys, id)
+    keys = reader.keys
+    key = _lock_key(reader.keys, id)
     match keys.parts(key):
         case ("active", *_):
             wanted: dict[str, KeyOrRange] = {"active": key, "running": keys.running(keys.occurrence(key))}

@@ -275,9 +275,11 @@ def runs(
     `containing` is a part of the job's name. `verdict` may be several of FILTERS. With `since` or `until`,
     only runs count that were due from `since` on and before `until`.
     """
-    reader, text = Reader(client, stale), (containing or "").casefold()
+    reader = Reader(client, stale)
+    text = (containing or "").casefold()
     verdicts = frozenset([verdict] if isinstance(verdict, str) else verdict or ())
-    start, end = in_reach(since or EARLIEST), in_reach(until or datetime.now(UTC) + _DAY)
+    start = in_reach(since or EARLIEST)
+    end = in_reach(until or datetime.now(UTC) + _DAY)
     opened, revision = ([], 0) if cursor else unended(reader, job)
     opened = [
         run
@@ -307,7 +309,8 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
 
     Raises NotFound if the run was never planned, or if its history is trimmed.
     """
-    reader, occurrence = Reader(client, stale), occurrence_of(id)
+    reader = Reader(client, stale)
+    occurrence = occurrence_of(id)
     keys = reader.keys
     *opened, done, attempts, refused, checkpoint = reader.read(
         *(key(occurrence) for key in (keys.open, keys.running, keys.active)),
@@ -332,9 +335,11 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
 
 def runs_beside(client: Client, id: str, *, stale: bool = False) -> tuple[Run | None, Run | None]:
     """Return the ended runs of the same job that were due just before and just after this one."""
-    reader, run = Reader(client, stale), occurrence_of(id)
+    reader = Reader(client, stale)
+    run = occurrence_of(id)
     # Read several, because keys are not quite in the order of their times: "00Z" follows "00.000001Z".
-    prefix, own = reader.keys.prefix("done", run.job), reader.keys.done(run)
+    prefix = reader.keys.prefix("done", run.job)
+    own = reader.keys.done(run)
     later = RangeRequest(key=own + b"\0", range_end=prefix_end(prefix), limit=int64(_NEAR), uncounted=True)
     before, after = reader.read(last_keys(prefix, _NEAR, end=own), later).ranges
     near = with_subtasks(reader, list(ended_runs((*before, *after))))
@@ -367,7 +372,8 @@ def _ranges_of_hosts(reader: Reader, job: str | None) -> list[KeyOrRange]:
 
 def open_runs(reader: Reader, ranges: Sequence[KeyValues]) -> list[Run]:
     """Return the runs that have not ended, latest first. `ranges` is the answer to `open_ranges`."""
-    keys, (opened, running, active, hosts, once) = reader.keys, ranges
+    keys = reader.keys
+    (opened, running, active, hosts, once) = ranges
     states = states_of(keys, opened, running, active, unreadable=lambda *_: None)
     # If a run has no claim now, only its attempt says whether it waits or has lapsed.
     unclear = {run: key for run, state in states.items() if (key := state.missing_attempt(keys))}
@@ -383,7 +389,8 @@ def open_runs(reader: Reader, ranges: Sequence[KeyValues]) -> list[Run]:
 
 def _open_run(keys: Keys, state: RunState, record: Open) -> Run:
     """Return a run that a beat has planned. One that waits for its subtasks has its task's verdict ready."""
-    held, claim = state.active, state.active or state.running
+    held = state.active
+    claim = state.active or state.running
     holder = claim.record if claim else None
     if (waiting := record.waiting) and state.phase is Phase.WAITING:
         what = "subtasks" if waiting.subtasks else "workflow"
@@ -430,7 +437,8 @@ def _own_time_limit_s(holder: Active) -> float | None:
 
 def _runs_of_hosts(reader: Reader, hosts: Iterable[KeyValue], once: Iterable[KeyValue]) -> Iterator[Run]:
     """Yield the open runs in the records of jobs that hosts start. `hosts` has the keys of those hosts."""
-    keys, places = reader.keys, {kv.key: kv for kv in hosts}
+    keys = reader.keys
+    places = {kv.key: kv for kv in hosts}
     with_hosts = {keys.parts(key)[1] for key in places}
     for job in readable(once, OnceJob):
         # Only the first of a job's runs can be held.
@@ -440,7 +448,8 @@ def _runs_of_hosts(reader: Reader, hosts: Iterable[KeyValue], once: Iterable[Key
 
 
 def _run_of_host(reader: Reader, job: OnceJob, run: OnceRun, held: KeyValue | None, has_hosts: bool) -> Run:
-    keys, holder = reader.keys, first_readable([held], OnceHolder)
+    keys = reader.keys
+    holder = first_readable([held], OnceHolder)
     is_ignored = run.offered and reader.client.store_time() - run.offered > HOSTS_GRACE
     abandoned = bool(not holder and (run.is_lost or is_ignored) and not has_hosts)
     if holder:
@@ -488,7 +497,8 @@ def ended_runs(kvs: Iterable[KeyValue]) -> Iterator[Run]:
 
 def _ended_run(done: Done) -> Run:
     duration = (done.finished - done.started).total_seconds() if done.started else None
-    blocking, (ground, detail) = done.run_in_the_way, done.read_reason()
+    blocking = done.run_in_the_way
+    (ground, detail) = done.read_reason()
     return Run(
         id=run_id(done.occurrence),
         job=done.job,

@@ -222,7 +222,8 @@ def _schedule(
 ) -> Schedule:
     control = _control(pause)
     now = datetime.now(UTC)
-    paused, words = control.pauses(now), _words(definition)
+    paused = control.pauses(now)
+    words = _words(definition)
     until = split_window(definition.fingerprint)[1].until
     due_after = partial(_due_next, definition, max(planned_until, definition.since))
     return Schedule(

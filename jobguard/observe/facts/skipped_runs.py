@@ -20,7 +20,8 @@ from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import BY_HAND, Done, Ground
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 
-JOBS_READ, RUNS_READ = 200, 200
+JOBS_READ = 200
+RUNS_READ = 200
 LATELY = timedelta(days=1)
 # Because of rounding, the stored end of a pause may be this far ahead of the store's clock.
 _CLOCKS = timedelta(seconds=1)
@@ -63,7 +64,8 @@ def skipped_lately(
     client: Client, *, among: Collection[str] | None = None, stale: bool = False
 ) -> list[SkippedRuns]:
     """Return what the pauses have skipped that ended within a day. With `among`, only those jobs count."""
-    reader, now = Reader(client, stale), client.store_time() + _CLOCKS
+    reader = Reader(client, stale)
+    now = client.store_time() + _CLOCKS
     wanted = [reader.part("controls")] if among is None else [reader.keys.control(job) for job in among]
     kvs = (kv for found in reader.read_each(wanted) for kv in found)
     pauses = readable_by_name(reader.keys, kvs, Control)
@@ -75,8 +77,10 @@ def skipped_lately(
 
 
 def _skipped(reader: Reader, job: str, control: Control) -> SkippedRuns | None:
-    keys, now = reader.keys, reader.client.store_time()
-    until, done = (now if control.pauses(now) else control.until or now), keys.prefix("done", job)
+    keys = reader.keys
+    now = reader.client.store_time()
+    until = now if control.pauses(now) else control.until or now
+    done = keys.prefix("done", job)
     during = last_keys(done, RUNS_READ, end=keys.done(Occurrence(job, until + timedelta(seconds=1))))
     # Read two keys of each part, because a run's key sorts after the keys of its repeats.
     latest = (last_keys(keys.prefix(part, job), 2) for part in ("done", "open"))
@@ -115,7 +119,8 @@ def _recorded(newest_first: Sequence[Done], control: Control) -> Iterator[_Span]
 
 def _unplanned(planned: KeyValues, cursors: KeyValues, control: Control, until: datetime) -> list[datetime]:
     """Return the times of the runs that the next leading beat will skip."""
-    schedule, cursor = first_readable(planned, StoredSchedule), first_readable(cursors, Cursor)
+    schedule = first_readable(planned, StoredSchedule)
+    cursor = first_readable(cursors, Cursor)
     if schedule is None or schedule.times is None:
         return []
     after = max(cursor.nominal, schedule.since) if cursor else schedule.since

@@ -123,7 +123,8 @@ def repeat_warning(run: Undone | None) -> str:
 
 
 def _shown(tally: Tally, now: datetime) -> RunSubtasks:
-    is_overdue, is_done = patience.is_overdue(tally, now), tally.succeeded == tally.sent and not tally.unsent
+    is_overdue = patience.is_overdue(tally, now)
+    is_done = tally.succeeded == tally.sent and not tally.unsent
     longest = min(tally.retrying, key=lambda each: each.retries.since, default=None)
     return RunSubtasks(
         sent=tally.sent + len(tally.unsent),

@@ -178,7 +178,8 @@ class ByPlannedTime:
         """
         # Read at least two verdicts of each job. If all jobs were due at the same time, the second one shows
         # that the job has no further run at that time.
-        limit, first = 2 + size // len(jobs), _key_end(self.since)
+        limit = 2 + size // len(jobs)
+        first = _key_end(self.since)
         for at in range(0, len(jobs), _TOGETHER):
             prefixes = {job: self.reader.keys.prefix("done", job) for job in jobs[at : at + _TOGETHER]}
             asked = (last_keys(prefix, limit, end=prefix + unread[job]) for job, prefix in prefixes.items())

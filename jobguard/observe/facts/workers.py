@@ -125,7 +125,8 @@ def is_unknown(client: Client, task: str) -> bool:
 
 
 def _explained(found: Route, workers: int) -> tuple[Obstacle, str]:
-    queue, task = f"queue {found.queue!r}" if found.queue else "its queue", f"task {found.task!r}"
+    queue = f"queue {found.queue!r}" if found.queue else "its queue"
+    task = f"task {found.task!r}"
     if not workers:
         return "no worker", f"No worker with jobguard is connected to consume {queue}."
     if able := sorted({*found.consumers} & {*found.knowing}):

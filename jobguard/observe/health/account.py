@@ -86,7 +86,8 @@ def account_of(
     kept = [each for each in verdicts if hour_of(each.finished) > trimmed]
     ended = [each for each in kept if since <= each.finished < until]
 
-    worked_by_hour, overlapped = Counter[int](), sum(each.count for each in ended if is_overlapped(each))
+    worked_by_hour = Counter[int]()
+    overlapped = sum(each.count for each in ended if is_overlapped(each))
     last_counted = min(trimmed, hour_of(until - until.resolution))
     for hour, worked_then, overlapped_then in hours.each():
         if hour_of(since) <= hour <= last_counted:

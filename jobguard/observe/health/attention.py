@@ -115,7 +115,8 @@ def _states_held_up(beat: Leader | None, sources: Schedulers) -> tuple[str, ...]
 
 def _order(concern: Concern) -> tuple[bool, bool, bool, bool, bool, float]:
     """Put what is urgent first and advice last. Then come the beats, running problems, and the newest."""
-    kind, since = concern.kind, concern.since.timestamp() if concern.since else 0.0
+    kind = concern.kind
+    since = concern.since.timestamp() if concern.since else 0.0
     return (
         not concern.urgent,
         not concern.needs_attention,
@@ -181,7 +182,8 @@ def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
         named_runs = _about_runs(late.job, late.nominal_time, [each.job for each in found.without_job])
         yield system_concern(Kind.WITHOUT_JOB, why=late.why, **named_runs)
     if found.retired:
-        last, kind = max(found.retired, key=lambda each: each.finished), Kind.ENDED_WITHOUT_JOB
+        last = max(found.retired, key=lambda each: each.finished)
+        kind = Kind.ENDED_WITHOUT_JOB
         # Each further run makes a new cause, so an acknowledgement covers only the runs before it.
         key = (last.job, stamp(last.nominal))
         named_runs = _about_runs(last.job, last.nominal, [each.job for each in found.retired])
@@ -224,7 +226,8 @@ def _not_delivered(to: AlarmReceiver) -> Concern:
 
 
 def _sent_twice(beat: OtherBeat) -> Concern:
-    host, text = beat.host or "an unknown host", sentence(beat.text)
+    host = beat.host or "an unknown host"
+    text = sentence(beat.text)
     return system_concern(Kind.SENT_TWICE, (beat.host, beat.pid), jobs=beat.jobs, host=host, text=text)
 
 
@@ -235,7 +238,8 @@ def _schedulers(found: Schedulers, held_up: Sequence[JobHealth]) -> Iterator[Con
     if found.others:
         yield system_concern(Kind.DIFFERENT_SCHEDULERS, text=sentence(found.difference))
     if found.unfit and (kind := _UNFIT.get(found.unfit.obstacle)):
-        names, error = [each.job for each in held_up], found.unfit.error
+        names = [each.job for each in held_up]
+        error = found.unfit.error
         yield system_concern(kind, since=_began(held_up), jobs=names, scheduler=found.leading, error=error)
     # If the leader is unfit, too, its problem stands for all beats.
     if not found.unfit:

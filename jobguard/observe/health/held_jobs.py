@@ -15,7 +15,8 @@ _MENTIONED_FOR = timedelta(days=1)
 
 def held_jobs(state: HoldState, now: datetime, workers: Callable[[], Iterable[Worker]]) -> Iterator[Concern]:
     end = f"{state.end.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
-    awaits_restart, is_recent = state.phase is HoldPhase.AWAITS_RESTART, now - state.end < _MENTIONED_FOR
+    awaits_restart = state.phase is HoldPhase.AWAITS_RESTART
+    is_recent = now - state.end < _MENTIONED_FOR
     if hold := state.active(now):
         end = f"the workers have restarted, or {end}" if awaits_restart else end
         yield system_concern(Kind.HELD, since=hold.since, by=hold.by, who=hold.who, end=end)

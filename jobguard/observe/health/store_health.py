@@ -93,7 +93,8 @@ def cluster(client: Client) -> Cluster:
     if not client.endpoints.kind.has_nodes:
         return _database(client)
     found = survey(client)
-    members, strays = found.members, found.strays
+    members = found.members
+    strays = found.strays
     health, summary = assess(members, serves=found.serves)
     steps = _etcd_advice(found) if found.etcd else advice(members, strays, serves=found.serves)
     return Cluster(
@@ -156,7 +157,8 @@ def assess(members: Sequence[Member], *, serves: bool = False) -> tuple[Health, 
     voters = [each for each in members if not each.learner]
     alive = sum(each.state != "unreachable" for each in voters)
     following = sum(each.state in ("leader", "follower", "unknown") for each in voters)
-    size, needed = len(voters), len(voters) // 2 + 1
+    size = len(voters)
+    needed = len(voters) // 2 + 1
     counted = f"{alive} of {size} node{'s' * (size != 1)} answer{'s' * (alive == 1)}"
     if not serves and not _has_leader(members):
         return "down", f"No leader: {counted}, {needed} must agree."
@@ -235,7 +237,8 @@ def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: boo
     if serves and _spare_voters(members) < 0:
         yield "check the CPU and the disks of the nodes, and the network from this host"
         return
-    is_full, has_leader = _has_alarm(members, "NOSPACE"), _has_leader(members)
+    is_full = _has_alarm(members, "NOSPACE")
+    has_leader = _has_leader(members)
     # With a leader, only the lack of space stops the jobs, so this step comes first.
     if is_full and has_leader:
         yield _MAKE_ROOM
@@ -325,7 +328,8 @@ def lost_writes(status: DatabaseStatus, now: datetime) -> Iterator[Notice]:
     """Warn that a database has become a new cluster, for a day or until an operator acknowledges it."""
     at = datetime.fromtimestamp(status.began, UTC)
     if status.former_id and now - at < EMPTIED_FOR:
-        present, former = cluster_name(status.cluster_id), cluster_name(status.former_id)
+        present = cluster_name(status.cluster_id)
+        former = cluster_name(status.former_id)
         yield Notice.of(Kind.LOST_WRITES, since=at, at=at, cluster=present, former=former)
 
 

@@ -63,7 +63,8 @@ def described(setbacks: Sequence[Setback], zone: str) -> str:
 
 
 def _phrase(setback: Setback, zone: str) -> str:
-    is_one, due = setback.is_one, clock(setback.due, zone)
+    is_one = setback.is_one
+    due = clock(setback.due, zone)
     span = (clock(each, zone, with_date=True) for each in (setback.due, setback.last_due))
     several = f"{'far more than ' * setback.is_more}{setback.runs:,} run{'s' * (setback.runs != 1)}"
     several += f" due between {' and '.join(span)}"

@@ -15,7 +15,8 @@ from jobguard.runs.records.schedule import CLEAN_UP
 from jobguard.runs.records.subtasks import FailedDays, OpenAccount
 from jobguard.runs.summary.job_summary import JobSummary
 
-_JOBS_READ, _VERDICTS_READ = 50, 1500
+_JOBS_READ = 50
+_VERDICTS_READ = 1500
 """Only this many jobs and verdicts are read, because an outage may concern 100,000 jobs. The summaries have
 the counts for the rest.
 """
@@ -37,7 +38,8 @@ def accounts(
     reader: Reader, period: Period, is_wanted: Callable[[Account], bool]
 ) -> tuple[list[Account], int]:
     """Return the wanted accounts, the worst first, and the revision for the next period."""
-    summaries, days = JobSummaries(reader.keys), RecordsByJob(reader.keys, "subtask-days", FailedDays)
+    summaries = JobSummaries(reader.keys)
+    days = RecordsByJob(reader.keys, "subtask-days", FailedDays)
     while True:
         snapshot = read_again(reader, [summaries.written, days], *summaries.asked(reader))
         if summaries.learn(snapshot.ranges[-1], snapshot.cluster, snapshot.revision):
@@ -49,7 +51,8 @@ def accounts(
         unsettled.setdefault(opened.job, set()).add(opened.origin.occurrence.nominal)
 
     def account(job: str, since: datetime, until: datetime, kvs: KeyValues = ()) -> Account:
-        summary, verdicts = found.get(job, JobSummary()), _verdicts(kvs, period)
+        summary = found.get(job, JobSummary())
+        verdicts = _verdicts(kvs, period)
         return account_of(
             job, summary, of_subtasks.get(job, ()), verdicts, since, until, unsettled.get(job, ())
         )

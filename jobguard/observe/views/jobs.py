@@ -159,7 +159,8 @@ def _runs(reader: Reader, names: list[str]) -> list[tuple[list[Run], list[Run]]]
     latest = [last_keys(reader.keys.prefix("done", name), LAST_RUNS) for name in names]
     asked = open_ranges(reader)
     found = reader.read(*asked, *latest).ranges
-    opened, ended = open_runs(reader, found[: len(asked)]), found[len(asked) :]
+    opened = open_runs(reader, found[: len(asked)])
+    ended = found[len(asked) :]
     runs = []
     for name, done in zip(names, ended, strict=True):
         ours = [run for run in opened if run.job == name]
@@ -211,7 +212,8 @@ def jobs_with_task(client: Client, text: str, *, stale: bool = False) -> dict[st
 
 def run_with_task_id(client: Client, text: str, *, stale: bool = False) -> str | None:
     """Return the id of the run with this task id, if it is open or among the latest attempts."""
-    reader, wanted = Reader(client, stale), text.lower()
+    reader = Reader(client, stale)
+    wanted = text.lower()
     if not _UUID.fullmatch(wanted):
         return None
     latest = last_written(reader.keys.prefix("attempts"), _ATTEMPTS_SEARCHED)

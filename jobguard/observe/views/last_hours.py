@@ -22,7 +22,9 @@ BEFORE = timedelta(hours=12)
 """The timeline reaches back this far, unless its runs began later."""
 
 # Of the `_LANES`, up to `_PROBLEMS` are for problems. Those show up to `_JOBS` jobs each.
-_LANES, _PROBLEMS, _JOBS = 14, 6, 6
+_LANES = 14
+_PROBLEMS = 6
+_JOBS = 6
 _RUNS_OF_A_JOB = 60
 _AUDIT_ENTRIES_READ = 200
 _CHANGES = 5
@@ -81,7 +83,8 @@ class LastHours(msgspec.Struct, frozen=True, kw_only=True):
 
 def last_hours(reader: Reader, concerns: Iterable[Concern], report: HealthReport, now: datetime) -> LastHours:
     """Read the recent runs of the jobs that `concerns` name, and of as many others as there is room for."""
-    keys, start = reader.keys, now - BEFORE
+    keys = reader.keys
+    start = now - BEFORE
     problems = [each for each in concerns if each.jobs and each.kind not in ABSENT][:_PROBLEMS]
     of_problems = {job for each in problems for job in each.jobs}
     others = [each for each in report.items if each.job not in of_problems and _has_run(each, start)]

@@ -26,7 +26,8 @@ from jobguard.runs.records.run import BY_HAND, Attempt, Verdict
 from jobguard.runs.records.schedule import StoredSchedule
 
 # The search reads many pages, because a program may have changed thousands of schedules at that time.
-_AUDITS_PAGE, _PAGES_MAX = 500, 20
+_AUDITS_PAGE = 500
+_PAGES_MAX = 20
 _CLOCKS_OFF = timedelta(minutes=5)
 _MICROSECOND = timedelta(microseconds=1)
 
@@ -44,8 +45,10 @@ def run_in_full(
     `output` says whether the caller may see its result, log lines and output. A server passes its shared
     reading of all jobs as `health`.
     """
-    reader, found = Reader(client, stale), run(client, id, stale=stale)
-    keys, occurrence = reader.keys, found.occurrence
+    reader = Reader(client, stale)
+    found = run(client, id, stale=stale)
+    keys = reader.keys
+    occurrence = found.occurrence
     full = msgspec.structs.replace(
         found, hanging=_hanging(reader, found, health), output=found.output if output else ""
     )

@@ -12,7 +12,8 @@ import msgspec
 from jobguard.runs.records.encoding import Record
 from jobguard.system.struct_types import build_decoders, structs_in
 
-NOTIFY, WEBHOOK = "jobguard-notify", "jobguard-webhook"
+NOTIFY = "jobguard-notify"
+WEBHOOK = "jobguard-webhook"
 """The elections of the processes that send to `jobguard_notify` and to `jobguard_webhook`."""
 
 JOBS_KEPT = 300

@@ -404,7 +404,8 @@ def _read_old_reason(done: Done) -> tuple[Ground, str]:
     Those builds also search this build's verdicts for the phrases below. So a reason must keep its phrase,
     and only the rest of it can be reworded.
     """
-    reason, text = done.reason, done.error or done.reason
+    reason = done.reason
+    text = done.error or done.reason
     match done.verdict:
         case Verdict.UNCLAIMED if reason.startswith("it is a broadcast"):
             return Ground.BROADCAST, text

@@ -14,7 +14,9 @@ from jobguard.jobs.times import At, Cron, Times, delay_of, in_new_zone, times_of
 from jobguard.runs.records.encoding import Record
 from jobguard.system.struct_types import build_decoders, structs_in
 
-CODE, RUN_TIME, HOSTS = "code", "run time", "hosts"
+CODE = "code"
+RUN_TIME = "run time"
+HOSTS = "hosts"
 """These say where a schedule comes from. No deploy changes or removes a schedule made at run time.
 
 HOSTS means that the hosts start the job themselves, for example from their crontabs. Any other source is the
@@ -41,8 +43,11 @@ A run-time schedule with a longer name is refused. Elsewhere the name may work, 
 GONE_FOR = timedelta(days=1)
 """For how long a job that has left the schedule is mentioned."""
 
-_UNSENT_NAMED_MAX, _DISABLED_NAMED_MAX, _REASON_MAX = 20, 100, 500
-_HELD_UP_NAMED_MAX, _OUTAGES_MAX = 10, 3
+_UNSENT_NAMED_MAX = 20
+_DISABLED_NAMED_MAX = 100
+_REASON_MAX = 500
+_HELD_UP_NAMED_MAX = 10
+_OUTAGES_MAX = 3
 
 MESSAGE_FIELDS = ("args", "kwargs", "options")
 """A schedule passes these fields to Celery. They may contain secrets."""

@@ -20,8 +20,11 @@ from msgspec.structs import replace
 from jobguard.runs.records.subtasks import Cause, Holding, Series, Subtask, SubtaskError, Tally, WorkflowEnd
 from jobguard.runs.summary.same_error import error_pattern
 
-SERIES_MAX, CHORDS_MAX = 2000, 1000
-ERRORS_MAX, FAILURES_MAX, TASKS_MAX = 10, 25, 50
+SERIES_MAX = 2000
+CHORDS_MAX = 1000
+ERRORS_MAX = 10
+FAILURES_MAX = 25
+TASKS_MAX = 50
 EXPIRED = "its message expired before a worker started it"
 DROPPED = 'it got no place under its "limit"; set or raise "wait" in the jobguard option of its task'
 NEVER_SENT = "Celery never sent this callback of a chord; a part has failed, or the worker's log says why"
@@ -110,7 +113,8 @@ def _skipped(series: Series) -> int:
 
 def _with_bits(before: bytes, size: int, outcomes: Iterable[SubtaskEnd]) -> tuple[bytes, list[SubtaskEnd]]:
     """Set the bits of these outcomes. Also return the outcomes whose bits were not set before."""
-    bits, new = bytearray(zlib.decompress(before) if before else b"").ljust((size + 7) // 8, b"\0"), []
+    bits = bytearray(zlib.decompress(before) if before else b"").ljust((size + 7) // 8, b"\0")
+    new = []
     for each in outcomes:
         byte, bit = divmod(each.subtask.number, 8)
         if not bits[byte] >> bit & 1:
@@ -131,7 +135,8 @@ def added(tally: Tally, report: SubtaskReport) -> Tally:
     for each in report.ended:
         by_series[each.subtask.sender if each.subtask.sender in senders else ""].append(each)
     unnumbered = [each for each in by_series.pop("", ()) if each.error]
-    news, failures = list(unnumbered), list(unnumbered)
+    news = list(unnumbered)
+    failures = list(unnumbered)
     for name, outcomes in by_series.items():
         series = senders[name]
         ended_bits, new = _with_bits(series.ended, series.sent, outcomes)
@@ -149,7 +154,8 @@ def added(tally: Tally, report: SubtaskReport) -> Tally:
         news += new
         failures += failed
     cancelled = [task for each in failures for task in each.cancels]
-    end, workflow = report.workflow, tally.workflow
+    end = report.workflow
+    workflow = tally.workflow
     if end and not (workflow and workflow.n >= end.subtask.n):
         workflow = WorkflowEnd(n=end.subtask.n, task=end.task, error=end.error)
     tally = replace(
@@ -196,7 +202,8 @@ def _with_sends(known: Mapping[str, Series], report: SubtaskReport) -> tuple[dic
     running = (each for holding in report.holders.values() if holding for each in holding.running)
     for name, number in (*running, *((each.subtask.sender, each.subtask.number) for each in report.ended)):
         counts[name] = max(counts[name], number + 1)
-    senders, is_cut = dict(known), False
+    senders = dict(known)
+    is_cut = False
     for name in {**counts, **report.retries, **report.doubts}:
         if not name or (name not in senders and len(senders) >= SERIES_MAX):
             is_cut = True
@@ -213,7 +220,8 @@ def _with_sends(known: Mapping[str, Series], report: SubtaskReport) -> tuple[dic
                 steps_after=said.steps_after or series.steps_after,
                 behind_once=said.behind_once or series.behind_once,
             )
-        due, doubt = latest(series.due, report.retries.get(name)), report.doubts.get(name, series.doubt)
+        due = latest(series.due, report.retries.get(name))
+        doubt = report.doubts.get(name, series.doubt)
         senders[name] = replace(series, sent=max(series.sent, counts[name]), due=due, doubt=doubt)
     return senders, is_cut
 
@@ -307,7 +315,8 @@ def by_task(tally: Tally) -> dict[str, Counts]:
     """Return the counts of each task. Subtasks that only workers of 0.3.0 have reported have the task ""."""
     rows: dict[str, list[Counts]] = defaultdict(list)
     for series in tally.senders.values():
-        failed, unreported = unpacked(series.failed).bit_count(), silent(series, series.unreported)
+        failed = unpacked(series.failed).bit_count()
+        unreported = silent(series, series.unreported)
         succeeded = unpacked(series.ended).bit_count() - failed - _skipped(series)
         undone = failed + silent(series, series.lost)
         out_of_reach = (undone + unreported) * series.behind_once

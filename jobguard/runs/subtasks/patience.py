@@ -105,7 +105,8 @@ def _without_worker(name: str, series: Series, holding: Holding) -> Series:
 
 def _lost_on(holding: Holding, name: str, series: Series, why: str, cause: Cause) -> Series:
     """Give up the subtasks of a series that a worker was running, and keep their task ids."""
-    waiting, places = waiting_bits(series), zip(holding.running, holding.task_ids, strict=True)
+    waiting = waiting_bits(series)
+    places = zip(holding.running, holding.task_ids, strict=True)
     ids = {number: id for (each, number), id in places if each == name and waiting >> number & 1}
     series = _lost(series, sum(1 << number for number in ids), why, cause)
     return replace(series, task_ids=(*series.task_ids, *ids.values())[:FAILURES_MAX])
@@ -114,7 +115,8 @@ def _lost_on(holding: Holding, name: str, series: Series, why: str, cause: Cause
 def _after_patience(
     name: str, series: Series, runs_on: Holding | None, sight: Sight, now: datetime
 ) -> Series:
-    bits, queue = waiting_bits(series), f"queue {series.queue!r}" if series.queue else "its queue"
+    bits = waiting_bits(series)
+    queue = f"queue {series.queue!r}" if series.queue else "its queue"
     has_expired = series.expires is not None and series.expires <= now and not (runs_on or series.doubt)
     is_served = not series.queue or series.queue in sight.served
     if _has_other_workers(series, sight.lookout.present):

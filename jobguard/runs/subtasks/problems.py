@@ -44,7 +44,8 @@ _NEVER = datetime.max.replace(tzinfo=UTC)
 
 def undone(nominal: datetime, tally: Tally, now: datetime) -> Undone:
     """Describe the failed and lost subtasks of a run, as noticed `now`."""
-    stays_until, timeout = now + STAYS, timedelta(seconds=tally.timeout_s)
+    stays_until = now + STAYS
+    timeout = timedelta(seconds=tally.timeout_s)
     if has_lost := is_loss(tally):
         # Keep the problem open for longer, because a dead worker's other subtasks may turn out to be lost,
         # too. That must not be a second incident.
@@ -78,7 +79,8 @@ def unreported(nominal: datetime, tally: Tally, now: datetime) -> Undone:
 def _described(
     nominal: datetime, tally: Tally, at_fault: Callable[[Counts], int], error: str, now: datetime
 ) -> Undone:
-    counts, senders = by_task(tally), tally.senders.values()
+    counts = by_task(tally)
+    senders = tally.senders.values()
     tasks = [(task, at_fault(each)) for task, each in counts.items() if at_fault(each)]
     skipped = {each.task for each in senders if each.behind_once}.union(tally.once)
     killed = (each for each in senders if each.cause == Cause.VANISHED and each.task_ids)
@@ -109,7 +111,8 @@ def _described(
 
 def runs_of(failing: Failing) -> list[Undone]:
     """Return the runs of a record. Release 0.3.0 stores only the latest one, and not its tasks."""
-    sent, count = failing.sent, failing.failed
+    sent = failing.sent
+    count = failing.failed
     only = Undone(
         nominal=failing.nominal,
         at=failing.at,
@@ -162,7 +165,8 @@ def cured(was: Failing | None, nominal: datetime, tally: Tally) -> Failing | Non
     """Return the record after a run's account was settled without too many failures."""
     if was is None or tally.last_ended is None:
         return was
-    runs, has_succeeded = [], False
+    runs = []
+    has_succeeded = False
     for each in runs_of(was):
         is_repeat = period_of(nominal) <= each.nominal < nominal
         left = left_undone(each, tally, is_repeat=is_repeat)
@@ -202,7 +206,8 @@ def recorded(
 
     If the run `fails_itself`, its verdict is the setback.
     """
-    recent, count = recent or Recent(), tally.failed + tally.lost + len(tally.unsent)
+    recent = recent or Recent()
+    count = tally.failed + tally.lost + len(tally.unsent)
     error = next((each.error for each in reasons(tally)), "")
     if not before.is_problem:
         recent = after_failure(recent, run.job, f"{is_loss(tally)} {error}", error, now)
@@ -250,7 +255,8 @@ def _fewer(runs: list[Undone]) -> list[Undone]:
 
 
 def _with_runs(failing: Failing, runs: list[Undone]) -> Failing:
-    run, at = foremost(runs), latest(*(each.at for each in runs))
+    run = foremost(runs)
+    at = latest(*(each.at for each in runs))
     return replace(
         failing,
         nominal=run.nominal,

@@ -58,7 +58,8 @@ def look(keys: Keys, run: Occurrence, now: datetime, *, may_fail: bool = False) 
 
     def read(answer: TxnResponse) -> Stored:
         opened, done, tally, account, failing, unreported, days = (first(answer, n) for n in range(7))
-        record, verdict = first_readable([opened], Open), first_readable([done], Done)
+        record = first_readable([opened], Open)
+        verdict = first_readable([done], Done)
         latest = readable(kvs(answer, 7) if may_fail else (), Done)
         ran = (each.finished for each in latest if each.verdict is Verdict.RAN and each.nominal < run.nominal)
         return Stored(
@@ -97,7 +98,8 @@ def store(
     fence: Fence | None = None,
 ) -> Transaction[bool]:
     """Store a report. With a `sight`, also give up the subtasks that can no longer be expected."""
-    run, empty = origin.occurrence, Tally(tolerated=origin.tolerated, timeout_s=origin.timeout_s)
+    run = origin.occurrence
+    empty = Tally(tolerated=origin.tolerated, timeout_s=origin.timeout_s)
     before = seen.tally.record if seen.tally else empty
     tally = with_report(before, report, seen.account.record if seen.account else None, seen.now)
     if sight:
@@ -134,10 +136,8 @@ def store(
         (keys.unreported_subtasks(run.job), seen.unreported, unreported),
         (keys.subtask_days(run.job), seen.days, days),
     ]
-    compare, writes = (
-        [compare_mod(keys.done(run), seen.done_revision), *([fence.holds()] if fence else ())],
-        [],
-    )
+    compare = [compare_mod(keys.done(run), seen.done_revision), *([fence.holds()] if fence else ())]
+    writes = []
     for position, (key, was, record) in enumerate(changes):
         is_changed = record != (was.record if was else None)
         # Compare the job's records only if they change, so that its other runs do not conflict with this one.
@@ -165,7 +165,8 @@ def _problems(
 ) -> tuple[Failing | None, Failing | None]:
     """Return the job's records of failed and of unreported subtasks."""
     failing, unreported = (each.record if each else None for each in (seen.failing, seen.unreported))
-    nominal, is_bad = run.nominal, is_judged and has_too_many_failed(tally)
+    nominal = run.nominal
+    is_bad = is_judged and has_too_many_failed(tally)
     bad = problems.continued(failing, problems.undone(nominal, tally, seen.now)) if is_bad else None
     if bad and (not before.is_problem or tally.failed + tally.lost > before.failed + before.lost):
         failing = problems.entered(

@@ -39,9 +39,11 @@ def has_worked(done: Done) -> bool:
 
 def counted(hours: Hours | None, done: Done) -> Hours:
     """Return the counts with one more verdict."""
-    hours, hour = hours or Hours(), hour_of(done.finished)
+    hours = hours or Hours()
+    hour = hour_of(done.finished)
     last = max(hours.last, hour)
-    passed, ago = min(last - hours.last, _HOURS), last - hour
+    passed = min(last - hours.last, _HOURS)
+    ago = last - hour
     return Hours(
         last=last,
         worked=_plus(hours.worked, passed, ago, done.count * has_worked(done)),

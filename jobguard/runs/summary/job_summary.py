@@ -28,9 +28,11 @@ DAYS = 90
 _TEXT_MAX = 500
 _STEPS = 10
 """Durations of one day are counted in steps of 10 %: e^(1/10)."""
-_WEEK, _MONTH = timedelta(days=7), timedelta(days=30)
+_WEEK = timedelta(days=7)
+_MONTH = timedelta(days=30)
 # With these, the last weekly and the last monthly peak are still known when the next one comes.
-EACH_DAY_KEPT, _PEAKS_KEPT = timedelta(days=8), timedelta(days=35)
+EACH_DAY_KEPT = timedelta(days=8)
+_PEAKS_KEPT = timedelta(days=35)
 # A `Pace` needs this many days with runs, both in the week and in the month.
 _ENOUGH = 3
 _Date = date
@@ -56,7 +58,8 @@ class Today(Day, frozen=True, kw_only=True, omit_defaults=True):
     took: dict[int, int] = {}
 
     def closed(self) -> Day:
-        middle, slow = _quantile(self.took, 0.5), _quantile(self.took, 0.95)
+        middle = _quantile(self.took, 0.5)
+        slow = _quantile(self.took, 0.95)
         return Day(date=self.date, ran=self.ran, bad=self.bad, other=self.other, median=middle, slow=slow)
 
 
@@ -140,10 +143,13 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def plus(self, done: Done, last_ended: datetime) -> "Totals":
         whole = replace(done, finished=max(done.finished, last_ended))
-        own_s, total_s = _seconds(done), _seconds(whole)
+        own_s = _seconds(done)
+        total_s = _seconds(whole)
         if own_s is None or total_s is None:
             return self
-        today, days, found = _add_to_day(self.today, whole), self.days, self.pace
+        today = _add_to_day(self.today, whole)
+        days = self.days
+        found = self.pace
         if self.today and self.today.date != today.date:
             days = [*days, self.today.closed()][-DAYS:]
             found = pace(days, today.date)
@@ -151,7 +157,8 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def of(self, summary: JobSummary) -> list[float]:
         """Return the total durations of a job's latest runs. Empty unless most of them have subtasks."""
-        waiting, found = list(self.took), list[float]()
+        waiting = list(self.took)
+        found = list[float]()
         for own_s in reversed(summary.took):
             # Match each run to its total by its own duration. Runs from before this record are left out.
             if pair := next((each for each in reversed(waiting) if each[0] == own_s), None):
@@ -176,8 +183,10 @@ class Summarised(Record, frozen=True, kw_only=True):
 
 def add(summary: JobSummary, done: Done) -> JobSummary:
     """Return the summary with one more verdict. Add verdicts in the order of their revisions."""
-    today, verdict = _add_to_day(summary.today, done), str(done.verdict)
-    bad, ran = not done.is_fine, done.verdict is Verdict.RAN
+    today = _add_to_day(summary.today, done)
+    verdict = str(done.verdict)
+    bad = not done.is_fine
+    ran = done.verdict is Verdict.RAN
     summary = replace(
         summary,
         today=today,
@@ -198,7 +207,8 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         summary = replace(summary, skipped=0, blocked=None)
     if summary.last and not speaks_for_job(done, summary.last, summary.present):
         return summary
-    seconds, began = _seconds(done), done.nominal if done.verdict is Verdict.LATE else done.finished
+    seconds = _seconds(done)
+    began = done.nominal if done.verdict is Verdict.LATE else done.finished
     error, reason, detail = (each and each[:_TEXT_MAX] for each in (done.error, done.reason, done.detail))
     return replace(
         summary,
@@ -237,7 +247,8 @@ def summed_up(summary: JobSummary, dones: Iterable[Done]) -> tuple[JobSummary, l
     """Return the summary with more verdicts, and the days that have ended meanwhile."""
     ended: list[Day] = []
     for done in dones:
-        today, summary = summary.today, add(summary, done)
+        today = summary.today
+        summary = add(summary, done)
         if today and summary.today and today.date != summary.today.date:
             ended.append(today.closed())
     return summary, ended
@@ -280,7 +291,8 @@ def _add_to_day(today: Today | None, done: Done) -> Today:
     if today is None or day > today.date:
         today = Today(date=day)
     seconds = _seconds(done)
-    ran, fine = done.verdict is Verdict.RAN, done.is_fine
+    ran = done.verdict is Verdict.RAN
+    fine = done.is_fine
     return Today(
         date=today.date,
         ran=today.ran + ran,
@@ -298,7 +310,8 @@ def _seconds(done: Done) -> float | None:
 
 def _longest(before: dict[date, float], today: date, seconds: float | None) -> dict[date, float]:
     """Keep each day's longest run for 8 days, or for 35 days if no later run has taken as long."""
-    kept, later = {}, 0.0
+    kept = {}
+    later = 0.0
     for day, took in sorted(before.items(), reverse=True):
         if today - day <= (_PEAKS_KEPT if took > later else EACH_DAY_KEPT):
             kept[day], later = took, max(took, later)

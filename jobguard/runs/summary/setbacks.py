@@ -34,7 +34,10 @@ KEPT = timedelta(days=2)
 SETTLED = timedelta(seconds=10)
 """A beat that is back has judged all its jobs within this time."""
 
-_CLASSES_MAX, _REPEATED_MAX, _ERROR_MAX, _SHORT_ERROR_MAX = 20, 100, 200, 100
+_CLASSES_MAX = 20
+_REPEATED_MAX = 100
+_ERROR_MAX = 200
+_SHORT_ERROR_MAX = 100
 _BY_THE_HOUR = timedelta(hours=36)
 _CLASS = re.compile(r"(?:\w+\.)*[A-Z]\w{0,79}(?=[:(]|$)")
 
@@ -114,7 +117,8 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def has(self, run: Occurrence) -> bool:
         """Whether a run, or the run that it repeats, is among these."""
-        first, planned = period_of(self.due), period_of(run.nominal)
+        first = period_of(self.due)
+        planned = period_of(run.nominal)
         return self.what != What.RERUN and first <= planned <= self.last_due and planned not in self.repeated
 
     def and_then(self, later: "Setback") -> "Setback":
@@ -241,7 +245,8 @@ def after_success(recent: Recent | None, at: datetime, repeat: Occurrence | None
     """Return the record after a run has done its work. If it is a `repeat`, that work is no longer undone."""
     if recent is None:
         return None
-    setbacks, failures = made_up(recent.setbacks, repeat) if repeat else recent.setbacks, recent.failures
+    setbacks = made_up(recent.setbacks, repeat) if repeat else recent.setbacks
+    failures = recent.failures
     # Age setbacks by the previous success, so that the end of a monthly job's alarm can still count its runs.
     if recent.succeeded_at:
         setbacks = [each for each in setbacks if recent.succeeded_at - each.at <= KEPT]

@@ -132,7 +132,8 @@ async def status(node: Node, body: bytes) -> Body:
 
 def node_report(node: Node) -> wire.NodeReport:
     """Report what only a node knows about its host: its disk, its certificates, and who may connect."""
-    config, has_users = node.config, node.authentication_is_on
+    config = node.config
+    has_users = node.authentication_is_on
     return wire.NodeReport(
         disk_full=node.disk_full,
         certificates=certificate_expiries(config),

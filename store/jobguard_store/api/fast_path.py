@@ -104,7 +104,8 @@ class PlainCall:
         """
         if self.disconnected or self.response_complete:
             return {"type": "http.disconnect"}
-        body, self.body = bytes(self.body), b""
+        body = bytes(self.body)
+        self.body = b""
         return {"type": "http.request", "body": body, "more_body": self.more_body and bool(body)}
 
     async def send(self, message: dict[str, Any]) -> None:
@@ -119,7 +120,9 @@ class PlainCall:
         body: bytes = message["body"]
         more_body = message.get("more_body", False)
         if self.start is not None:
-            head, self.start, self.started = self.start, None, True
+            head = self.start
+            self.start = None
+            self.started = True
             # A streaming answer has no Content-Length, so each of its lines is sent as one HTTP chunk.
             self.chunked = all(name != b"content-length" for name, _ in head["headers"])
             body = self.connection.head(head, self.keep_alive, self.chunked) + self._framed(body, more_body)
@@ -228,7 +231,8 @@ class FastProtocol(HttpToolsProtocol):
 
     def data_received(self, data: bytes) -> None:
         if not self._any_request:
-            data, self._preface = self._preface + data, b""
+            data = self._preface + data
+            self._preface = b""
             if data.startswith(PREFACE):
                 # The time limits of HTTP requests do not apply to a gRPC connection.
                 self._arriving = False
@@ -269,7 +273,8 @@ class FastProtocol(HttpToolsProtocol):
                 offer = another
 
     def _head_without_upgrade(self) -> bytes:
-        method, version = self.parser.get_method(), self.parser.get_http_version()
+        method = self.parser.get_method()
+        version = self.parser.get_http_version()
         if method == b"CONNECT":
             raise httptools.HttpParserError("CONNECT is for proxies")
         kept = [header for header in self.headers if header[0] != b"upgrade"]
@@ -347,7 +352,8 @@ class FastProtocol(HttpToolsProtocol):
             self._complete = False
             return
         self._arriving = self.url not in self._open_ended
-        url, headers = self.url, self.headers
+        url = self.url
+        headers = self.headers
         super().on_message_begin()
         self.url = url
         for name, value in headers:
@@ -394,7 +400,8 @@ class FastProtocol(HttpToolsProtocol):
     def on_message_complete(self) -> None:
         if self._special and self.parser.should_upgrade():
             return
-        self._arriving, self._complete = False, True
+        self._arriving = False
+        self._complete = True
         if self._lingering:
             self.transport.close()
             return

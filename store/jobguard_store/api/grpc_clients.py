@@ -230,7 +230,10 @@ def _short_path(folder: Path, name: str) -> Iterator[str]:
 _HEAD = struct.Struct(">BHBBL")
 # This is HTTP/2's default limit.
 _PAYLOAD_BYTES_MAX = 1 << 14
-_HEADERS, _RST_STREAM, _SETTINGS, _PING = 1, 3, 4, 6
+_HEADERS = 1
+_RST_STREAM = 3
+_SETTINGS = 4
+_PING = 6
 _ACK = _END_STREAM = 1
 _END_HEADERS = 4
 _HTTP_1_1_REQUIRED = struct.pack(">L", 0xD)

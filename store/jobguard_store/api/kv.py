@@ -91,8 +91,10 @@ async def compact(node: Node, body: bytes) -> Body:
 
 # --- requests to commands -------------------------------------------------------------------------
 
-_ORDER, _TARGET = by_name_and_number(SortOrder), by_name_and_number(SortTarget)
-_RESULT, _COMPARED = by_name_and_number(CompareResult), by_name_and_number(CompareTarget)
+_ORDER = by_name_and_number(SortOrder)
+_TARGET = by_name_and_number(SortTarget)
+_RESULT = by_name_and_number(CompareResult)
+_COMPARED = by_name_and_number(CompareTarget)
 
 
 def put_command(request: wire.PutRequest) -> Put:

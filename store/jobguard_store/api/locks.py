@@ -150,7 +150,8 @@ async def _put_key(node: Node, prefix: bytes, lease: int, value: bytes) -> tuple
         revision = own.revision
     else:
         assert isinstance(own, RangeResult)
-        revision, value = own.kvs[0].create_revision, own.kvs[0].value
+        revision = own.kvs[0].create_revision
+        value = own.kvs[0].value
     is_first = first.create_revision == revision
     return _QueuedKey(prefix, key, lease, revision, answer.revision, value, is_first), is_new
 
@@ -320,7 +321,8 @@ async def _values_of_leader(node: Node, prefix: bytes) -> AsyncIterator[tuple[in
     """Wait for an election's leader. Yield its key now and after each change, until the key is deleted."""
     found = await node.range(_oldest(prefix), serializable=False)
     if found.result.kvs:
-        revision, record = found.revision, found.result.kvs[0]
+        revision = found.revision
+        record = found.result.kvs[0]
     else:
         record = await _next_put(node, prefix, found.revision)
         revision = record.mod_revision

@@ -22,7 +22,8 @@ _KIND = by_name_and_number(AlarmKind)
 
 async def alarm(node: Node, body: bytes) -> Body:
     request = decode(body, wire.AlarmRequest)
-    kind, member = _KIND.get(request.alarm), int(request.memberID)
+    kind = _KIND.get(request.alarm)
+    member = int(request.memberID)
     match request.action:
         case "GET" | 0:
             await node.read_barrier()

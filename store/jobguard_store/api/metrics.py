@@ -31,7 +31,10 @@ async def metrics(node: Node, query: bytes) -> Page:
 
 
 def _member(node: Node) -> Iterator[str]:
-    status, load, member, counts = node.status(), node.load(), node.header().member_id, node.counts
+    status = node.status()
+    load = node.load()
+    member = node.header().member_id
+    counts = node.counts
     yield _gauge("etcd_server_has_leader", node.has_leader, "Whether this member knows a leader.")
     yield _gauge("etcd_server_is_leader", status.leader == member, "Whether this member is the leader.")
     yield _gauge("etcd_server_is_learner", status.is_learner, "Whether this member has no vote.")
@@ -74,7 +77,8 @@ def _member(node: Node) -> Iterator[str]:
 
 
 def _network(node: Node) -> Iterator[str]:
-    counts, traffic = node.counts, node.traffic()
+    counts = node.counts
+    traffic = node.traffic()
     yield _counter("etcd_network_client_grpc_received_bytes_total", counts.received, "Bytes of requests.")
     yield _counter("etcd_network_client_grpc_sent_bytes_total", counts.sent, "Bytes of answers.")
     # As in etcd, a member without peers leaves these metrics out.
@@ -99,7 +103,8 @@ def _network(node: Node) -> Iterator[str]:
 
 
 def _disk(node: Node) -> Iterator[str]:
-    load, status = node.load(), node.status()
+    load = node.load()
+    status = node.status()
     yield _histogram(
         "etcd_disk_wal_fsync_duration_seconds", "Duration of a COMMIT and its fsync.", {"": load.fsyncs}
     )
@@ -113,7 +118,8 @@ def _disk(node: Node) -> Iterator[str]:
 
 
 def _keys(node: Node) -> Iterator[str]:
-    load, counts = node.load(), node.counts
+    load = node.load()
+    counts = node.counts
     yield _counter("etcd_mvcc_range_total", counts.ranges, "Ranges.")
     yield _counter("etcd_debugging_mvcc_range_total", counts.ranges, "Ranges.")
     yield _counter("etcd_mvcc_put_total", counts.puts, "Puts.")

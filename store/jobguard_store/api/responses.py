@@ -150,7 +150,8 @@ def sliced(items: Sequence[T], size_of: Callable[[T], int]) -> Iterator[Sequence
         size += size_of(item)
         if size > SLICE_BYTES or index - start + 1 >= SLICE_RECORDS:
             yield items[start : index + 1]
-            start, size = index + 1, 0
+            start = index + 1
+            size = 0
     if start < len(items):
         yield items[start:]
 

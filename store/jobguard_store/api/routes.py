@@ -27,9 +27,14 @@ class Rpc(NamedTuple):
         return f'grpc_method="{self.method}",grpc_service="{self.service}",grpc_type="{self.kind}"'
 
 
-_KV, _LEASE, _WATCH = "etcdserverpb.KV", "etcdserverpb.Lease", "etcdserverpb.Watch"
-_CLUSTER, _MAINTENANCE, _AUTH = "etcdserverpb.Cluster", "etcdserverpb.Maintenance", "etcdserverpb.Auth"
-_LOCK, _ELECTION = "v3lockpb.Lock", "v3electionpb.Election"
+_KV = "etcdserverpb.KV"
+_LEASE = "etcdserverpb.Lease"
+_WATCH = "etcdserverpb.Watch"
+_CLUSTER = "etcdserverpb.Cluster"
+_MAINTENANCE = "etcdserverpb.Maintenance"
+_AUTH = "etcdserverpb.Auth"
+_LOCK = "v3lockpb.Lock"
+_ELECTION = "v3electionpb.Election"
 
 API_PREFIXES = ("/v3", "/v3beta")
 _UNARY: dict[str, tuple[Unary, Rpc]] = {

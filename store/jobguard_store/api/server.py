@@ -237,7 +237,8 @@ class Api:
 
     async def _other(self, scope: Scope, exchange: Exchange) -> None:
         """Answer a request that is not an API call: a page, a CORS preflight, or a wrong path or method."""
-        method, path = scope["method"], scope["path"]
+        method = scope["method"]
+        path = scope["path"]
         if method == "OPTIONS":
             await exchange.answer(200, (), b"")
         elif page := PAGES.get(path):

@@ -259,7 +259,8 @@ def cut(
             inside = change.revision == events[index - 1].revision
             if fragment or not inside:
                 yield events[start:index], inside
-                start, size = index, 0
+                start = index
+                size = 0
         size += weight
     yield events[start:], False
 

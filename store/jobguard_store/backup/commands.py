@@ -130,10 +130,12 @@ def _account(in_urls: UrlLogin, username: str | None, file: Path | None) -> Acco
     typed, it also overrides the variables.
     """
     source = click.get_current_context().get_parameter_source
-    password, weaker = variable("JOBGUARD_PASSWORD"), [ParameterSource.DEFAULT_MAP]
+    password = variable("JOBGUARD_PASSWORD")
+    weaker = [ParameterSource.DEFAULT_MAP]
     is_typed = source("endpoints") is ParameterSource.COMMANDLINE and in_urls.password is not None
     if is_typed and source("username") is not ParameterSource.COMMANDLINE:
-        password, weaker = None, [*weaker, ParameterSource.ENVIRONMENT]
+        password = None
+        weaker = [*weaker, ParameterSource.ENVIRONMENT]
     if in_urls.username is not None and source("username") in weaker:
         username = None
     if in_urls.password is not None and source("password_file") in weaker:
@@ -397,7 +399,8 @@ def _reason(body: bytes) -> str:
 
 def _checked_parts(answer: HTTPResponse, progress: Progress) -> Iterator[bytes]:
     """Yield a backup's parts. Raises _Failed if the last part is not the SHA-256 of all others."""
-    digest, before = sha256(), b""
+    digest = sha256()
+    before = b""
     for blob, remaining in _parts(answer):
         if not before and not blob.startswith(SQLITE):
             raise _Failed("it sends a backup that `jobguard store restore` cannot read")

@@ -183,7 +183,8 @@ def examine(data_dir: Path) -> Survivor:
     with _opened(data_dir) as (_, loaded):
         identity = loaded.identity
         assert identity is not None
-        configuration, machine = _configurations(loaded)[-1], loaded.machine
+        configuration = _configurations(loaded)[-1]
+        machine = loaded.machine
         _apply_the_rest(loaded, Batch())
         others = (member for member in configuration.members if member.id != identity.member_id)
         return Survivor(
@@ -221,7 +222,8 @@ def recover(data_dir: Path, skipped: int = REVISIONS_SKIPPED) -> NewCluster:
         gone = {*newest.removed, *newest.ids} - {identity.member_id}
         us = Member(identity.member_id, True, data)
         alone = Configuration((us,), tuple(sorted(gone)), newest.level)
-        cluster_id, revision = new_id(), loaded.machine.revision + skipped
+        cluster_id = new_id()
+        revision = loaded.machine.revision + skipped
         database.start_new_cluster(cluster_id, Snapshot(_last(loaded), alone), revision)
         while database.trim():
             pass

@@ -95,7 +95,8 @@ class BackupSchedule:
         """Report how the backups are going, or None if this node makes none."""
         if self._began is None:
             return None
-        now, interval_s = time.time(), self._config.backup_interval_s
+        now = time.time()
+        interval_s = self._config.backup_interval_s
         overdue = now - max(self._began, self._last or 0) > 2 * max(interval_s, LOOK_AGAIN_S)
         return wire.BackupStatus(
             interval_s=interval_s,
@@ -124,13 +125,15 @@ class BackupSchedule:
                 log.exception("the backup failed")
                 self._failed(f"{type(error).__name__}: {error}", needs_operator=True)
             else:
-                self._error, self._needs_operator = "", False
+                self._error = ""
+                self._needs_operator = False
             await asyncio.sleep(min(interval_s, LOOK_AGAIN_S))
 
     def _failed(self, error: str, *, needs_operator: bool) -> None:
         if error != self._error:
             log.warning("no backup was made: %s", error)
-        self._error, self._needs_operator = error, needs_operator
+        self._error = error
+        self._needs_operator = needs_operator
 
     async def _back_up_if_due(self, folder: Path, parts: Callable[[], AsyncGenerator[BackupPart]]) -> None:
         # A backup from the future was made while the clock was wrong, and must not postpone the next one.

@@ -38,7 +38,8 @@ ASK_AGAIN_S = 0.5
 ANSWER_S = 2.0
 ALL_FOUNDERS_S = 10.0
 """How long a majority of empty founders waits for the rest, which may have data."""
-_PAUSE_S_MIN, _PAUSE_S_MAX = 0.02, 1.0
+_PAUSE_S_MIN = 0.02
+_PAUSE_S_MAX = 1.0
 
 
 # --- joining a cluster --------------------------------------------------------------------------------------
@@ -83,7 +84,8 @@ def place_in(config: NodeConfig, roster: Roster) -> Identity | str:
     configuration = Configuration.decode(roster.configuration)
     if configuration.level > config.level:
         raise TooOld("the cluster", configuration.level, config.level)
-    member, flagged = _with_our_urls(config, configuration), identity_from(config)
+    member = _with_our_urls(config, configuration)
+    flagged = identity_from(config)
     if member is None:
         gone = flagged.member_id in configuration.removed
         return f"{was_removed(flagged.member_id)}." if gone else _not_added(config)
@@ -179,7 +181,8 @@ async def agree_on_id(config: NodeConfig, asked_by: Collection[str]) -> int:
     `asked_by` has the names of the empty founders that have asked this one, and grows meanwhile.
     """
     loop = asyncio.get_running_loop()
-    began, logged = loop.time(), False
+    began = loop.time()
+    logged = False
     flagged = identity_from(config)
     heard = {config.name}
     while True:

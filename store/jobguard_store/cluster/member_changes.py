@@ -161,7 +161,8 @@ class MemberChanges:
         client_urls: tuple[str, ...] = (),
     ) -> asyncio.Future[None]:
         """Start a change of `member`. The returned future ends once this node has applied the change."""
-        me, sequence = self._raft.node_id, next(self._numbers)
+        me = self._raft.node_id
+        sequence = next(self._numbers)
         asked = Reconfigure(
             sender=me,
             to=me,
@@ -194,7 +195,8 @@ class MemberChanges:
 
     def send_and_append(self) -> None:
         """Send requested member changes to the leader. If this node leads, append or reject all of them."""
-        leader, term = self._raft.leader, self._raft.term
+        leader = self._raft.leader
+        term = self._raft.term
         for waiting in self._waiting.values():
             if waiting.term == QUEUED and leader is not None:
                 asked = replace(waiting.asked, to=leader, term=term)

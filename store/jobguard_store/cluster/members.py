@@ -103,7 +103,8 @@ class Members:
             return Unwelcome(
                 reason=str(TooOld("the cluster", self.configuration.level, hello.level)), too_old=True
             )
-        before, now = self._lives.get(hello.sender), life_of(hello)
+        before = self._lives.get(hello.sender)
+        now = life_of(hello)
         # `boot` counts the starts. If the peer has restarted but the count has not grown, the data is an old
         # copy. A copy that was made after the last start cannot be recognized. An unknown peer may connect,
         # because our log may lack the entry that adds it, and it may need our vote.

@@ -115,7 +115,9 @@ class Frames(asyncio.Protocol):
 
     def _cut(self, data: bytes) -> bytes:
         """Pass each whole message in `data` to `message_received`, and return the rest of `data`."""
-        view, start, end = memoryview(data), 0, len(data)
+        view = memoryview(data)
+        start = 0
+        end = len(data)
         while end - start >= FRAME.size:
             length, code = FRAME.unpack_from(view, start)
             if not 1 <= length <= self.frame_bytes_max:
@@ -341,7 +343,8 @@ class Peer:
             if self._stream is not None and not self._stream.is_closing():
                 self._stream.write(b"".join(self._posted))
                 self._traffic.sent += self._posted_bytes
-            self._posted, self._posted_bytes = [], 0
+            self._posted = []
+            self._posted_bytes = 0
 
     def close(self) -> None:
         self._task.cancel()
@@ -372,7 +375,9 @@ class Peer:
                     "start it with a newer jobguard"
                 )
                 return False
-            self._stream, self._reported_level, self._last_reason = connection.stream, welcome.level, ""
+            self._stream = connection.stream
+            self._reported_level = welcome.level
+            self._last_reason = ""
             self._transport.outbound_welcomed(self)
             await connection.lost
         finally:

@@ -17,7 +17,10 @@ from jobguard.etcd import wire
 M = TypeVar("M", bound=wire.Message)
 
 # How a value is encoded. The number is in the last three bits of its key.
-_VARINT, _FIXED_64, _SIZED, _FIXED_32 = 0, 1, 2, 5
+_VARINT = 0
+_FIXED_64 = 1
+_SIZED = 2
+_FIXED_32 = 5
 _BYTES_OF_FIXED = {_FIXED_64: 8, _FIXED_32: 4}
 _VARINT_BITS_MAX = 64
 _MASK = (1 << 64) - 1
@@ -130,7 +133,8 @@ def decode(data: bytes, kind: type[M], depth: int = 0) -> M:
             size = _BYTES_OF_FIXED.get(encoding)
             if size is None:
                 size, at = _read_varint(data, at)
-            value, at = data[at : at + size], at + size
+            value = data[at : at + size]
+            at = at + size
             if at > len(data):
                 raise MalformedMessage("the message is cut off")
         else:
@@ -161,7 +165,8 @@ def _values(field: _Field, value: int | bytes, depth: int) -> list[Any]:
             return [value.decode()]
         except UnicodeDecodeError:
             raise MalformedMessage(f"{field.name} is not UTF-8") from None
-    found, at = [], 0
+    found = []
+    at = 0
     while at < len(value):
         number, at = _read_varint(value, at)
         found.append(_number(field, number))

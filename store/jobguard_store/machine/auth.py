@@ -196,7 +196,8 @@ class Auth:
         self._rights: dict[str, Rights] = {}
 
     def after(self, change: AuthChange) -> "Auth":
-        users, roles = {**self.users, **change.users}, {**self.roles, **change.roles}
+        users = {**self.users, **change.users}
+        roles = {**self.roles, **change.roles}
         return Auth(
             change.enabled,
             change.revision,

@@ -349,7 +349,8 @@ class AuthChange(msgspec.Struct, frozen=True):
     roles: dict[str, Role | None] = {}
 
     def then(self, later: "AuthChange") -> "AuthChange":
-        users, roles = {**self.users, **later.users}, {**self.roles, **later.roles}
+        users = {**self.users, **later.users}
+        roles = {**self.roles, **later.roles}
         return AuthChange(later.enabled, later.revision, users, roles)
 
 

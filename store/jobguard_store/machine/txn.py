@@ -66,7 +66,8 @@ class KeyWriter:
         """Store a record. The caller must have called `check_put`."""
         old = self._keys.get(op.key)
         revision = self._before + 1
-        value, lease = op.value, op.lease
+        value = op.value
+        lease = op.lease
         if old is None:
             record = Record(op.key, value, revision, revision, 1, lease)
         else:
@@ -144,7 +145,8 @@ def is_true(compare: Compare, keys: Keyspace) -> bool:
     if not found:
         # Without a key, a compare of values is false. Any other attribute, such as the version, counts as 0.
         return not of_value and bool(_RELATION[compare.result](0, compare.number))
-    target, relation = _TARGET[compare.target], _RELATION[compare.result]
+    target = _TARGET[compare.target]
+    relation = _RELATION[compare.result]
     operand: int | bytes = compare.value if of_value else compare.number
     if len(found) == 1:
         return bool(relation(target(found[0]), operand))

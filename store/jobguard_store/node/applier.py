@@ -134,13 +134,15 @@ class Applier:
 
     def skip_to(self, name: Snapshot, machine: Machine) -> None:
         """Continue from the snapshot `name`, whose state is `machine`, and skip the log entries before it."""
-        before, since = self._machine.keys, self._machine.revision
+        before = self._machine.keys
+        since = self._machine.revision
         self._machine.replace_with(machine)
         self._state.tokens.skipped()
         self._watchers.skipped_to(machine.revision, since)
         self._proposals.skipped()
         self._peers.changes.skipped()
-        self._term, self._state.applied_index = name.last.term, name.last.index
+        self._term = name.last.term
+        self._state.applied_index = name.last.index
         self._rounds.in_background(asyncio.to_thread(before.free))
 
     def _apply_command(self, entry: Entry) -> None:

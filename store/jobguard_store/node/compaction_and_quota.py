@@ -35,7 +35,9 @@ SLACK = 10
 PRESSED_EVERY_S = 1.0
 # A member is crowded once it uses more than CROWDED_AT of its quota. History then stays only for as long as
 # it takes to write the whole quota at FAST_WRITES bytes per second, and at most for CROWDED_S_MAX.
-CROWDED_AT, FAST_WRITES, CROWDED_S_MAX = 0.5, 8 << 20, 60.0
+CROWDED_AT = 0.5
+FAST_WRITES = 8 << 20
+CROWDED_S_MAX = 60.0
 
 # An entry's own objects take about so many bytes, besides its data.
 ENTRY_WEIGHT = 200
@@ -77,7 +79,8 @@ class HistoryRetention:
 
     def note(self, now: float, revision: int) -> None:
         if now - self._recent[0] >= self._crowded_s:
-            self._not_recent, self._recent = self._recent[1], (now, revision)
+            self._not_recent = self._recent[1]
+            self._recent = (now, revision)
         if not self._age_s:
             return
         if not self._notes or now - self._notes[-1][0] >= self._age_s / NOTES:

@@ -211,12 +211,16 @@ class Journal:
         def take(steps: int) -> bool:
             return all(step() for _ in range(steps))
 
-        steps, began, self._new_rows = 1, self._loop.time(), 0
+        steps = 1
+        began = self._loop.time()
+        self._new_rows = 0
         while await self._writer.call(partial(take, steps)):
-            new_rows, self._new_rows = self._new_rows, 0
+            new_rows = self._new_rows
+            self._new_rows = 0
             if steps == 1 and 0 < new_rows < SWEEP_ROWS // 2:
                 await asyncio.sleep(min(self._loop.time() - began, SWEEP_PAUSE_MAX_S))
-            steps, began = 1 + new_rows // SWEEP_ROWS, self._loop.time()
+            steps = 1 + new_rows // SWEEP_ROWS
+            began = self._loop.time()
 
     async def trim(self, base: Snapshot | None = None) -> None:
         """Delete the log entries that the snapshot `base` covers from the file, a small part at a time.
@@ -235,7 +239,10 @@ class Journal:
         # Drop the rows that the writer does not have yet, because the snapshot contains their changes. To
         # write them first might take long, and this member could not answer its peers meanwhile. If the node
         # crashes before the snapshot is in place, the next start makes the rows again from the log.
-        self._rows, self._applied, self._waiting, self._too_many = Batch(), 0, 0, False
+        self._rows = Batch()
+        self._applied = 0
+        self._waiting = 0
+        self._too_many = False
         self._rest = self._part = None
         self._no_rest.clear()
         while True:
@@ -265,10 +272,14 @@ class Journal:
         await self._writer.stop(self._database.close)
 
     def _take_rows(self) -> Batch:
-        rows, self._rows, self._applied, self._waiting = self._rows, Batch(), 0, 0
+        rows = self._rows
+        self._rows = Batch()
+        self._applied = 0
+        self._waiting = 0
         if not self._too_many:
             return rows
-        self._too_many, self._rest = False, rows
+        self._too_many = False
+        self._rest = rows
         self._no_rest.clear()
         return self._next_part()
 

@@ -88,8 +88,10 @@ class LeaderDuties:
             self._raft.propose([encode(self._origin, Compact(goal))])
 
     def _hand_over(self) -> None:
-        raft, reaches = self._raft, self._peers.transport.reaches
-        voters, heir = raft.configuration.voters, raft.successor
+        raft = self._raft
+        reaches = self._peers.transport.reaches
+        voters = raft.configuration.voters
+        heir = raft.successor
         able = [voter for voter in voters if reaches(voter) and voter not in raft.without_disk]
         # A member needs a working disk to vote. Without a majority of them, the cluster could be left without
         # any leader, and reads and lease renewals would fail, too.

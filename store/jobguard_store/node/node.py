@@ -155,7 +155,8 @@ class Node:
     # --- facts ------------------------------------------------------------------------------------
 
     def header(self) -> Header:
-        us, machine = self._replica.identity, self._replica.state.machine
+        us = self._replica.identity
+        machine = self._replica.state.machine
         return Header(us.cluster_id, us.member_id, machine.revision, self._replica.durable_term)
 
     @property
@@ -181,7 +182,8 @@ class Node:
         return member is not None and not member.voter
 
     def status(self) -> NodeStatus:
-        replica, raft = self._replica, self._replica.raft
+        replica = self._replica
+        raft = self._replica.raft
         errors = [] if self.has_leader else [NoLeader.text]
         errors += [f"memberID:{alarm.member} alarm:{alarm.kind.name} " for alarm in self.alarms()]
         errors += [f"{name} runs an older jobguard" for name in replica.peers.levels.older()]
@@ -300,7 +302,8 @@ class Node:
             await self.read_barrier()
         replica = self._replica
         replica.rounds.check_running()
-        result, revision = replica.state.machine.range(request), replica.state.machine.revision
+        result = replica.state.machine.range(request)
+        revision = replica.state.machine.revision
         self.counts.ranges += 1
         if isinstance(result, HistoricRange):
             return Answer(await replica.state.history.range(result), revision)
@@ -312,7 +315,8 @@ class Node:
             await self.read_barrier()
         replica = self._replica
         replica.rounds.check_running()
-        result, revision = replica.state.machine.read_txn(txn), replica.state.machine.revision
+        result = replica.state.machine.read_txn(txn)
+        revision = replica.state.machine.revision
         self.counts.txn(result)
         return Answer(await replica.state.history.fill(result), revision)
 

@@ -48,7 +48,8 @@ class PeerConnections:
         limits: RequestLimits,
         rounds: Rounds,
     ) -> None:
-        identity, loaded = opened.identity, opened.loaded
+        identity = opened.identity
+        loaded = opened.loaded
         self._config = config
         self.identity = identity
         self._raft = raft
@@ -111,7 +112,8 @@ class PeerConnections:
                     "the disk of %s is full: this node joins once there is space", self._config.data_dir
                 )
                 await asyncio.sleep(DISK_FULL_RETRY_S)
-        self.identity, self._storing_id = agreed, False
+        self.identity = agreed
+        self._storing_id = False
         log.info("member %s belongs to the new cluster %x", agreed.name, agreed.cluster_id)
         self.transport.founded(agreed.cluster_id)
         self._rounds.schedule()
@@ -158,7 +160,8 @@ class PeerConnections:
     def introduce(self) -> None:
         """Ask the leader to enter this node's name and client URLs in the member list if they are missing."""
         us = self.members.configuration.member(self.identity.member_id)
-        name, client_urls = self.identity.name, self._config.advertise_client_urls
+        name = self.identity.name
+        client_urls = self._config.advertise_client_urls
         if us is not None and (about(us).name, about(us).client_urls) == (name, client_urls):
             self.introduced.set()
         else:

@@ -71,7 +71,8 @@ class Replica:
     """Runs one member: its Raft core, its state machine and its file."""
 
     def __init__(self, config: NodeConfig, opened: Opened, tls: PeerTls) -> None:
-        loaded, database = opened.loaded, opened.database
+        loaded = opened.loaded
+        database = opened.database
         self.config = config
         self.limits = config.request_limits(loaded.boot)
         self.durable_term = loaded.hard_state.term
@@ -189,7 +190,9 @@ class Replica:
         return bool(self._requests.proposals) or self.raft.last_index > self.raft.commit_index
 
     def load(self) -> Load:
-        machine, watchers, requests = self.state.machine, self.state.watchers, self._requests
+        machine = self.state.machine
+        watchers = self.state.watchers
+        requests = self._requests
         return Load(
             keys=len(machine.keys),
             compact_revision=machine.compact_revision,

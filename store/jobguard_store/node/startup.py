@@ -31,7 +31,8 @@ async def open_file(config: NodeConfig) -> Opened:
         text = "%s is on a network file system (%s), which can damage it: use a local disk or a block volume"
         log.warning(text, config.data_dir.absolute(), kind)
     # Everything runs on the writer's thread, which the connection belongs to.
-    writer, database = Writer(), None
+    writer = Writer()
+    database = None
     try:
         database = await writer.call(lambda: Database.open(config.database_path))
         loaded = await writer.call(database.load)
@@ -42,7 +43,8 @@ async def open_file(config: NodeConfig) -> Opened:
             _set_aside(config, loaded)
             database = await writer.call(lambda: Database.open(config.database_path))
             loaded = await writer.call(database.load)
-        identity, begins = loaded.identity, "resuming where it stopped"
+        identity = loaded.identity
+        begins = "resuming where it stopped"
         if identity is None:
             identity = found = place or await _first_identity(config)
             # The identity must be on disk before any peer hears of it.
@@ -71,7 +73,8 @@ async def _first_identity(config: NodeConfig) -> Identity:
 
 async def _place_of_successor(config: NodeConfig, loaded: Loaded) -> Identity:
     """Return the identity of the member that replaces this expelled one. Raises StartupError without one."""
-    old, new = loaded.identity, await free_place(config)
+    old = loaded.identity
+    new = await free_place(config)
     if old is None or new is None or new.cluster_id != old.cluster_id or new.member_id == old.member_id:
         raise StartupError(loaded.expelled)
     check_same_cluster(old, config)

@@ -384,7 +384,8 @@ class Leadership:
     def take_offers(self) -> tuple[SnapshotOffer, ...]:
         if not self._offers:
             return ()
-        offers, self._offers = tuple(self._offers), []
+        offers = tuple(self._offers)
+        self._offers = []
         return offers
 
     # -- The peers' answers

@@ -106,7 +106,8 @@ class RaftLog:
         entries = self.slice(first, min(self.last_index, first + entries_max - 1))
         size = sum([len(entry.data) for entry in entries])
         if size > bytes_max:
-            fitting, size = 1, len(entries[0].data)
+            fitting = 1
+            size = len(entries[0].data)
             while size + len(entries[fitting].data) <= bytes_max:
                 size += len(entries[fitting].data)
                 fitting += 1

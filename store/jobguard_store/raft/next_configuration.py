@@ -93,7 +93,8 @@ class ChangeRefused(Exception):
 
 def configuration_after(configuration: Configuration, change: Change) -> Configuration:
     members = {member.id: member for member in configuration.members}
-    removed, level = configuration.removed, configuration.level
+    removed = configuration.removed
+    level = configuration.level
     match change:
         case RaiseLevel():
             if change.level <= level:

@@ -56,7 +56,8 @@ class ReadRounds:
         assert self.may_begin
         self._rounds += 1
         self._index = index
-        self._reads, self._waiting = self._waiting, []
+        self._reads = self._waiting
+        self._waiting = []
         self._confirmed_by = {self._node_id}
         self._end_if_confirmed()
 
@@ -78,9 +79,12 @@ class ReadRounds:
 
     def abandon(self) -> None:
         self._lost += self._reads + self._waiting
-        self._reads, self._waiting = [], []
+        self._reads = []
+        self._waiting = []
 
     def take(self) -> tuple[tuple[ReadReady, ...], tuple[int, ...]]:
-        confirmed, lost = tuple(self._confirmed), tuple(self._lost)
-        self._confirmed, self._lost = [], []
+        confirmed = tuple(self._confirmed)
+        lost = tuple(self._lost)
+        self._confirmed = []
+        self._lost = []
         return confirmed, lost

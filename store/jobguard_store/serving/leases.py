@@ -119,7 +119,8 @@ class Lessor:
 
     def renew(self, lease_id: int, now: float) -> int:
         """Give a lease its full TTL again. Return the TTL, or 0 if it has expired or never existed."""
-        expiry, now = self._expiries.get(lease_id), self._time(now)
+        expiry = self._expiries.get(lease_id)
+        now = self._time(now)
         # An expired lease may not be deleted yet. But a caller may have been told that no time is left, and
         # must not see the lease alive later.
         if expiry is None or expiry <= now:

@@ -73,7 +73,8 @@ class Reads:
 
     def begin(self) -> ReadRound:
         round_ = ReadRound(next(self._numbers), self._futures, self._asks)
-        self._futures, self._asks = [], []
+        self._futures = []
+        self._asks = []
         self._rounds.append(round_)
         return round_
 

@@ -88,7 +88,8 @@ class Proposals:
         """Yield the queued commands in groups of at most `bytes_max`. Call `sent` after each group."""
         self._forget_cancelled()
         while self._queued:
-            group, size = [self._queued[0]], len(self._queued[0].data)
+            group = [self._queued[0]]
+            size = len(self._queued[0].data)
             for proposal in self._queued[1:]:
                 size += len(proposal.data)
                 if size > bytes_max:
@@ -162,7 +163,8 @@ class Proposals:
             # A command that was sent may still be committed.
             unsent = proposal.term == QUEUED
             self._fail(proposal, ServerStopped() if unsent else RequestTimedOut())
-        self._queued, self._rejected = [], []
+        self._queued = []
+        self._rejected = []
 
     def _is_over(self, proposal: Proposal, now: float) -> bool:
         return proposal.sequence not in self._waiting or now - proposal.since >= self._limits.timeout_s

@@ -128,7 +128,8 @@ class Database:
         with explained(base_path):
             lock_file = open_sqlite.lock(base_path)
             path = open_sqlite.generation(base_path, open_sqlite.newest_generation(base_path))
-        engine, is_new = open_sqlite.writer_engine(path), False
+        engine = open_sqlite.writer_engine(path)
+        is_new = False
         try:
             with explained(path):
                 open_sqlite.remove_leftovers(base_path)
@@ -236,7 +237,8 @@ class Database:
         last_index = batch.entries[-1].index if batch.entries else before
         row = _row_after(self._meta, batch)
         assert row.applied_index <= last_index, "applied an entry that the log does not hold"
-        indexing, last_event = self._indexing.written(batch.events), self._last_event
+        indexing = self._indexing.written(batch.events)
+        last_event = self._last_event
         began = clock()
         with _classified_errors(), transaction(self._writer):
             if batch.entries:
@@ -262,7 +264,9 @@ class Database:
         committed = clock()
         self.fsyncs.observe(committed - executed)
         self.commits.observe(committed - began)
-        self._meta, self._last_index, self._indexing = row, last_index, indexing
+        self._meta = row
+        self._last_index = last_index
+        self._indexing = indexing
         self._last_event = last_event
         self._maybe_checkpoint()
 
@@ -277,7 +281,8 @@ class Database:
             row = _with_index(self._meta, indexing)
             if row is not self._meta:
                 meta.write(self._writer, row)
-        self._meta, self._indexing = row, indexing
+        self._meta = row
+        self._indexing = indexing
         self._maybe_checkpoint()
         return True
 
@@ -342,7 +347,8 @@ class Database:
         # deletes the other file.
         os.rename(staged.path, path)
         open_sqlite.sync_folder(path)
-        old, ends = self._path, self._ends
+        old = self._path
+        ends = self._ends
         with self._switching:
             self._use(path, open_sqlite.writer_engine(path), row)
             self._last_index = row.base_index
@@ -490,7 +496,8 @@ class Database:
     def _reading(self) -> Iterator[Connection]:
         # SQLite opens a file step by step, and the file must not be replaced meanwhile.
         with self._switching:
-            pool, connection = self._readers.pool, self._readers.connect()
+            pool = self._readers.pool
+            connection = self._readers.connect()
             connection.begin()
             connection.exec_driver_sql("SELECT id FROM meta").all()
         try:

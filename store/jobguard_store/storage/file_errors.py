@@ -22,7 +22,8 @@ _ON_A_NETWORK = re.compile(
 
 def network_file_system(folder: Path) -> str:
     """Return the type of a folder's file system if that is on a network. Only Linux tells."""
-    folder, kinds = folder.resolve(), {}
+    folder = folder.resolve()
+    kinds = {}
     with suppress(OSError):
         for line in _MOUNTS.read_text(errors="surrogateescape").split("\n")[:-1]:
             _, place, kind, *_ = line.split(" ")

@@ -156,7 +156,8 @@ def _changed(span: Interval, first: int, last: int, previous: bool) -> Any:
     source: Any = history
     found_in: FromClause = history
     if _is_one_key(span):
-        source, found_in = versions.outerjoin(history, _same_position(versions)), versions
+        source = versions.outerjoin(history, _same_position(versions))
+        found_in = versions
     if previous:
         before = versions.alias("before")
         last_before = (

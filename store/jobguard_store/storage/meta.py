@@ -160,7 +160,8 @@ def remember_life(tx: Connection, member: int, life: Life) -> None:
 def load_lives(tx: Connection) -> dict[int, Life]:
     found = {}
     for member_id, disk, boot, nonce, noted in tx.execute(select(lives)):
-        member, life = int(member_id, 16), Life(disk, boot, nonce)
+        member = int(member_id, 16)
+        life = Life(disk, boot, nonce)
         if life_checksum(member, life) != noted:
             raise Damage(f"what it knows about member {member:x} has a wrong checksum")
         found[member] = life

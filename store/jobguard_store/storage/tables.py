@@ -234,7 +234,8 @@ def delete_rows(tx: Connection, column: Column[Any], values: Sequence[Any]) -> N
 def _chunks(
     beneath: sqlite3.Connection, values: Sequence[Any], width: int
 ) -> Iterator[tuple[int, tuple[Any, ...]]]:
-    start, left = 0, len(values) // width
+    start = 0
+    left = len(values) // width
     most = beneath.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) // width
     while left:
         rows = min(left, most)
@@ -242,7 +243,8 @@ def _chunks(
             rows = next((size for size in _SIZES if size <= rows), ANY_NUMBER_MAX)
         stop = start + rows * width
         yield rows, tuple(values[start:stop])
-        start, left = stop, left - rows
+        start = stop
+        left = left - rows
 
 
 @lru_cache(maxsize=1024)

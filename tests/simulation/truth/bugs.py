@@ -165,7 +165,7 @@ _REGRESSIONS = [
             "jobguard.celery.worker.subtasks",
             "SubtaskReports.note",
             r"""
-         subtask, error = ended.subtask, ended.error[:ERROR_TEXT_MAX]
+         error = ended.error[:ERROR_TEXT_MAX]
 +        if subtask.depth > 100:
 +            ended, error = replace(ended, error=""), ""
 """,

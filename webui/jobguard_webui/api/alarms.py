@@ -65,7 +65,8 @@ def silence_problem(id: Cause, asked: Silence) -> observe.Concern:
 @operation()
 def silence(id: Id, asked: Silence) -> observe.Concern:
     """Silence a job until a time, even if it is healthy now. It raises no alarm, and `/status` stays true."""
-    client, job = store().client, observe.job_of(id)
+    client = store().client
+    job = observe.job_of(id)
     health = observe.health_of(client, job)
     return silences.silence(client, [health], utc(asked.until), actor=by_api(asked.reason))
 
@@ -74,6 +75,7 @@ def silence(id: Id, asked: Silence) -> observe.Concern:
 @operation()
 def unsilence(id: Id, why: Reason) -> observe.Schedule:
     """End a job's silence. If the job has a problem, its alarm is sent."""
-    client, job = store().client, observe.job_of(id)
+    client = store().client
+    job = observe.job_of(id)
     silences.end_silence(client, observe.health_of(client, job), actor=by_api(why.reason))
     return observe.schedule(client, job)

@@ -124,7 +124,8 @@ def _has_default(field: Any) -> bool:
 
 def _structs(infos: Iterable[Any]) -> Iterator[Any]:
     """Yield each struct and dataclass that these types contain, but only once."""
-    waiting, seen = list(infos), set()
+    waiting = list(infos)
+    seen = set()
     while waiting:
         info = waiting.pop()
         match info:

@@ -49,6 +49,7 @@ def install(wanted: WantedDeploy, revision: SeenRevision = None) -> InstalledDep
     The beats do this by themselves, but they never replace the schedule of a newer version. To roll back, set
     `force`. With `If-Match`, this does not replace another deploy than the one you saw.
     """
-    client, who = store().client, by_api(wanted.reason)
+    client = store().client
+    who = by_api(wanted.reason)
     schedules.install(client, wanted.version, actor=who, force=wanted.force, revision=revision)
     return InstalledDeploy(version=wanted.version, deploy=observe.find_deploy(client))

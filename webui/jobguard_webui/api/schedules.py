@@ -141,7 +141,8 @@ def change(id: Id, revision: Revision, wanted: ChangedSchedule) -> observe.Sched
     `policy` that you send back keeps `spread` and `fail_chosen`. To forbid all reruns, set its `on_lost` to
     `{"rerun": 0}`.
     """
-    job, definition = observe.job_of(id), partial(sent_back, wanted.definition())
+    job = observe.job_of(id)
+    definition = partial(sent_back, wanted.definition())
     return schedules.change(store().client, job, definition, actor=by_api(wanted.reason), revision=revision)
 
 
@@ -171,7 +172,8 @@ def plan_backfill(id: Id, asked: Backfill) -> Backfilled:
 
     `count` is the number of runs that the preview counted.
     """
-    job, window = observe.job_of(id), (utc(asked.start), utc(asked.end))
+    job = observe.job_of(id)
+    window = (utc(asked.start), utc(asked.end))
     planned = schedules.backfill(store().client, job, *window, count=asked.count, actor=by_api(asked.reason))
     return Backfilled(job=job, planned=[each.nominal for each in planned])
 
@@ -192,7 +194,8 @@ def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> observe.Schedu
     This replaces another pause. With `If-Match`, it does not replace a pause that is newer than the schedule
     you saw.
     """
-    job, until = observe.job_of(id), asked.until and utc(asked.until)
+    job = observe.job_of(id)
+    until = asked.until and utc(asked.until)
     schedules.pause(store().client, job, actor=by_api(asked.reason), until=until, revision=revision)
     return observe.schedule(store().client, job)
 

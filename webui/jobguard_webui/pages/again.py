@@ -17,7 +17,8 @@ def preview() -> ResponseReturnValue:
     """Show one run that has ended, or all jobs that have the same problem as one job."""
     if id := request.args.get("run"):
         return _preview_one(read(observe.run, id))
-    job, view = observe.job_of(request.args.get("job", "")), read(first_page)
+    job = observe.job_of(request.args.get("job", ""))
+    view = read(first_page)
     concern = view.problem_of(job)
     jobs = view.jobs_of(concern) if concern else []
     # A job without an error has a run that has not ended yet.
@@ -44,7 +45,9 @@ def _preview_one(run: observe.Run) -> str:
 
 @bp.post("/")
 def start() -> ResponseReturnValue:
-    asked, started, changed = request.form.getlist("run"), 0, []
+    asked = request.form.getlist("run")
+    started = 0
+    changed = []
     start_over = request.form.get("start_over") == "1"
     for run in asked:
         try:

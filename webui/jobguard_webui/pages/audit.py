@@ -13,7 +13,8 @@ bp = Blueprint("audit", __name__, url_prefix="/audit")
 
 @bp.get("/")
 def index() -> ResponseReturnValue:
-    about, by = request.args.get("about", "").strip(), request.args.get("by", "").strip()
+    about = request.args.get("about", "").strip()
+    by = request.args.get("by", "").strip()
     cursor = request.args.get("cursor")
     page = read(observe.audit, about=about or None, by=by or None, cursor=cursor)
     rows = [list(together) for _, together in groupby(page.items, _row)]

@@ -28,7 +28,9 @@ def preview(id: str) -> ResponseReturnValue:
 
 @bp.post("/<id>/backfill")
 def start(id: str) -> ResponseReturnValue:
-    form, job, count = request.form, observe.job_of(id), hidden_number(request.form, "count")
+    form = request.form
+    job = observe.job_of(id)
+    count = hidden_number(request.form, "count")
     try:
         window = _window(form)
         if not is_sent_first():
@@ -62,7 +64,8 @@ def _last(span: timedelta) -> Form:
 
 def _page(id: str, form: Form, *, refused: str = "") -> ResponseReturnValue:
     plan = read(observe.schedule, observe.job_of(id))
-    window, wrong = None, None
+    window = None
+    wrong = None
     try:
         window = schedules.preview_backfill(store().client, plan.job, *_window(form))
     except ConfigurationError as error:

@@ -37,7 +37,8 @@ def ask() -> ResponseReturnValue:
 
 @bp.post("/start")
 def start() -> ResponseReturnValue:
-    who, form = by_form(), request.form.get("form")
+    who = by_form()
+    form = request.form.get("form")
 
     def trigger(job: str) -> None:
         # With a key for each job, a form that is sent again starts only what it has not started before.
@@ -50,7 +51,9 @@ def start() -> ResponseReturnValue:
 
 @bp.post("/pause")
 def pause() -> ResponseReturnValue:
-    form, who, seen = request.form, by_form(), seen_revision(request.form)
+    form = request.form
+    who = by_form()
+    seen = seen_revision(request.form)
     try:
         if "job" not in form:
             raise ConfigurationError("no job is selected")
@@ -65,7 +68,8 @@ def pause() -> ResponseReturnValue:
 
 @bp.post("/resume")
 def resume() -> ResponseReturnValue:
-    who, seen = by_form(), seen_revision(request.form)
+    who = by_form()
+    seen = seen_revision(request.form)
     if done := _each(lambda job: schedules.resume(store().client, job, actor=who, revision=seen)):
         flash(f"{_jobs(done)} resumed.", "good")
     return redirect(url_for("maintenance.show"), code=303)

@@ -20,7 +20,8 @@ HISTORY = 20
 
 @bp.get("/")
 def index() -> ResponseReturnValue:
-    name, cursor = request.args.get("name", "").strip(), request.args.get("cursor")
+    name = request.args.get("name", "").strip()
+    cursor = request.args.get("cursor")
     page = read(observe.config, containing=name or None, limit=PAGE, cursor=cursor)
     return render_template("config/index.html", page=page, name=name, cursor=cursor)
 
@@ -39,7 +40,8 @@ def put() -> ResponseReturnValue:
     # Pages put the key in the query, because browsers change the line ends in a form's fields. Programs may
     # still send it in the form.
     key = request.args.get("key", form.get("key", ""))
-    text, revision = form.get("value", "").strip(), hidden_number(form, "revision")
+    text = form.get("value", "").strip()
+    revision = hidden_number(form, "revision")
     try:
         value = typed_value(text.replace("\r\n", "\n"))
         if isinstance(value, str) and text.startswith(("{", "[")) and _is_json(key):

@@ -70,7 +70,8 @@ def edit(id: str) -> ResponseReturnValue:
 
 @bp.post("/<id>/edit")
 def change(id: str) -> ResponseReturnValue:
-    job, form = observe.job_of(id), request.form
+    job = observe.job_of(id)
+    form = request.form
     try:
         plan = observe.schedule(store().client, job)
     except observe.NotFound:
@@ -89,8 +90,11 @@ def ask_to_remove(id: str) -> ResponseReturnValue:
 
 @bp.post("/<id>/remove")
 def remove(id: str) -> ResponseReturnValue:
-    client, form, plan = store().client, request.form, observe.schedule(store().client, observe.job_of(id))
-    job, revision = plan.job, _revision(plan, form)
+    client = store().client
+    form = request.form
+    plan = observe.schedule(store().client, observe.job_of(id))
+    job = plan.job
+    revision = _revision(plan, form)
     try:
         schedules.remove(client, job, actor=by_form(), revision=revision)
     except schedules.ScheduleChanged as changed:
@@ -114,7 +118,8 @@ def _answer(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
 
 
 def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
-    client, who = store().client, by_form()
+    client = store().client
+    who = by_form()
     try:
         job, wanted = _wanted(plan, form)
         draft = (
@@ -125,7 +130,8 @@ def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
     except REJECTED as error:
         return _rejected(plan, form, error)
     _require_rights_for(draft)
-    before, after = draft.before, draft.after
+    before = draft.before
+    after = draft.after
     known = {each.task for each in observe.schedules(client, limit=JOBS_MAX).items}
     return render_template(
         "schedules/preview.html",
@@ -144,7 +150,8 @@ def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
 
 
 def _save(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
-    client, who = store().client, by_form()
+    client = store().client
+    who = by_form()
     try:
         job, wanted = _wanted(plan, form)
         if plan is None:
@@ -164,7 +171,8 @@ def _save(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
 
 def _require_rights_for(draft: Draft) -> None:
     """Require the right to choose a task if the call changes. Options count, as `link` names a task."""
-    before, after = draft.before, draft.after
+    before = draft.before
+    after = draft.after
     if before and not (after.calls_the_same(before) and after.options == before.options):
         require_choice("change")
 
@@ -213,7 +221,8 @@ def _form(
 
 
 def _outlook(schedule: StoredSchedule) -> Outlook:
-    times, now = times_of(schedule.fingerprint), datetime.now(UTC)
+    times = times_of(schedule.fingerprint)
+    now = datetime.now(UTC)
     words = f"Once, on {wall(times.moment)}" if isinstance(times, At) else in_words(times, schedule.text)
     if until := times.window.until:
         words += f" until {wall(in_zone(until, times.zone if isinstance(times, Cron) else viewer_zone()))}"
@@ -229,7 +238,8 @@ def _kept(times: Times) -> list[str]:
     """Say which zone's clock a job follows, if no change of the clocks skips or repeats its times."""
     if not isinstance(times, Cron) or times.wildcard:
         return []
-    now, zone = datetime.now(UTC), zone_name(times.zone)
+    now = datetime.now(UTC)
+    zone = zone_name(times.zone)
     if any(clock_changes(times.zone, now)):
         return [f"When the clocks change, it keeps its time in {zone}."]
     if any(clock_changes(viewer_zone(), now)):

@@ -21,7 +21,8 @@ def show() -> ResponseReturnValue:
 
 @bp.post("/")
 def roll_back() -> ResponseReturnValue:
-    form, version = request.form, hidden_number(request.form, "version")
+    form = request.form
+    version = hidden_number(request.form, "version")
     try:
         done = schedules.install(
             store().client, version, actor=by_form(), force=True, revision=seen_revision(form)

@@ -24,7 +24,8 @@ IDLE = ("gone", "waiting")
 
 @bp.get("/")
 def index() -> ResponseReturnValue:
-    name, cursor = request.args.get("name", "").strip(), request.args.get("cursor")
+    name = request.args.get("name", "").strip()
+    cursor = request.args.get("cursor")
     page = read(observe.locks, containing=name or None, cursor=cursor, arguments=g.visitor.may_change)
     elections = [
         each
@@ -52,7 +53,8 @@ def show(id: str) -> ResponseReturnValue:
 def release(id: str) -> ResponseReturnValue:
     form = request.form
     lock = read(observe.lock, id)
-    revision, wrong = hidden_number(form, "revision"), _objection(lock, form)
+    revision = hidden_number(form, "revision")
+    wrong = _objection(lock, form)
     if wrong:
         return _page(lock, form, refused=wrong), 422
     try:
@@ -107,7 +109,8 @@ def _command(lock: observe.Lock, then: str) -> str:
     """Return the command that does the same as the form."""
     if lock.nominal_time is None:
         return f'jobguard locks release --token {lock.fencing_token} --reason "…" --lock-id {lock.id}'
-    run, rerun = f"{shlex.quote(lock.name)} {stamp(lock.nominal_time)}", " --then rerun" * (then == "rerun")
+    run = f"{shlex.quote(lock.name)} {stamp(lock.nominal_time)}"
+    rerun = " --then rerun" * (then == "rerun")
     return f'jobguard runs stop {run}{rerun} --reason "…"'
 
 

@@ -33,7 +33,8 @@ SUGGESTED_MAX = 1000
 # The summary by cause reads at most this many pages of 500 runs.
 SUMMED_PAGES = 10
 # So many successes of a job on one page become one row. If few rows remain, `FOLDED_READ` runs are read.
-FOLDED_MIN, FOLDED_READ = 4, 200
+FOLDED_MIN = 4
+FOLDED_READ = 200
 DAY = timedelta(days=1)
 WRONG = (*observe.WENT_WRONG, observe.SUBTASKS_FAILED)
 
@@ -48,7 +49,8 @@ def index() -> ResponseReturnValue:
     asked = {name: request.args.get(name, "").strip() for name in ("name", "since", "until", "zone")}
     # Do not strip the job's name, because it may begin with a blank.
     asked["job"] = request.args.get("job", "")
-    verdicts, cursor = [each for each in request.args.getlist("verdict") if each], request.args.get("cursor")
+    verdicts = [each for each in request.args.getlist("verdict") if each]
+    cursor = request.args.get("cursor")
     since, until = (_moment(asked[name], asked["zone"]) for name in ("since", "until"))
     if not (since or until):
         del asked["zone"]
@@ -133,7 +135,8 @@ def stop(id: str) -> ResponseReturnValue:
 def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
     run = read(observe.run_in_full, id, output=g.visitor.may_change, health=jobs_health)
     history = sorted(run.history or [], key=lambda attempt: attempt.fencing_token)
-    latest, url = history[-1] if history else None, current_app.extensions["jobguard_log_url"]
+    latest = history[-1] if history else None
+    url = current_app.extensions["jobguard_log_url"]
     stored = next((each.traceback for each in reversed(history) if each.traceback), "")
     calls = tracebacks.parsed(stored, run.failed_in or run.task)
     return render_template(

@@ -25,7 +25,8 @@ def show() -> ResponseReturnValue:
         return render_template("search.html", text="", found={})
     if run_id := read(run_with_task_id, text):
         return redirect(url_for("runs.show", id=run_id))
-    view, tasks = read(first_page), read(jobs_with_task, text)
+    view = read(first_page)
+    tasks = read(jobs_with_task, text)
     jobs = _matches(text, view.health, lambda job: (job.job, job.error, tasks.get(job.job, "")))
     runs = _matches(text, view.open_runs, lambda run: (run.job, run.worker, run.host))
     locks = _matches(
@@ -45,7 +46,8 @@ def show() -> ResponseReturnValue:
 
 def _matches(text: str, items: Iterable[T], texts: Callable[[T], tuple[str, ...]]) -> list[T]:
     """Return the items with `text` in one of their texts: first those whose name is it or begins with it."""
-    wanted, found = text.casefold(), []
+    wanted = text.casefold()
+    found = []
     for item in items:
         name, *more = (each.casefold() for each in texts(item))
         if wanted in name or any(wanted in each for each in more):

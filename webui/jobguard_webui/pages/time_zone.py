@@ -20,7 +20,8 @@ def show() -> ResponseReturnValue:
 
 @bp.post("/")
 def choose() -> ResponseReturnValue:
-    name, target = request.form.get("zone", "").strip(), request.form.get("next", "")
+    name = request.form.get("zone", "").strip()
+    target = request.form.get("next", "")
     try:
         zone = zone_called(name) if name else None
     except ValueError as wrong:

@@ -31,7 +31,10 @@ class OfflineSender:
         publish: PublishRun,
         sent: dict[str, set[datetime]],
     ) -> None:
-        self._definitions, self._clock, self._publish, self._sent = definitions, clock, publish, sent
+        self._definitions = definitions
+        self._clock = clock
+        self._publish = publish
+        self._sent = sent
         self._jobs = [
             each.job for each in definitions.planned.values() if each.job.policy.no_quorum == "run-unguarded"
         ]
@@ -61,7 +64,8 @@ class OfflineSender:
                 self._postponed_until[job.name] = now + AFTER_FAILURE
 
     def _send_due_of(self, job: ScheduledJob, now: datetime) -> None:
-        found, control = job.due(self._after[job.name], now), self._controls.get(job.name, Control())
+        found = job.due(self._after[job.name], now)
+        control = self._controls.get(job.name, Control())
         for nominal in (each for each in found.starts if not control.skips(each + job.delay)):
             run = job.opened(nominal, now, several=False, planner="")
             logger.warning(

@@ -119,7 +119,9 @@ class Planner:
 
     def begin(self) -> None:
         """Continue where the last leader stopped, and install this beat's definitions if they are newer."""
-        now, self._agenda, self.faults = self.store.clock(), _Agenda(), {}
+        now = self.store.clock()
+        self._agenda = _Agenda()
+        self.faults = {}
         names = self.definitions.begin()
         self.read_hold()
         # The first plan comes before the recovery's first round, and must not overtake a backlog either.
@@ -129,7 +131,8 @@ class Planner:
 
     def read_hold(self) -> None:
         """Find out whether a deploy holds the jobs, and confirm a new hold to the process that waits."""
-        store, keys = self.store, self.store.keys
+        store = self.store
+        keys = self.store.keys
         self.definitions.hold = state = HoldState.of(keys, store.client.prefix(keys.prefix(HOLD)).kvs)
         if (hold := state.active(store.clock())) and state.obeyed != hold.id:
             store.send(only_if([store.fence.holds()], put_op(keys.key(HOLD, "obeyed"), hold.id.encode())))
@@ -137,13 +140,16 @@ class Planner:
 
     def end_hold_after_restart(self) -> None:
         """End a hold that only waits for its old workers, once new ones have replaced them."""
-        store, keys, state = self.store, self.store.keys, self.definitions.hold
+        store = self.store
+        keys = self.store.keys
+        state = self.definitions.hold
         hold = state.active(store.clock())
         if hold is None or hold.phase is not HoldPhase.AWAITS_RESTART:
             return
         if not hold.are_replaced(readable(store.client.prefix(keys.prefix("workers")).kvs, Worker)):
             return
-        now, host = store.clock(), self.definitions.registration.host
+        now = store.clock()
+        host = self.definitions.registration.host
         audit = Audit(at=now, by=host, via="beat", action="end hold", target="all jobs", reason=_RESTARTED)
         writes = *state.ending(keys, now), put_op(keys.audit(now, hold.id), encode(audit))
         if store.send(only_if([store.fence.holds(), state.unchanged(keys)], *writes)):
@@ -207,7 +213,8 @@ class Planner:
     def _next_look(self, name: str) -> datetime | None:
         if (planned := self.definitions.planned.get(name)) is None:
             return None
-        job, cursor = planned.job, planned.cursor
+        job = planned.job
+        cursor = planned.cursor
         if is_from_backup(cursor.record, self.store.cluster):
             # The first planning after a restore starts no run that is due by then, because it may have run
             # before. So plan at once. If we waited for the job's next run, that run would be left out, too.
@@ -219,7 +226,8 @@ class Planner:
 
     def plan_due(self, *, after_outage: bool = False) -> datetime | None:
         """Plan and publish due runs of a limited number of jobs. Return when the next job is due."""
-        now, until = self.store.clock(), time.monotonic() + _TICK_S
+        now = self.store.clock()
+        until = time.monotonic() + _TICK_S
         # During a hold the cursors do not move, so each job catches up afterwards.
         if self.definitions.hold.active(now):
             return self.definitions.hold.end
@@ -243,11 +251,13 @@ class Planner:
         return self._agenda.next()
 
     def note_waiting(self, starving: Iterable[str], lined_up: Set[str]) -> None:
-        self._starving, self._lined_up = set(starving), lined_up
+        self._starving = set(starving)
+        self._lined_up = lined_up
 
     def _jobs_with_claims(self) -> set[str]:
         claims = self.store.client.prefix(self.store.keys.prefix("active"), keys_only=True).kvs
-        jobs, names = self.definitions.jobs, {self.store.keys.parts(kv.key)[1] for kv in claims}
+        jobs = self.definitions.jobs
+        names = {self.store.keys.parts(kv.key)[1] for kv in claims}
         return {name for name in names & jobs.keys() if jobs[name].policy.overlap == "skip"}
 
     def _plan_part(self, due: deque[str], now: datetime, until: float) -> list[Seen[Open]]:
@@ -272,7 +282,8 @@ class Planner:
             self._reconcile_alone(name, now)
         if (planned := self.definitions.planned.get(name)) is None:
             return None
-        facts, control = self._facts(planned, now, intent), self.definitions.controls[name]
+        facts = self._facts(planned, now, intent)
+        control = self.definitions.controls[name]
         found, following = planning.find_due(facts)
         if following == facts.cursor and not is_from_backup(facts.cursor, facts.cluster):
             return None
@@ -298,12 +309,16 @@ class Planner:
         return Plan(name, following, opens, dones, step, now)
 
     def _facts(self, planned: Planned, now: datetime, intent: str) -> PlanFacts:
-        name, cursor, client = planned.job.name, planned.cursor.record, self.store.client
-        control, own = self.definitions.controls[name], self.definitions.code.get(name)
+        name = planned.job.name
+        cursor = planned.cursor.record
+        client = self.store.client
+        control = self.definitions.controls[name]
+        own = self.definitions.code.get(name)
         # Read the cluster only once. If the client finds a restored store before this plan is written, its
         # runs must still count as the old store's, because they may have happened there.
         cluster = self.store.cluster
-        replaced_at, offset = client.store_replaced_at, client.clock_offset()
+        replaced_at = client.store_replaced_at
+        offset = client.clock_offset()
         unsure_until = may_have_run_until(
             cursor, cluster, self.store.past, replaced_at=replaced_at, clock_offset=offset, now=now
         )
@@ -338,7 +353,8 @@ class Planner:
             with self._isolated(plans[0].job):
                 raise
             return []
-        planned, moved = [], []
+        planned = []
+        moved = []
         for plan, outcome in zip(plans, outcomes, strict=True):
             if isinstance(outcome, Written):
                 planned += self._written(plan, outcome.revision)

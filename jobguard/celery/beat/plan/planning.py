@@ -65,8 +65,11 @@ class PlanFacts:
 
 def find_due(facts: PlanFacts) -> tuple[Due, Cursor]:
     """Return the runs that are due, and the cursor after them. It equals the old one if nothing is new."""
-    job, cursor, unsure_until = facts.job, facts.cursor, facts.unsure_until
-    after, until = cursor.nominal, facts.now
+    job = facts.job
+    cursor = facts.cursor
+    unsure_until = facts.unsure_until
+    after = cursor.nominal
+    until = facts.now
     if is_from_backup(cursor, facts.cluster):
         until = unsure_until or until
     elif facts.last_sent and after < facts.last_sent <= facts.now:
@@ -138,7 +141,9 @@ def _missed(facts: PlanFacts, missed: Missed) -> Open | Done:
 
 
 def _started(facts: PlanFacts, nominal: datetime, found: Due, backlog: Backlog) -> Open | Done:
-    job, now, several = facts.job, facts.now, len(found.starts) > 1
+    job = facts.job
+    now = facts.now
+    several = len(found.starts) > 1
     if nominal in facts.sent_offline:
         return job.opened_offline(nominal, now, facts.nonce)
     starves = facts.starves and nominal == found.starts[0]
@@ -156,7 +161,9 @@ def _started(facts: PlanFacts, nominal: datetime, found: Due, backlog: Backlog) 
 
 def _why_not_started(facts: PlanFacts, run: Open) -> tuple[Verdict, Ground, str] | None:
     """Return the verdict, its ground and its reason if a due run does not start; None if it does."""
-    job, control, now = facts.job, facts.control, facts.now
+    job = facts.job
+    control = facts.control
+    now = facts.now
     if control.skips(run.nominal + job.delay):
         return Verdict.SKIPPED, Ground.PAUSED, control.skip_reason
     if facts.has_had(run.nominal):

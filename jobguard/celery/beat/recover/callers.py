@@ -35,7 +35,8 @@ class CallerNotifier:
         found = store.client.prefix(store.keys.prefix("unanswered")).kvs
         # The worker may be about to store an error that says more. So each key waits for one more round.
         due = [kv for kv in found if kv.key in self._seen]
-        self._seen, error = {kv.key for kv in found}, ""
+        self._seen = {kv.key for kv in found}
+        error = ""
         for kv in due:
             try:
                 given_up = decode(kv.value, Unanswered)

@@ -54,8 +54,12 @@ class CutOffWorkers:
     """Counts how long the worker of each lapsed attempt has been silent. The loop never waits for it."""
 
     def __init__(self, app: Celery, store: LeaderStore, quiet_s: Callable[[], float]) -> None:
-        self._app, self._client, self._keys, self._fence = app, store.client, store.keys, store.fence
-        self._quiet_s, self._probe = quiet_s, Probe[tuple[_Lapsed, ...]]("cut-off")
+        self._app = app
+        self._client = store.client
+        self._keys = store.keys
+        self._fence = store.fence
+        self._quiet_s = quiet_s
+        self._probe = Probe[tuple[_Lapsed, ...]]("cut-off")
         # These are the attempts of the last round and of this round, by nonce.
         self._asked: dict[str, _Lapsed] = {}
         self._wanted: dict[str, _Lapsed] = {}
@@ -78,7 +82,8 @@ class CutOffWorkers:
         for claim in readable(stops, Active):
             if not self.keep_asking(None, claim):
                 self._client.txn(success=(delete_op(self._keys.stop(claim.nonce)),))
-        self._asked, self._wanted = self._wanted, {}
+        self._asked = self._wanted
+        self._wanted = {}
         if self._probe.is_open():
             return
         for each in self._probe.take() or ():
@@ -94,15 +99,18 @@ class CutOffWorkers:
                 self._client.revoke(record.lease)
 
     def _ask(self, lapsed: tuple[_Lapsed, ...]) -> tuple[_Lapsed, ...]:
-        workers, weight = sorted({each.claim.worker for each in lapsed}), 1.0
+        workers = sorted({each.claim.worker for each in lapsed})
+        weight = 1.0
         nonces = [each.claim.nonce for each in lapsed]
         stop = [each.claim.nonce for each in lapsed if each.run is None]
         try:
             answers = ask(self._app, SPARED, workers, nonces=nonces, stop=stop)
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
             logger.info("jobguard: cannot ask %s whether its tasks still run: %s", ", ".join(workers), error)
-            answers, weight = {}, _IF_UNASKED
-        now, counted = time.monotonic(), []
+            answers = {}
+            weight = _IF_UNASKED
+        now = time.monotonic()
+        counted = []
         for each in lapsed:
             answer = answers.get(each.claim.worker, {}).get(each.claim.nonce)
             silent_s = each.silent_s + weight * min(now - each.since, _SILENCE_MAX_S)
@@ -115,7 +123,8 @@ class CutOffWorkers:
         return tuple(counted)
 
     def _stand_in(self, run: Occurrence, claim: Active, ending: str) -> None:
-        client, keys = self._client, self._keys
+        client = self._client
+        keys = self._keys
         if ending:
             step = wire.decode(ending.encode(), wire.TxnRequest)
             # A claim that is given back also gives up the key of its pool process.
@@ -125,7 +134,8 @@ class CutOffWorkers:
                 raise ValueError("it concerns another run")
             client.txn_until_known(step.compare, step.success, step.failure)
             return
-        unclaimed, lease = compare_absent(keys.active(run)), client.grant(claim.spared_s).id
+        unclaimed = compare_absent(keys.active(run))
+        lease = client.grant(claim.spared_s).id
         if claim_endings.regain(keys, run, claim, lease, self._fence.holds(), unclaimed).send(client):
             text = "jobguard: %s cannot reach the store, but is still running %s of %s"
             logger.warning(text, claim.worker, run.job, run.stamp)

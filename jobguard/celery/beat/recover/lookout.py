@@ -31,8 +31,11 @@ _IN_TOUCH_S = 15.0
 """After an outage of the store or the broker, workers get this long to connect and report."""
 # A worker counts as dead if it has had no lease, and has not answered, for this long.
 _DEAD_S = 20.0
-_ASK_S, _ASK_WHILE_IDLE_S, _FRESH_S = 15.0, 60.0, 5.0
-_WRITE_EVERY, _TAKEOVER = timedelta(minutes=1), timedelta(minutes=5)
+_ASK_S = 15.0
+_ASK_WHILE_IDLE_S = 60.0
+_FRESH_S = 5.0
+_WRITE_EVERY = timedelta(minutes=1)
+_TAKEOVER = timedelta(minutes=5)
 """The lookout is stored every _WRITE_EVERY. The next leader continues it if it is within _TAKEOVER."""
 
 
@@ -53,7 +56,9 @@ class WorkerWatch:
     """Finds out which workers are dead, and which queues have workers that cannot report."""
 
     def __init__(self, app: Celery, store: LeaderStore, *, all_guarded: bool) -> None:
-        self._app, self._store, self._all_guarded = app, store, all_guarded
+        self._app = app
+        self._store = store
+        self._all_guarded = all_guarded
         self._listed = RecordsByJob(store.keys, "workers", Worker)
         self._census: _Census | None = None
         self._lookout: Lookout | None = None
@@ -65,11 +70,13 @@ class WorkerWatch:
         self._has_failed = False
 
     def lose_touch(self) -> None:
-        self._in_touch_since, self._missing_since = None, {}
+        self._in_touch_since = None
+        self._missing_since = {}
 
     def sight(self, accounts: list[OpenAccount], now: datetime) -> Sight | None:
         """Keep the lookout up to date. Return what is known, if that is enough to give subtasks up."""
-        moment, holders = time.monotonic(), {name for each in accounts for name in each.holders}
+        moment = time.monotonic()
+        holders = {name for each in accounts for name in each.holders}
         if holders:
             read_again(Reader(self._store.client), [self._listed])
         unlisted = holders - {each.incarnation for each in self._listed.records.values()}
@@ -106,7 +113,8 @@ class WorkerWatch:
         return bool(self._census.others) and age >= _ASK_WHILE_IDLE_S
 
     def _ask(self, now: datetime, *, has_accounts: bool) -> None:
-        store, keys = self._store, self._store.keys
+        store = self._store
+        keys = self._store.keys
         if self._lookout is None:
             stored = first_readable([store.client.get(keys.lookout())], Lookout)
             is_recent = stored and now - stored.at < _TAKEOVER
@@ -119,7 +127,9 @@ class WorkerWatch:
             self._note_failure(error)
             self._census = _Census(time.monotonic(), set(), set(), {ALL_QUEUES})
             return
-        self._census, self._lengths, self._has_failed = self._counted(answers), {}, False
+        self._census = self._counted(answers)
+        self._lengths = {}
+        self._has_failed = False
         lookout = self._lookout = looked(self._lookout, self._census.others, store.clock())
         written = self._written
         is_stale = (

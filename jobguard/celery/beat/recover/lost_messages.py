@@ -78,7 +78,8 @@ class LostMessages:
     def begin_term(self, fence: Fence) -> None:
         """Forget the last findings, because another beat may have led since, and has met other workers."""
         self._findings = Findings(trails=self._collect().trails)
-        self._fence, self._unanswered_since = fence, None
+        self._fence = fence
+        self._unanswered_since = None
 
     @property
     def a_worker_stops(self) -> bool:
@@ -86,7 +87,8 @@ class LostMessages:
 
     def state_for(self, record: Open, job: ScheduledJob | None) -> Workers:
         """Return what is known of the workers that may have the message of the run's present attempt."""
-        found, now = self._collect(), time.monotonic()
+        found = self._collect()
+        now = time.monotonic()
         unguarded = bool(self._may_run(found.unguarded, record, job))
         is_overdue = self._unanswered_since is not None and now - self._unanswered_since >= UNANSWERED_MAX_S
         keeps_trying = self._probe.is_open() or now - found.at < UNANSWERED_MAX_S
@@ -111,7 +113,8 @@ class LostMessages:
         """Have the workers asked whether they have the messages of the runs in `due`."""
         if self._probe.is_open():
             return
-        last, now = self._collect(), time.monotonic()
+        last = self._collect()
+        now = time.monotonic()
         if not _is_time_to_ask(last, now, has_messages=bool(due)):
             return
         continues_failure = last.failed and now - last.at < UNANSWERED_MAX_S

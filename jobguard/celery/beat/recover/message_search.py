@@ -145,8 +145,11 @@ class MessageSearch:
     """Asks the broker and the workers, and remembers from one search to the next what they have said."""
 
     def __init__(self, app: Celery, client: Client, keys: Keys, all_guarded: bool) -> None:
-        self._app, self._client, self._keys = app, client, keys
-        self._routes, self._all_guarded = Routes(app), all_guarded
+        self._app = app
+        self._client = client
+        self._keys = keys
+        self._routes = Routes(app)
+        self._all_guarded = all_guarded
         # The trails are replaced and never changed, because `Findings` refer to them.
         self._trails: Mapping[_CopyKey, Trail] = {}
         # This is set while the broker refuses remote control. `_listed` has all workers that the store has
@@ -176,7 +179,8 @@ class MessageSearch:
     def _ask_everyone(
         self, routes: Collection[TaskRoute], messages: Sequence[tuple[Open, TaskRoute]], fence: Fence | None
     ) -> Findings:
-        listed, asked = self._list_guarded_workers(), time.monotonic()
+        listed = self._list_guarded_workers()
+        asked = time.monotonic()
         self._unguarded.recall(fence)
         nodes, can_ask = self._find_workers(listed.keys(), routes)
         guarded = {
@@ -199,7 +203,8 @@ class MessageSearch:
             for node in nodes:
                 if node.throws_away(route):
                     self._warn_of_thrown_away(node, route)
-        unguarded, unclear = self._unguarded.nodes, self._unguarded.unclear
+        unguarded = self._unguarded.nodes
+        unclear = self._unguarded.unclear
         stops = any(each and each.shutting_down for each in listed.values())
         return Findings(time.monotonic(), state, blind, stops, unguarded, unclear)
 
@@ -251,7 +256,9 @@ class MessageSearch:
         deliveries = {**census.stored, **answers}
         silent = census.absent | (census.to_ask - answers.keys())
         busy = [name for name in silent if (entry := self._listed.get(name)) and entry.full]
-        now, on_sqs, looks = time.monotonic(), broker_kind(self._app) == "sqs", {}
+        now = time.monotonic()
+        on_sqs = broker_kind(self._app) == "sqs"
+        looks = {}
         for route in routes:
             # If one worker on this route has remote control off, workers without jobguard may have it off,
             # too.
@@ -323,7 +330,9 @@ class _UnguardedNodes:
     """Remembers the workers that take our messages without guarding them. Only the asking thread uses it."""
 
     def __init__(self, app: Celery, client: Client, keys: Keys) -> None:
-        self._app, self._client, self._keys = app, client, keys
+        self._app = app
+        self._client = client
+        self._keys = keys
         # These say when each unguarded worker last answered, and when each unclear worker was first asked.
         self._met: dict[str, tuple[float, WorkerNode]] = {}
         self._unclear: dict[str, tuple[float, WorkerNode]] = {}
@@ -371,7 +380,8 @@ class _UnguardedNodes:
                 node = self._met[node.name][1]
             self._met[node.name] = time.monotonic(), node
         guarding = [node.name for node in nodes if node.guards and node.name in self._unclear]
-        stats, now = ask(self._app, "stats", guarding), time.monotonic()
+        stats = ask(self._app, "stats", guarding)
+        now = time.monotonic()
         for name, (since, node) in tuple(self._unclear.items()):
             # The process that answers is the one that was first asked. Celery rounds its uptime to seconds.
             if name in stats and now - stats[name]["uptime"] - 0.5 <= since:
@@ -391,7 +401,8 @@ class _UnguardedNodes:
         """In a new term, take over the unguarded workers of the last leader, as if they had just answered."""
         if self._recorded is not None and self._recorded[0] == fence:
             return
-        kv, now = self._client.get(self._keys.unguarded()), time.monotonic()
+        kv = self._client.get(self._keys.unguarded())
+        now = time.monotonic()
         recorded = first_readable([kv], UnguardedWorkers) or UnguardedWorkers()
         for name, queues in recorded.queues.items():
             _, node = self._met.get(name, (now, WorkerNode(name, frozenset(queues))))

@@ -23,7 +23,10 @@ class Promises:
         self, app: Celery, ttl: float, store_answers: Callable[[float], bool], joined_at: Callable[[], float]
     ) -> None:
         """`joined_at` returns when this beat last entered the election, by which workers know it."""
-        self._app, self._ttl, self._store_answers, self._joined_at = app, ttl, store_answers, joined_at
+        self._app = app
+        self._ttl = ttl
+        self._store_answers = store_answers
+        self._joined_at = joined_at
         self._unanswered_at = self._promised_at = -math.inf
         self._are_possible = can_be_asked(app)
 

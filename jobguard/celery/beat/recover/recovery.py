@@ -102,7 +102,9 @@ class Recovery:
         `after_outage` says that the store was unreachable until a moment ago. Then leases have expired even
         though their workers are alive and about to report how their runs ended. So no run counts as lost yet.
         """
-        self._reran, self._after_outage, self._unclear = False, after_outage, []
+        self._reran = False
+        self._after_outage = after_outage
+        self._unclear = []
         self._listed, until = None, time.monotonic() + _ROUND_S
         self._advance_all(runs := self._read(), until)
         # Go through the runs again, to publish the reruns that need not wait.
@@ -111,7 +113,8 @@ class Recovery:
         # A run's job says in which queue to look for its message. Add the jobs that have left the schedule
         # since.
         theirs = {job.name: job for job in map(self._job, self._unclear) if job}
-        jobs, unclear = self.definitions.jobs, [each.record for each in self._unclear]
+        jobs = self.definitions.jobs
+        unclear = [each.record for each in self._unclear]
         self.lost_messages.ask_about({**jobs, **theirs} if unclear else jobs, unclear)
         if self.cut_off:
             self.cut_off.ask(runs.stops)
@@ -122,7 +125,8 @@ class Recovery:
         self.open_runs = runs.opened.keys()
         self.definitions.originals.forget_closed(runs.opened.values())
         self.dispatcher.forget_closed(runs.opened.values())
-        self.starving, self.lined_up = runs.starving(self.lost_messages.is_held_up, now), {*runs.lined_up}
+        self.starving = runs.starving(self.lost_messages.is_held_up, now)
+        self.lined_up = {*runs.lined_up}
         self._set_aside = {each: until for each, until in self._set_aside.items() if until > now}
         self._received_at = {each: at for each, at in self._received_at.items() if each in runs.opened}
         for position, occurrence in enumerate(self._in_order(runs)):
@@ -144,7 +148,8 @@ class Recovery:
 
     def _advance(self, occurrence: Occurrence, runs: OpenRuns) -> None:
         """Gather the facts about one run, let `decide` choose its next step, and carry that out."""
-        opened, store = runs.opened[occurrence], self.store
+        opened = runs.opened[occurrence]
+        store = self.store
         # The claims of the run's former cluster were replayed. Workers may start it once it names this
         # cluster.
         if store.past.is_replayed(opened.record):
@@ -153,10 +158,12 @@ class Recovery:
             return
         state, checkpoint = self._with_attempt(runs.states[occurrence], opened)
         facts = self._facts(opened, state, checkpoint, runs)
-        step, lost = decide(state, facts), None
+        step = decide(state, facts)
+        lost = None
         if state.attempt:
             attempt = state.attempt.record
-            ended, error = attempt.ended or facts.now, attempt.error or LEASE_EXPIRED
+            ended = attempt.ended or facts.now
+            error = attempt.error or LEASE_EXPIRED
             lost = msgspec.structs.replace(attempt, outcome=Outcome.LOST, ended=ended, error=error)
         if isinstance(step, End) and step.verdict is Verdict.LATE and opened.record.published:
             doing = what_workers_did(
@@ -182,9 +189,13 @@ class Recovery:
     def _facts(
         self, opened: Seen[Open], state: RunState, checkpoint: Checkpoint | None, runs: OpenRuns
     ) -> RunFacts:
-        record, run, job, store = opened.record, opened.record.occurrence, self._job(opened), self.store
+        record = opened.record
+        run = opened.record.occurrence
+        job = self._job(opened)
+        store = self.store
         tally = see(store.client.get(store.keys.subtasks(run)), Tally) if record.waiting else None
-        workers, now = self.lost_messages.state_for(record, job), store.clock()
+        workers = self.lost_messages.state_for(record, job)
+        now = store.clock()
         if workers is Workers.RECEIVED:
             self._received_at[run] = now
         control = self.definitions.controls.get(record.job)
@@ -279,7 +290,8 @@ class Recovery:
         return opened.record.unguarded or names or "a worker that the beat cannot see"
 
     def _note_unguarded(self, opened: Seen[Open]) -> None:
-        record, job = opened.record, self._job(opened)
+        record = opened.record
+        job = self._job(opened)
         noted = msgspec.structs.replace(record, unguarded=self._unguarded_workers(opened))
         extended = job and record.trigger != "manual" and job.outwaits_period(record.nominal)
         if record.deadline and job and (record.takes_turns or extended or record.trigger == "schedule"):
@@ -300,7 +312,8 @@ class Recovery:
 
     def _resend(self, opened: Seen[Open]) -> None:
         if self._knows_job(opened) and self.dispatcher.dispatch(opened):
-            name, attempt = occurrence_text(opened.record.occurrence), attempt_text(opened.record)
+            name = occurrence_text(opened.record.occurrence)
+            attempt = attempt_text(opened.record)
             logger.warning("jobguard: %s, %s: not claimed yet; sent again", name, attempt)
 
     def _knows_job(self, opened: Seen[Open]) -> bool:
@@ -312,7 +325,9 @@ class Recovery:
         return True
 
     def _rerun(self, opened: Seen[Open], lost: Attempt | None, not_before: datetime, reason: str) -> None:
-        store, keys, fence = self.store, self.store.keys, self.store.fence
+        store = self.store
+        keys = self.store.keys
+        fence = self.store.fence
         step = beat_transactions.reopen(keys, fence, opened, attempt=lost, not_before=not_before)
         if isinstance(store.send(step), Written):
             name = occurrence_text(opened.record.occurrence)
@@ -320,10 +335,13 @@ class Recovery:
             self._reran = self._reran or not_before <= store.clock()
 
     def _end(self, opened: Seen[Open], lost: Attempt | None, end: End) -> None:
-        store, verdict, reason = self.store, end.verdict, end.reason
+        store = self.store
+        verdict = end.verdict
+        reason = end.reason
         if verdict is Verdict.UNCLAIMED:
             reason += f" ({self._unguarded_workers(opened)})"
-        at, nonce = end.at or store.clock(), secrets.token_hex(8)
+        at = end.at or store.clock()
+        nonce = secrets.token_hex(8)
         how = {"reason": reason, "error": end.error, "workers": end.workers}
         done = opened.record.ended(
             verdict, finished=at, nonce=nonce, ground=end.ground, detail=end.detail, **how

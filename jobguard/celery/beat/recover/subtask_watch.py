@@ -30,7 +30,8 @@ from jobguard.runs.subtasks.patience import Sight
 from jobguard.runs.subtasks.problems import RETIRED_FOR
 from jobguard.runs.transaction_parts import only_if
 
-_ROUND_S, _IDLE_S = 2.0, 5.0
+_ROUND_S = 2.0
+_IDLE_S = 5.0
 # A round ends after this time, because what it knows of the workers is getting old.
 _BUSY_S = 5.0
 _PROBLEMS_S = 10.0
@@ -38,7 +39,8 @@ _PROBLEMS_S = 10.0
 
 class SubtaskWatch:
     def __init__(self, app: Celery, *, all_guarded: bool) -> None:
-        self._app, self._all_guarded = app, all_guarded
+        self._app = app
+        self._all_guarded = all_guarded
         self._accounts: _Accounts | None = None
 
     def round(self, store: LeaderStore) -> float:
@@ -52,9 +54,12 @@ class _Accounts:
     """The open accounts and the jobs' problems during one term of leadership."""
 
     def __init__(self, store: LeaderStore, workers: WorkerWatch) -> None:
-        self.store, self._workers, self._reader = store, workers, Reader(store.client)
+        self.store = store
+        self._workers = workers
+        self._reader = Reader(store.client)
         self._accounts = RecordsByRun(store.keys, "open-accounts", OpenAccount)
-        self._problems_at, self._tallies_seen = 0.0, 0
+        self._problems_at = 0.0
+        self._tallies_seen = 0
 
     def round(self) -> float:
         try:
@@ -81,7 +86,8 @@ class _Accounts:
         self, accounts: list[OpenAccount], sight: Sight | None, now: datetime
     ) -> Iterator[tuple[OpenAccount, bool]]:
         """Yield the accounts that need an update, each with whether subtasks may have to be given up."""
-        keys, opened = self.store.keys, None
+        keys = self.store.keys
+        opened = None
         for each in accounts:
             if each.sent or each.cut:
                 yield each, False
@@ -98,7 +104,8 @@ class _Accounts:
 
     def _update(self, run: Occurrence, sight: Sight | None = None) -> None:
         """Bring an account up to date. If a worker does that at the same time, the next round looks again."""
-        store, keys = self.store, self.store.keys
+        store = self.store
+        keys = self.store.keys
         try:
             seen = store.send(transactions.look(keys, run, store.clock(), may_fail=True))
         # A newer version of jobguard has written the record.
@@ -128,7 +135,9 @@ class _Accounts:
         Workers of that release write an `Outstanding` record instead of an open account. They also never
         clear a problem that is over, so the beat does both for them.
         """
-        store, keys, reader = self.store, self.store.keys, self._reader
+        store = self.store
+        keys = self.store.keys
+        reader = self._reader
         found = reader.read_parts("failed-subtasks", "unreported-subtasks", "outstanding-subtasks")
         failing, unreported, outstanding = found.ranges
         for kv in outstanding:
@@ -138,7 +147,8 @@ class _Accounts:
         for kv in (*failing, *unreported):
             if (problem := first_readable([kv], Failing)) is None:
                 continue
-            job, since = keys.parts(kv.key)[1], self._tallies_seen or kv.mod_revision
+            job = keys.parts(kv.key)[1]
+            since = self._tallies_seen or kv.mod_revision
             changed = reader.part("subtasks", job, keys_only=True, min_mod_revision=int64(since))
             schedule, tallies = reader.read(keys.schedule(job), changed).ranges
             if not schedule and now - problem.at >= RETIRED_FOR:

@@ -32,12 +32,14 @@ class LeasedRecord:
         """Store or renew the record, or remove it. Call this several times in each TTL."""
         client = self.client
         if record and not (self._lease and client.keepalive(self._lease)):
-            self._lease, self._written = client.grant(self.ttl).id, None
+            self._lease = client.grant(self.ttl).id
+            self._written = None
         if record and record != self._written:
             client.put(Keys(client.namespace).key(self.part, beat_name()), encode(record), self._lease)
             self._written = record
         elif self._lease and not record:
-            lease, self._lease = self._lease, 0
+            lease = self._lease
+            self._lease = 0
             client.revoke(lease)
 
 

@@ -30,12 +30,16 @@ class Heartbeat:
     """
 
     def __init__(self, url: str, ticks: Callable[[], int], client: Client) -> None:
-        self._url, self._ticks, self._client = url, ticks, client
-        self._seen, self._next_call = 0, 0.0
+        self._url = url
+        self._ticks = ticks
+        self._client = client
+        self._seen = 0
+        self._next_call = 0.0
         self._failing = False
 
     def look(self) -> None:
-        before, self._seen = self._seen, self._ticks()
+        before = self._seen
+        self._seen = self._ticks()
         if self._seen != before and time.monotonic() >= self._next_call:
             self._next_call = time.monotonic() + HEARTBEAT_S
             self._call()

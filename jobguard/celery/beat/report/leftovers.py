@@ -38,7 +38,9 @@ class Leftovers:
     """
 
     def __init__(self, app: Celery, client: Client, leads: Callable[[], object]) -> None:
-        self._app, self._client, self._leads = app, client, leads
+        self._app = app
+        self._client = client
+        self._leads = leads
         # This says why each entry is not sent. Each look replaces the mapping, so any thread may read it.
         self.found = _NONE
         self._has_failed = False

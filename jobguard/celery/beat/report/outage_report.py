@@ -39,7 +39,8 @@ class OutageReport:
         # If the last outage covers this moment, the store was back only briefly, and that outage continues.
         if not self._covers(at):
             self._since, self._delays, self._dropped, self._has_news = at, {}, set(), False
-        self._until, self._has_seen_waiting = None, False
+        self._until = None
+        self._has_seen_waiting = False
 
     def note_store_up(self, at: datetime) -> None:
         self._until = self._until or at
@@ -86,7 +87,8 @@ class OutageReport:
 
     def _note_delay(self, job: str, delay: timedelta) -> None:
         if delay >= _DELAY_MIN and delay.total_seconds() > self._delays.get(job, 0.0):
-            self._delays[job], self._has_news = delay.total_seconds(), True
+            self._delays[job] = delay.total_seconds()
+            self._has_news = True
 
     def _note_dropped(self, job: str) -> None:
         self._dropped.add(job)

@@ -25,7 +25,8 @@ class OverdueLog:
     def look_for_other_beats(self) -> None:
         """As the leader, log each new beat that runs without jobguard, and when the last one has stopped."""
         # Forget what was logged as a standby, so that it is logged again when this beat next stands by.
-        self._reported, self._leader = set(), ""
+        self._reported = set()
+        self._leader = ""
         found = {each.where: each for each in other_beats(self.client)}
         for where in sorted(found.keys() - self._others):
             logger.warning("jobguard: %s: stop that process", found[where].text)

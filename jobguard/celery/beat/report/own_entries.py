@@ -19,7 +19,9 @@ from jobguard.runs.records.clash import OwnEntries
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Deploy
 
-_DEPLOY, _DUE_TIMES, _NAMED_MAX = timedelta(minutes=10), 10, 20
+_DEPLOY = timedelta(minutes=10)
+_DUE_TIMES = 10
+_NAMED_MAX = 20
 
 
 @dataclass

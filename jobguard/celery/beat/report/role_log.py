@@ -15,16 +15,19 @@ _AGAIN_S = 60.0
 
 class RoleLog:
     def __init__(self) -> None:
-        self._logged, self._logged_at = Role(), -math.inf
+        self._logged = Role()
+        self._logged_at = -math.inf
 
     def note(self, new: Role) -> None:
-        old, now = self._logged, time.monotonic()
+        old = self._logged
+        now = time.monotonic()
         is_news = new.state != old.state or (new.action is BeatAction.RESIGN) != (
             old.action is BeatAction.RESIGN
         )
         if new.why == old.why or not (is_news or now >= self._logged_at + _AGAIN_S):
             return
-        self._logged, self._logged_at = new, now
+        self._logged = new
+        self._logged_at = now
         if new.why:
             logger.error("jobguard: %s", new.why)
         elif old.state == "no store":

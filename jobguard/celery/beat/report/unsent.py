@@ -25,7 +25,8 @@ class UnsentReport:
         self, reasons: Mapping[str, str], stale_policies: Collection[str], disabled: Collection[str]
     ) -> None:
         """Store and log what has changed since the last call."""
-        store, unsent = self._store, Unsent.of(reasons, stale_policies, disabled)
+        store = self._store
+        unsent = Unsent.of(reasons, stale_policies, disabled)
         written = self._written = self._written or self._stored()
         if unsent == written:
             return

@@ -170,7 +170,10 @@ class Definitions:
     def begin(self) -> list[str]:
         """Activate this beat's schedule if it is newer than the stored one. Return all jobs' names."""
         schedules, cursors, controls = map(self._read, ("schedules", "cursors", "controls"))
-        self.planned, self.controls, self.left_out, self._jobs = {}, {}, {}, None
+        self.planned = {}
+        self.controls = {}
+        self.left_out = {}
+        self._jobs = None
         self._is_code_active = self.registration.register(self.code, schedules.values())
         if self.source != CODE:
             self._is_code_active = self.is_code_current
@@ -222,7 +225,9 @@ class Definitions:
         self, code: Mapping[str, ScheduledJob], disabled: Set[str], *, is_current: bool
     ) -> list[str]:
         """Take over a new reading of a project's own scheduler. Return the names of the changed jobs."""
-        old, self.code, self.is_code_current = self.code, code, is_current
+        old = self.code
+        self.code = code
+        self.is_code_current = is_current
         changed = [name for name in old.keys() | code.keys() if old.get(name) is not code.get(name)]
         return [*changed, *self.rows.replace_disabled(disabled)]
 
@@ -236,7 +241,8 @@ class Definitions:
         """
         stored = self._stored[name]
         self._forget(name)
-        old, cursor = see(stored.schedule, StoredSchedule), see(stored.cursor, Cursor)
+        old = see(stored.schedule, StoredSchedule)
+        cursor = see(stored.cursor, Cursor)
         self.controls[name] = see(stored.control, Control)
         own = self.code.get(name)
         if own and own.row:
@@ -281,7 +287,8 @@ class Definitions:
 
     def _plan_by(self, job: ScheduledJob, revision: int, cursor: Seen[Cursor]) -> None:
         """Have a job planned from `cursor` on. Its definition is in the store since `revision`."""
-        self.planned[job.name], self._jobs = Planned(job, revision, cursor), None
+        self.planned[job.name] = Planned(job, revision, cursor)
+        self._jobs = None
 
     def _note_shadowed(self, record: StoredSchedule) -> None:
         self.left_out[record.job] = _SHADOWED
@@ -355,7 +362,8 @@ class Definitions:
     ) -> Installation | None:
         """Prepare to replace a job's stored definition `old` by this code's; None if both say the same."""
         if old and cursor and job.is_planned_as(old.record):
-            job, since = replace(job, since=old.record.since), old.record.since
+            job = replace(job, since=old.record.since)
+            since = old.record.since
             following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
             if old.record.says_the_same(self._definition(job, since)):
                 self._plan_by(job, old.mod_revision, cursor)
@@ -363,7 +371,8 @@ class Definitions:
         else:
             job, since, start = self._begin_new_times(job, old, cursor, now)
             had_until = old.record.had_until(job.times, cursor.record) if old and cursor else None
-            nonce, cluster = secrets.token_hex(8), self.store.cluster
+            nonce = secrets.token_hex(8)
+            cluster = self.store.cluster
             following = Cursor(nominal=start, nonce=nonce, cluster=cluster, had_until=had_until)
         new = self._definition(job, since)
         changes = f"; changed: {new.changes_from(old.record)}" if old else ""
@@ -401,7 +410,9 @@ class Definitions:
         now: datetime,
     ) -> Done | None:
         """Return a verdict for the runs that were due before a job's `new` times, and were never planned."""
-        own, pause, found = self.code.get(new.job), self.controls[new.job], None
+        own = self.code.get(new.job)
+        pause = self.controls[new.job]
+        found = None
         if own and own.last_sent and not (cursor or own.row):
             found = former_beat.unsent(new, own.last_sent, now)
         elif own and old and cursor and new.since != old.record.since:
@@ -420,7 +431,9 @@ class Definitions:
         now: datetime,
     ) -> Transaction[Led]:
         """Return the transaction that replaces `old` and `cursor` by `new` and `following`."""
-        keys, fence, cursor_mod = self.store.keys, self.store.fence, cursor.mod_revision if cursor else 0
+        keys = self.store.keys
+        fence = self.store.fence
+        cursor_mod = cursor.mod_revision if cursor else 0
         audited = self._audited(new.job, now, old.record if old else None, new)
         missed = self._left_behind(new, old, cursor, now)
         return beat_transactions.install(keys, fence, new, old, following, cursor_mod, missed, **audited)
@@ -454,7 +467,8 @@ class Definitions:
         self, name: str, now: datetime, before: StoredSchedule | None, after: StoredSchedule | None
     ) -> dict[str, Any]:
         """Return the audit entry for a change of a job's definition, as arguments for the transaction."""
-        deploy, version = self.registration.deploy, self.registration.version
+        deploy = self.registration.deploy
+        version = self.registration.version
         assert deploy is not None
         audit = Audit(
             at=now,

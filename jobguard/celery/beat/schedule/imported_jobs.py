@@ -17,7 +17,8 @@ def take_back_imports(store: LeaderStore, source: str) -> None:
     The leader then changes or withdraws each like any other row, and the job keeps its history and its next
     planned time.
     """
-    client, keys = store.client, store.keys
+    client = store.client
+    keys = store.keys
     notes = client.prefix(keys.prefix("imported", source)).kvs
     if not notes:
         return
@@ -33,9 +34,12 @@ def take_back_imports(store: LeaderStore, source: str) -> None:
 def _take_back(
     store: LeaderStore, source: str, note: KeyValue, stored: dict[bytes, KeyValue]
 ) -> Transaction[bool]:
-    keys, job = store.keys, store.keys.parts(note.key)[2]
-    copy, pause = stored.get(keys.schedule(job)), stored.get(keys.control(job))
-    seen, writes = [store.fence.holds()], [delete_op(note.key)]
+    keys = store.keys
+    job = store.keys.parts(note.key)[2]
+    copy = stored.get(keys.schedule(job))
+    pause = stored.get(keys.control(job))
+    seen = [store.fence.holds()]
+    writes = [delete_op(note.key)]
     if copy and (record := first_readable([copy], StoredSchedule)) and record.made_at_run_time:
         seen.append(compare_mod(copy.key, copy.mod_revision))
         writes.append(put_op(copy.key, encode(msgspec.structs.replace(record, source=source))))

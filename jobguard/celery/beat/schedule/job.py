@@ -133,7 +133,8 @@ class ScheduledJob:
         `planner` identifies the leading beat if it publishes the message at once, and is empty otherwise.
         `several` says that more than one missed run is started now. `starves` is explained in planning.py.
         """
-        overlap, released = self.policy.overlap, nominal + self.delay
+        overlap = self.policy.overlap
+        released = nominal + self.delay
         # Several missed runs run one after the other. The policy `skip` would drop all but the first.
         if overlap == "queue-one" or (overlap == "skip" and several):
             overlap = "wait"

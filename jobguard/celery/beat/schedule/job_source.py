@@ -68,12 +68,17 @@ class BeatSchedule(JobSource):
     """The entries of `beat_schedule` and Celery's own, which `scheduler.schedule` holds."""
 
     def __init__(self, scheduler: Any, settings: Settings, schedule_filename: str | None) -> None:
-        self.name, self.loaded_at, self.reading = CODE, boottime(), Reading()
-        self._scheduler, self._settings, self._schedule_filename = scheduler, settings, schedule_filename
+        self.name = CODE
+        self.loaded_at = boottime()
+        self.reading = Reading()
+        self._scheduler = scheduler
+        self._settings = settings
+        self._schedule_filename = schedule_filename
         self._last_sent: Mapping[str, datetime] = {}
 
     def load(self) -> None:
-        scheduler, app = self._scheduler, self._scheduler.app
+        scheduler = self._scheduler
+        app = self._scheduler.app
         check(app.conf.beat_schedule)
         for text in without_effect(app):
             logger.info("jobguard: %s", text)
@@ -94,7 +99,8 @@ class BeatSchedule(JobSource):
         self.loaded_at = boottime()
 
     def send(self, publisher: Publisher, message: RunToSend) -> SendResult:
-        scheduler, name = self._scheduler, message.job.name
+        scheduler = self._scheduler
+        name = message.job.name
         entry = None if message.job.stored else scheduler.old_schedulers[name]
         result = publisher.send_entry(message, entry)
         if result.has_left and entry is not None and scheduler.schedule.get(name) is entry:

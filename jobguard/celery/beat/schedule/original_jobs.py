@@ -79,7 +79,8 @@ class OriginalJobs:
 
     def _unneeded_copies(self) -> list[bytes]:
         # The runs are read after the copies, because a run that is opened later needs none of these.
-        client, keys = self.store.client, self.store.keys
+        client = self.store.client
+        keys = self.store.keys
         copies = client.prefix(keys.prefix("former"), keys_only=True).kvs
         opened_at: dict[str, list[int]] = {}
         for run in client.prefix(keys.prefix("open"), keys_only=True).kvs if copies else ():

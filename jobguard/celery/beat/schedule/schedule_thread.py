@@ -34,7 +34,8 @@ class ScheduleThread:
     def __init__(self, name: str) -> None:
         self._name = name
         self._calls: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        self._lock, self._is_serving = Lock(), False
+        self._lock = Lock()
+        self._is_serving = False
         self._overdue: Future[Any] | None = None
 
     def call(self, function: Callable[[], T]) -> T:

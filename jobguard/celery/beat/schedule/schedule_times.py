@@ -26,7 +26,9 @@ from jobguard.system.clock import host_zone, local_zone
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 _PLANNABLE = "use a crontab, an interval or a subclass of celery.schedules.BaseSchedule"
-_NOTHING, _MINUTE, _HOUR = timedelta(), timedelta(minutes=1), timedelta(hours=1)
+_NOTHING = timedelta()
+_MINUTE = timedelta(minutes=1)
+_HOUR = timedelta(hours=1)
 # A schedule that does not say when to ask again is polled after this time.
 _POLL_S = 60.0
 _SAMPLES = [datetime(2026, 1, 1, tzinfo=UTC) + hours * timedelta(hours=6) for hours in range(2 * 365 * 4)]
@@ -68,7 +70,8 @@ def former_fingerprint(schedule: Any, times: Times) -> str:
 
 def _polled(schedule: Any, text: str = "") -> Polled:
     """Return times that only the schedule's own `is_due` can compute, as for a solar schedule."""
-    kind, text = type(schedule), text or _ADDRESS.sub("", repr(schedule))
+    kind = type(schedule)
+    text = text or _ADDRESS.sub("", repr(schedule))
     shown = clock_of(schedule)
 
     # `is_due` says only whether the job is due now. So `ask` lets the schedule's clock show another moment.
@@ -133,8 +136,12 @@ def _every(name: str, schedule: Any) -> Every:
 
 def _cron(name: str, schedule: Any, policy: Policy) -> Times:
     spelled = compat.crontab_as_written(schedule)
-    minute, hour, day, month = str(spelled[0]), str(spelled[1]), spelled[2], spelled[3]
-    every_minute, every_hour = len(schedule.minute) == 60, len(schedule.hour) == 24
+    minute = str(spelled[0])
+    hour = str(spelled[1])
+    day = spelled[2]
+    month = spelled[3]
+    every_minute = len(schedule.minute) == 60
+    every_hour = len(schedule.hour) == 24
     if not a_date_exists(schedule.day_of_month, schedule.month_of_year):
         raise ConfigurationError(
             f"beat entry {name!r} would never be due: no month_of_year={month!r} has a day_of_month={day!r}"

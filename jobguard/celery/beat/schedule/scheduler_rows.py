@@ -96,10 +96,12 @@ class SchedulerRows:
             return None
         keys = self.store.keys
         answer = self.store.client.txn(success=[get_op(keys.schedule(name)), get_op(keys.cursor(name))])
-        old, cursor = see(first(answer, 0), StoredSchedule), see(first(answer, 1), Cursor)
+        old = see(first(answer, 0), StoredSchedule)
+        cursor = see(first(answer, 1), Cursor)
         if old is None or cursor is None:
             return None
-        job, planned = own.settled(old.record, now, RowPast()), cursor.record.nominal
+        job = own.settled(old.record, now, RowPast())
+        planned = cursor.record.nominal
         due = next_look(job.times, planned) if job.is_planned_as(old.record) else None
         is_owed = due is not None and due <= now and not is_from_backup(cursor.record, self.store.cluster)
         return replace(job, since=planned if is_owed else max(planned, job.since or now))
@@ -125,5 +127,6 @@ class SchedulerRows:
 
     def replace_disabled(self, names: Set[str]) -> Set[str]:
         """Note which rows are disabled now. Return the names for which that has changed."""
-        changed, self._disabled = self._disabled ^ names, names
+        changed = self._disabled ^ names
+        self._disabled = names
         return changed

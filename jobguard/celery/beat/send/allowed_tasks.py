@@ -47,7 +47,8 @@ class AllowedTasks:
         record = job.stored
         if self._patterns is None or record is None:
             return ""
-        own, message = code.get(job.name), PlainMessage(record.args, record.kwargs, record.options)
+        own = code.get(job.name)
+        message = PlainMessage(record.args, record.kwargs, record.options)
         if own and own.task == record.task and own.plain == message:
             return ""
         found = "options that are nested this deeply" if is_too_deep(record.options) else ""
@@ -63,7 +64,8 @@ class AllowedTasks:
         if self._patterns is None or time.monotonic() < self._next_look:
             return self._refused
         self._next_look = time.monotonic() + _LOOK_S
-        (old_jobs, old_code), refused = self._checked, {}
+        (old_jobs, old_code) = self._checked
+        refused = {}
         for name, job in jobs.items():
             is_unchanged = old_jobs.get(name) is job and old_code.get(name) is code.get(name)
             if why := self._refused.get(name) if is_unchanged else self.refusal(job, code):

@@ -94,7 +94,8 @@ class Dispatcher:
 
     def setback(self) -> LastingError:
         """Return why no message leaves. If only one of several jobs fails, that is the job's own fault."""
-        found, planned = self._rejections, self.definitions.planned
+        found = self._rejections
+        planned = self.definitions.planned
         if found is None or datetime.now(UTC) > found.last + _SETBACK_ENDS:
             return LastingError()
         is_general = len(found.jobs) > 1 or len(planned) - (CLEAN_UP in planned) == 1
@@ -124,7 +125,9 @@ class Dispatcher:
         part = [planned for planned in part if not self._is_held_back(planned.record)]
         signed = [each for each in part if each.record.planner == self.nonce]
         unsigned = [each for each in part if each.record.planner != self.nonce]
-        keys, fence, known = self.store.keys, self.store.fence, self.definitions.revision_of
+        keys = self.store.keys
+        fence = self.store.fence
+        known = self.definitions.revision_of
         steps = [
             beat_transactions.intend(
                 keys, fence, each, self.nonce, known(each.record.job), self.definitions.hold
@@ -186,7 +189,8 @@ class Dispatcher:
             self._paused[message] = self.store.clock() + AFTER_FAILURE
 
     def _note_rejection(self, job: str, error: str) -> None:
-        now, before = self.store.clock(), self._rejections
+        now = self.store.clock()
+        before = self._rejections
         if before is None or now > before.last + _SETBACK_ENDS:
             before = _Rejections(now, now, frozenset(), "")
         self._rejections = _Rejections(before.since, now, frozenset(sorted({job, *before.jobs})[:2]), error)
@@ -210,7 +214,9 @@ class Dispatcher:
         logger.log(level, "jobguard: %s: %s, %s", occurrence_text(done.occurrence), verdict, error or reason)
 
     def _note_published(self, sent: Sequence[tuple[Seen[Open], str]]) -> None:
-        keys, fence, now = self.store.keys, self.store.fence, self.store.clock()
+        keys = self.store.keys
+        fence = self.store.fence
+        now = self.store.clock()
         steps = []
         for each, queue in sent:
             job = self.definitions.job_of(each)

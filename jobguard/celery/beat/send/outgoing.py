@@ -44,7 +44,10 @@ class Outgoing:
     """
 
     def __init__(self, app: Any, task: str, header: dict[str, Any], task_id: str = "") -> None:
-        self._app, self._task, self._header, self._task_id = app, task, header, task_id
+        self._app = app
+        self._task = task
+        self._header = header
+        self._task_id = task_id
         self._thread = threading.get_ident()
         self.seen = Departure()
 

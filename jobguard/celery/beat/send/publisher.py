@@ -77,7 +77,9 @@ class Publisher:
     def __init__(
         self, scheduler: Any, settings: Settings, own_jobs: Callable[[], Mapping[str, ScheduledJob]]
     ) -> None:
-        self._scheduler, self._namespace, self._own_jobs = scheduler, settings.namespace, own_jobs
+        self._scheduler = scheduler
+        self._namespace = settings.namespace
+        self._own_jobs = own_jobs
         self._allowed = AllowedTasks(settings.allowed_tasks)
         # From this secret, all copies of a message get the same `result_key`.
         self._secret = secrets.token_bytes(32)
@@ -117,7 +119,9 @@ class Publisher:
 
     def send_entry(self, message: RunToSend, entry: Any) -> SendResult:
         """Send a run through Celery's `apply_entry`. Without an `entry`, send the job's stored definition."""
-        scheduler, record, job = self._scheduler, message.record, message.job
+        scheduler = self._scheduler
+        record = message.record
+        job = message.job
         if message.refusal:
             return SendResult(Sent.FORBIDDEN, message.refusal)
         if before := self._sent_unclaimable.get(record.occurrence):
@@ -159,7 +163,9 @@ class Publisher:
             return self._apply_run(sending, entry, send) if is_run else send()
 
     def _apply_run(self, sending: _Sending, entry: Any, send: Callable[[], Any]) -> Any:
-        app, record, own_id = self._scheduler.app, sending.message.record, entry.options["task_id"]
+        app = self._scheduler.app
+        record = sending.message.record
+        own_id = entry.options["task_id"]
         attempts = [task_id(self._namespace, record.occurrence, n) for n in range(1, record.n + 1)]
         send_locks.free_for_sending(app.tasks.get(entry.task), entry, attempts)
         answer = None

@@ -142,7 +142,8 @@ class Delivery:
         self, keys: Keys, verdict: Verdict, reason: str, **more: Any
     ) -> Transaction[bool]:
         """Return the step that records the verdict of a body that ran without the store."""
-        done, identity = self.done_without_claim(verdict, reason, **more), self.header.identity
+        done = self.done_without_claim(verdict, reason, **more)
+        identity = self.header.identity
         return claims.record_without_claim(keys, self.occurrence, done.n, done.r, done, identity=identity)
 
     def _fields(self) -> dict[str, Any]:

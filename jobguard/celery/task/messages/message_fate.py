@@ -201,7 +201,8 @@ def decide(event: NotRun | Death, message: MessageFacts) -> Fate:
 
 
 def _first_row(event: NotRun | Death, message: MessageFacts) -> Fate:
-    header, own_call = message.header, message.header.own_call
+    header = message.header
+    own_call = message.header.own_call
     unknown_to_beats = own_call or header.without_store
     match event:
         case Death():
@@ -265,7 +266,8 @@ def _first_row(event: NotRun | Death, message: MessageFacts) -> Fate:
 
 
 def _after_death(death: Death, message: MessageFacts) -> Fate:
-    header, is_first = message.header, message.header.replaces != message.r
+    header = message.header
+    is_first = message.header.replaces != message.r
     copy = replace(header, replaces=message.r, deaths=1 if is_first else header.deaths + 1)
     match death:
         # The next delivery returns the recorded result, and Celery calls the task's links.
@@ -305,6 +307,7 @@ def _pass_on(message: MessageFacts, why: str = "{}") -> Fate:
     passes = message.header.passed_on + 1
     if passes > _PASSES_MAX:
         return Fate(MessageAction.DROP, Callers.REVOKE, why="{}, and no worker there took it")
-    header, pause = replace(message.copy, passed_on=passes), _PASS_ON_S[min(passes, len(_PASS_ON_S)) - 1]
+    header = replace(message.copy, passed_on=passes)
+    pause = _PASS_ON_S[min(passes, len(_PASS_ON_S)) - 1]
     if_unsent = Fate(MessageAction.REQUEUE) if message.unacknowledged else None
     return Fate(MessageAction.RESEND, Callers.WAIT, header, pause, if_unsent, why=f"{why}, so it is sent on")

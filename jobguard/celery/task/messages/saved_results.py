@@ -54,7 +54,8 @@ def kept_result(done: Done, key: str) -> str | None:
     """Return a verdict's encoded result. None if it has none, or if it was encrypted with another key."""
     if done.encrypted_result is None:
         return done.result
-    tag, rest = done.encrypted_result[:_TAG_BYTES], done.encrypted_result[_TAG_BYTES:]
+    tag = done.encrypted_result[:_TAG_BYTES]
+    rest = done.encrypted_result[_TAG_BYTES:]
     plain = _with_key_stream(key, tag, rest)
     return plain.decode() if hmac.compare_digest(tag, _tag(key, plain)) else None
 

@@ -66,7 +66,8 @@ _LOOK_S = 1.0
 _LEAVE_S = 1.0
 _FOREVER = datetime.max.replace(tzinfo=UTC)
 # Postponed calls are due at least, and at most, this far apart.
-_APART_MIN_S, _APART_MAX_S = 0.04, 1.0
+_APART_MIN_S = 0.04
+_APART_MAX_S = 1.0
 # This is well below the time after which brokers take an unacknowledged message back.
 _POSTPONED_MAX_S = 900.0
 # The store counts as unreachable if the worker has waited this long for a lease or its renewal.
@@ -125,7 +126,9 @@ class LimitedCall:
         Raises Skipped if the key does not become free in time, and Ignore for a second delivery.
         """
         settings = self.process.settings
-        began, pause, old_completion = time.monotonic(), _PAUSE_FIRST_S, 0
+        began = time.monotonic()
+        pause = _PAUSE_FIRST_S
+        old_completion = 0
         # An earlier delivery of this call may stay in the queue until its lease expires.
         longest_s = settings.claim_timeout + settings.session_ttl
         while True:
@@ -161,7 +164,8 @@ class LimitedCall:
         that time is over, pass the record's revision as `old_completion`, so that the store ignores the
         record.
         """
-        option, process = self.option, self.process
+        option = self.option
+        process = self.process
         # Report before the entry is written, because the main process removes entries that no process
         # reports.
         if self.unscheduled:
@@ -220,7 +224,8 @@ class LimitedCall:
 
         Returns None if the call must enter again, because its entry is gone or the worker has another lease.
         """
-        in_time, began = True, time.monotonic()
+        in_time = True
+        began = time.monotonic()
         try:
             # This raises Ignore for a second delivery. To find that out may take until a dead worker's lease
             # expires.
@@ -278,7 +283,8 @@ class LimitedCall:
         self, line: TurnQueue, ours: QueuedTurn, lease: WorkerLease, give_up_at: float
     ) -> bool:
         """Wait until the key may be free for this call. Returns False if `give_up_at` comes first."""
-        process, before = self.process, (each.key for each in line.before)
+        process = self.process
+        before = (each.key for each in line.before)
 
         def has_new_lease() -> bool:
             return process.lease().id != lease.id
@@ -328,12 +334,14 @@ class LimitedCall:
         header = read_header(getattr(self.request, HEADER, None))
         if self.unscheduled or header is None:
             return {self.request.id}
-        namespace, run = self.process.keys.namespace, header.occurrence
+        namespace = self.process.keys.namespace
+        run = header.occurrence
         return {self.request.id, *(task_id(namespace, run, n) for n in range(1, header.n))}
 
     def _is_renewed(self, lease: int) -> bool:
         """Wait until another worker's lease is renewed or expires. Returns True if it was renewed."""
-        expires, term = math.inf, (0, 0)
+        expires = math.inf
+        term = (0, 0)
         while True:
             asked = time.monotonic()
             answer = self.process.client.time_to_live(lease)
@@ -342,7 +350,8 @@ class LimitedCall:
                 return False
             # A new leader of the store restarts every TTL, which is no renewal.
             if (answer.cluster_id, answer.term) != term:
-                expires, term = math.inf, (answer.cluster_id, answer.term)
+                expires = math.inf
+                term = (answer.cluster_id, answer.term)
             # Unless it is renewed, the lease ends within a second after `expires`, because TTLs are whole
             # seconds. This TTL was read between `asked` and now, so the lease lives at least until `asked +
             # left`. Only a time past that second proves a renewal. With a weaker test, a pause of this
@@ -364,7 +373,9 @@ class LimitedCall:
         if not (self.is_once and completed):
             return False
         # A job's runs that were planned a whole window apart are no duplicates, however long the first took.
-        before, run, window = completed.record, self.run, timedelta(seconds=self.option.window)
+        before = completed.record
+        run = self.run
+        window = timedelta(seconds=self.option.window)
         apart = run.nominal - before.planned if run and before.planned and run.job == before.job else None
         # A triggered run has a fraction of a second, and would do the same work again.
         is_apart = run and not run.nominal.microsecond and apart and apart >= window
@@ -391,7 +402,8 @@ class LimitedCall:
             if done.result is not None:
                 logger.info("%s not run: it completed already; returning the recorded result", self)
                 return done
-        when, until = done.finished.replace(microsecond=0), done.until.replace(microsecond=0)
+        when = done.finished.replace(microsecond=0)
+        until = done.until.replace(microsecond=0)
         by = f"{done.host} pid {done.pid}"
         window = "" if self.within else f", once until {stamp(until)}"
         if not self.within:
@@ -400,7 +412,8 @@ class LimitedCall:
 
     def _refusal(self, stood: tuple[QueuedTurn, ...]) -> Exception:
         """Skip this call. Postpone it instead if all calls in its lock's queue work for other periods."""
-        why, ours = self._taken_by(stood), self._turn().sent_by
+        why = self._taken_by(stood)
+        ours = self._turn().sent_by
         theirs = [each.turn.sent_by if each.turn else None for each in stood]
         is_owed = ours and theirs and all(each and is_other_work(ours, each) for each in theirs)
         # A call with a `wait` is not postponed, because it would block a pool process at each return.
@@ -428,7 +441,8 @@ class LimitedCall:
         """
         # The claim of a scheduled run depends on the same lease. The run's outcome is recorded next, and says
         # whether that lease has lived.
-        step, lived = self.leaving(key, token), not self.unscheduled or self.process.holds(lease)
+        step = self.leaving(key, token)
+        lived = not self.unscheduled or self.process.holds(lease)
         if sparing.has_lock:
             lived |= boottime() < self.process.lease().for_body(lease.id, lease.ttl, sparing).expires_at
         try:
@@ -518,7 +532,8 @@ def _postpone(call: LimitedCall, after_s: float) -> bool:
     """Publish the call again. Unlike a retry, this does not count against the task's `max_retries`."""
     again = call.task.signature_from_request(call.request)
     again.set(headers={**(again.options.get("headers") or {}), POSTPONED: True})
-    files, now = call.process.directory.files, boottime()
+    files = call.process.directory.files
+    now = boottime()
     due = max(now + after_s, float(files.read("postponed") or 0))
     is_sent = resend.publish(again, round(due - now, 3), call)
     # Postponed calls are spaced out, because thousands that came due together would keep the pool busy.
@@ -540,8 +555,11 @@ class _HeldRun:
 
         If the body of a scheduled run was stopped, the run's guard raises that error instead.
         """
-        call, held, body = self.call, self.held, notes_of(self.call.request).body
-        ended, returned = ending(end, body, flagged=self.stoppable.flagged), end.how is How.RETURNED
+        call = self.call
+        held = self.held
+        body = notes_of(self.call.request).body
+        ended = ending(end, body, flagged=self.stoppable.flagged)
+        returned = end.how is How.RETURNED
         has_failed = call.within and body.failure
         match ended.step:
             case ClaimStep.FINISH | ClaimStep.RETRY:
@@ -595,7 +613,8 @@ class _HeldRun:
                 return self.stoppable.call(body)
 
     def _complete(self, result: Any) -> bool:
-        call, now = self.call, self.call.process.client.store_time()
+        call = self.call
+        now = self.call.process.client.store_time()
         completed = Completed(
             name="" if call.within else call.name,
             host=HOST,
@@ -623,7 +642,8 @@ class _HeldRun:
         return known is not False
 
     def _record(self, completed: Completed, lease: int) -> bool | None:
-        call, held = self.call, self.held
+        call = self.call
+        held = self.held
         key = call.process.keys.completed(call.name, call.within)
         late = self._counts_late
         step = call_limits.complete(key, held.key, held.token, completed, lease=lease, counts_late=late)

@@ -80,7 +80,8 @@ class ClaimJournal:
 
     def _write(self, name: str, record: Record) -> None:
         # Each run writes twice. With `Path` and `open`, that took a tenth of a pool process's time.
-        path, left = f"{self.folder}/{name}", encode(record)
+        path = f"{self.folder}/{name}"
+        left = encode(record)
         draft = os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             while left:

@@ -286,7 +286,8 @@ class PoolProcess:
             expires_at = now.expires_at if now.id == lease.id else lease.expires_at
             return min(latest, time.monotonic() + expires_at + lease.ttl - boottime())
 
-        left_behind, pause = False, _PAUSE_S
+        left_behind = False
+        pause = _PAUSE_S
         while True:
             try:
                 # Later tries take longer, because each short one would lose its place in the queue of a busy

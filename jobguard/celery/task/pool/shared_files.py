@@ -136,7 +136,8 @@ class LeaseFile:
         self._files.write("lease", self._RECORD.pack(*astuple(lease)))
 
     def read(self) -> WorkerLease:
-        written, (known, lease) = self._files.read("lease"), self._last
+        written = self._files.read("lease")
+        (known, lease) = self._last
         if written != known:
             lease = WorkerLease(*self._RECORD.unpack(written) if written else ())
             self._last = written, lease
@@ -192,7 +193,8 @@ class ReportFile:
     _RECORD = struct.Struct("<32sB32sqBd")
 
     def __init__(self, files: MemoryFiles, pid: int) -> None:
-        self._files, self._name = files, f"child-{pid}"
+        self._files = files
+        self._name = f"child-{pid}"
         self.incarnation = ""
 
     def take_new_incarnation(self) -> None:
@@ -245,7 +247,9 @@ class WorkerDirectory:
     """
 
     def __init__(self, files: MemoryFiles, main_pid: int, path: str) -> None:
-        self.files, self.main_pid, self._path = files, main_pid, path
+        self.files = files
+        self.main_pid = main_pid
+        self._path = path
 
     @classmethod
     def make(cls, *, spawns: bool = True) -> "WorkerDirectory":

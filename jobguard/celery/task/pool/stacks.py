@@ -24,7 +24,8 @@ from jobguard.system.threads import native_thread, start_without_signals
 
 logger = get_logger(__name__)
 
-_LOOK_S, _PAUSE_S = 0.5, 0.02
+_LOOK_S = 0.5
+_PAUSE_S = 0.02
 # Within this time, the pool process's thread sees the request and gets the GIL.
 _ANSWER_S = 2.5
 # This has each running body and its greenlet, by nonce.

@@ -26,7 +26,8 @@ def regain_claims(shared: Shared, lease: int) -> None:
     nonces = {each.nonce for each in shared.reports() if each.sparing.keeps_claim and each.lease != lease}
     if not nonces:
         return
-    client, keys = shared.client, shared.keys
+    client = shared.client
+    keys = shared.keys
     for kv in client.prefix(keys.prefix("running")).kvs:
         claim = first_readable([kv], Active)
         if claim is None or claim.nonce not in nonces:
@@ -55,7 +56,8 @@ def compare_claims(shared: Shared, lease: int) -> list[ActivityReport]:
     # the claims. A claim is freed only if no process reports it after that.
     before = shared.reports()
     keys = _keys_on(shared, lease)
-    places, claims = _places_among(shared, keys), _claims_among(shared, keys, lease)
+    places = _places_among(shared, keys)
+    claims = _claims_among(shared, keys, lease)
     claimed = {active.nonce for _, active in claims.values()} | set(places.values())
     stopped = _stop_bodies_without_claim(shared, before, claimed, lease)
     if claims or places:

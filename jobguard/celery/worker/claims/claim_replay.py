@@ -42,7 +42,8 @@ _REPLAYED_FOR = timedelta(minutes=10)
 
 class ClaimReplay:
     def __init__(self, shared: Shared) -> None:
-        self._shared, self._coverage = shared, Coverage()
+        self._shared = shared
+        self._coverage = Coverage()
         self._failover: Failover | None = None
         # This has the round's start, the store's revision then, and the files of the claims that had ended.
         self._round: tuple[float, int, list[str]] = (time.monotonic(), 0, [])
@@ -66,14 +67,16 @@ class ClaimReplay:
         key = self._shared.keys.joins()
         answer = self._shared.client.txn_until_known(success=(put_op(key, b'{"v":1}'), get_op(key)))
         join = Join(cluster_name(answer.cluster_id), int(lease), int(kvs(answer, 1)[0].version))
-        joins, latest = (*self._coverage.joins[-_JOINS_MAX:], join), self._coverage.latest_joins
+        joins = (*self._coverage.joins[-_JOINS_MAX:], join)
+        latest = self._coverage.latest_joins
         self._cover(joins=joins, latest_joins=latest | {join.cluster: join.number})
 
     def keep_up(self) -> None:
         """Note whether other workers have joined, and forget old claims."""
         if self.journal is None:
             return
-        client, key = self._shared.client, self._shared.keys.joins()
+        client = self._shared.client
+        key = self._shared.keys.joins()
         self._renew(self.journal)
         answer = client.range(key)
         seen = {cluster_name(answer.cluster_id): int(kv.version) for kv in answer.kvs}
@@ -106,7 +109,8 @@ class ClaimReplay:
 
     def _ended(self, journal: ClaimJournal) -> list[str]:
         """Return the files of the claims for which nothing more will be written."""
-        nonces, busy = journal.names(), {report.nonce for report in self._shared.reports()}
+        nonces = journal.names()
+        busy = {report.nonce for report in self._shared.reports()}
         busy |= {name.partition("-")[0] for name in self._shared.directory.unsent()}
         return [name for name, nonce in nonces.items() if nonce not in busy]
 
@@ -127,7 +131,8 @@ class ClaimReplay:
 
     def replay(self) -> None:
         """Write this worker's lost claims and outcomes again. Call it for each new lease."""
-        failover, join = read_failover(self._shared.client), self._coverage.joins[-1]
+        failover = read_failover(self._shared.client)
+        join = self._coverage.joins[-1]
         is_ready = failover and (join.cluster, join.lease) == (failover.cluster, self._shared.lease.id)
         self._failover = failover if is_ready else None
         if self.journal and (failover := self._recent_failover()):
@@ -147,8 +152,10 @@ class ClaimReplay:
 
     def _replay(self, failover: Failover, journal: ClaimJournal, leases: Mapping[str, int]) -> None:
         """Replay a journal, and report that. `leases` has the new lease for each body that is running."""
-        client, keys = self._shared.client, self._shared.keys
-        report, coverage = keys.replayed(failover.cluster, journal.folder.name), journal.coverage()
+        client = self._shared.client
+        keys = self._shared.keys
+        report = keys.replayed(failover.cluster, journal.folder.name)
+        coverage = journal.coverage()
         if not coverage or coverage.latest_joins.keys().isdisjoint(failover.formers) or client.get(report):
             return
         begun = {kv.key for kv in client.prefix(keys.prefix("running"), keys_only=True).kvs}
@@ -166,7 +173,9 @@ class ClaimReplay:
             logger.warning("jobguard: after a failover, the claims in %s are stored again", journal.folder)
 
     def _write_claim(self, failover: Failover, entry: JournalEntry, lease: int) -> None:
-        client, keys, claim = self._shared.client, self._shared.keys, entry.attempt
+        client = self._shared.client
+        keys = self._shared.keys
+        claim = entry.attempt
         while True:
             state = state_of(client.txn(success=reads(keys, entry.run.occurrence, claim.n, claim.r)))
             step = replay_claim(keys, failover, entry, state, lease)

@@ -25,18 +25,23 @@ def free_claim(
     Returns the moment at which the process died, and the delivery. That has `own_call` set if the run's
     record has.
     """
-    keys, run, at = shared.keys, delivery.occurrence, (delivery.header.n, delivery.r)
+    keys = shared.keys
+    run = delivery.occurrence
+    at = (delivery.header.n, delivery.r)
     if ending is Verdict.LOST and report.activity is Activity.CLAIMING:
         claim = see(shared.client.get(keys.attempt(run, *at)), Attempt)
         if claim is not None and claim.record.nonce == report.nonce:
             shared.send(claim_endings.give_back(keys, run, attempt=claim.record, lease=0, delete_child=False))
     state = state_of(shared.client.txn(success=reads(keys, run, *at)))
-    active, opened, standing = state.active, state.open, state.standing(*at)
+    active = state.active
+    opened = state.open
+    standing = state.standing(*at)
     done = state.done.record if state.done and not opened else None
     # If the lease has expired, the attempt's record is all that is left of the claim.
     last = active or (state.attempt if state.attempt and not state.attempt.record.outcome else None)
     if opened and last and last.record.child == report.incarnation:
-        held, token = last.record, int(last.create_revision)
+        held = last.record
+        token = int(last.create_revision)
         log = log_left_by(shared.directory, held.pid, held.nonce) if shared.settings.record_output else None
         if ending is Verdict.LOST:
             killed = bool(shared.directory.why_killed(held.pid))
@@ -64,7 +69,9 @@ def lose_unstarted(shared: Shared, header: Header, attempt: Attempt) -> float | 
 
     Returns the seconds until the next try if the retry cannot be claimed yet.
     """
-    keys, run, lease = shared.keys, header.occurrence, shared.lease.id
+    keys = shared.keys
+    run = header.occurrence
+    lease = shared.lease.id
     if not lease:
         return AGAIN_S
     claim = partial(

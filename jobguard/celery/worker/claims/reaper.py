@@ -53,7 +53,9 @@ class Reaper:
     """Celery's event loop reports a dead process here, and is called back when the store has answered."""
 
     def __init__(self, shared: Shared, outbox: WorkerOutbox, unclaimed_runs: UnclaimedRuns) -> None:
-        self._shared, self._outbox, self._unclaimed_runs = shared, outbox, unclaimed_runs
+        self._shared = shared
+        self._outbox = outbox
+        self._unclaimed_runs = unclaimed_runs
         self.in_loop: Callable[[Callable[[], None]], None] = lambda call: call()
         self._seen_dead: set[int] = set()
         self._loop_went_round = True
@@ -144,7 +146,8 @@ class Reaper:
         self._call_reaped()
 
     def _reap(self, pid: int | None, delivery: Delivery | None, ending: Verdict, reason: str) -> Found:
-        shared, report = self._shared, self._clean_up_after(pid)
+        shared = self._shared
+        report = self._clean_up_after(pid)
         if delivery is None:
             return None
         if ending is Verdict.FAILED and report.runs_without_store:
@@ -182,7 +185,8 @@ class Reaper:
         # process takes another task before it is killed. So forget a process only if the previous call found
         # it dead as well, and the loop has gone round since. That can take long, because the loop is blocked
         # while it waits for a broker.
-        went_round, self._loop_went_round = self._loop_went_round, False
+        went_round = self._loop_went_round
+        self._loop_went_round = False
         if went_round:
             self.in_loop(self._note_round)
         found = self._shared.directory.reports().items()

@@ -75,7 +75,9 @@ class UnclaimedRuns:
         """Ask the store whether the run still waits for a claim on the attempt of this message."""
         if not (delivery := self._ours(request)):
             return False
-        shared, n, r = self._shared, delivery.header.n, delivery.r
+        shared = self._shared
+        n = delivery.header.n
+        r = delivery.r
         answer = shared.client.txn(success=reads(shared.keys, delivery.occurrence, n, r))
         return state_of(answer).standing(n, r) is Standing.OPEN
 
@@ -104,10 +106,15 @@ class UnclaimedRuns:
         If the task has asked for a retry (`retried`), the run stays open, and only gets a note that no beat
         may send it again.
         """
-        shared, keys, header = self._shared, self._shared.keys, delivery.header
-        occurrence, n, r = delivery.occurrence, header.n, delivery.r
+        shared = self._shared
+        keys = self._shared.keys
+        header = delivery.header
+        occurrence = delivery.occurrence
+        n = header.n
+        r = delivery.r
         answer = shared.client.txn(success=(*reads(keys, occurrence, n, r), get_op(keys.identity())))
-        state, whose = state_of(answer), see(first(answer, -1), Identity)
+        state = state_of(answer)
+        whose = see(first(answer, -1), Identity)
         planned_here = not header.identity or (whose is not None and whose.record.id == header.identity)
         unclaimed_here = state.standing(n, r) in (Standing.UNKNOWN, Standing.OPEN, Standing.EARLY)
         seen = state.open

@@ -48,7 +48,8 @@ def spared(state: Any, nonces: list[str], stop: list[str], **_: object) -> dict[
     The answer maps each claim to "" if its body still runs, or else to the transaction that records its end.
     """
     shared: Shared = getattr(state.app, SPARED)
-    running, unsent = _running(shared), shared.directory.unsent()
+    running = _running(shared)
+    unsent = shared.directory.unsent()
     # The beat that asks can reach the store, and may have joined after we read the election. So forget the
     # promises.
     if nonces:
@@ -69,7 +70,8 @@ def self_check(app: Celery, shared: Shared) -> Work:
 
     def check() -> float:
         nonlocal listener
-        sent_at, ttl = boottime(), shared.ttl
+        sent_at = boottime()
+        ttl = shared.ttl
         is_overdue = shared.lease.expires_at - sent_at < ttl * _OVERDUE
         if not (is_overdue and _running(shared) and can_be_asked(app)):
             return LOOK_S

@@ -40,7 +40,9 @@ class LeaseKeeper:
     def __init__(
         self, shared: Shared, entry: WorkerEntry, replay: ClaimReplay | None, *, has_remote_control: bool
     ) -> None:
-        self._shared, self._entry, self._replay = shared, entry, replay
+        self._shared = shared
+        self._entry = entry
+        self._replay = replay
         self._published: Session | None = None
         self._lease_file = shared.directory.lease_file()
         self._spared = SparedTime(has_remote_control)
@@ -96,7 +98,8 @@ class LeaseKeeper:
         session = self._shared.session
         now = WorkerLease(answer_due_at=min(self._shared.lease.answer_due_at, boottime()))
         if session is not None:
-            deadline, ttl = session.deadline, session.ttl
+            deadline = session.deadline
+            ttl = session.ttl
             # Session renews the lease when two thirds of its TTL are left, so the next answer is due then.
             held = WorkerLease(session.lease_id, deadline, ttl, deadline - ttl * 2 / 3)
             # Read the state last, because the deadline of a lost session is not valid.
@@ -104,7 +107,8 @@ class LeaseKeeper:
                 now = held
         while self._shared.events:
             self._spared = self._spared.after(self._shared.events.popleft())
-        before, self._published = self._published, session
+        before = self._published
+        self._published = session
         failed_over = bool(self._replay and before and before.why_lost == REPLACED)
         now = self._spared.added_to(now, self._shared.lease, boottime(), failed_over=failed_over)
         # Read the lock lease after the events, because it may have ended before a `Regained` among them.
@@ -123,7 +127,8 @@ class LeaseKeeper:
         session = self._shared.lock_session
         if session is None:
             return lease
-        deadline, is_tied = session.deadline, lease.id and self._shared.locks_go_with == lease.id
+        deadline = session.deadline
+        is_tied = lease.id and self._shared.locks_go_with == lease.id
         if session.state is State.LOST:
             return replace(lease, locks_until=0.0)
         return replace(lease, lock_lease=session.lease_id if is_tied else 0, locks_until=deadline)
@@ -132,7 +137,8 @@ class LeaseKeeper:
         """Kill the processes of tasks that were asked to stop and did not, before their lease can expire."""
         moment = boottime()
         late = {lease for lease, at in self._kill_at.items() if moment >= at}
-        shared, ttl = self._shared, self._shared.ttl
+        shared = self._shared
+        ttl = self._shared.ttl
 
         def is_late(report: ActivityReport) -> bool:
             if report.sparing == NOT_SPARED:

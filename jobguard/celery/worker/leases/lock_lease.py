@@ -29,10 +29,8 @@ class LockLeaseKeeper:
 
     def keep(self, lease: int, beats: frozenset[str]) -> None:
         """Have a lock lease that is tied to the worker's `lease`, and that only these `beats` revoke."""
-        shared, record = (
-            self._shared,
-            LockLease(beats=tuple(sorted(beats)), promise_s=float(self._shared.ttl)),
-        )
+        shared = self._shared
+        record = LockLease(beats=tuple(sorted(beats)), promise_s=float(self._shared.ttl))
         try:
             if (session := shared.lock_session) and session.state is not State.LOST:
                 if shared.client.time_to_live(session.lease_id).TTL < 0:
@@ -41,7 +39,8 @@ class LockLeaseKeeper:
                     self._bind(session, record, lease, is_new=False)
             # Bodies on the former lease must end first, or the new one would give them more time.
             elif self.is_wanted and beats and not any(each.sparing.has_lock for each in shared.reports()):
-                shared.locks_go_with, self._stored = 0, None
+                shared.locks_go_with = 0
+                self._stored = None
                 shared.lock_session = Session(shared.client, lock_leases.TTLS * shared.ttl)
                 self._bind(shared.lock_session, record, lease, is_new=True)
         # The store may be full, or the lease may just have ended.
@@ -51,7 +50,8 @@ class LockLeaseKeeper:
                 shared.lock_session.abandon()
 
     def _bind(self, session: Session, record: LockLease, lease: int, *, is_new: bool) -> None:
-        shared, self._stored = self._shared, None
+        shared = self._shared
+        self._stored = None
         shared.events.append(Beats())
         if not shared.send(lock_leases.bind(shared.keys, session.lease_id, record, lease, is_new=is_new)):
             session.abandon()

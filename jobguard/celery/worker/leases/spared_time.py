@@ -22,7 +22,8 @@ from dataclasses import dataclass, field, replace
 from jobguard.celery.task.pool.shared_files import WorkerLease
 
 # A worker without remote control gets this fixed time, which is enough for a restart of a minute.
-_UNASKED_TTLS, _UNASKED_MAX_S = 5, 75.0
+_UNASKED_TTLS = 5
+_UNASKED_MAX_S = 75.0
 
 
 @dataclass(frozen=True, slots=True)

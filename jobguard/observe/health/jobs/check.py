@@ -84,7 +84,8 @@ class HealthCheck:
     """Decides how all jobs stand. It is cheap to repeat, because it keeps what has not changed."""
 
     def __init__(self, client: Client) -> None:
-        self._client, keys = client, Keys(client.namespace)
+        self._client = client
+        keys = Keys(client.namespace)
         self.jobs = PlannedJobs(keys)
         self._summaries = JobSummaries(keys)
         self._failing = RecordsByJob(keys, "failed-subtasks", Failing)
@@ -109,7 +110,8 @@ class HealthCheck:
         runs = open_runs(reader, unended)
         hold = HoldState.of(reader.keys, held)
         behind = late_runs(reader.keys, self.jobs, opened, running, elections, now=now, hold=hold)
-        late, summaries = _by_job(behind.late), self._summaries.found(mark)
+        late = _by_job(behind.late)
+        summaries = self._summaries.found(mark)
         find = self._route_finder(reader)
         items = list(self._judge_all(summaries, _by_job(runs), late, find, hold, now))
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
@@ -172,8 +174,11 @@ class HealthCheck:
         follows from its summary, its next time and its definition, and is kept until one of them is replaced.
         Its health also changes with time if runs went wrong or were skipped. Then it is judged once a minute.
         """
-        jobs, failing, unreported = self.jobs, self._failing.records, self._unreported.records
-        accounts, closed = _by_job(self._accounts.records.values()), self._closed.records
+        jobs = self.jobs
+        failing = self._failing.records
+        unreported = self._unreported.records
+        accounts = _by_job(self._accounts.records.values())
+        closed = self._closed.records
         busy = {*runs, *late, *jobs.controls.revisions, *failing, *unreported, *accounts, *closed}
         of_subtasks = {job: each.recent for job, each in self._days.records.items() if each.recent}
         if (period := (now.timestamp() // 60, len(jobs.schedules.revisions))) != self._period:
@@ -184,9 +189,11 @@ class HealthCheck:
                 if each.recent or (each.hours and each.hours.overlapped)
             )
             if (zone := _usual_zone(jobs)) != self._zone:
-                self._zone, self._at_rest = zone, {}
+                self._zone = zone
+                self._at_rest = {}
         busy.update(of_subtasks)
-        before, self._at_rest = self._at_rest, {}
+        before = self._at_rest
+        self._at_rest = {}
         for job in (*jobs.schedules.revisions, *jobs.by_hosts()):
             own = summaries.get(job, _NO_SUMMARY), jobs.due_next(job), jobs.definition(job)
             days = self._days.records.get(job)
@@ -263,7 +270,8 @@ class HealthCheck:
         )
 
     def _long_names(self) -> list[str]:
-        planned, by_hosts = self.jobs.schedules.records, self.jobs.of_hosts.records
+        planned = self.jobs.schedules.records
+        by_hosts = self.jobs.of_hosts.records
         jobs = {job for job in (*planned, *by_hosts) if len(job.encode()) > NAME_BYTES_MAX}
         return sorted(jobs.union(job for job in planned if len(planned[job].task.encode()) > NAME_BYTES_MAX))
 

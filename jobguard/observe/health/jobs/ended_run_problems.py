@@ -18,7 +18,8 @@ from jobguard.runs.records.subtasks import Failing
 from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
 from jobguard.runs.summary.job_summary import Blocked
 
-SKIPS, SKIPS_FOR = 3, timedelta(minutes=1)
+SKIPS = 3
+SKIPS_FOR = timedelta(minutes=1)
 """A job is blocked if SKIPS runs in a row were skipped, over a time of at least SKIPS_FOR."""
 
 _PRINTED_MAX = 300

@@ -9,7 +9,8 @@ from jobguard.runs.summary.job_summary import EACH_DAY_KEPT, JobSummary, usual
 
 KNOWN_MIN = 3
 """This many durations show what is usual. With fewer, a run hangs after one period of its job."""
-FAR_LONGER, SHORTEST_HANG = 3, timedelta(minutes=1)
+FAR_LONGER = 3
+SHORTEST_HANG = timedelta(minutes=1)
 """A run hangs after FAR_LONGER times the longest recent duration, but no sooner than SHORTEST_HANG."""
 
 _SHORTEST_ALLOWED = timedelta(seconds=WAIT_MIN_S)

@@ -162,7 +162,8 @@ def _as_defined(job: JobHealth, definition: StoredSchedule) -> JobHealth:
 
 def _episode(facts: JobFacts, now: datetime) -> Episode | None:
     """Return the episode of the job's own runs, unless they are fine and its subtasks fail more often."""
-    own, last = episode_of(facts.summary.recent, facts.due_next, now), facts.summary.last
+    own = episode_of(facts.summary.recent, facts.due_next, now)
+    last = facts.summary.last
     if own and (own.fails_often or (last and not last.is_fine)):
         return own
     return _episode_of_subtasks(facts, now) or own

@@ -97,7 +97,8 @@ class PlannedJobs:
     def left_by_hosts(self, job: str) -> datetime | None:
         """Return the first run that hosts have not started, if it was due before a beat took the job over."""
         record = self.of_hosts.records.get(job)
-        schedule, cursor = self.schedules.records.get(job), self.cursors.records.get(job)
+        schedule = self.schedules.records.get(job)
+        cursor = self.cursors.records.get(job)
         moved = schedule.since if schedule else cursor.nominal if cursor else None
         if not (moved and record and record.times):
             return None
@@ -115,14 +116,16 @@ class PlannedJobs:
                 if (due := self._unpaused(schedule, planned)) and now - due > GRACE + schedule.delay:
                     yield _late(Occurrence(job, due), Kind.NOT_PLANNED, why, now - due)
         for job, (_, planned) in self._at_hosts.items():
-            due, control = planned, self.controls.records.get(job)
+            due = planned
+            control = self.controls.records.get(job)
             if due and control and (control.pauses(now) or not control.began_after(due)):
                 due = self._unpaused(self.of_hosts.records[job], due)
             if due and now - due > self.of_hosts.records[job].patience:
                 yield _late(Occurrence(job, due), Kind.NO_HOST, "no host has started it", now - due)
 
     def _due_at_beats(self, job: str) -> datetime | None:
-        definition, cursor = self.schedules.records.get(job), self.cursors.records.get(job)
+        definition = self.schedules.records.get(job)
+        cursor = self.cursors.records.get(job)
         times = definition and definition.times
         if not definition or not times or (cursor is None and job in self.cursors.revisions):
             # Only the beat knows the job's times, or one of its records cannot be read.
@@ -130,7 +133,8 @@ class PlannedJobs:
         return next_look(times, max(cursor.nominal, definition.since) if cursor else definition.since)
 
     def _due_at_hosts(self, job: str) -> datetime | None:
-        record, cursor = self.of_hosts.records.get(job), self.cursors.records.get(job)
+        record = self.of_hosts.records.get(job)
+        cursor = self.cursors.records.get(job)
         return next(record.times.after(record.owes_after(cursor)), None) if record and record.times else None
 
     def _unpaused(self, schedule: StoredSchedule, due: datetime) -> datetime | None:
@@ -167,7 +171,8 @@ class Lateness:
         snapshot = read_again(reader, self.jobs.records, *parts)
         self.jobs.update_times()
         opened, running, elections, held = snapshot.ranges
-        now, hold = self._client.store_time(), HoldState.of(reader.keys, held)
+        now = self._client.store_time()
+        hold = HoldState.of(reader.keys, held)
         found = late_runs(reader.keys, self.jobs, opened, running, elections, now=now, hold=hold)
         self.leader = found.leader
         return reader.page(found.late, snapshot.revision)
@@ -207,7 +212,8 @@ def late_runs(
     beat = leading_beat(election_leaders(keys, elections))
     leader = beat.where if beat else ""
     # After a hold, the beat needs a moment to plan the runs that were due in it.
-    found, unguarded = [] if hold.excuses(now) else list(jobs.unplanned(leader, now)), []
+    found = [] if hold.excuses(now) else list(jobs.unplanned(leader, now))
+    unguarded = []
     # Skip the records that newer code has written.
     states = states_of(keys, opened, running, unreadable=lambda *_: None)
     for state, record in _ready_to_start(states, jobs.schedules.revisions):

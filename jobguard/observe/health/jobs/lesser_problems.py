@@ -15,10 +15,13 @@ from jobguard.runs.summary.hours import Hours
 from jobguard.runs.summary.job_summary import Pace
 from jobguard.runs.summary.setbacks import hour_of
 
-FAR_SLOWER, SLOWER_BY_S = 2, 10.0
+FAR_SLOWER = 2
+SLOWER_BY_S = 10.0
 """A job is slower if its runs grew by both this factor and these seconds. Short jobs vary by large factors.
 """
-OVERLAPS, OVERLAPS_SHARE, OVERLAPS_HOURS = 6, 0.25, 3
+OVERLAPS = 6
+OVERLAPS_SHARE = 0.25
+OVERLAPS_HOURS = 3
 """Overlaps are a problem if a day has this many, as this share of its runs, spread over this many hours."""
 SUBTASKS_SILENT_FOR = timedelta(minutes=1)
 """Subtasks that are due are mentioned if no subtask of their run has reported for this long."""
@@ -38,7 +41,8 @@ def lesser_problem(job: JobHealth, facts: JobFacts, find: FindRoute, now: dateti
         return job.having(Kind.OVERLAPPING, why)
     pace = facts.totals.pace if facts.totals and facts.total_durations else facts.summary.pace
     if pace and is_slower(pace) and not job.paused:
-        lately, before = duration(pace.lately), duration(pace.before)
+        lately = duration(pace.lately)
+        before = duration(pace.before)
         why = f"A run takes {lately} this week. In the month before, it took {before}."
         return job.having(Kind.SLOWER, why)
     return None
@@ -48,7 +52,8 @@ def _many_overlaps(hours: Hours, now: datetime) -> str:
     if len(hours.overlapped) < OVERLAPS_HOURS:
         return ""
     day = [(worked, lost) for hour, worked, lost in hours.each() if hour_of(now) - hour < 24]
-    lost, runs = sum(each[1] for each in day), sum(map(sum, day))
+    lost = sum(each[1] for each in day)
+    runs = sum(map(sum, day))
     if lost < max(OVERLAPS, OVERLAPS_SHARE * runs) or sum(bool(each[1]) for each in day) < OVERLAPS_HOURS:
         return ""
     return f"{lost:,} of {runs:,} runs in the last day were skipped, because an earlier run had not ended."

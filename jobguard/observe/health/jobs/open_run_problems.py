@@ -22,7 +22,8 @@ from jobguard.runs.summary.job_summary import JobSummary, usual
 
 CRASHES = 3
 """A run with this many lost attempts is reported, even if each of them makes progress."""
-NO_WORKER_S, BUSY_WORKERS_S = 90.0, 3600.0
+NO_WORKER_S = 90.0
+BUSY_WORKERS_S = 3600.0
 """How long a run may wait if its job does not say: with no worker for its queue, and with busy ones."""
 
 

@@ -18,7 +18,8 @@ from jobguard.runs.records.subtasks import OpenAccount
 FAR_LONGER = 3
 FEW = 3
 """This is Celery's default limit of retries. Most tasks then fail, which raises its own alarm."""
-SHORTEST_S, SHORTEST_OF_FEW_S = 600.0, 3600.0
+SHORTEST_S = 600.0
+SHORTEST_OF_FEW_S = 3600.0
 _WORST_FIRST = Kind.KEEPS_RETRYING, Kind.SUBTASKS_KEEP_RETRYING, Kind.RETRYING
 
 

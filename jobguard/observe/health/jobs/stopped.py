@@ -36,7 +36,8 @@ class Stopped:
 
 
 def stopped(facts: JobFacts, now: datetime) -> Stopped | None:
-    definition, summary = facts.definition, facts.summary
+    definition = facts.definition
+    summary = facts.summary
     if definition is None or definition.disabled or facts.job == CLEAN_UP:
         return None
     if facts.control.pauses(now) or facts.hold.excuses(now):
@@ -73,7 +74,9 @@ def _locked_out_since(facts: JobFacts, definition: StoredSchedule, now: datetime
 
     That is normal for a while, because an earlier run's subtask may still be doing the work.
     """
-    skipped, latest, times = facts.all_skipped, facts.summary.succeeded_for, definition.times
+    skipped = facts.all_skipped
+    latest = facts.summary.succeeded_for
+    times = definition.times
     if skipped is None or latest is None or now - skipped.first < ALARM_AFTER:
         return None
     # The latest run's subtasks may not have been counted yet, and some runs send none.
@@ -84,9 +87,11 @@ def _locked_out_since(facts: JobFacts, definition: StoredSchedule, now: datetime
 
 def _worked_at(facts: JobFacts, definition: StoredSchedule, locked_since: datetime | None) -> datetime:
     """Return since when the job owes work. Checkpoints count, as do runs while jobguard was off."""
-    summary, failing = facts.summary, facts.failing
+    summary = facts.summary
+    failing = facts.failing
     succeeded_at = failing.succeeded_at if failing and failing.in_a_row >= DUE_TIMES else summary.succeeded_at
-    succeeded_at, last = locked_since or succeeded_at, summary.last
+    succeeded_at = locked_since or succeeded_at
+    last = summary.last
     unclaimed_at = (
         last.finished if last and (last.is_broadcast or last.verdict is Verdict.UNRECORDED) else None
     )
@@ -97,7 +102,8 @@ def _worked_at(facts: JobFacts, definition: StoredSchedule, locked_since: dateti
 
 def _due(facts: JobFacts, definition: StoredSchedule, after: datetime, now: datetime) -> list[datetime]:
     """Return the first planned times that have passed outside of a hold, as many as the rule needs."""
-    wanted, summary = min(max(DUE_TIMES, definition.about.alert_after), _TIMES_MAX), facts.summary
+    wanted = min(max(DUE_TIMES, definition.about.alert_after), _TIMES_MAX)
+    summary = facts.summary
     if (times := definition.times) is None:
         # Only the beat knows the times, so count the runs that it has planned.
         latest = summary.blocked.last if summary.blocked else summary.last
@@ -113,7 +119,8 @@ def _due(facts: JobFacts, definition: StoredSchedule, after: datetime, now: date
 
 def _chosen(facts: JobFacts, definition: StoredSchedule) -> timedelta:
     """Return how long a person has allowed a run of this job to wait and to work."""
-    about, limits = definition.about, (run.own_time_limit_seconds or 0.0 for run in facts.runs)
+    about = definition.about
+    limits = (run.own_time_limit_seconds or 0.0 for run in facts.runs)
     waiting_s = about.alert_if_waiting or definition.policy.get("start_deadline") or 0.0
     return timedelta(seconds=waiting_s + (about.alert_if_running or max(limits, default=0.0)))
 
