@@ -73,7 +73,10 @@ def effect_on_process(lock: observe.Lock) -> str:
     if lock.pool == HOSTS:
         return f"A command of jobguard run is stopped within {notices}. A Python function may keep running."
     if lock.pool == "prefork":
-        return f"The worker stops the task within {notices}, and kills its process if the task does not end."
+        return (
+            f"The worker stops the task within {notices}, and kills its process if the task does not end. "
+            "psycopg2 does not cancel a running statement, which may still commit."
+        )
     if lock.kind == "run":
         return (
             f"The worker's pool is {lock.pool or 'not known'}. Only a prefork worker can interrupt a task, "

@@ -6,6 +6,7 @@ the body still runs just before the lease expires, the watchdog kills the proces
 time even if the main process hangs. A spared body has more time: see worker/leases/spared_time.py.
 
 The process of a stopped body then retires: it lets Celery finish the task, and exits with all its threads.
+If the process is still there one TTL after the stop, the watchdog kills it.
 The main process kills the body's programs (worker/claims/reaper.py), and only then frees its claim.
 
 Celery's soft time limit (SIGUSR1) would not do, because a body's `except Exception` catches it.
@@ -216,9 +217,10 @@ class Watchdog:
             return
         self._stopper.interrupt(body)
         is_overdue = now - body.flagged_at >= lease.grace
-        # Celery's hooks may take their time while the lease lives.
+        # Celery's hooks get more time while the lease lives. It is limited, because a handler of the
+        # process's shutdown may resume the stopped task, as when it runs the task's event loop.
         if self.is_retiring and current.id == lease.id:
-            is_overdue = now >= current.kill_at
+            is_overdue = now >= min(current.kill_at, body.flagged_at + lease.ttl)
         if is_overdue and (body.frame is not None or self.is_retiring):
             self._directory.note_kill(os.getpid(), body.flagged)
             kill_group(os.getpid())

@@ -173,6 +173,22 @@ def test_a_watchdog_that_looks_late_kills_before_the_lease_can_pass_on(
     assert directory.why_killed(os.getpid()) == stopping.NOT_RENEWED
 
 
+@pytest.mark.parametrize(("stopped_s_ago", "is_killed"), [(300, False), (601, True)])
+def test_a_retiring_process_is_killed_one_ttl_after_the_stop(
+    directory: WorkerDirectory, monkeypatch: pytest.MonkeyPatch, stopped_s_ago: float, is_killed: bool
+) -> None:
+    """A handler of `worker_process_shutdown` may resume the stopped task, while the lease is renewed."""
+    killed: list[int] = []
+    monkeypatch.setattr(stopping, "kill_group", killed.append)
+    directory.lease_file().write(lease := WorkerLease(id=7, expires_at=boottime() + 600, ttl=600))
+    body = StoppableBody("nonce")
+    body.flag(stopping.CLAIM_TAKEN, boottime() - stopped_s_ago)
+    watchdog = stopping.Watchdog(directory, SIGNAL)
+    watchdog.unwatch(retires=True)
+    watchdog._look(body, lease)
+    assert bool(killed) == is_killed
+
+
 @pytest.mark.parametrize(("due_in_s", "flagged"), [(3600, None), (10, stopping.UNREACHABLE)])
 def test_after_a_suspend_a_body_is_stopped_only_shortly_before_its_rival_is_due(
     directory: WorkerDirectory, due_in_s: float, flagged: str | None
