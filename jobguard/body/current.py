@@ -7,13 +7,14 @@ Invariant: nothing here imports Celery, and only a run's `progress` makes networ
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Protocol, TypeVar
 
 from jobguard.errors import NotGuarded
+from jobguard.system.with_blocks import around_block
 
 T = TypeVar("T")
 
@@ -130,7 +131,7 @@ RUN: ContextVar[Run] = ContextVar("jobguard_run")
 HELD: ContextVar[Held] = ContextVar("jobguard_held")
 
 
-@contextmanager
+@around_block
 def within(variable: ContextVar[T], value: T) -> Iterator[None]:
     token = variable.set(value)
     try:

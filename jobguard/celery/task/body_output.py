@@ -11,7 +11,7 @@ import logging
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 
 from celery.exceptions import SoftTimeLimitExceeded
@@ -23,6 +23,7 @@ from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.inputs.masking import error_text, kept_text, value_text
 from jobguard.runs.records.run import Attempt, Verdict
 from jobguard.system.memory_files import MemoryFiles
+from jobguard.system.with_blocks import around_block
 
 LOG_BYTES_MAX = 4000
 # These two count characters, each of which has up to four bytes.
@@ -45,7 +46,7 @@ class BodyOutput:
     def log(self) -> str | None:
         return None if self._lines is None else _text(self._lines)
 
-    @contextmanager
+    @around_block
     def collected(self, process: PoolProcess, nonce: str) -> Iterator[None]:
         """Collect the lines that the code in a `with` block logs, if the setting asks for that."""
         if not process.settings.record_output:

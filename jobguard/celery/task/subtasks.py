@@ -8,7 +8,6 @@ Invariant: nothing here talks to the store, and no fault here keeps a task from 
 
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -48,6 +47,7 @@ from jobguard.runs.records.subtasks import (
 )
 from jobguard.runs.subtasks.counting import DROPPED, NOT_PUBLISHED, SubtaskEnd, latest
 from jobguard.system.struct_types import build_decoders
+from jobguard.system.with_blocks import around_block
 
 logger = get_logger(__name__)
 
@@ -95,7 +95,7 @@ def parent_run() -> ParentRun:
     raise NotGuarded("no scheduled run has sent this task: catch NotGuarded if it is also called by hand")
 
 
-@contextmanager
+@around_block
 def sending() -> Iterator[None]:
     """Also count what the task sends under `async_to_sync` or `asyncio.to_thread`, which copy its context."""
     sender = [_sender()]

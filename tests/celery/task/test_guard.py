@@ -15,7 +15,7 @@ from celery import Celery
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
 from jobguard.body.current import current
-from jobguard.celery.task import guard
+from jobguard.celery.task import guard, subtasks
 from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.messages import resend
 from jobguard.celery.task.messages.delivery import notes_of
@@ -547,3 +547,27 @@ def test_after_an_outage_the_first_message_waits_for_the_new_lease(
     monkeypatch.setattr(PoolProcess, "lease", lambda self: overdue.pop() if overdue else lease(self))
     run = bench.plan("catches up", "t")
     assert TaskGuard(app).run(task, task.request, header(bench.namespace, run, 1), lambda: "ran") == "ran"
+
+
+@dataclasses.dataclass(frozen=True)
+class FrozenError(Exception):
+    code: int
+
+
+def raise_frozen() -> None:
+    raise FrozenError(7)
+
+
+def test_a_subtask_may_raise_a_frozen_dataclass() -> None:
+    with pytest.raises(FrozenError), subtasks.sending():
+        raise_frozen()
+
+
+def test_a_run_that_raises_a_frozen_dataclass_fails_with_that_error(
+    bench: Bench, app: Celery, task: Any
+) -> None:
+    app.conf.jobguard_record_output = True
+    run = bench.plan("frozen", "t")
+    with pytest.raises(FrozenError):
+        TaskGuard(app).run(task, task.request, header(bench.namespace, run, 1), raise_frozen)
+    assert bench.verdict(run).error == "FrozenError: 7"

@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 from typing import TypeVar
 
@@ -48,6 +48,7 @@ from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
 from jobguard.system.clock import boottime
 from jobguard.system.exits import note_signals
+from jobguard.system.with_blocks import around_block
 
 T = TypeVar("T")
 logger = get_logger(__name__)
@@ -155,7 +156,7 @@ class PoolProcess:
             body.warned = True
             raise LockLost(f"{call}: the worker's lease has ended")
 
-    @contextmanager
+    @around_block
     def watched(self, body: StoppableBody, lease: WorkerLease, *, may_stop: bool = True) -> Iterator[None]:
         """Report the body of a `with` block to the main process, and let the watchdog thread stop it."""
         stops = may_stop and self.can_be_stopped()

@@ -10,7 +10,7 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import cache
 
 from celery.utils.log import get_logger
@@ -21,6 +21,7 @@ from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.system.memory_files import MemoryFiles
 from jobguard.system.threads import native_thread, start_without_signals
+from jobguard.system.with_blocks import around_block
 
 logger = get_logger(__name__)
 
@@ -32,7 +33,7 @@ _ANSWER_S = 2.5
 _running: dict[str, tuple[StoppableBody, object]] = {}
 
 
-@contextmanager
+@around_block
 def readable(process: PoolProcess, body: StoppableBody) -> Iterator[None]:
     """Let the main process read the body's stack during a `with` block."""
     if process.report_file:
