@@ -23,7 +23,7 @@ from weakref import WeakValueDictionary, finalize
 from jobguard.errors import Compacted, JobguardError, Unavailable
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
-from jobguard.watch import Batch, Watch
+from jobguard.watch import Batch, PulsedWatch, Watch
 
 log = logging.getLogger("jobguard.mirror")
 
@@ -202,7 +202,7 @@ class _Follower:
         if not self._has_loaded.is_set():
             self._reload()
         while self._is_wanted:
-            with Watch(self._client, self._prefix, start_revision=self._revision + 1) as watch:
+            with PulsedWatch(self._client, self._prefix, start_revision=self._revision + 1) as watch:
                 self._watch = watch
                 try:
                     self._read(watch)

@@ -5,6 +5,9 @@ not sent yet, or if another cluster answers than before, because that cluster ha
 
 A dead connection looks like a prefix that does not change. So after `IDLE` seconds without a message the node
 must answer a linearizable read. If it hangs or has lost its quorum, the watch continues at the next node.
+
+A `PulsedWatch` notices that sooner. A node of our own store makes such a read each second, once for all its
+watchers, and then sends each a pulse. So a silence needs no further check.
 """
 
 import logging
@@ -19,7 +22,7 @@ import msgspec
 from jobguard.errors import Compacted, ServerError
 from jobguard.etcd import wire
 from jobguard.etcd.client import EtcdClient
-from jobguard.etcd.endpoints import Node, Repeat, Transport, classify_error, read_error_answer
+from jobguard.etcd.endpoints import AnnouncedNode, Node, Repeat, Transport, classify_error, read_error_answer
 from jobguard.etcd.http import AnswerLost, NotConnected
 from jobguard.etcd.login import DENIED, asks_for_new_token, needs_new_token
 from jobguard.etcd.txn import prefix_end, to_bytes
@@ -30,6 +33,10 @@ log = logging.getLogger("jobguard.watch")
 IDLE = 10.0
 NODE_TIMEOUT_S = 2.0
 """How many seconds a node has to open a watch, or to answer after a silence."""
+PULSE_SILENCE_S = 3.5
+"""A watch leaves its node after so long without a pulse. An election delays a pulse by about 1.5 s."""
+# If all endpoints have failed, a watch waits this long for an announced member before it tries them again.
+_MEMBER_WAIT_S = 0.5
 # While etcd's members restart one by one, even a new token may be refused.
 _LOGINS_MAX = 3
 
@@ -64,6 +71,8 @@ class Watch:
     True
     """
 
+    _ASKS_FOR_PULSE = False
+
     def __init__(
         self, client: EtcdClient, key: str | bytes, *, prefix: bool = True, start_revision: int = 0
     ) -> None:
@@ -75,6 +84,10 @@ class Watch:
         self._cluster_id = client.known_cluster_id
         self._stream: _Stream | None = None
         self._last_message_at = 0.0
+        # Whether the node has promised a pulse on this stream.
+        self._has_pulse = False
+        # Until this time, a missing pulse is no reason to leave a node.
+        self._patient_until = 0.0
         self._closed = Event()
         self._reading = False
         # How often a new token was fetched since the last watch that succeeded.
@@ -149,6 +162,7 @@ class Watch:
             return Batch(last.mod_revision, message.events)
         if message.created:
             self._logins = 0
+            self._has_pulse = message.pulse
         else:
             # A progress notice says that all changes up to its revision have been sent.
             self.next_revision = max(self.next_revision, message.revision + 1)
@@ -156,6 +170,7 @@ class Watch:
 
     def _next_message(self, deadline: float) -> wire.WatchResponse | None:
         while not self._closed.is_set():
+            self._end_detour()
             stream = self._stream or self._connect(deadline)
             if stream is None:
                 if time.monotonic() >= deadline:
@@ -165,13 +180,13 @@ class Watch:
             if self._closed.is_set():
                 break
             try:
-                if not stream.lines and not self._read(stream, min(deadline, self._last_message_at + IDLE)):
+                if not stream.lines and not self._read(stream, min(deadline, self._silence_limit())):
                     self._leave(stream.node, "the store ended the stream")
                 elif stream.lines:
                     return self._parse(stream.lines.popleft())
             except TimeoutError:
-                if time.monotonic() >= self._last_message_at + IDLE:
-                    self._check_node(stream)
+                if time.monotonic() >= self._silence_limit():
+                    self._after_silence(stream)
                 elif time.monotonic() >= deadline:
                     return None
             except AnswerLost as error:
@@ -240,7 +255,7 @@ class Watch:
 
     def _connect(self, deadline: float) -> _Stream | None:
         """Open the watch at the next node. Returns None if that failed, or if all nodes are in back-off."""
-        node, pause = self._client.endpoints.next()
+        node, pause = self._next_node(deadline)
         if pause > 0:
             self._closed.wait(min(pause, max(deadline - time.monotonic(), 0.0)))
             return None
@@ -268,8 +283,24 @@ class Watch:
             return None
         node.worked()
         self._last_message_at = time.monotonic()
+        self._has_pulse = False
         self._stream = _Stream(node, connection, deque(), [], token)
         return self._stream
+
+    def _next_node(self, deadline: float) -> tuple[Node, float]:
+        """Return the node to try, and the pause before it. An attempt at a silent node would take seconds."""
+        endpoints = self._client.endpoints
+        if endpoints.detour and all(node.failures for node in endpoints.nodes):
+            endpoints.detour.wait_for_member(min(deadline, time.monotonic() + _MEMBER_WAIT_S))
+        return endpoints.next()
+
+    def _end_detour(self) -> None:
+        """Leave an announced member when the client does. After a restore, it may serve the former store."""
+        stream = self._stream
+        if stream is None or not isinstance(stream.node, AnnouncedNode):
+            return
+        if self._client.endpoints.next()[0] is not stream.node:
+            self._disconnect()
 
     def _request(self) -> bytes:
         return wire.encode(
@@ -279,9 +310,24 @@ class Watch:
                     range_end=self._range_end,
                     start_revision=int64(self.next_revision),
                     progress_notify=True,
+                    pulse=self._ASKS_FOR_PULSE,
                 )
             )
         )
+
+    def _silence_limit(self) -> float:
+        """Return the time by which the next message must have come."""
+        if self._has_pulse:
+            return max(self._last_message_at + PULSE_SILENCE_S, self._patient_until)
+        return self._last_message_at + IDLE
+
+    def _after_silence(self, stream: _Stream) -> None:
+        if self._has_pulse:
+            # If all nodes are overloaded, reconnect no more often than a watch without a pulse would.
+            self._patient_until = time.monotonic() + IDLE + NODE_TIMEOUT_S
+            self._leave(stream.node, "its pulse has stopped")
+        else:
+            self._check_node(stream)
 
     def _check_node(self, stream: _Stream) -> None:
         """Go to the next node, unless this silent one answers a linearizable read."""
@@ -306,3 +352,9 @@ class Watch:
         self._stream = None
         if stream is not None:
             stream.connection.close()
+
+
+class PulsedWatch(Watch):
+    """A watch that asks for a pulse. With a store that sends none, it is an ordinary watch."""
+
+    _ASKS_FOR_PULSE = True

@@ -234,6 +234,8 @@ class WatchCreateRequest(Message, frozen=True):
     prev_kv: bool = False
     watch_id: Int64 = ZERO
     fragment: bool = False
+    # Our addition, which only our own store obeys: it sends a progress notice each second.
+    pulse: bool = False
 
 
 class WatchCancelRequest(Message, frozen=True):
@@ -264,6 +266,8 @@ class WatchResponse(Response, frozen=True):
     cancel_reason: str = ""
     fragment: bool = False
     events: tuple[Event, ...] = ()
+    # With `created`, our own store confirms here that it will send the pulse that was asked for.
+    pulse: bool = False
 
 
 class WatchLine(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,7 +7,9 @@ import pytest
 
 from jobguard_store.api import watch as watching
 from jobguard_store.api.watch import cut
+from jobguard_store.errors import NoLeader
 from jobguard_store.machine.results import ChangeEvent, Record
+from jobguard_store.node.node import Node
 from tests.api.conftest import Inside
 from tests.harness.api_requests import (
     COMPACTION,
@@ -188,6 +190,31 @@ def test_an_idle_watcher_is_notified_of_progress(gateway: Gateway, monkeypatch: 
             heard.append(int(message["header"]["revision"]))
         assert heard == sorted(heard)
         assert heard[-1] == revision(gateway)
+
+
+def test_a_pulse_comes_only_on_request_and_while_the_node_reaches_a_quorum(
+    gateway: Gateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_cut_off, refused = threading.Event(), threading.Event()
+
+    async def read_barrier(_: Node) -> None:
+        if is_cut_off.is_set():
+            refused.set()
+            raise NoLeader
+
+    monkeypatch.setattr(watching, "PULSE_S", 0.01)
+    monkeypatch.setattr(Node, "read_barrier", read_barrier)
+    current = revision(gateway)
+    is_cut_off.set()
+    with gateway.stream(WATCH, create("quiet"), create("k", pulse=True, watch_id=3)) as stream:
+        assert "pulse" not in stream.result()
+        assert stream.result()["pulse"] is True
+        assert refused.wait(ANSWER_S)
+        assert stream.silent_for(0.05)
+        is_cut_off.clear()
+        for _ in range(3):
+            message = stream.result()
+            assert (message["watch_id"], int(message["header"]["revision"])) == ("3", current)
 
 
 def test_much_history_comes_in_several_messages(gateway: Gateway) -> None:

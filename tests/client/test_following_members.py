@@ -3,6 +3,7 @@
 import json
 import os
 import secrets
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -71,6 +72,16 @@ class Connection:
         members = f"{self.cluster:x} {network.first} {SECOND} {THIRD}"
         return HttpAnswer(200, b"", json.dumps(body).encode(), members.encode())
 
+    def open_stream(self, request: bytes, deadline: float) -> None:
+        self.network.asked.append((self.url, request))
+
+    def chunk(self, deadline: float) -> bytes:
+        self.network.over.wait(max(deadline - time.monotonic(), 0.0))
+        raise TimeoutError
+
+    def interrupt(self) -> None:
+        self.reusable = False
+
     def still_open(self) -> bool:
         return self.network.clusters.get(self.url) == self.cluster
 
@@ -110,6 +121,24 @@ def test_a_client_uses_a_member_until_its_own_endpoint_is_back(
     network.clusters[network.first] = ANOTHER
     eventually(lambda: network.who_answers(client) == network.first)
     assert client.cluster_id() == ANOTHER
+
+
+def test_a_watch_returns_with_its_client(
+    network: Network, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a restore, the announced member still serves the former store."""
+    monkeypatch.setattr(endpoints, "RETURN_S", 0.0)
+    monkeypatch.setattr(endpoints, "_LOOK_S", 0.0)
+    del network.clusters[network.first]
+    with client.watch("k", start_revision=1) as watch:
+
+        def watched_nodes() -> list[str]:
+            watch.poll(0.01)
+            return [url for url, request in network.asked if b"/watch" in request]
+
+        eventually(lambda: watched_nodes() == [SECOND])
+        network.clusters[network.first] = ANOTHER
+        eventually(lambda: watched_nodes() == [SECOND, network.first], within=10)
 
 
 def test_an_address_that_cannot_be_reached_holds_nothing_up(network: Network, client: Client) -> None:

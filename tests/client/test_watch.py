@@ -2,6 +2,7 @@
 
 import sys
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
@@ -11,10 +12,11 @@ from jobguard.client import Client, delete_op, put_op
 from jobguard.errors import Compacted, Unavailable
 from jobguard.etcd.wire import Event
 from jobguard.mirror import Mirror
+from jobguard.watch import PulsedWatch
 from tests.client.test_keys_and_transactions import compact
 from tests.harness.clocks import HOUR_S
 from tests.harness.proxy import proxied
-from tests.harness.stores import Cluster, eventually
+from tests.harness.stores import Cluster, Kind, eventually
 
 
 def told(events: tuple[Event, ...]) -> list[tuple[str, bytes]]:
@@ -186,6 +188,47 @@ def test_a_mirror_follows_its_prefix(client: Client, other: Client) -> None:
     assert mirror.wait_for(other.delete(below + "a").revision, 30)
     assert list(mirror) == [(below + "b").encode()]
     mirror.close()
+
+
+def test_a_mirror_leaves_a_connection_whose_pulse_has_stopped(
+    stores: Callable[[Kind], Cluster], namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node would still answer on another connection, as it does if a firewall has forgotten this one."""
+    monkeypatch.setattr("jobguard.watch.IDLE", HOUR_S)
+    monkeypatch.setattr("jobguard.watch.PULSE_SILENCE_S", 0.05)
+    (url,) = stores("jobguard").endpoints
+    with proxied(url) as wire, Client([wire.url, url], namespace=namespace, timeout=30) as client:
+        mirror = Mirror(client, client.key("m", ""))
+        mirror.start()
+        eventually(lambda: "/v3/watch" in wire.seen)
+        wire.freeze()
+        with client.at([url]) as near:
+            assert mirror.wait_for(near.put(client.key("m", "a"), "1").revision, 30)
+        mirror.close()
+
+
+def test_a_slow_node_gets_one_reconnection_and_no_reads(
+    stores: Callable[[Kind], Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.watch.IDLE", HOUR_S)
+    monkeypatch.setattr("jobguard.watch.NODE_TIMEOUT_S", 30.0)
+    monkeypatch.setattr("jobguard.watch.PULSE_SILENCE_S", 0.001)
+    with (
+        proxied(stores("jobguard").endpoints[0]) as wire,
+        Client([wire.url]) as client,
+        PulsedWatch(client, "never written", start_revision=client.put("slow node", "").revision) as watch,
+    ):
+        wire.seen.clear()
+        eventually(lambda: watch.poll(0.01) or len(wire.seen) > 1)
+        assert watch.poll(0.2) is None
+        assert wire.seen == ["/v3/watch"] * 2
+
+
+def test_only_our_own_store_promises_a_pulse(store: Cluster, client: Client) -> None:
+    with PulsedWatch(client, client.key("k")) as watch:
+        client.put(client.key("k"), "1")
+        assert watch.poll(30) is not None
+        assert watch._has_pulse == (store.kind == "jobguard")
 
 
 def test_a_mirror_never_shows_half_of_a_transaction(client: Client, other: Client) -> None:

@@ -8,6 +8,7 @@ at most one `canceled`.
 """
 
 import asyncio
+import math
 import random
 from collections.abc import Iterator, Sequence
 
@@ -16,7 +17,14 @@ from jobguard.etcd.wire import int64
 from jobguard_store.api import responses
 from jobguard_store.api.http_exchange import Exchange
 from jobguard_store.api.responses import header
-from jobguard_store.errors import Compacted, InvalidAuthToken, PermissionDenied, UserEmpty
+from jobguard_store.errors import (
+    Compacted,
+    InvalidAuthToken,
+    OutcomeUnknown,
+    PermissionDenied,
+    StoreError,
+    UserEmpty,
+)
 from jobguard_store.machine.results import ChangeEvent
 from jobguard_store.node.node import Node
 from jobguard_store.serving.watches import Subscription
@@ -29,6 +37,7 @@ NOT_PERMITTED = f"rpc error: code = PermissionDenied desc = {PermissionDenied.te
 MESSAGE_BYTES = 1536 * 1024
 PROGRESS_INTERVAL_S = 600.0
 PROGRESS_POLL_S = 0.05
+PULSE_S = 1.0
 # Requests handled before other tasks may run. Creating or closing a watcher takes up to 0.1 ms.
 REQUESTS_IN_A_ROW = 8
 
@@ -113,10 +122,12 @@ class WatchStream:
                 return
             # No await between `_open` and this: the message names the current revision, and the client
             # expects all events after that revision.
-            await self._send_about(watcher.watch_id, created=True)
+            await self._send_about(watcher.watch_id, created=True, pulse=request.pulse)
             watcher.tasks.append(self._group.create_task(self._send_all_events(watcher)))
             if request.progress_notify:
                 watcher.tasks.append(self._group.create_task(self._notify_of_progress(watcher)))
+            if request.pulse:
+                watcher.tasks.append(self._group.create_task(self._send_pulses(watcher)))
 
     def _open(self, watch_id: int, key: bytes, request: wire.WatchCreateRequest) -> Watcher:
         subscription = self._node.watch(
@@ -219,6 +230,24 @@ class WatchStream:
             else:
                 await asyncio.sleep(PROGRESS_POLL_S)
 
+    async def _send_pulses(self, watcher: Watcher) -> None:
+        """Send a progress notice each second, while a quorum confirms that this node has all changes.
+
+        All watchers wake at the same moment, so the node asks the leader once for all of them.
+        """
+        loop = asyncio.get_running_loop()
+        while True:
+            # A timer may fire a little early, which must not cause a second pulse.
+            due = math.floor(loop.time() / PULSE_S + 1.1) * PULSE_S
+            await asyncio.sleep(due - loop.time())
+            try:
+                await self._node.read_barrier()
+            except (StoreError, OutcomeUnknown):
+                # The client notices the silence, and turns to another node.
+                continue
+            # A watcher that is still catching up gets revision 0, which promises nothing.
+            await self._send_about(watcher.watch_id, watcher.progress() or 0)
+
     async def _send_about(
         self,
         watch_id: int,
@@ -228,6 +257,7 @@ class WatchStream:
         canceled: bool = False,
         compact_revision: int = 0,
         cancel_reason: str = "",
+        pulse: bool = False,
     ) -> None:
         """Send a message about a watcher, without events. `revision` is the current one by default."""
         await self._exchange.line(
@@ -239,6 +269,7 @@ class WatchStream:
                     canceled=canceled,
                     compact_revision=int64(compact_revision),
                     cancel_reason=cancel_reason,
+                    pulse=pulse,
                 )
             )
         )

@@ -29,7 +29,7 @@ _NESTED_MAX = 100
 
 _NUMBERS_AFTER_GAPS = {(wire.Compare, "range_end"): 64, (wire.WatchResponse, "events"): 11}
 # These fields are our additions to etcd's messages.
-_ONLY_IN_JSON = ("jobguard", "jobguard_node", "backups", "uncounted")
+_ONLY_IN_JSON = ("jobguard", "jobguard_node", "backups", "uncounted", "pulse")
 # Fields whose type in JSON does not say that they are enums.
 _ENUMS: dict[tuple[type[wire.Message], str], Any] = {(wire.AlarmMember, "alarm"): wire.AlarmType}
 
