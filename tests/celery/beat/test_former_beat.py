@@ -16,6 +16,7 @@ from celery.beat import PersistentScheduler
 from celery.schedules import crontab
 from redbeat import RedBeatScheduler
 
+from jobguard.etcd.txn import prefix_end
 from jobguard.runs.records.run import Verdict
 from tests.celery.stage import START, Stage, mark_restored, problems, source_of, work
 from tests.harness.ports import REFUSING
@@ -46,6 +47,10 @@ class Project:
                 beat.tick()
             beat.close()
         assert sent == list(hours)
+
+    def move_to_a_new_store(self) -> None:
+        prefix = self.stage.keys.prefix()
+        self.stage.client.delete(prefix, prefix_end(prefix))
 
     def history(self) -> list[tuple[int, Verdict]]:
         return [(each.nominal.hour, each.verdict) for each in self.stage.done()]
@@ -130,3 +135,41 @@ def test_a_file_that_cannot_be_read_stops_nothing(
     project.switch_on(2.5 * HOUR)
     assert "its latest runs may be repeated" in caplog.text
     assert (project.history(), problems(project.stage)) == ([(3, Verdict.RAN), (4, Verdict.RAN)], [])
+
+
+@BOTH_BEATS
+def test_a_move_to_a_new_store_misses_no_run_of_the_trial(project: Project, kind: Any) -> None:
+    project.other_beat(kind, hours=range(4, 5))
+    project.move_to_a_new_store()
+    project.switch_on(2.5 * HOUR)
+    project.switch_on(3 * HOUR)
+    assert project.history() == [(5, Verdict.RAN)]
+    project.move_to_a_new_store()
+    project.switch_on(3.5 * HOUR)
+    assert (project.history(), problems(project.stage)) == ([], [])
+
+
+def test_a_beat_that_keeps_running_through_the_move_misses_none_either(project: Project) -> None:
+    project.other_beat(PersistentScheduler, hours=range(4, 5))
+    project.move_to_a_new_store()
+    source = source_of(project.app, schedule_filename=project.file)
+    project.stage.at(2.5 * HOUR)
+    project.stage.lead(source)()
+    source.end_term()
+    project.move_to_a_new_store()
+    project.stage.at(3.5 * HOUR)
+    project.stage.lead(source)()
+    assert project.history() == []
+
+
+@pytest.mark.parametrize("before", ["a beat that never led", "an earlier trial"])
+def test_a_run_that_the_switch_has_lost_is_still_reported(project: Project, before: str) -> None:
+    project.other_beat(PersistentScheduler, hours=range(4, 5))
+    if before == "a beat that never led":
+        source_of(project.app, schedule_filename=project.file)
+    else:
+        project.switch_on(2.5 * HOUR)
+        project.other_beat(PersistentScheduler, hours=range(5, 6))
+    project.move_to_a_new_store()
+    project.switch_on(4.5 * HOUR)
+    assert [verdict for _, verdict in project.history()] == [Verdict.MISSED]

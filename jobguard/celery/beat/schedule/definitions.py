@@ -413,7 +413,7 @@ class Definitions:
         own = self.code.get(new.job)
         pause = self.controls[new.job]
         found = None
-        if own and own.last_sent and not (cursor or own.row):
+        if own and own.last_sent and not (cursor or own.row or own.is_taken_over):
             found = former_beat.unsent(new, own.last_sent, now)
         elif own and old and cursor and new.since != old.record.since:
             planned = max(cursor.record.nominal, own.last_sent or cursor.record.nominal)

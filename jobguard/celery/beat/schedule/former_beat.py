@@ -3,14 +3,18 @@
 A team may switch jobguard off during a long outage of the store. When it is switched on again, the runs that
 the other beat has sent meanwhile must not be caught up. And at the first switch, a run may be due between
 that beat's end and our start.
+
+That beat's record stays as it is while jobguard runs the jobs. So we note beside its file that we have taken
+over. Otherwise a move to a new store would look like the first switch, and our runs would count as missed.
 """
 
 import dbm
 import shelve
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 from celery import Celery
@@ -43,6 +47,33 @@ def last_sent(app: Celery, schedule_filename: str | None) -> dict[str, datetime]
                 error,
             )
     return {name: moment for moment, name in sorted(sent)}
+
+
+class TakeoverNote:
+    """A file which says that jobguard has planned the jobs since the former beat's latest run.
+
+    It has the time of that run. So it no longer applies once that beat has sent another one.
+    """
+
+    def __init__(self, schedule_filename: str, sent: Mapping[str, datetime]) -> None:
+        self._file = Path(f"{schedule_filename}.taken-over")
+        self._text = f"jobguard has taken over after the run of {max(sent.values()).isoformat()}\n".encode()
+
+    def exists(self) -> bool:
+        try:
+            return self._file.read_bytes() == self._text
+        except OSError:
+            return False
+
+    def write(self) -> None:
+        try:
+            self._file.write_bytes(self._text)
+        except OSError as error:
+            logger.warning(
+                "jobguard: cannot note that this beat has taken over (%s). If you move to a new store within "
+                "a day, it may report runs as missed that have taken place",
+                error,
+            )
 
 
 def unsent(job: StoredSchedule, sent: datetime, now: datetime) -> Done | None:

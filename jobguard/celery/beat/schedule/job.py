@@ -52,8 +52,9 @@ class ScheduledJob:
     versions that kept zones without a name wrote the same times. The last missed run is caught up for
     `catch_up_within` after it was due. `owed` is set if the crontab was moved to a time that had already
     passed. `refusal` says why the run for which this job was chosen must not be sent. `last_sent` is the last
-    run that its scheduler has recorded, perhaps while jobguard was off. With `locks_when_sent`, no later run
-    is sent while a message waits: see send_locks.py.
+    run that its scheduler has recorded, perhaps while jobguard was off. With `is_taken_over`, jobguard has
+    planned the job since, perhaps in another store. With `locks_when_sent`, no later run is sent while a
+    message waits: see send_locks.py.
     """
 
     name: str
@@ -72,6 +73,7 @@ class ScheduledJob:
     digest: str = ""
     refusal: str = ""
     last_sent: datetime | None = None
+    is_taken_over: bool = False
     locks_when_sent: bool = False
     # These are set if a project's own scheduler is the source. `entry` is a plain beat entry with the job's
     # message, and the job is to have all runs after `since`.

@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Container, Mapping
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, Protocol
 
@@ -75,6 +76,8 @@ class BeatSchedule(JobSource):
         self._settings = settings
         self._schedule_filename = schedule_filename
         self._last_sent: Mapping[str, datetime] = {}
+        self._note: former_beat.TakeoverNote | None = None
+        self._has_taken_over = False
 
     def load(self) -> None:
         scheduler = self._scheduler
@@ -83,6 +86,9 @@ class BeatSchedule(JobSource):
         for text in without_effect(app):
             logger.info("jobguard: %s", text)
         self._last_sent = former_beat.last_sent(app, self._schedule_filename)
+        if self._last_sent and self._schedule_filename:
+            self._note = former_beat.TakeoverNote(self._schedule_filename, self._last_sent)
+            self._has_taken_over = self._note.exists()
         scheduler.merge_inplace(app.conf.beat_schedule)
         scheduler.install_default_entries(scheduler.schedule)
         self._read()
@@ -95,8 +101,24 @@ class BeatSchedule(JobSource):
     def _read(self) -> None:
         scheduler = self._scheduler
         scheduler.old_schedulers = copy.copy(scheduler.schedule)
-        self.reading = read_entries(scheduler.app, scheduler.old_schedulers, self._settings, self._last_sent)
+        reading = read_entries(scheduler.app, scheduler.old_schedulers, self._settings, self._last_sent)
+        self.reading = _taken_over(reading) if self._has_taken_over else reading
         self.loaded_at = boottime()
+
+    def count_runs(
+        self, store: LeaderStore, planned: Mapping[str, Planned], open_runs: Container[Occurrence]
+    ) -> None:
+        """Note the takeover once the store has the jobs, and with them the runs that the switch has lost."""
+        if self._note is None or self._has_taken_over:
+            return
+        if all(name in planned for name in self._last_sent if name in self.reading.jobs):
+            self._note.write()
+            self._has_taken_over = True
+
+    def end_term(self) -> None:
+        # The next term may be in a new store.
+        if self._has_taken_over:
+            self.reading = _taken_over(self.reading)
 
     def send(self, publisher: Publisher, message: RunToSend) -> SendResult:
         scheduler = self._scheduler
@@ -107,3 +129,8 @@ class BeatSchedule(JobSource):
             # Celery replaces an entry that was sent. That is no change of the schedule.
             scheduler.old_schedulers[name] = scheduler.reserve(entry)
         return result
+
+
+def _taken_over(reading: Reading) -> Reading:
+    jobs = {name: replace(job, is_taken_over=True) for name, job in reading.jobs.items()}
+    return replace(reading, jobs=jobs)
