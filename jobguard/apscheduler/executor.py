@@ -29,6 +29,7 @@ from apscheduler.util import asbool
 
 from jobguard.apscheduler.attendance import Attendance
 from jobguard.apscheduler.known_jobs import JobCall, KnownJob, KnownJobs, Timetable
+from jobguard.apscheduler.own_delay import OwnDelay
 from jobguard.body.current import HandedOver
 from jobguard.client import Client, shared
 from jobguard.errors import ConfigurationError, JobguardError, OutcomeUnknown, Unavailable
@@ -83,6 +84,8 @@ class _Due(Start):
         self._is_stopped = False
         self._other_times = ""
         self.is_over = False
+        # This is how late APScheduler's own executor would start the run.
+        self.lateness = timedelta()
         super().__init__(
             client=client,
             name=known.name,
@@ -101,10 +104,10 @@ class _Due(Start):
 
     def take(self) -> Turn | Ended:
         """Take the run unless it is too late. `undone` says that no process did it."""
-        if (late := datetime.now(UTC) - self.fired) > self._grace and not (self.former or self.seen):
+        if self.lateness > self._grace and not (self.former or self.seen):
             now = self.read(self.planned)
             has_begun = now.holder_of(self.planned) or (now.done and now.done.verdict is Verdict.RAN)
-            return Ended(f"this process missed it by {late}", undone=not has_begun)
+            return Ended(f"this process missed it by {self.lateness}", undone=not has_begun)
         found = super().take()
         if self._other_times:
             log.warning(
@@ -242,6 +245,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         self._pid = os.getpid()
         self._stopping.clear()
         self._jobs = KnownJobs(scheduler, alias)
+        self._own_delay = OwnDelay(scheduler)
         _started.add(self)
         threading.Thread(target=self._attend, args=[self._jobs], name="jobguard-look", daemon=True).start()
 
@@ -271,6 +275,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
     def shutdown(self, wait: bool = True) -> None:
         """Stop standing by. Coroutines are cancelled, and left to a process that stands by."""
         self._jobs.close()
+        self._own_delay.close()
         self._stop()
         # The loop must keep running for its coroutines to end, and a job or listener cannot wait for itself.
         if wait and self._loop is None and threading.current_thread().name != _POOL:
@@ -313,9 +318,12 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
 
     def _do_submit_job(self, job: Any, run_times: list[datetime]) -> None:
         known = self._jobs.get(job)
+        self._own_delay.note_submission(job.id, run_times[-1])
         instances = sum(due.job_id == job.id for due, *_ in self._threads.values())
         queues = job.max_instances > 1 and instances < job.max_instances
         runs = [_Due(self._client, job, known, fired, queues=queues, ttl=self._ttl) for fired in run_times]
+        for due in runs:
+            due.lateness = self._own_delay.lateness(due.fired)
         self._start_thread(runs, stands_by=self._stands_by)
 
     def _start_thread(self, runs: list[_Due], *, stands_by: bool) -> None:
@@ -328,8 +336,12 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
     # --- in the thread of a job that is due ---
 
     def _run_all(self, runs: list[_Due]) -> None:
+        began = time.monotonic()
         try:
             for due in runs:
+                if due is not runs[0]:
+                    # As in APScheduler, a run becomes later while the job's earlier runs are caught up.
+                    due.lateness += timedelta(seconds=time.monotonic() - began)
                 while not due.is_over:
                     self._run(due)
             if due.following is None:

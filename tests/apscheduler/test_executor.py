@@ -288,6 +288,32 @@ def test_a_misfire_is_reported_unless_another_process_has_the_run(processes: Pro
     assert processes.settle() == [MISSED, EXECUTED]
 
 
+def test_the_work_of_submitting_jobs_makes_none_of_them_late(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    due = now() - 10 * SECOND
+    clock = Mock(wraps=datetime, now=Mock(return_value=due))
+    for module in ("executor", "own_delay"):
+        monkeypatch.setattr(f"jobguard.apscheduler.{module}.datetime", clock)
+    scheduler = processes.new()
+    submit = processes.executors[0]._start_thread
+
+    def submit_slowly(*args: Any, **kwargs: Any) -> None:
+        clock.now.return_value += 2 * SECOND
+        submit(*args, **kwargs)
+
+    monkeypatch.setattr(processes.executors[0], "_start_thread", submit_slowly)
+    for customer in range(3):
+        scheduler.add_job(work, "date", run_date=due, args=[customer], misfire_grace_time=1)
+    scheduler.start()
+    assert processes.settle() == [EXECUTED] * 3
+    # The first of these was due while the others were submitted. The second would be late anyway.
+    for run_date in (due + SECOND, due - 5 * SECOND):
+        scheduler.add_job(work, "date", run_date=run_date, misfire_grace_time=1)
+        codes = processes.settle()
+    assert codes[3:] == [EXECUTED, MISSED]
+
+
 def fails() -> None:
     raise ValueError("no paper")
 
