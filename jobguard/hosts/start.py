@@ -48,6 +48,7 @@ from jobguard.etcd.txn import compare_created
 from jobguard.etcd.wire import Compare
 from jobguard.history.budget import trim_after_run
 from jobguard.inputs.masking import error_text, kept_text, masked, masked_command
+from jobguard.inputs.tracebacks import described
 from jobguard.jobs.host_times import CLOCK_OFF_MAX
 from jobguard.jobs.policy import NOTHING, About
 from jobguard.locking.blocks import Wait, in_own_thread
@@ -325,6 +326,7 @@ class Turn:
     ) -> None:
         self._start = owner
         self._me = me
+        self._failed_in = ""
         self.session = session
         self.fencing_token = token
         """A number larger than that of every earlier run of this job, for jobguard.fencing."""
@@ -460,6 +462,7 @@ class Turn:
                     error=error,
                     ground=ground,
                     output=output,
+                    failed_in=self._failed_in,
                     stays=stays,
                     final=final,
                 )
@@ -535,6 +538,7 @@ class Body:
         goes_on = self._retries or (self._resumes and self._turn.progress.is_interrupted)
         stays = goes_on and isinstance(failure, Exception)
         final = isinstance(failure, KeyboardInterrupt)
+        _, self._turn._failed_in = described(failure, self._start.task)
         try:
             if self._turn.finish(error=error_text(failure), stays=stays, final=final) and stays:
                 log.error("%s failed; trying again", self._start.name, exc_info=failure)

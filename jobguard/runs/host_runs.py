@@ -711,6 +711,7 @@ def end(
     error: str = "",
     ground: Ground = Ground.OTHER,
     output: str = "",
+    failed_in: str = "",
     stays: bool,
     final: bool = False,
 ) -> HostEnding | None:
@@ -736,7 +737,7 @@ def end(
         return HostEnding(_change(keys, now, changed, left), again=True)
     verdict = Verdict.FAILED if error else Verdict.RAN
     how = {"n": run.tries + 1, "lost": run.lost, "token": me.token, "error": error, "output": output}
-    how |= {"retryable": bool(error) and not final, "work": me.work, "ground": ground}
+    how |= {"retryable": bool(error) and not final, "work": me.work, "ground": ground, "failed_in": failed_in}
     done = _put_verdict(keys, me.job, run.nominal, verdict, me.nonce, at, **how, **_ran_on(me.holder))
     spent = () if error else (delete_op(keys.checkpoint(Occurrence(known.job, run.nominal))),)
     changed = msgspec.structs.replace(known, runs=rest)

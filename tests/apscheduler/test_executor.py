@@ -2,6 +2,7 @@
 
 import asyncio
 import pickle
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -508,6 +509,7 @@ def test_status_says_how_to_start_a_failed_job_again(processes: Processes) -> No
     assert processes.settle() == [ERROR]
     (failed,) = status(processes.client).attention
     assert "jobguard runs again digest" in failed.fix
+    assert re.search(r"test_executor.py:\d+ in <lambda>", runs(processes.client).items[0].failed_in)
     job.modify(next_run_time=now())
     assert processes.settle() == [ERROR, EXECUTED]
     assert status(processes.client).state == "well"
