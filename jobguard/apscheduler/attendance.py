@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import Any
 
 from jobguard.apscheduler.known_jobs import KnownJob, KnownJobs, Timetable
+from jobguard.apscheduler.missed_runs import MissedRuns, may_record
 from jobguard.client import Client
 from jobguard.jobs.host_times import CLOCK_OFF_MAX
 from jobguard.jobs.times import At
@@ -28,15 +29,18 @@ class Attendance:
         self._keys = Keys(client.namespace)
         self._jobs = jobs
         self._stored = RecordsByJob(self._keys, "once", OnceJob)
+        self._missed = MissedRuns(client, jobs)
 
     def look(self, joined: Container[tuple[str, datetime]]) -> Iterator[tuple[Any, datetime, bool]]:
-        """Store changed times. Yield each further run to take up: its job, its time, and if it resumes."""
+        """Store changed times and missed runs. Yield each run to take up: job, time, and if it resumes."""
         if jobs := self._jobs.active():
             read_again(Reader(self._client), [self._stored])
         for job_id, known in jobs.items():
             stored = self._stored.records.get(known.name)
             if stored is None or stored.text == known.times:
                 known.is_stored = True
+                if stored:
+                    self._missed.record(job_id, known, stored, joined)
             else:
                 self._store_times(job_id, known, stored)
             for run in stored.runs if stored else ():
@@ -48,7 +52,7 @@ class Attendance:
 
     def _store_times(self, job_id: str, known: KnownJob, stored: OnceJob) -> None:
         at = self._client.store_time()
-        due = next(stored.times.after(stored.latest_run), None) if stored.times else None
+        due = stored.next_due
         # A process with the stored times may be about to start the run that has just become due.
         if due is None or ((known.is_stored or due <= at) and at < due + CLOCK_OFF_MAX):
             return
@@ -60,5 +64,7 @@ class Attendance:
         if following := timetable.after(max(at, stored.latest_run)):
             fingerprint = At(following + timetable.jitter).fingerprint
             missed = due if due < min(known.since, at) else None
+            if missed and not may_record(now, at):
+                return
             step = host_runs.retime(self._keys, now, known.times, fingerprint, missed, at)
             known.is_stored = step.send(self._client)

@@ -29,6 +29,7 @@ from apscheduler.util import asbool
 
 from jobguard.apscheduler.attendance import Attendance
 from jobguard.apscheduler.known_jobs import JobCall, KnownJob, KnownJobs, Timetable
+from jobguard.apscheduler.missed_runs import may_record, too_late_until
 from jobguard.apscheduler.own_delay import OwnDelay
 from jobguard.body.current import HandedOver
 from jobguard.client import Client, shared
@@ -76,6 +77,7 @@ class _Due(Start):
         self.fired = fired
         self.call = partial(job.func, *job.args, **job.kwargs)
         self.following = None if timetable.is_one_off else timetable.after(planned)
+        self._timetable = timetable
         self._without_start = timetable.without_start(planned)
         # The store may have forgotten an older last run, which would then run twice.
         limits = [timedelta(seconds=job.misfire_grace_time or 0), None if self.following else REMEMBERED]
@@ -102,9 +104,28 @@ class _Due(Start):
         )
         self._late_by -= fired - planned
 
+    @property
+    def is_late(self) -> bool:
+        """Whether APScheduler would drop the run. A run that has begun is never too late."""
+        return self.lateness > self._grace and not (self.former or self.seen)
+
+    @property
+    def can_be_recorded_as_missed(self) -> bool:
+        """Whether the run expires. A run at start-up does not, as another process may have shared it."""
+        return self._grace < REMEMBERED and not (self._at_start_up or self.former or self.seen)
+
+    def record_if_first(self) -> bool:
+        """Record this dropped run as missed if the store did not know its job. False if it is too early."""
+        at = self.client.store_time()
+        if self.planned > too_late_until(at, self._timetable, self._grace):
+            return False
+        situation = self.read(self.planned)
+        step = host_runs.record_first_missed(self.keys, situation, self._candidate(lease=0, seen=False))
+        return step is None or (may_record(situation, at) and step.send(self.client))
+
     def take(self) -> Turn | Ended:
         """Take the run unless it is too late. `undone` says that no process did it."""
-        if self.lateness > self._grace and not (self.former or self.seen):
+        if self.is_late:
             now = self.read(self.planned)
             has_begun = now.holder_of(self.planned) or (now.done and now.done.verdict is Verdict.RAN)
             return Ended(f"this process missed it by {self.lateness}", undone=not has_begun)
@@ -238,11 +259,14 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         self._threads: dict[threading.Thread, list[_Due]] = {}
         self._stopping = threading.Event()
         self._forget_at = 0.0
+        # This has each job's oldest run that was dropped without a word to the store, by the job's name.
+        self._dropped: dict[str, _Due] = {}
 
     def start(self, scheduler: Any, alias: str) -> None:
         super().start(scheduler, alias)
         self._loop: asyncio.AbstractEventLoop | None = getattr(scheduler, "_eventloop", None)
         self._pid = os.getpid()
+        self._started_at = datetime.now(UTC)
         self._stopping.clear()
         self._jobs = KnownJobs(scheduler, alias)
         self._own_delay = OwnDelay(scheduler)
@@ -254,6 +278,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         while not self._stopping.wait(_ATTEND_S) and jobs is self._jobs:
             try:
                 self._adopt_runs(attendance)
+                self._record_first_runs()
             except JobguardError as error:
                 log.debug("The store will be asked again for open runs: %s", error)
             # The program's job store may raise any error.
@@ -271,6 +296,11 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
             with self._lock:
                 if not self._stopping.is_set():
                     self._start_thread([due], stands_by=resumes)
+
+    def _record_first_runs(self) -> None:
+        for name, due in self._dropped.copy().items():
+            if due.record_if_first():
+                del self._dropped[name]
 
     def shutdown(self, wait: bool = True) -> None:
         """Stop standing by. Coroutines are cancelled, and left to a process that stands by."""
@@ -356,6 +386,10 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
             found: Turn | Ended | Exception = due.take()
         except Exception as error:  # noqa: BLE001 - the listeners get it
             found = error
+        is_dropped = due.is_late or isinstance(found, Unavailable | OutcomeUnknown)
+        # A run from before this process's start may have taken place without jobguard.
+        if is_dropped and due.can_be_recorded_as_missed and due.fired >= self._started_at:
+            self._dropped.setdefault(due.name, due)
         conclude = partial(self._conclude, due, found)
         if not isinstance(found, Turn):
             self._reporter.call(conclude)

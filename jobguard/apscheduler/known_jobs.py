@@ -248,7 +248,8 @@ class KnownJob:
 
     `first` is the job's next_run_time when it was added, and `latest` is the latest planned time for which it
     has fired. `since` is when this process got its `times`, and `is_stored` says that they reached the store.
-    `times` is empty while the program pauses the job. `work` is the digest of its arguments.
+    `times` is empty while the program pauses the job. `work` is the digest of its arguments. `grace` is its
+    misfire_grace_time, and is None if its runs are never too late.
     """
 
     name: str
@@ -258,6 +259,8 @@ class KnownJob:
     since: datetime = _EPOCH
     is_stored: bool = False
     work: str = ""
+    timetable: Timetable | None = None
+    grace: timedelta | None = None
 
     def run_of(self, fired: datetime, timetable: Timetable, *, catches_up: bool) -> tuple[datetime, bool]:
         """Return the planned time of the run that is meant, and whether the program asked for it at start-up.
@@ -351,6 +354,8 @@ class KnownJobs:
             return
         known.work = JobCall(job).digest
         times = timetable.text if job.next_run_time else ""
+        known.timetable = timetable
+        known.grace = timedelta(seconds=job.misfire_grace_time) if job.misfire_grace_time else None
         if known.times != times:
             known.since = now
             known.times = times

@@ -92,6 +92,14 @@ def is_skip(found: "Turn | Ended") -> bool:
     return done is not None and done.verdict is Verdict.SKIPPED
 
 
+def read_situation(client: EtcdClient, job: str, planned: datetime) -> host_runs.Situation:
+    """Read what the store says about a run. After a restore of PostgreSQL, also ask when that happened."""
+    situation = host_runs.read(Keys(client.namespace), job, planned).send(client)
+    if situation.may_have_run(planned) and client.endpoints.kind.may_lose_writes:
+        return replace(situation, restored_at=datetime.fromtimestamp(database_status(client).began, UTC))
+    return situation
+
+
 @dataclass(kw_only=True, eq=False)
 class Start(ABC):
     """One start of a job in this process, over all its tries. Subclasses say how it fits the job's times.
@@ -152,10 +160,7 @@ class Start(ABC):
         return has_begun and waited_s < _STORE_WAIT_S and not self.wait.cancelled
 
     def read(self, planned: datetime) -> host_runs.Situation:
-        now = host_runs.read(self.keys, self.name, planned).send(self.client)
-        if now.may_have_run(planned) and self.client.endpoints.kind.may_lose_writes:
-            return replace(now, restored_at=datetime.fromtimestamp(database_status(self.client).began, UTC))
-        return now
+        return read_situation(self.client, self.name, planned)
 
     def take(self) -> "Turn | Ended":
         """Wait until this process has the run, or has nothing to do. After a failed try, call it again."""

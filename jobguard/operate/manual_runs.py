@@ -32,6 +32,7 @@ from jobguard.observe.health.attention import causes_of
 from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.ids import NotFound, occurrence_of
+from jobguard.observe.ids import run_id as id_of
 from jobguard.observe.problems import CLOSABLE, Kind
 from jobguard.observe.reader import Reader
 from jobguard.observe.views.run_in_full import latest_repeat
@@ -245,12 +246,20 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
         return (
             self.job in ("", job.job)
             and self.containing.casefold() in job.job.casefold()
-            and job.state in (self.verdict or (*WENT_WRONG, *(CLOSABLE if self.job else _UNDONE_SUBTASKS)))
+            and self._has_state(job)
             and self.error.casefold() in job.error.casefold()
             and (not self.problem or self.problem in causes_of(job))
             and (not self.since or (due is not None and due >= self.since))
             and (not self.until or (due is not None and due < self.until))
         )
+
+    def _has_state(self, job: JobHealth) -> bool:
+        if self.verdict:
+            return job.state in self.verdict
+        # A run that no host has started has no verdict yet, so it counts only if its job or problem is named.
+        if job.kind is Kind.NO_HOST and job.by_hosts:
+            return bool(self.job or self.problem)
+        return job.state in (*WENT_WRONG, *(CLOSABLE if self.job else _UNDONE_SUBTASKS))
 
 
 class BadRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -289,7 +298,7 @@ def bad_runs(client: Client, wanted: Wanted, *, stale: bool = False) -> BadRuns:
     ready = [each for each in found if each.job not in unended]
     runs = [
         BadRun(
-            run_id=each.run_id,
+            run_id=each.run_id or id_of(Occurrence(each.job, each.nominal_time)),
             job=each.job,
             nominal_time=each.nominal_time,
             verdict=each.state,

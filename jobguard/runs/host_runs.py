@@ -11,7 +11,7 @@ dead host's run. A process reads these keys, and `next_step` says what it does. 
 was read. So after a lost answer the process reads again, and finds its own nonce if the write had succeeded.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -57,6 +57,9 @@ _CLOCKS_APART = timedelta(minutes=2)
 
 HOSTS_GRACE = timedelta(minutes=2)
 """How late hosts may start or continue a run: their clocks may be a minute off, and cron takes its time."""
+
+_MISSED_SINGLY = 10
+"""Of many missed runs, this many of the latest get a verdict each. The earlier ones share one."""
 
 _NO_HOST = "no host started it, or none could reach the store"
 _OTHER_CHECKPOINT = (
@@ -110,6 +113,19 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return stalled - self.survived > LOST_MAX or stalled > STOPPED_MAX or self.lost_by_now > RESUMES_MAX
 
 
+class PassedOver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Planned times of an attended job that no process had started when a later run began.
+
+    - `first` is when the first of them was due, including its jitter.
+    - `before` is the planned time of that later run.
+    - `in_doubt` says that a restore or a failover may have erased their records.
+    """
+
+    first: datetime
+    before: datetime
+    in_doubt: bool = False
+
+
 class OnceJob(StoredSchedule, frozen=True, kw_only=True):
     """A job that hosts start themselves, stored under once/<job>. Its `by` is the host that wrote it last.
 
@@ -118,6 +134,8 @@ class OnceJob(StoredSchedule, frozen=True, kw_only=True):
 
     The processes of an `attended` job also take runs between its planned times. If a job has only a period,
     its latest run began `offset_s` into it. `cluster` is that run's store. Hosts before 0.8.0 drop these.
+
+    The runs that were `passed_over` may still lack a verdict. Hosts up to 0.8.0 drop that field.
     """
 
     latest: datetime
@@ -126,6 +144,7 @@ class OnceJob(StoredSchedule, frozen=True, kw_only=True):
     attended: bool = False
     offset_s: int = 0
     cluster: str = ""
+    passed_over: PassedOver | None = None
 
     @property
     def patience(self) -> timedelta:
@@ -136,6 +155,11 @@ class OnceJob(StoredSchedule, frozen=True, kw_only=True):
     def latest_run(self) -> datetime:
         """The latest run that has begun, or was skipped."""
         return self.latest - _lead(self.fingerprint)
+
+    @property
+    def next_due(self) -> datetime | None:
+        """When the run after `latest_run` is due, if that is known."""
+        return next(self.times.after(self.latest_run), None) if self.times else None
 
     @property
     def refuses_until(self) -> datetime:
@@ -260,6 +284,16 @@ class Situation:
         """Whether a restore or a failover may have erased this run."""
         is_due_later = self.restored_at and nominal > self.restored_at + _CLOCKS_APART
         return bool(self.job and self.is_from_backup(self.job.record) and not is_due_later)
+
+    def was_paused(self, nominal: datetime) -> bool:
+        """Whether an operator's pause has covered this planned time."""
+        return bool(self.control and self.control.skips(nominal) and not self.control.began_after(nominal))
+
+    def is_overdue(self, nominal: datetime, at: datetime) -> bool:
+        """Whether this is the job's next run, which is reported as late, and has certainly not begun."""
+        if self.job is None or self.done or self.may_have_run(nominal):
+            return False
+        return nominal == self.job.record.next_due and at - nominal > self.job.record.patience
 
     def is_wanted(self, nominal: datetime, work: str, at: datetime) -> bool:
         """Whether a process with this `work` should take up an open run for which it was not started."""
@@ -477,7 +511,7 @@ def _retry(keys: Keys, now: Situation, done: Done, me: Candidate) -> Write | Non
         return None
     last: dict[str, Any] = {"error": done.error, "ground": done.read_reason()[0]}
     run = OnceRun(nominal=me.nominal, failed=done.n - done.lost, lost=done.lost, work=me.work, **last)
-    return Write(_take(keys, now, msgspec.structs.replace(_with_my_times(known, me), runs=(run,)), me))
+    return Write(_take(keys, now, msgspec.structs.replace(_with_my_times(now, me), runs=(run,)), me))
 
 
 def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) -> HostStep:
@@ -497,13 +531,13 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
         # A holder without an open run comes from a restored backup, and stays until its lease ends.
         if now.holder:
             return StandBy(now.holder.record)
-        return Write(_take(keys, now, _admitted(known, me), me, *_from_scratch(keys, now, me)))
+        return Write(_take(keys, now, _admitted(now, me), me, *_from_scratch(keys, now, me)))
     head = known.runs[0]
     if not now.holder and not _awaited(now, head, me):
         return Write(_end_as_lost(keys, now, known, me))
     # Skip nothing for a run that has yet to be taken up, or whose claim may only come from a backup.
     if me.queues or not (now.holder or now.waiting) or now.is_from_backup(known.runs[-1]):
-        return Write(_change(keys, now, _admitted(known, me), *_from_scratch(keys, now, me)))
+        return Write(_change(keys, now, _admitted(now, me), *_from_scratch(keys, now, me)))
     where = f"running on {now.holder.record.where}" if now.holder else "waiting for another host"
     reason = f"{stamp(head.nominal)} is {where}"
     if me.again:
@@ -540,9 +574,9 @@ def _verdict_text(done: Done) -> str:
 # --- writes ---
 
 
-def _admitted(known: OnceJob | None, me: Candidate) -> OnceJob:
-    runs = (*(known.runs if known else ()), OnceRun(nominal=me.nominal, work=me.work, cluster=me.job.cluster))
-    return msgspec.structs.replace(_with_my_times(known, me), runs=runs)
+def _admitted(now: Situation, me: Candidate) -> OnceJob:
+    runs = (*now.runs, OnceRun(nominal=me.nominal, work=me.work, cluster=me.job.cluster))
+    return msgspec.structs.replace(_with_my_times(now, me), runs=runs)
 
 
 def _from_scratch(keys: Keys, now: Situation, me: Candidate) -> Ops:
@@ -551,13 +585,33 @@ def _from_scratch(keys: Keys, now: Situation, me: Candidate) -> Ops:
     return () if resumes else (delete_op(keys.checkpoint(Occurrence(me.job.job, me.nominal))),)
 
 
-def _with_my_times(known: OnceJob | None, me: Candidate) -> OnceJob:
+def _with_my_times(now: Situation, me: Candidate) -> OnceJob:
     """Return the job's record with this process's times and command, since its crontab may be newer."""
+    known = now.job.record if now.job else None
     latest = max(known.latest_run if known else me.nominal, me.nominal) + _lead(me.job.fingerprint)
     if known is None:
         return msgspec.structs.replace(me.job, latest=latest)
     kept = known.offset_s if me.again or me.nominal <= known.latest_run else me.job.offset_s
-    return msgspec.structs.replace(me.job, since=known.since, latest=latest, runs=known.runs, offset_s=kept)
+    job = msgspec.structs.replace(me.job, since=known.since, latest=latest, runs=known.runs, offset_s=kept)
+    return msgspec.structs.replace(job, passed_over=_passed_over_by(now, known, me))
+
+
+def _passed_over_by(now: Situation, known: OnceJob, me: Candidate) -> PassedOver | None:
+    """Return the times that may lack a verdict once this process's run has begun.
+
+    They get no verdict yet, because a process whose clock is behind may still start them.
+    """
+    if not me.job.attended or known.text != me.job.text:
+        return None
+    earlier = known.passed_over
+    due = known.next_due
+    if due is None or me.nominal <= due:
+        return earlier
+    if earlier:
+        return PassedOver(
+            first=earlier.first, before=me.nominal, in_doubt=earlier.in_doubt or now.may_have_run(due)
+        )
+    return PassedOver(first=due, before=me.nominal, in_doubt=now.may_have_run(due))
 
 
 def _with_survivor(now: Situation, job: OnceJob, me: Candidate) -> OnceJob:
@@ -605,8 +659,9 @@ def _passed_over(keys: Keys, now: Situation, job: OnceJob) -> Iterator[RequestOp
 def _missed(keys: Keys, now: Situation, job: OnceJob, nominal: datetime, at: datetime, **how: Any) -> Ops:
     if now.may_have_run(nominal):
         how |= {"reason": RESTORED, "ground": Ground.RESTORED}
-    is_paused = now.control and now.control.skips(nominal) and not now.control.began_after(nominal)
-    return () if is_paused else (_put_verdict(keys, job, nominal, Verdict.MISSED, "", at, **how),)
+    return (
+        () if now.was_paused(nominal) else (_put_verdict(keys, job, nominal, Verdict.MISSED, "", at, **how),)
+    )
 
 
 def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate, *more: RequestOp) -> Transaction[bool]:
@@ -635,7 +690,7 @@ def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate, *more: Reques
 def _restart(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> Transaction[bool]:
     """Take the first run without its checkpoint, and with this process's command."""
     runs = (msgspec.structs.replace(known.runs[0], work=me.work), *known.runs[1:])
-    job = msgspec.structs.replace(_with_my_times(known, me), runs=runs)
+    job = msgspec.structs.replace(_with_my_times(now, me), runs=runs)
     return _take(keys, now, job, me, *_from_scratch(keys, now, me))
 
 
@@ -676,7 +731,7 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
 
 def _skip(keys: Keys, now: Situation, me: Candidate, verdict: Verdict = Verdict.SKIPPED, **why: Any) -> Write:
     done = _put_verdict(keys, me.job, me.nominal, verdict, me.nonce, me.holder.since, **why)
-    return Write(_change(keys, now, _with_my_times(now.job.record if now.job else None, me), done))
+    return Write(_change(keys, now, _with_my_times(now, me), done))
 
 
 def _put_verdict(
@@ -797,7 +852,16 @@ def hand_over(keys: Keys, now: Situation, me: Candidate, at: datetime) -> Transa
 def offer_repeat(
     keys: Keys, now: Situation, nominal: datetime, repeat: Occurrence, at: datetime, *, start_over: bool
 ) -> Transaction[bool] | None:
-    """Open the repeat of the run that was read. If that is abandoned, end it. None if it has not ended."""
+    """Open the repeat of the run that was read. None if that run may still take place.
+
+    An abandoned run ends as lost, and an overdue one as missed, so that no process starts it as well.
+    """
+    if now.job and now.is_overdue(nominal, at):
+        opened = OnceRun(nominal=repeat.nominal, offered=at, cluster=now.cluster)
+        job = msgspec.structs.replace(now.job.record, latest=nominal, runs=(*now.runs, opened))
+        return _change(
+            keys, now, job, _put_verdict(keys, job, nominal, Verdict.MISSED, "", at, reason=_NO_HOST)
+        )
     run = now.open_run(nominal)
     saved = now.checkpoint.record.at if now.checkpoint and nominal in now.resumable else None
     left = (run.offered or saved) if run else None
@@ -824,9 +888,38 @@ def retime(
 ) -> Transaction[bool]:
     """Store a job's new times. `missed` is the run that was read, if it was due while the old times held."""
     assert now.job, "the job is known"
-    job = msgspec.structs.replace(now.job.record, text=text, fingerprint=fingerprint)
+    job = msgspec.structs.replace(now.job.record, text=text, fingerprint=fingerprint, passed_over=None)
     verdicts = _missed(keys, now, job, missed, at, reason=_NO_HOST) if missed and not now.done else ()
     return _change(keys, now, job, *verdicts)
+
+
+def record_missed(
+    keys: Keys, now: Situation, job: OnceJob, unstarted: Sequence[datetime], at: datetime, *, in_doubt: bool
+) -> Transaction[bool]:
+    """Store `job`, and end the `unstarted` runs as missed. If they are `in_doubt`, they may have run."""
+    how: dict[str, Any] = (
+        {"reason": RESTORED, "ground": Ground.RESTORED} if in_doubt else {"reason": _NO_HOST}
+    )
+    owed = [nominal for nominal in unstarted if not now.was_paused(nominal)]
+    if now.cursor:
+        # A beat has had the job up to this time.
+        owed = [nominal for nominal in owed if nominal > now.cursor.nominal]
+    verdicts: list[RequestOp] = []
+    if earlier := owed[:-_MISSED_SINGLY]:
+        span = {"count": len(earlier), "until": earlier[-1] if earlier[1:] else None}
+        verdicts += _missed(keys, now, job, earlier[0], at, **how, **span)
+    for nominal in owed[-_MISSED_SINGLY:]:
+        verdicts += _missed(keys, now, job, nominal, at, **how)
+    return only_if(_unchanged(keys, now, job.job), put_op(keys.once(job.job), encode(job)), *verdicts)
+
+
+def record_first_missed(keys: Keys, now: Situation, me: Candidate) -> Transaction[bool] | None:
+    """End a run as missed that was due before the store knew its job. None if that is not needed."""
+    job = now.job.record if now.job else me.job
+    was_known = now.job and job.since <= me.nominal
+    if was_known or now.done or now.has_open(me.nominal) or now.is_planned:
+        return None
+    return record_missed(keys, now, job, [me.nominal], me.holder.since, in_doubt=False)
 
 
 def holder_key(keys: Keys, job: str) -> bytes:

@@ -73,4 +73,5 @@ def speaks_for_job(done: Done, last: Done, present: datetime | None) -> bool:
     if kind_of(done) is RunKind.REPEAT and is_earlier:
         return before is Work.DONE or work > before
     # A run that never started is no news once a later run has ended.
-    return not (done.trigger == "schedule" and done.verdict in NOT_STARTED and done.nominal < last.nominal)
+    is_unstarted = done.trigger in ("schedule", "host") and done.verdict in NOT_STARTED
+    return not (is_unstarted and done.nominal < last.nominal)

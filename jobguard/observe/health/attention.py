@@ -425,9 +425,10 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
     elif warning and not is_repeating:
         repeat = f"{details}\n{warning} Only if that is harmless, {again}"
     if job.by_hosts:
-        no_host = (
-            "check that cron or its scheduler runs on its hosts. If they no longer start it, or you have "
-        )
+        no_host = "check that cron or its scheduler runs on its hosts. "
+        if not job.needs_a_call:
+            no_host = f"check that its scheduler runs on its hosts, and then {again}\n"
+        no_host += "If they no longer start it, or you have "
         no_host += "changed its line or times, remove it until its next start:\n"
         no_host += f"  jobguard schedules remove {name}"
     else:

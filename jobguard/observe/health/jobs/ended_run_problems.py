@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from jobguard.observe.facts.runs import Run
 from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.health.jobs.job_health import BadEnd, FindRoute, JobFacts, JobHealth
-from jobguard.observe.health.jobs.open_run_problems import is_due_soon, patience_s
+from jobguard.observe.health.jobs.open_run_problems import is_due_soon, newer_run_follows
 from jobguard.observe.problems import KINDS, Kind
 from jobguard.observe.wording import clock, why_dropped, why_ended
 from jobguard.runs.keys import Occurrence
@@ -63,16 +63,11 @@ def _is_replaced(job: JobHealth, last: Done, facts: JobFacts, now: datetime) -> 
     """Whether the job's last runs were only dropped, and a newer one can start before the job is overdue."""
     # The beat that is back catches up, and reports the outage as a whole. After a change of the times, the
     # next run takes the place of that catch-up.
-    if job.kind is Kind.MISSED:
+    if job.kind is Kind.MISSED and not facts.attended:
         is_moved = last.read_reason()[0] is Ground.OTHER and is_due_soon(facts, last.nominal)
         return bool(facts.runs or is_moved) and not job.by_hosts
-    if job.kind not in (Kind.LATE, Kind.EXPIRED) or job.since is None:
-        return False
-    if job.running:
-        return True
-    has_newer = bool(facts.runs) or job.paused or is_due_soon(facts, job.since)
-    allowed_s = job.about.alert_if_waiting or patience_s(job.route)
-    return has_newer and (now - job.since).total_seconds() <= allowed_s
+    is_dropped = job.kind in (Kind.LATE, Kind.EXPIRED, Kind.MISSED)
+    return is_dropped and job.since is not None and newer_run_follows(job, facts, job.since, now)
 
 
 def _is_blocked(job: JobHealth, skips: Blocked, runs: Sequence[Run]) -> bool:

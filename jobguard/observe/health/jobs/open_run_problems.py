@@ -121,6 +121,16 @@ def is_due_soon(facts: JobFacts, moment: datetime) -> bool:
     return (facts.due_next - moment).total_seconds() <= BUSY_WORKERS_S
 
 
+def newer_run_follows(job: JobHealth, facts: JobFacts, undone_since: datetime, now: datetime) -> bool:
+    """Whether a newer run can do a job's undone work before the job is overdue."""
+    if job.running:
+        return True
+    has_open_run = any(not run.abandoned for run in facts.runs)
+    has_newer = has_open_run or job.paused or is_due_soon(facts, undone_since)
+    allowed_s = job.about.alert_if_waiting or patience_s(job.route)
+    return has_newer and (now - undone_since).total_seconds() <= allowed_s
+
+
 def patience_s(route: Route | None) -> float:
     return BUSY_WORKERS_S if route is None or route.is_served else NO_WORKER_S
 

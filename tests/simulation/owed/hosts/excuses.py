@@ -7,7 +7,7 @@ class Excuse(Enum):
     TAKEN_OVER = "If the first process dies, one of them runs the job again after 15 seconds."
     NO_STANDBY = "The run is then *lost* if its host dies"
     UNSAVED = "`checkpoint` raises `LockLost` if another worker may have taken over the run."
-    NO_PROCESS = "If no process was up for several runs"
+    NO_PROCESS = "so no process starts the digest"
     NO_STORE = "The store is down when the job is due"
     OVERLAP = "a run is *skipped* while the previous one is running"
     PAUSED = "A run that is due during the pause is *skipped*"

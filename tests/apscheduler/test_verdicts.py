@@ -1,0 +1,193 @@
+"""Each planned time ends with a verdict, and a deploy alarms nobody without need.
+
+The schedulers here fire only when a test says so, and the tests move the store's time.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from click.testing import CliRunner
+
+from jobguard import schedules
+from jobguard.alarms.cases import Quiet
+from jobguard.alarms.rules import excuse
+from jobguard.apscheduler import OnceExecutor
+from jobguard.apscheduler.attendance import Attendance
+from jobguard.cli import main
+from jobguard.client import Client
+from jobguard.observe.facts.runs import runs
+from jobguard.observe.health.jobs.check import health_of
+from jobguard.observe.problems import Kind
+from jobguard.observe.views.overview import status
+from jobguard.runs.holds import Hold
+from jobguard.runs.keys import HOLD, Keys
+from jobguard.runs.records.encoding import encode
+from tests.apscheduler.test_executor import MISSED, SECOND, Processes, now, work
+from tests.apscheduler.test_executor import gate as gate
+from tests.apscheduler.test_executor import processes as processes
+from tests.harness.stores import eventually
+
+MINUTE = timedelta(minutes=1)
+DAY = timedelta(days=1)
+
+
+class Server:
+    """One process with the job `sync`, which is first due at `start`, and then after each `period`."""
+
+    def __init__(
+        self, processes: Processes, start: datetime, period: timedelta, function: Any = work, **options: Any
+    ) -> None:
+        self.scheduler = processes.new()
+        self.executor = processes.executors[-1]
+        options = {"seconds": period.total_seconds(), "misfire_grace_time": 1, **options}
+        self.job = self.scheduler.add_job(function, "interval", start_date=start, id="sync", **options)
+        with patch.object(OnceExecutor, "_attend"):
+            self.scheduler.start()
+        self.attendance = Attendance(processes.client, self.executor._jobs)
+
+    def begin(self, planned: datetime) -> None:
+        self.executor.submit_job(self.job, [planned])
+
+    def fire(self, planned: datetime) -> None:
+        self.begin(planned)
+        eventually(lambda: not self.executor._threads)
+
+    def look(self, moment: datetime) -> None:
+        with at(moment):
+            self.executor._adopt_runs(self.attendance)
+            eventually(lambda: not self.executor._threads)
+
+
+@pytest.fixture
+def start() -> datetime:
+    """A time so far ahead that no scheduler fires by itself, and no run is late when a test fires it."""
+    return now().replace(microsecond=0) + DAY
+
+
+@contextmanager
+def at(moment: datetime) -> Iterator[None]:
+    with patch.object(Client, "store_time", return_value=moment):
+        yield
+
+
+def problem(client: Client, moment: datetime) -> tuple[Kind | None, Quiet | None]:
+    """Return the job's problem, and why it raises no alarm."""
+    with at(moment):
+        job = health_of(client, "sync")
+    return job.kind, excuse(job, job.kind) if job.kind else None
+
+
+def paste_advice(client: Client, moment: datetime) -> None:
+    env = {"JOBGUARD_ENDPOINTS": ",".join(client.urls), "JOBGUARD_NAMESPACE": client.namespace}
+    with at(moment):
+        (concern,) = (concern for concern in status(client).attention if concern.jobs)
+        (command,) = (line for line in concern.fix.splitlines() if "jobguard runs again" in line)
+        answer = CliRunner().invoke(main, command.split()[1:], env=env)
+    assert answer.exit_code == 0, answer.output
+
+
+# --- runs that no process has started ---
+
+
+def test_a_run_that_was_due_in_a_restart_is_missed_and_can_be_repeated(
+    processes: Processes, start: datetime
+) -> None:
+    Server(processes, start, DAY).fire(start)
+    new = Server(processes, start, DAY)
+    due = start + DAY
+    new.look(due + 60 * SECOND)
+    assert processes.verdicts() == ["ran"]
+    new.look(due + 62 * SECOND)
+    assert problem(processes.client, due + 10 * MINUTE) == (Kind.MISSED, None)
+    paste_advice(processes.client, due + 10 * MINUTE)
+    new.look(due + 10 * MINUTE)
+    assert processes.verdicts() == ["ran", "missed", "ran"]
+    assert problem(processes.client, due + 20 * MINUTE) == (None, None)
+
+
+def test_a_run_that_the_next_one_has_passed_over_is_missed_without_an_alarm(
+    processes: Processes, start: datetime
+) -> None:
+    server = Server(processes, start, 20 * SECOND)
+    # A process whose clock is behind starts one of the runs that were passed over.
+    for seconds in (0, 60, 20):
+        server.fire(start + seconds * SECOND)
+    server.look(start + 100 * SECOND)
+    assert processes.verdicts() == ["ran"] * 3
+    server.look(start + 102 * SECOND)
+    assert processes.verdicts() == ["ran", "ran", "missed", "ran"]
+    assert problem(processes.client, start + 102 * SECOND) == (None, None)
+
+
+def test_a_frequent_job_that_keeps_missing_its_runs_raises_an_alarm_after_an_hour(
+    processes: Processes, start: datetime
+) -> None:
+    server = Server(processes, start, MINUTE)
+    server.fire(start)
+    server.look(start + 125 * SECOND)
+    assert problem(processes.client, start + 125 * SECOND) == (Kind.REPLACED, Quiet.REPLACED)
+    server.look(start + 70 * MINUTE)
+    assert problem(processes.client, start + 70 * MINUTE) == (Kind.MISSED, None)
+    assert sum(run.count for run in runs(processes.client).items if run.verdict == "missed") == 68
+
+
+@pytest.mark.parametrize("jitter", [None, 30])
+def test_a_run_that_its_grace_time_allows_is_spared_until_an_operator_repeats_it(
+    processes: Processes, start: datetime, jitter: int | None
+) -> None:
+    server = Server(processes, start, DAY, misfire_grace_time=3600, jitter=jitter)
+    server.fire(start)
+    later = start + DAY + 10 * MINUTE
+    server.look(later)
+    assert (processes.verdicts(), problem(processes.client, later)) == (["ran"], (Kind.NO_HOST, None))
+    paste_advice(processes.client, later)
+    server.look(later)
+    server.look(later + 120 * MINUTE)
+    assert processes.verdicts() == ["ran", "missed", "ran"]
+    assert problem(processes.client, later + 120 * MINUTE) == (None, None)
+    assert problem(processes.client, later + DAY) == (Kind.NO_HOST, None)
+
+
+def test_a_run_that_may_wait_in_a_hold_is_spared(processes: Processes, start: datetime) -> None:
+    server = Server(processes, start, DAY)
+    server.fire(start)
+    end = start + DAY + 10 * MINUTE
+    hold = Hold(id="1", by="ann", since=start + DAY, covers_from=start + DAY, until=end)
+    processes.client.put(Keys(processes.client.namespace).key(HOLD, "record"), encode(hold))
+    server.look(end + 5 * SECOND)
+    assert processes.verdicts() == ["ran"]
+    server.look(end + 20 * SECOND)
+    assert processes.verdicts() == ["ran", "missed"]
+
+
+def test_a_paused_job_misses_no_run(processes: Processes, start: datetime) -> None:
+    server = Server(processes, start, MINUTE)
+    server.fire(start)
+    schedules.pause(processes.client, "sync", actor=schedules.Actor("ann", "test", "a migration"))
+    server.look(start + 30 * MINUTE)
+    assert processes.verdicts() == ["ran"]
+
+
+def test_an_edit_makes_no_alarm_of_a_short_gap(processes: Processes, start: datetime) -> None:
+    Server(processes, start, MINUTE).fire(start)
+    edited = Server(processes, start, 5 * MINUTE)
+    edited.executor._jobs.get(edited.job).since = start + 70 * SECOND
+    edited.look(start + 125 * SECOND)
+    assert processes.verdicts() == ["ran", "missed"]
+    assert problem(processes.client, start + 125 * SECOND) == (Kind.REPLACED, Quiet.REPLACED)
+
+
+def test_a_first_run_that_is_dropped_is_missed(processes: Processes, start: datetime) -> None:
+    server = Server(processes, start, DAY)
+    with patch("jobguard.apscheduler.own_delay.OwnDelay.lateness", return_value=2 * SECOND):
+        server.fire(start)
+    for seconds, verdicts in ((60, []), (62, ["missed"])):
+        with at(start + seconds * SECOND):
+            server.executor._record_first_runs()
+        assert processes.verdicts() == verdicts
+    assert [event.code for event in processes.events] == [MISSED]
+    assert problem(processes.client, start + 10 * MINUTE) == (Kind.MISSED, None)
