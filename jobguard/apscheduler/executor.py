@@ -51,6 +51,8 @@ _TOGETHER = timedelta(minutes=1)
 _FORGET_EVERY_S = 3600.0
 _ATTEND_S = 5.0
 _LOOK_S = 0.05
+# A shutdown waits this long for the store, to record that it is orderly.
+_NOTE_SHUTDOWN_S = 2.0
 # The threads of a pool have this name.
 _POOL = "jobguard-pool"
 
@@ -139,6 +141,22 @@ class _Due(Start):
         if isinstance(found, Ended) and self.wait.cancelled and not found.done:
             return Ended("the scheduler was shut down", undone=not self.stood_by)
         return found
+
+    def note_shutdown(self, deadline: float) -> None:
+        """Record that this process is shutting down, if it has the run or waits for its turn."""
+        planned = self.joined or self.planned
+        is_involved = self.former or self.queues
+        try:
+            while is_involved and (left_s := deadline - time.monotonic()) > 0:
+                situation = host_runs.read(self.keys, self.name, planned).send(self.client, left_s)
+                at = self.client.store_time()
+                step = host_runs.note_shutdown(self.keys, situation, planned, self.former, at)
+                if step is None or step.send(self.client, left_s):
+                    return
+        except JobguardError as error:
+            log.warning(
+                "If this shutdown ends the run of %r, it will look like a crash: %s", self.name, error
+            )
 
     def stop_waiting(self) -> None:
         """Stop waiting for other processes, now and later. A run that is free is still taken."""
@@ -268,6 +286,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         self._pid = os.getpid()
         self._started_at = datetime.now(UTC)
         self._stopping.clear()
+        self._is_shutting_down = False
         self._jobs = KnownJobs(scheduler, alias)
         self._own_delay = OwnDelay(scheduler)
         _started.add(self)
@@ -306,11 +325,21 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         """Stop standing by. Coroutines are cancelled, and left to a process that stands by."""
         self._jobs.close()
         self._own_delay.close()
+        self._note_shutdown()
         self._stop()
         # The loop must keep running for its coroutines to end, and a job or listener cannot wait for itself.
         if wait and self._loop is None and threading.current_thread().name != _POOL:
             self._wait_at_exit()
             _started.discard(self)
+
+    def _note_shutdown(self) -> None:
+        """Tell the store before `shutdown` returns, because uvicorn ends the process right afterwards."""
+        self._is_shutting_down = True
+        deadline = time.monotonic() + _NOTE_SHUTDOWN_S
+        # In a forked child, the runs are the parent's.
+        if self._pid == os.getpid():
+            for due in chain(*self._threads.copy().values()):
+                due.note_shutdown(deadline)
 
     def _stop(self) -> list[threading.Thread]:
         with self._lock:
@@ -386,6 +415,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
             found: Turn | Ended | Exception = due.take()
         except Exception as error:  # noqa: BLE001 - the listeners get it
             found = error
+        if isinstance(found, Turn) and self._is_shutting_down:
+            due.note_shutdown(time.monotonic() + _NOTE_SHUTDOWN_S)
         is_dropped = due.is_late or isinstance(found, Unavailable | OutcomeUnknown)
         # A run from before this process's start may have taken place without jobguard.
         if is_dropped and due.can_be_recorded_as_missed and due.fired >= self._started_at:

@@ -241,8 +241,8 @@ class Kind(StrEnum):
     LOST = _job("lost", URGENT, "lost", "A run of {job} was lost", "Runs of {jobs} were lost for one reason")
     LATE = _job("late", URGENT, "late", "{job} did not run", "{jobs} did not run")
     REPLACED = _job(
-        "replaced", UNDONE, "", "A run of {job} did not start, and a newer one follows",
-        several="Runs of {jobs} did not start, and newer ones follow",
+        "replaced", UNDONE, "", "A run of {job} is undone, and a newer one follows",
+        several="Runs of {jobs} are undone, and newer ones follow",
         fix="nothing yet, if the next run does the same work. You get an alarm if the job becomes overdue",
         state="late",
     )

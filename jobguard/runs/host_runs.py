@@ -79,6 +79,9 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     `offered` is when an operator, or a process that stopped at a checkpoint, left the run to any process.
     `cluster` is the store in which it was last offered or taken. Hosts before 0.8.0 drop both.
+
+    `shut_down_at` is when its last process began an orderly shutdown, and `shutdowns` is how many of its
+    `lost` tries have ended in one. Hosts up to 0.8.0 drop both.
     """
 
     nominal: datetime
@@ -92,6 +95,8 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     work: str = ""
     offered: datetime | None = None
     cluster: str = ""
+    shut_down_at: datetime | None = None
+    shutdowns: int = 0
 
     @property
     def tries(self) -> int:
@@ -593,6 +598,9 @@ def _with_my_times(now: Situation, me: Candidate) -> OnceJob:
         return msgspec.structs.replace(me.job, latest=latest)
     kept = known.offset_s if me.again or me.nominal <= known.latest_run else me.job.offset_s
     job = msgspec.structs.replace(me.job, since=known.since, latest=latest, runs=known.runs, offset_s=kept)
+    if me.job.attended and known.text == job.text and me.nominal < known.latest_run:
+        # The fingerprint of such a job names only its next time, which an earlier run must not set back.
+        job = msgspec.structs.replace(job, fingerprint=known.fingerprint)
     return msgspec.structs.replace(job, passed_over=_passed_over_by(now, known, me))
 
 
@@ -672,6 +680,8 @@ def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate, *more: Reques
         return _end_as_lost(keys, now, job, me)
     ours = msgspec.structs.replace(run, holder=me.nonce, gave_up=False, lost=run.lost_by_now)
     ours = msgspec.structs.replace(ours, work=run.work or me.work, offered=None, cluster=now.cluster)
+    shutdowns = run.shutdowns + (run.is_lost and run.shut_down_at is not None)
+    ours = msgspec.structs.replace(ours, shut_down_at=None, shutdowns=shutdowns)
     holder = msgspec.structs.replace(me.holder, n=ours.tries + 1)
     # Delete the checkpoints from before the oldest open run, because no beat trims them.
     every = keys.prefix("checkpoints", job.job)
@@ -706,6 +716,7 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
     run = known.runs[0]
     lost = run.lost_by_now
     verdict = Verdict.LOST
+    ground: str = Ground.OTHER
     if is_given_up := _is_given_up(now, run, me):
         reason = f"{lost} hosts died or lost their lease while they had it"
     elif now.is_from_backup(run):
@@ -714,13 +725,17 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
         reason = "no process took it up"
     elif run.gave_up:
         verdict = Verdict.FAILED
+        ground = run.ground
         reason = "no host was left to try again"
+    elif run.shut_down_at:
+        ground = Ground.SHUT_DOWN
+        reason = "its process was shut down, and no other one stood by"
     elif run.holder:
         reason = "its host died or lost its lease, and no other one stood by"
     else:
         reason = "the hosts that waited for its turn have gone"
     how = {"reason": reason, "n": run.tries + 1, "lost": lost, "error": run.error, "work": run.work}
-    how["ground"] = run.ground if verdict is Verdict.FAILED else Ground.OTHER
+    how["ground"] = ground
     done = _put_verdict(keys, known, run.nominal, verdict, me.nonce, me.holder.since, **how)
     ended = _change(keys, now, msgspec.structs.replace(known, runs=known.runs[1:]), done)
     if is_given_up:
@@ -844,9 +859,25 @@ def hand_over(keys: Keys, now: Situation, me: Candidate, at: datetime) -> Transa
     if not (now.job and now.runs and now.runs[0].holder == me.nonce):
         return None
     # Builds before 0.8.0 report an abandoned run only if its `holder` is not empty.
-    runs = msgspec.structs.replace(now.runs[0], holder="handed over", offered=at), *now.runs[1:]
+    offered = msgspec.structs.replace(now.runs[0], holder="handed over", offered=at, shut_down_at=None)
+    runs = offered, *now.runs[1:]
     left = delete_op(holder_key(keys, me.job.job))
     return _change(keys, now, msgspec.structs.replace(now.job.record, runs=runs), left)
+
+
+def note_shutdown(
+    keys: Keys, now: Situation, nominal: datetime, nonce: str, at: datetime
+) -> Transaction[bool] | None:
+    """Record that the process which has a run, or waits for its turn, is shutting down. None if not needed.
+
+    The process keeps its claim, because its work may still be running, and may still finish.
+    """
+    run = now.open_run(nominal)
+    if now.job is None or run is None or run.holder not in ("", nonce) or run.offered or run.shut_down_at:
+        return None
+    noted = msgspec.structs.replace(run, shut_down_at=at)
+    runs = tuple(noted if other is run else other for other in now.runs)
+    return _change(keys, now, msgspec.structs.replace(now.job.record, runs=runs))
 
 
 def offer_repeat(
@@ -873,6 +904,7 @@ def offer_repeat(
     work = ""
     if run:
         how = {"reason": "no process had it when it was repeated", "lost": run.lost_by_now, "work": run.work}
+        how["ground"] = Ground.SHUT_DOWN if run.shut_down_at else Ground.OTHER
         writes.append(_put_verdict(keys, known, nominal, Verdict.LOST, "", at, **how))
     if now.checkpoint and now.checkpoint.record.resumable and not start_over:
         copy = msgspec.structs.replace(now.checkpoint.record, lost=0)

@@ -6,12 +6,14 @@ The schedulers here fire only when a test says so, and the tests move the store'
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
+from threading import Event
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
 
+import jobguard
 from jobguard import schedules
 from jobguard.alarms.cases import Quiet
 from jobguard.alarms.rules import excuse
@@ -23,10 +25,11 @@ from jobguard.observe.facts.runs import runs
 from jobguard.observe.health.jobs.check import health_of
 from jobguard.observe.problems import Kind
 from jobguard.observe.views.overview import status
+from jobguard.runs import host_runs
 from jobguard.runs.holds import Hold
 from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.records.encoding import encode
-from tests.apscheduler.test_executor import MISSED, SECOND, Processes, now, work
+from tests.apscheduler.test_executor import DONE, MISSED, SECOND, Processes, now, work
 from tests.apscheduler.test_executor import gate as gate
 from tests.apscheduler.test_executor import processes as processes
 from tests.harness.stores import eventually
@@ -70,7 +73,10 @@ def start() -> datetime:
 
 @contextmanager
 def at(moment: datetime) -> Iterator[None]:
-    with patch.object(Client, "store_time", return_value=moment):
+    with (
+        patch.object(Client, "store_time", return_value=moment),
+        patch("jobguard.operate.manual_runs.store_time", return_value=moment),
+    ):
         yield
 
 
@@ -114,13 +120,14 @@ def test_a_run_that_the_next_one_has_passed_over_is_missed_without_an_alarm(
 ) -> None:
     server = Server(processes, start, 20 * SECOND)
     # A process whose clock is behind starts one of the runs that were passed over.
-    for seconds in (0, 60, 20):
+    for seconds in (0, 60, 40):
         server.fire(start + seconds * SECOND)
-    server.look(start + 100 * SECOND)
+    server.look(start + 80 * SECOND)
     assert processes.verdicts() == ["ran"] * 3
     server.look(start + 102 * SECOND)
-    assert processes.verdicts() == ["ran", "ran", "missed", "ran"]
+    assert processes.verdicts() == ["ran", "missed", "ran", "ran"]
     assert problem(processes.client, start + 102 * SECOND) == (None, None)
+    assert problem(processes.client, start + 10 * MINUTE) == (Kind.NO_HOST, None)
 
 
 def test_a_frequent_job_that_keeps_missing_its_runs_raises_an_alarm_after_an_hour(
@@ -191,3 +198,79 @@ def test_a_first_run_that_is_dropped_is_missed(processes: Processes, start: date
         assert processes.verdicts() == verdicts
     assert [event.code for event in processes.events] == [MISSED]
     assert problem(processes.client, start + 10 * MINUTE) == (Kind.MISSED, None)
+
+
+# --- runs that a deploy ends ---
+
+
+def shut_down_and_exit(processes: Processes, server: Server, *, is_orderly: bool = True) -> None:
+    """Let the store see what it sees when uvicorn exits under a run. The function itself stays blocked."""
+    if is_orderly:
+        server.scheduler.shutdown(wait=False)
+    assert processes.client.delete(host_runs.holder_key(Keys(processes.client.namespace), "sync"))
+
+
+def blocked_run(processes: Processes, server: Server, planned: datetime) -> None:
+    begun = len(DONE)
+    server.begin(planned)
+    eventually(lambda: len(DONE) > begun)
+
+
+def blocks_on(gate: Event) -> Any:
+    def sync() -> None:
+        run = jobguard.current()
+        work()
+        if run.nominal_time.minute % 2 == 0:
+            assert gate.wait(60)
+
+    return sync
+
+
+def test_deploys_under_a_frequent_job_raise_no_alarm(
+    processes: Processes, start: datetime, gate: Event
+) -> None:
+    start = start.replace(minute=0)
+    for planned in (start + minutes * MINUTE for minutes in (0, 2, 4, 6)):
+        old = Server(processes, start, MINUTE, blocks_on(gate))
+        blocked_run(processes, old, planned)
+        shut_down_and_exit(processes, old)
+        assert problem(processes.client, planned + 30 * SECOND) == (Kind.REPLACED, Quiet.REPLACED)
+        # The deploy may also fail.
+        assert problem(processes.client, planned + 4 * MINUTE) == (Kind.NO_HOST, None)
+        with at(planned + MINUTE):
+            Server(processes, start, MINUTE, blocks_on(gate)).fire(planned + MINUTE)
+        assert problem(processes.client, planned + 90 * SECOND) == (None, None)
+    assert processes.verdicts() == ["lost", "ran"] * 4
+    with at(planned + 90 * SECOND):
+        assert sum(setback.runs for setback in health_of(processes.client, "sync").setbacks) == 4
+
+
+@pytest.mark.parametrize(("period", "is_orderly"), [(DAY, True), (MINUTE, False)])
+def test_a_nightly_run_that_is_lost_and_any_crash_raise_an_alarm_at_once(
+    processes: Processes, start: datetime, gate: Event, period: timedelta, is_orderly: bool
+) -> None:
+    start = start.replace(minute=0)
+    old = Server(processes, start, period, blocks_on(gate))
+    blocked_run(processes, old, start)
+    shut_down_and_exit(processes, old, is_orderly=is_orderly)
+    assert problem(processes.client, start + 30 * SECOND) == (Kind.ABANDONED, None)
+
+
+@pytest.mark.parametrize(("is_orderly", "kind"), [(True, None), (False, Kind.CRASHING)])
+def test_orderly_deploys_under_a_run_that_progresses_are_no_crashes(
+    processes: Processes, start: datetime, gate: Event, is_orderly: bool, kind: Kind | None
+) -> None:
+    def sync() -> None:
+        run = jobguard.current()
+        run.checkpoint((run.last_checkpoint or 0) + 1)
+        work()
+        assert gate.wait(60)
+
+    server = Server(processes, start, DAY, sync)
+    blocked_run(processes, server, start)
+    for attempts in (2, 3, 4):
+        shut_down_and_exit(processes, server, is_orderly=is_orderly)
+        server = Server(processes, start, DAY, sync)
+        server.executor._adopt_runs(server.attendance)
+        eventually(lambda: len(DONE) == attempts)  # noqa: B023
+    assert problem(processes.client, now())[0] is kind

@@ -300,6 +300,8 @@ class Ground(StrEnum):
     IN_THE_WAY = "in-the-way"
     LOCKED = "locked"
     OPERATOR = "operator"
+    # The run was lost, because a scheduler's process was shut down in an orderly way, as in a deploy.
+    SHUT_DOWN = "shut-down"
 
 
 _GROUNDS = {each.value: each for each in Ground}

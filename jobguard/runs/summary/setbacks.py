@@ -232,8 +232,9 @@ def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
     if (new := setback_of(done)) is None:
         return recent
     recent = recent or Recent()
-    if new.what in (What.FAILED, What.LOST):
-        ground, detail = done.read_reason()
+    ground, detail = done.read_reason()
+    # A deploy that ends a run is no failure of the job.
+    if new.what in (What.FAILED, What.LOST) and ground is not Ground.SHUT_DOWN:
         # The detail of a run that has waited for its subtasks has only their counts.
         cause = done.error or detail if ground is Ground.SUBTASKS else detail
         recent = after_failure(recent, done.job, f"{new.what} {cause}", new.error, done.finished)

@@ -66,7 +66,7 @@ def _is_replaced(job: JobHealth, last: Done, facts: JobFacts, now: datetime) -> 
     if job.kind is Kind.MISSED and not facts.attended:
         is_moved = last.read_reason()[0] is Ground.OTHER and is_due_soon(facts, last.nominal)
         return bool(facts.runs or is_moved) and not job.by_hosts
-    is_dropped = job.kind in (Kind.LATE, Kind.EXPIRED, Kind.MISSED)
+    is_dropped = job.kind in (Kind.LATE, Kind.EXPIRED, Kind.MISSED) or last.ground == Ground.SHUT_DOWN
     return is_dropped and job.since is not None and newer_run_follows(job, facts, job.since, now)
 
 

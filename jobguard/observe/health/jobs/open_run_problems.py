@@ -15,7 +15,7 @@ from jobguard.observe.health.jobs.lateness import Late
 from jobguard.observe.health.jobs.retrying import held_up_until
 from jobguard.observe.problems import Kind
 from jobguard.observe.wording import duration, sentence, the_run
-from jobguard.runs.host_runs import HOSTS_GRACE
+from jobguard.runs.host_runs import HOSTS_GRACE, OnceJob, OnceRun
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.summary.job_summary import JobSummary, usual
@@ -32,8 +32,10 @@ def problem_of_open_runs(
 ) -> JobHealth | None:
     summary = facts.summary
     # A run of hosts gets its verdict only from the next start, which may be a month away.
-    if not job.paused and (run := next((each for each in facts.runs if _is_left(each, facts, now)), None)):
-        return job.having(Kind.ABANDONED, run.why, run.occurrence, error=run.why, detail=Kind.ABANDONED.value)
+    left = [_left_run(job, run, facts, now) for run in facts.runs if _is_left(run, facts, now)]
+    for problem in left:
+        if problem.kind is Kind.ABANDONED:
+            return problem
     running = (each for each in facts.runs if each.is_at_work)
     for run in sorted(running, key=lambda each: each.started_at or now):
         if now > hangs_from(facts.definition, summary, run, held_up_until(run, facts.accounts, now)):
@@ -43,17 +45,39 @@ def problem_of_open_runs(
         # If the previous run was late, too, the problem began with that run.
         continues = found.run_id and summary.last and summary.last.verdict is Verdict.LATE
         return replace(found, since=summary.bad_since) if continues else found
-    if run := next((each for each in facts.runs if each.lost >= CRASHES), None):
-        progress = f" Progress so far: {run.progress.text}." if run.progress else ""
-        why = f"{run.lost} attempts of its run were lost.{progress}"
-        return job.having(Kind.CRASHING, why, run.occurrence)
-    return None
+    for run in facts.runs:
+        if run.lost - _at_hosts(run, facts).shutdowns >= CRASHES:
+            progress = f" Progress so far: {run.progress.text}." if run.progress else ""
+            why = f"{run.lost} attempts of its run were lost.{progress}"
+            return job.having(Kind.CRASHING, why, run.occurrence)
+    return left[0] if left else None
+
+
+def _left_run(job: JobHealth, run: Run, facts: JobFacts, now: datetime) -> JobHealth:
+    """Return the problem of a run that its hosts have left. After a deploy, a newer run may replace it."""
+    lost = job.having(Kind.ABANDONED, run.why, run.occurrence, error=run.why, detail=Kind.ABANDONED.value)
+    undone_since = facts.summary.bad_since or run.nominal_time
+    if _at_hosts(run, facts).shut_down_at and newer_run_follows(job, facts, undone_since, now):
+        return replace(lost.having(Kind.REPLACED, lost.why), state=lost.state)
+    return lost
+
+
+def _at_hosts(run: Run, facts: JobFacts) -> OnceRun:
+    """Return the hosts' record of an open run. It is empty for a run that a beat has planned."""
+    records = facts.definition.runs if isinstance(facts.definition, OnceJob) else ()
+    own = (record for record in records if record.nominal == run.nominal_time)
+    return next(own, OnceRun(nominal=run.nominal_time))
 
 
 def _is_left(run: Run, facts: JobFacts, now: datetime) -> bool:
     """Whether a run is abandoned, and no process of a deploy is about to continue it."""
-    has_just_stopped = run.progress and run.progress.resumable and now - run.progress.at <= HOSTS_GRACE
-    return run.abandoned and not (facts.attended and (has_just_stopped or facts.hold.active(now)))
+    if not run.abandoned or facts.control.pauses(now):
+        return False
+    has_just_stopped = False
+    if run.progress and run.progress.resumable:
+        stopped_at = max(run.progress.at, _at_hosts(run, facts).shut_down_at or run.progress.at)
+        has_just_stopped = now - stopped_at <= HOSTS_GRACE
+    return not (facts.attended and (has_just_stopped or facts.hold.active(now)))
 
 
 def _hanging(job: JobHealth, summary: JobSummary, run: Run, now: datetime) -> JobHealth:
