@@ -11,7 +11,9 @@ from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.concern import Acknowledged
 from jobguard.observe.health.jobs.episode import Episode
 from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.observe.ids import run_id
 from jobguard.observe.views.overview import Trouble
+from jobguard.runs.keys import Occurrence
 from tests.alarms.test_incidents import DAY, HOUR, NIGHT, Person, at, bad, system, well
 from tests.harness.forked import ROOT
 
@@ -141,6 +143,16 @@ def test_an_open_alarm_stands_for_another_error_of_its_job_unless_that_is_new() 
     old, new = (bad("a", HOUR, "disk", episode=replace(known, new_since=at(each))) for each in (0, HOUR))
     assert soon(old, after=alarmed(bad("a")), second=HOUR) is Quiet.OTHER_ALARM
     assert soon(new, after=alarmed(bad("a")), second=HOUR) is Send.FIRST
+
+
+def test_the_alarm_about_an_abandoned_run_stands_for_its_verdict() -> None:
+    first, second = (run_id(Occurrence("a", at(due))) for due in (0, HOUR))
+    episode = replace(USUAL, is_routine=False, new_since=at(2 * HOUR))
+    for lost, outcome in ((first, Quiet.OTHER_ALARM), (second, Send.FIRST)):
+        card = replace(system("gone", "abandoned", "a"), state="lost")
+        person = alarmed(card, bad("a", cause="gone", state="abandoned", run_id=first))
+        verdict = bad("a", 2 * HOUR, "repeated", "lost", run_id=lost, episode=episode)
+        assert soon(verdict, after=person, second=2 * HOUR) is outcome
 
 
 def test_a_message_waits_for_more_jobs() -> None:
