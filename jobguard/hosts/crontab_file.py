@@ -23,6 +23,9 @@ _NAME_MAX = 60
 _BLANKS = " \t"
 _LINE = re.compile(r"(?P<times>-?@\w+|(?:[^ \t]+[ \t]+){4}[^ \t]+)(?P<gap>[ \t]+)(?P<command>[^ \t].*)")
 _REASON = "# Not converted: "
+_FALSE_TEST = (
+    "# Whenever the next line's test is false, its run fails. If that is normal, write it with `if`."
+)
 _NAMED = re.compile(r"jobguard run --once ([\w.-]+)")
 _SETTING = re.compile(r"""(?P<name>\w+)[ \t]*=[ \t]*["']?(?P<value>[\w/.:+-]*)""")
 # cronie and the BSDs allow options before the command, such as -n to mail only on failure.
@@ -34,7 +37,7 @@ _COMMENT = re.compile(r"[ \t]+#")
 _BACKGROUND = re.compile(r"(?<![&<>|])&(?![&>])")
 _SHELL = re.compile(r"[|&;<>()$`\"'*?\[#~=\\{!]")
 _OF_EACH_HOST = re.compile(r"\brun-parts\b.*/etc/(cron\.|periodic/)|\b(logrotate|certbot|tmpreaper)(\s|$)")
-_TEST = r"(?:\[\[ .*? \]\]|\[ [^&;]*? \]|(?:/usr/bin/)?test (?:(?!\|\|)[^&;])*?)"
+_TEST = r"(?:\[\[ .*? \]\]|\[ [^&;]*? \]|(?:/usr/bin/)?(?:test|expr) (?:(?!\|\|)[^&;]|(?<=>)&)*?)"
 _TESTS = re.compile(rf"(?P<tests>{_TEST}(?:\s*&&\s*{_TEST})*)\s*(?P<then>&&|\|\|)\s*")
 _OF_THE_DATE = re.compile(r"""(?<!\S)"?(\$\(|`)\s*(/\S*/|TZ=\S+ )?date\s""")
 _GROUP = re.compile(r"\([^()]*\)|\{[^{}]*\}")
@@ -112,7 +115,8 @@ def _rewritten(crontab: str, names: Callable[[str, str], str], users: bool, daem
             continue
         elif found := _line(line):
             try:
-                line = _converted(found, names, settings, daemon or Daemon(), users) or line
+                lines += _converted(found, names, settings, daemon or Daemon(), users) or [line]
+                continue
             except _NotConverted as why:
                 lines.append(f"{_REASON}{why}")
         lines.append(line)
@@ -183,8 +187,8 @@ def _converted(
     settings: dict[str, str],
     daemon: Daemon,
     users: bool,
-) -> str | None:
-    """Return the new line, or None if it has `jobguard run` already. Raises _NotConverted."""
+) -> list[str]:
+    """Return a line's replacement, or nothing if it has `jobguard run` already. Raises _NotConverted."""
     user = ""
     command = line["command"]
     if users:
@@ -194,7 +198,7 @@ def _converted(
         if not command:
             raise _NotConverted("it names no user, or no command")
     if "jobguard run " in command:
-        return None
+        return []
     _check_length(line["times"] + command)
     # A leading dash only tells cronie not to log the line.
     times = " ".join(line["times"].removeprefix("-").split())
@@ -209,6 +213,7 @@ def _converted(
     if not command.strip() or command.startswith(("-", "#")):
         raise _NotConverted("it has no command")
     command, work = _with_if(command)
+    comments = [_FALSE_TEST] if _fails_with_its_test(command) else []
     name = names(_name(work), " ".join(line[0].split()))
     said = f'jobguard run --once {shlex.quote(name)} --cron "{times}"'
     said += f" --zone {zone}" if (zone := _zone(settings, daemon)) else ""
@@ -216,7 +221,7 @@ def _converted(
         command = f"{shell} -c {shlex.quote(command)}"
     command = f"{options}{said} -- {command}{rest}"
     _check_length(command)
-    return f"{line['times']}{line['gap']}{user}{command}"
+    return [*comments, f"{line['times']}{line['gap']}{user}{command}"]
 
 
 @lru_cache(maxsize=256)
@@ -293,13 +298,22 @@ def _with_if(command: str) -> tuple[str, str]:
         return command, command
     tests = command[: found.end("tests")]
     work = command[found.end() :].rstrip(_BLANKS)
-    outer = _GROUP.sub("_", _bare(work))
-    # What follows one of these also runs if the test is false, and gives the exit code.
-    if found["then"] == "||" or ";" in outer or "||" in outer or _BACKGROUND.search(outer):
+    if not _fails_with_its_test(command):
         return command, work
     # Any other test may be false only on the host that has won the run. Then the work is undone.
     is_same_everywhere = all(map(_OF_THE_DATE.search, tests.split("&&")))
     return f"if {tests}; then {work}; fi" if is_same_everywhere else command, work
+
+
+def _fails_with_its_test(command: str) -> bool:
+    """Whether a command begins with a test, and exits with an error if that is false."""
+    bare = _bare(command)
+    tests = _TESTS.match(bare)
+    if tests is None or tests["then"] == "||":
+        return False
+    outer = _GROUP.sub("_", bare[tests.end() :])
+    # What follows one of these also runs if the test is false, and gives the exit code.
+    return not (";" in outer or "||" in outer or _BACKGROUND.search(outer))
 
 
 def _is_before_program(word: str) -> bool:

@@ -72,7 +72,7 @@ def test_the_lines_below_a_time_zone_name_it() -> None:
 def test_the_crontabs_own_shell_runs_its_lines() -> None:
     lines = converted("0 1 * * * a; b\nSHELL=/bin/bash\n0 2 * * * [[ -e c ]] && d\n").splitlines()
     assert lines[0].endswith(" -- sh -c 'a; b'")
-    assert lines[2].endswith(" -- /bin/bash -c '[[ -e c ]] && d'")
+    assert lines[-1].endswith(" -- /bin/bash -c '[[ -e c ]] && d'")
 
 
 def test_a_converted_crontab_stays_as_it_is() -> None:
@@ -237,6 +237,28 @@ def test_only_a_false_test_of_the_date_is_no_failure(command: str, code: int, ou
     line = converted(f"0 2 28-31 * * {command}\n").partition(" -- ")[2]
     done = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (code, output)
+
+
+@pytest.mark.parametrize(
+    ("command", "has_comment"),
+    [
+        (r"test $((10#$(date +\%W)\%2)) -eq 1 && ./report", True),
+        (r"[ $(($(date +\%s) / 604800 \% 2)) -eq 0 ] && ./report", True),
+        (r"expr `date +\%W` \% 2 > /dev/null && ./report", False),
+        (r"expr \( $(date +\%s) / 604800 \) \% 2 > /dev/null 2>&1 && ./report", False),
+        (r"expr 1 - $(( $(cat week) )) > /dev/null && ./report", True),
+        ("[ -f /srv/ready ] && ./report", True),
+        (r"[ $(date +\%d) = 01 ] && ./report", False),
+        ("[ -f /srv/done ] || ./report", False),
+    ],
+)
+def test_a_test_that_would_fail_its_run_is_rewritten_or_gets_a_comment(
+    command: str, has_comment: bool
+) -> None:
+    once = converted(f"0 2 * * 1 {command}\n")
+    assert once.startswith("# Whenever the next line's test is false") == has_comment
+    assert has_comment or "||" in once or "; then ./report; fi" in once
+    assert converted(once) == once
 
 
 def test_log_rotation_stays_on_each_host() -> None:
