@@ -16,6 +16,7 @@ from jobguard.observe.facts.locks import leading_beat
 from jobguard.observe.reader import Reader
 from jobguard.postgres.facts import SERVER_PATH, Server
 from jobguard.postgres.schema import APPLY
+from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.records.worker import Worker
 
 _FIX_DATABASE = (
@@ -126,13 +127,25 @@ def _alembic_scripts() -> Iterator[str]:
                     yield text
 
 
+def _scheduler_connections(client: Client, server: Server, explained: int) -> int:
+    """Count the connections of APScheduler's processes, which the store does not list."""
+    if server.is_pooled or not any(job.attended for job in Reader(client).records("once", OnceJob)):
+        return 0
+    return max(server.present_connections - explained, 0)
+
+
 def _check_connections(client: Client, server: Server) -> Finding:
     """Compare what the database has left with one connection for each process that may use it."""
     beat = leading_beat(observe.leaders(client).items)
     workers = Reader(client).records("workers", Worker)
     pools = [each.concurrency * (each.pool == "prefork") for each in workers]
-    needed = (beat.candidates if beat else 0) + len(pools) + sum(pools) + 1
-    text = f"when all workers are busy, jobguard needs {needed}, with one for a command or the web UI"
+    at_rest = (beat.candidates if beat else 0) + len(pools) + 1
+    schedulers = _scheduler_connections(client, server, at_rest)
+    needed = at_rest + sum(pools) + schedulers
+    text = f"when all workers are busy, jobguard needs {needed}, with "
+    if schedulers:
+        text += f"{schedulers} for APScheduler's and other processes, and "
+    text += "one for a command or the web UI"
     if server.is_pooled:
         return passed("connections", f"a pooler shares the server's connections, and hides its limit; {text}")
     text = f"the database has {server.connections} connections left for jobguard; {text}"

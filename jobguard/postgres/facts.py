@@ -50,6 +50,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     # jobguard may have so many `connections`, including its present ones. `limit` is the tightest limit for
     # all programs together, and `limited_by` is the statement that sets it, without the number.
     connections: int
+    present_connections: int
     limit: int
     limited_by: str
     has_alembic_and_schemas: bool
@@ -109,6 +110,7 @@ SELECT json_build_object(
         WHERE oid >= 16384 AND relkind = 'r' AND relpersistence = 'p'
             AND relnamespace IS DISTINCT FROM ours.oid),
     'is_pooled', pg_backend_pid() <> %d,
+    'present_connections', (SELECT count(*) FROM sessions) - (SELECT count(*) FROM others),
     'connections', most - taken, 'limit', most, 'limited_by', limited_by)
 FROM limits LEFT JOIN pg_namespace ours ON nspname = 'jobguard'
 WHERE most >= 0 ORDER BY most - taken LIMIT 1""".encode()

@@ -1,9 +1,11 @@
 """`doctor` names what is wrong with a database, and the statement that it prints fixes it."""
 
 import re
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 
+import psycopg
 import pytest
 import sqlalchemy
 from alembic.autogenerate import compare_metadata
@@ -12,6 +14,7 @@ from alembic.migration import MigrationContext
 from jobguard import Client
 from jobguard.doctor.findings import Finding
 from jobguard.doctor.store import check_store
+from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.worker import Worker
@@ -48,6 +51,17 @@ def test_workers_that_share_a_name_each_need_their_connections(url: str) -> None
         client.put(keys.namesake("w", "another"), client.prefix(keys.prefix("workers")).kvs[0].value)
     (found,) = findings(url, "connections")
     assert "jobguard needs 19," in found.text
+
+
+def test_each_process_of_apscheduler_needs_its_connection(url: str) -> None:
+    at = datetime.now(UTC)
+    job = OnceJob(job="sync", task="t", text="", fingerprint="", since=at, latest=at, attended=True)
+    with Client(url, timeout=60) as client, ExitStack() as schedulers:
+        client.put(Keys(client.namespace).once("sync"), encode(job))
+        for _ in range(3):
+            schedulers.enter_context(psycopg.connect(url, application_name="jobguard"))
+        (finding,) = findings(url, "connections")
+    assert "jobguard needs 4, with 3 for APScheduler's and other processes" in finding.text
 
 
 @pytest.mark.slow
