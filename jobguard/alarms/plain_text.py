@@ -8,8 +8,13 @@ import re
 import shlex
 from urllib.parse import quote, urlsplit
 
+from jobguard.inputs.excerpts import MARK, without_rows
+
 _LINE_MAX = 500
 LONG_LINE_MAX = 2000
+_LINES_MAX = 12
+# The indent keeps such a line with the one above it. The bar shows that it is neither a command nor ours.
+_CONTINUED = "\n  \N{BOX DRAWINGS LIGHT VERTICAL} "
 
 _INVISIBLE = "\N{ZERO WIDTH SPACE}"
 _LOOK_ALIKES = str.maketrans(
@@ -32,12 +37,23 @@ _NOT_LITERAL = re.compile(rf"""{_EMPHASIS.pattern}|(?<= ) |[^\w !"#%()+,./:;=?^{
 
 
 def plain(text: str, most: int = _LINE_MAX) -> str:
-    """Return one line that looks like `text`, and that no service reads as markup or as a mention."""
-    line = " ".join("".join(each if each.isprintable() else " " for each in text).split())
+    """Return one line that looks like `text`, and that no service reads as markup or as a mention.
+
+    The rows that a database's error quotes are left out.
+    """
+    line = " ".join("".join(char if char.isprintable() else " " for char in without_rows(text)).split())
     line = _EMPHASIS.sub("\N{MODIFIER LETTER LOW MACRON}", _cut(line, most).translate(_LOOK_ALIKES))
     # Keep the pipe in our own psql command, which an error or a fix may contain.
     line = line.replace(" \N{BROKEN BAR} psql ", " | psql ")
     return _BREAK_AFTER.sub(rf"\g<0>{_INVISIBLE}", line)
+
+
+def plain_lines(text: str) -> str:
+    """Do what `plain` does, but keep the line breaks of the first few lines."""
+    lines = [plain(line) for line in without_rows(text).splitlines() if line.strip()]
+    if len(lines) > _LINES_MAX:
+        lines[_LINES_MAX:] = [MARK]
+    return _CONTINUED.join(lines)
 
 
 def pasteable(fix: str) -> str:

@@ -5,6 +5,7 @@ from datetime import datetime, tzinfo
 
 from jobguard.alarms.plain_text import pasteable, plain
 from jobguard.alarms.reports import Jobs, Report
+from jobguard.inputs.excerpts import first_line
 from jobguard.jobs.time_zones import zone_or_utc
 from jobguard.observe.health.account import Account
 from jobguard.observe.health.attention import NAME_MAX, as_argument
@@ -78,7 +79,7 @@ def _cause(setback: Setback, zone: tzinfo, *, in_full: bool) -> str:
     due = first if first == last else f"{first} to {last}"
     # The cause of a loss is a long sentence, which would not fit here.
     if setback.error and setback.what != What.LOST:
-        due += f", {'' if setback.is_one else 'last '}with {plain(setback.error, _ERROR_MAX)}"
+        due += f", {'' if setback.is_one else 'last '}with {plain(first_line(setback.error), _ERROR_MAX)}"
     return f"{text} (due {due})"
 
 

@@ -22,6 +22,7 @@ from jobguard.cli.command import (
     utc,
 )
 from jobguard.cli.schedule_options import read_moment, read_start
+from jobguard.inputs.excerpts import first_line
 from jobguard.inputs.masking import arguments_text
 from jobguard.observe import run_id
 from jobguard.observe.facts.schedules import defined, is_attended
@@ -313,6 +314,7 @@ def _print_runs(page: observe.Page[observe.Run]) -> None:
 def _print_run(run: observe.Run) -> None:
     click.echo(f"{one_line(run.job)} of {stamp(run.nominal_time)}: {run.shown_as}\n{one_line(run.why)}")
     click.echo(f"Where: {one_line(run.failed_in)}\n" if run.failed_in else "")
+    _print_whole_error(run)
     if run.progress:
         age = duration((datetime.now(UTC) - run.progress.at).total_seconds())
         click.echo(f"Progress: {one_line(run.progress.text)}. Its last checkpoint is {age} old.\n")
@@ -334,7 +336,7 @@ def _print_run(run: observe.Run) -> None:
             f"{each.attempt}.{each.retry}" if each.retry else each.attempt,
             each.outcome or outcome,
             *(each.where, each.fencing_token, each.task_id),
-            *(utc(each.started_at), utc(each.ended_at or end), each.error or error),
+            *(utc(each.started_at), utc(each.ended_at or end), first_line(each.error or error)),
         )
         for each, outcome, end, error in zip(attempts, outcomes, ends, errors, strict=False)
     ]
@@ -346,6 +348,18 @@ def _print_run(run: observe.Run) -> None:
     _print_details(run)
     if traceback := next((each.traceback for each in reversed(attempts) if each.traceback), ""):
         click.echo("\n".join(map(one_line, traceback.splitlines())))
+
+
+def _print_whole_error(run: observe.Run) -> None:
+    """Print each error of which the run's sentence or its table of attempts has only the start."""
+    errors = {attempt.error: f"Error of attempt {attempt.attempt}" for attempt in run.history or ()}
+    if run.retrying:
+        errors[run.retrying.error] = "Latest error"
+    errors[run.error] = "Error"
+    for error, title in errors.items():
+        if error.strip() != first_line(error):
+            _print_block(title, error)
+            click.echo()
 
 
 def _print_details(run: observe.Run) -> None:
@@ -380,7 +394,7 @@ def _print_subtasks(found: RunSubtasks) -> None:
         lines.append(f"  {found.not_reported:,} not reported: {found.why_not_reported}")
     for each in found.errors:
         lines += (
-            f"  {each.count:,} {each.how} in {each.task}: {each.error}",
+            *f"  {each.count:,} {each.how} in {each.task}: {each.error}".replace("\n", "\n    ").splitlines(),
             *(f"    {id}" for id in each.task_ids),
         )
     if found.other_failures:

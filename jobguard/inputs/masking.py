@@ -14,6 +14,8 @@ from itertools import islice
 from typing import Any
 from uuid import UUID
 
+from jobguard.inputs.excerpts import cut
+
 MASK = "••••••"
 ERROR_TEXT_MAX = 2000
 ARGUMENTS_MAX = 500
@@ -41,12 +43,18 @@ _SYSTEM_ERROR = (
     r"permission\ denied|operation\ not\ permitted|no\ such\ file|(?:is|not)\ a\ directory|file\ exists"
     r"|read-only\ file|no\ space\ left|input/output\ error|too\ many\ open|connection\ refused"
 )
+# A column may be called password_hash, and SQLAlchemy numbers its parameters, as in password_hash__0.
+_NAME_END = r"(?:_?(?:hash|digest))?(?:_+m?\d+)?"
 _IN_TEXT = re.compile(
     rf"""((?:passw(?:or)?d|passphrase|pwd|secret|token|credentials?|signature|authorization
-         |(?:api|access|private|secret)[_-]?key)["']?\s*[=:]\s*)(?!(?:{_SYSTEM_ERROR})\b)
+         |(?:api|access|private|secret)[_-]?key){_NAME_END}["']?\s*[=:]\s*)(?!(?:{_SYSTEM_ERROR})\b)
         (?:(?:basic|bearer|token)\s+)?
         (?:"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|[^\s,;&)\]}}]+)""",
     re.IGNORECASE | re.VERBOSE,
+)
+# A row may be quoted without its names. These are the hashes of Werkzeug, Django, bcrypt and Argon2.
+_PASSWORD_HASH = re.compile(
+    r"(?:\b(?:pbkdf2[:_]sha\d+|scrypt)[:$]\d|\$(?:2[aby]|argon2(?:id|i|d))\$)(?:[\w.:$+/=-]|,(?=[tp]=))+"
 )
 
 _SHELL_WORD = re.compile(r"""(?:[^\s'"\\;|&]|\\.|'[^']*'|"(?:[^"\\]|\\.)*")+""", re.DOTALL)
@@ -81,7 +89,10 @@ def masked(value: Any) -> Any:
             text = _USERINFO.sub(rf"\1{MASK}@", value)
             if "password=" in text:
                 text = _IN_CONNINFO.sub(rf"\1\2\3{MASK}", text)
-            return _BEARER.sub(rf"\1{MASK}", _IN_TEXT.sub(rf"\1{MASK}", text))
+            text = _IN_TEXT.sub(rf"\1{MASK}", text)
+            if "$" in text:
+                text = _PASSWORD_HASH.sub(MASK, text)
+            return _BEARER.sub(rf"\1{MASK}", text)
         case dict():
             return {name: _masked_item(name, each) for name, each in value.items()}
         case list():
@@ -153,12 +164,12 @@ def error_text(error: BaseException) -> str:
 
 def kept_text(text: str, longest: int = ERROR_TEXT_MAX) -> str:
     """Return a task's text with secrets masked, and cut to the length that is stored."""
-    return _storable(masked(text[: 2 * longest]))[:longest]
+    return cut(_storable(masked(text[: 2 * longest])), longest)
 
 
 def arguments_text(args: Any, kwargs: Any) -> str:
     """Return the arguments of a call as they are stored and shown. Empty if there are none."""
-    return _cut(" ".join(value_text(each, ARGUMENTS_MAX) for each in (args, kwargs) if each), ARGUMENTS_MAX)
+    return cut(" ".join(value_text(each, ARGUMENTS_MAX) for each in (args, kwargs) if each), ARGUMENTS_MAX)
 
 
 def value_text(value: object, longest: int) -> str:
@@ -171,7 +182,7 @@ def value_text(value: object, longest: int) -> str:
         text += piece
         if len(text) > longest:
             break
-    return _cut(text, longest)
+    return cut(text, longest)
 
 
 def _pieces(value: Any, longest: int, depth: int) -> Iterator[str]:
@@ -200,10 +211,6 @@ def _pieces(value: Any, longest: int, depth: int) -> Iterator[str]:
         yield json.dumps(value)
     else:
         yield f'"{value}"' if kind in _SHOWN_AS_TEXT else f"<{kind.__name__}>"
-
-
-def _cut(text: str, longest: int) -> str:
-    return text if len(text) <= longest else f"{text[: longest - 1]}…"
 
 
 def _storable(text: str) -> str:

@@ -8,6 +8,7 @@ from shlex import quote
 
 import msgspec
 
+from jobguard.inputs.excerpts import MARK, first_line
 from jobguard.jobs.time_zones import zone_or_utc
 from jobguard.runs.records.run import Active, Done, Ground, Open, Retries, Verdict
 from jobguard.runs.records.schedule import Outage
@@ -57,8 +58,10 @@ def clock(moment: datetime, zone: str = "UTC", *, with_date: bool = False) -> st
 def in_zone(text: str, zone: str, written_in: Iterable[str] = (), *, keep: str = "") -> str:
     """Put the times that a sentence has in UTC, or in a zone that it was `written_in`, into one `zone`.
 
-    The part `keep` stays as it is. It is what a user has written, such as an error.
+    The part `keep` stays as it is, and so does its first line. It is a user's text, such as an error.
     """
+    if keep not in text:
+        keep = first_line(keep).removesuffix(".")
     sources = [zone_or_utc(each) for each in ("UTC", *written_in)]
     target = zone_or_utc(zone)
 
@@ -81,6 +84,12 @@ def in_zone(text: str, zone: str, written_in: Iterable[str] = (), *, keep: str =
 
 def sentence(text: str) -> str:
     return f"{text[0].upper()}{text[1:]}."
+
+
+def quoted_error(error: str) -> str:
+    """Return an error's first line as the end of a sentence."""
+    line = first_line(error)
+    return line if line.endswith((".", "!", "?", MARK)) else f"{line}."
 
 
 def shell_word(text: str) -> str:
@@ -127,7 +136,7 @@ def why_open(record: Open, phase: Phase, holder: Active | None) -> str:
     if phase is Phase.RETRYING and record.retry_at:
         error = record.retries.error if record.retries else ""
         why = f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
-        return f"{why} Its latest error: {error}." if error else why
+        return f"{why} Its latest error: {quoted_error(error)}" if error else why
     if record.unguarded:
         unclaimed = f"No guarded worker has claimed {attempt}; {record.unguarded} may have run it"
         return f"{with_send_error(unclaimed, record)}."
@@ -147,23 +156,31 @@ def retries_text(retries: Retries) -> str:
         text = f"has asked for {retries.count:,} retries"
     if retries.seconds >= 1:
         text = f"has been retrying for {duration(retries.seconds)} ({retries.count:,} retries)"
-    return f"{text}: {retries.error}".rstrip(":. ") + "."
+    return f"{text}: {quoted_error(retries.error)}" if retries.error else f"{text}."
+
+
+def last_attempt(done: Done) -> str:
+    """Return the end of a sentence about an ended run: " on app1 pid 4121 as attempt 1"."""
+    attempts = "one attempt was" if done.lost == 1 else f"{done.lost} attempts were"
+    lost = f", after {attempts} lost" if done.lost else ""
+    return f"{_on_process(done)} as attempt {done.n}{lost}"
+
+
+def _on_process(done: Done) -> str:
+    return f" on {done.worker or done.host} pid {done.pid}" if done.host else ""
 
 
 def why_ended(done: Done, zone: str = "UTC") -> str:
     """Say in a sentence how a run has ended, and why."""
-    at = f" on {done.worker or done.host} pid {done.pid}" if done.host else ""
+    at = _on_process(done)
     because = f": {done.reason}" if done.reason else ""
-    attempts = "one attempt was" if done.lost == 1 else f"{done.lost} attempts were"
-    lost = f", after {attempts} lost" if done.lost else ""
     ground, detail = done.read_reason()
     match done.verdict:
         case Verdict.RAN:
             killed = " jobguard had killed an earlier attempt, which may have left a lock behind."
-            return f"Ran{at} as attempt {done.n}{lost}{because}.{killed if done.killed else ''}"
+            return f"Ran{last_attempt(done)}{because}.{killed if done.killed else ''}"
         case Verdict.FAILED:
-            error = done.error or done.reason or "no error recorded"
-            return f"Failed{at} as attempt {done.n}{lost}: {error.removesuffix('.')}."
+            return _why_failed(done)
         case Verdict.SKIPPED if blocking := done.run_in_the_way:
             how = detail if ground is Ground.IN_THE_WAY else "in its way"
             return f"Not started: the run due at {clock(blocking.nominal, zone)} was {how}."
@@ -191,6 +208,12 @@ def why_ended(done: Done, zone: str = "UTC") -> str:
             return f"Published, and never claimed{because or ': an unguarded worker may have run it'}."
         case Verdict.UNRECORDED:
             return f"The body finished{at}, but its claim was gone by then{because}."
+
+
+def _why_failed(done: Done) -> str:
+    if done.error:
+        return f"{quoted_error(done.error)} It failed{last_attempt(done)}."
+    return f"Failed: {done.reason.removesuffix('.') or 'no error recorded'}. It ended{last_attempt(done)}."
 
 
 def the_run(due: datetime, zone: str) -> str:

@@ -76,7 +76,7 @@ def test_a_failure_and_its_end_are_sent(desk: Desk, service: Receiver) -> None:
     work(beat)
     assert [told(each) for each in service.requests] == [("digest", "failed"), ("digest", "recovered")]
     failed = json.loads(service.requests[0].body)["data"]
-    assert failed["why"] == "Failed on worker-1 pid 4242 as attempt 1: the database is down."
+    assert failed["why"] == "the database is down. It failed on worker-1 pid 4242 as attempt 1."
     assert list(failed) == ["namespace", "job", "state", "why", "since", "run_id"]
 
 

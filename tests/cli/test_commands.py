@@ -77,10 +77,10 @@ def test_runs_say_why_they_did_not_start(client: Client, run: Run) -> None:
 
 
 def test_a_row_stays_on_its_line_whatever_the_error_says(client: Client, run: Run) -> None:
-    failed = msgspec.structs.replace(done("report", 30, Verdict.FAILED), error="no route\n\x1b[2Jto host")
+    failed = msgspec.structs.replace(done("report", 30, Verdict.FAILED), error="no \x1b[2Jroute\nto host")
     ended(client, failed)
     _, row = run("runs", "list").stdout.splitlines()
-    assert row.endswith("no route  [2Jto host.")
+    assert row.endswith("no  [2Jroute … It failed on worker-1 pid 4242 as attempt 1.")
 
 
 def test_runs_are_found_by_name_verdicts_and_time(client: Client, run: Run) -> None:

@@ -13,7 +13,7 @@ from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
 from jobguard_webui import create_app
 from tests.harness.ports import REFUSING
-from tests.harness.sample_records import NOT_SOON, done, ended, worker
+from tests.harness.sample_records import DUPLICATE_ROW, NOT_SOON, done, ended, worker
 
 Run = Callable[..., Result]
 
@@ -45,14 +45,14 @@ def test_all_is_well(client: Client, run: Run) -> None:
 
 def test_a_failed_job_is_named_with_the_reason_and_what_to_do(client: Client, run: Run) -> None:
     add(client, "the digest", "report")
-    failed = msgspec.structs.replace(done("the digest", 60, Verdict.FAILED), error="no such host\n\x1b[2J")
+    failed = msgspec.structs.replace(done("the digest", 60, Verdict.FAILED), error="no such \x1b[2J host\n.")
     ended(client, failed, done("report", 50, Verdict.MISSED))
     told = run("status")
     assert told.exit_code == 1
     first, _, head, why, *fix = told.stdout.splitlines()[:8]
     assert first == "the digest failed. 2 problems need attention."
     assert head.startswith("the digest: failed since 20")
-    assert why == "  Failed on worker-1 pid 4242 as attempt 1: no such host  [2J."
+    assert why == "  no such  [2J host … It failed on worker-1 pid 4242 as attempt 1."
     assert fix == [
         "  fix: see the run:",
         f"         jobguard runs show 'the digest' {failed.occurrence.stamp}",
@@ -106,3 +106,13 @@ def test_a_store_that_does_not_answer_is_exit_code_6() -> None:
     asked = ["status", "--endpoints", f"http://{REFUSING}"]
     told = CliRunner(env={"JOBGUARD_TIMEOUT": "1"}).invoke(main, asked, catch_exceptions=False)
     assert told.exit_code == 6
+
+
+def test_lists_have_an_errors_first_line_and_only_its_run_has_all_of_it(client: Client, run: Run) -> None:
+    add(client, "digest")
+    ended(client, msgspec.structs.replace(done("digest", 60, Verdict.FAILED), error=DUPLICATE_ROW))
+    for command in ("status", "runs list", "runs again", "jobs digest"):
+        printed = run(*command.split()).stdout
+        assert f"  {DUPLICATE_ROW.splitlines()[0]} … It failed on worker-1" in printed, command
+        assert "DETAIL" not in printed, command
+    assert DUPLICATE_ROW in run("runs", "show", "digest").stdout

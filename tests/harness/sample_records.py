@@ -134,3 +134,13 @@ def rejected(
         holder_worker="celery@w1",
     )
     put(client, keys.refusal("celery@w2", slot), told, client.grant(600).id)
+
+
+DUPLICATE_ROW = (
+    'IntegrityError: (psycopg2.errors.UniqueViolation) duplicate key violates unique constraint "email_key"\n'
+    "DETAIL:  Key (id)=(7) already exists.\n\n"
+    "[SQL: INSERT INTO customer (name, iban) VALUES (%(name)s, %(iban)s)]\n"
+    "[parameters: {'name': 'Zoe Example', 'iban': 'DE02120300000000202051'}]\n"
+    "(Background on this error at: https://sqlalche.me/e/20/gkpj)"
+)
+"""An error of several lines, as SQLAlchemy words it."""

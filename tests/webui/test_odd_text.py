@@ -16,7 +16,7 @@ def test_each_job_of_a_card_has_one_line_without_control_characters(
         schedules.add(client, job, YEARLY, actor=ANN)
         ended(client, failed(job, 600, error), done(job, 60))
     lines = re.findall(r"<p>(\w): the run .*? failed \((.*?)\)\.</p>", pages.get("/").text)
-    assert sorted(lines) == [("a", "red live b: forged"), ("b", "no route")]
+    assert sorted(lines) == [("a", "red live …"), ("b", "no route")]
     assert "red live" in pages.get("/runs/").text
 
 

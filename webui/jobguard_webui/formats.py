@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from werkzeug.wrappers import Response
 
 from jobguard.config import editable_text
+from jobguard.inputs.excerpts import first_line
 from jobguard.inputs.harmful_text import escaped, without_controls
 from jobguard.inputs.masking import MASK, masked
 from jobguard.jobs.policy import ABOUT
@@ -61,6 +62,7 @@ def install(app: Flask) -> None:
         json,
         job_id,
         sentence,
+        first_line,
         exactly,
         unless_secret,
     ):

@@ -32,6 +32,7 @@ from jobguard.celery.task.subtasks import Counter, News, read_counter
 from jobguard.celery.worker.held_subtasks import HeldSubtasks, taken
 from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError, Skipped
+from jobguard.inputs.excerpts import cut
 from jobguard.inputs.masking import error_text, kept_text
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.subtasks import ERROR_TEXT_MAX, SUBTASK, Cause, Origin, Subtask, read_subtask
@@ -82,7 +83,7 @@ class SubtaskReports:
     def note(self, ended: SubtaskEnd, chain: object, chord: object, *, is_replaced: bool = False) -> None:
         """Note a subtask's outcome. Its `chain` and its `chord` were to follow it."""
         subtask = ended.subtask
-        error = ended.error[:ERROR_TEXT_MAX]
+        error = cut(ended.error, ERROR_TEXT_MAX)
         if subtask.task_id == subtask.workflow:
             ends_workflow = not is_replaced
         else:

@@ -5,6 +5,7 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
+from jobguard.inputs.excerpts import first_line
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import Kind
@@ -74,4 +75,4 @@ def _phrase(setback: Setback, zone: str) -> str:
         they="it" if is_one else "they",
         subtasks=f"{setback.subtasks:,} subtask{'s' * (setback.subtasks != 1)}",
     )
-    return f"{text} ({'' if is_one else 'last: '}{setback.error})" if setback.error else text
+    return f"{text} ({'' if is_one else 'last: '}{first_line(setback.error)})" if setback.error else text

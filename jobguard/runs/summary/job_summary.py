@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest, int64
+from jobguard.inputs.excerpts import cut
 from jobguard.runs.keys import Keys
 from jobguard.runs.periods import present_after, speaks_for_job
 from jobguard.runs.records.encoding import Record
@@ -209,7 +210,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         return summary
     seconds = _seconds(done)
     began = done.nominal if done.verdict is Verdict.LATE else done.finished
-    error, reason, detail = (each and each[:_TEXT_MAX] for each in (done.error, done.reason, done.detail))
+    error, reason, detail = (text and cut(text, _TEXT_MAX) for text in (done.error, done.reason, done.detail))
     return replace(
         summary,
         last=replace(done, result=None, encrypted_result=None, error=error, reason=reason, detail=detail),

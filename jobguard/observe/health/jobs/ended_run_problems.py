@@ -5,12 +5,13 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
+from jobguard.inputs.excerpts import first_line
 from jobguard.observe.facts.runs import Run
 from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.health.jobs.job_health import BadEnd, FindRoute, JobFacts, JobHealth
 from jobguard.observe.health.jobs.open_run_problems import is_due_soon, newer_run_follows
 from jobguard.observe.problems import KINDS, Kind
-from jobguard.observe.wording import clock, why_dropped, why_ended
+from jobguard.observe.wording import clock, last_attempt, quoted_error, why_dropped, why_ended
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.periods import Work, work_of
 from jobguard.runs.records.run import Done, Ground, Verdict
@@ -99,6 +100,7 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
         error=last.error or last.reason,
         detail=last.error or last.reason if ground is Ground.SUBTASKS else detail,
         failed_in=last.failed_in,
+        last_attempt=last_attempt(last).strip() if last.verdict is Verdict.FAILED else "",
         printed=printed,
         subtasks=detail if ground is Ground.SUBTASKS else "",
         route=found,
@@ -122,10 +124,10 @@ def _with_subtasks(job: JobHealth, failing: Failing | None) -> JobHealth:
 def _subtasks_undone(job: JobHealth, failing: Failing) -> JobHealth:
     run = foremost(runs_of(failing))
     others = " It is not the only such run." if failing.runs[1:] else ""
-    why = f"In the run due at {clock(run.nominal, job.zone)}, {counts_of(run)}: {run.error}"
+    why = f"In the run due at {clock(run.nominal, job.zone)}, {counts_of(run)}: {quoted_error(run.error)}"
     return job.having(
         Kind.SUBTASKS_LOST if run.is_loss else Kind.SUBTASKS_FAILED,
-        f"{why.rstrip('.')}.{others}",
+        why + others,
         Occurrence(job.job, run.nominal),
         since=failing.since,
         subtasks=counts_of(run),
@@ -143,7 +145,6 @@ def bad_end(job: str, last: Done | None, failing: Failing | None) -> BadEnd | No
     if last and not last.is_fine and not (failing and failing.at > last.finished):
         return BadEnd(job, last.nominal, last.finished, why_ended(last))
     if failing:
-        return BadEnd(
-            job, failing.nominal, failing.at, f"{counts_of(foremost(runs_of(failing)))}: {failing.error}"
-        )
+        why = f"{counts_of(foremost(runs_of(failing)))}: {first_line(failing.error)}"
+        return BadEnd(job, failing.nominal, failing.at, why)
     return None

@@ -60,6 +60,8 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     host: str = ""
     error: str = ""
     failed_in: str = ""
+    # This says where a failed run has ended, such as "on app1 pid 4121 as attempt 1".
+    last_attempt: str = ""
     detail: str = ""
     by_hosts: bool = False
     started_by: str = ""

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from jobguard.observe.health.jobs.job_health import FindRoute, JobFacts, JobHealth
 from jobguard.observe.health.jobs.open_run_problems import with_late_run
 from jobguard.observe.problems import Kind
-from jobguard.observe.wording import clock, duration
+from jobguard.observe.wording import clock, duration, quoted_error
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.subtasks.patience import GIVEN_UP_WITHIN
 from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
@@ -64,10 +64,11 @@ def failing_often(job: JobHealth) -> JobHealth:
     episode = job.episode
     assert episode
     runs = f"{episode.failed:,} of {episode.runs:,} runs since {clock(episode.since, job.zone)}"
-    why = f"{runs} {'had subtasks that failed' if episode.of_subtasks else 'failed'}: {episode.error}"
+    why = f"{runs} {'had subtasks that failed' if episode.of_subtasks else 'failed'}"
+    why += f": {quoted_error(episode.error)}" if episode.error else "."
     of_run = ("run_id", "lock_id", "host", "error", "printed", "subtasks", "repeat_warning", "dead_queue")
-    plain = replace(job, **dict.fromkeys(of_run, ""), nominal_time=None, route=None)
-    return plain.having(Kind.FAILS_OFTEN, f"{why.rstrip(':. ')}.", since=episode.since, detail=episode.error)
+    plain = replace(job, **dict.fromkeys(of_run, ""), last_attempt="", nominal_time=None, route=None)
+    return plain.having(Kind.FAILS_OFTEN, why, since=episode.since, detail=episode.error)
 
 
 def _quiet_subtasks(job: JobHealth, facts: JobFacts, now: datetime) -> JobHealth | None:

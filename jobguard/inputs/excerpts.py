@@ -1,0 +1,41 @@
+"""Shorten an error for the places that have no room for all of it, or that many people read.
+
+Sentences, lists and cards quote an error's first line. An alarm has its other lines, too, but no rows of a
+database. Only a run's own page and `runs show` have the whole error.
+
+Invariant: an excerpt has a mark wherever something was left out.
+"""
+
+import re
+
+MARK = "…"
+_FIRST_LINE_MAX = 200
+
+# SQLAlchemy appends the statement, its parameters and a link. The error may have been cut before the link.
+_STATEMENT = re.compile(
+    r"\[(?:SQL|parameters): .*?(?:\(Background on this error at: \S+\)|\Z)",
+    re.DOTALL,
+)
+# PostgreSQL quotes all values of a row that violates a constraint.
+_FAILING_ROW = re.compile(r"(Failing row contains )\(.*?(?=\[statement left out\]|\Z)", re.DOTALL)
+
+
+def cut(text: str, longest: int) -> str:
+    return text if len(text) <= longest else text[: longest - 1] + MARK
+
+
+def without_rows(error: str) -> str:
+    """Leave out the statement and the values that a database's error quotes, because they may be personal."""
+    error = _STATEMENT.sub("[statement left out]", error)
+    return _FAILING_ROW.sub(r"\1[values left out] ", error).rstrip()
+
+
+def first_line(error: str) -> str:
+    """Return the start of an error, up to the end of a line or a word. A line that ends in ":" continues."""
+    line, *rest = [line.strip() for line in without_rows(error).splitlines() if line.strip()] or [""]
+    if rest and line.endswith(":"):
+        line = f"{line} {rest.pop(0)}"
+    if len(line) > _FIRST_LINE_MAX:
+        last_space = line.rfind(" ", _FIRST_LINE_MAX // 2, _FIRST_LINE_MAX)
+        return f"{line[:last_space]} {MARK}" if last_space > 0 else cut(line, _FIRST_LINE_MAX)
+    return f"{line} {MARK}" if rest else line

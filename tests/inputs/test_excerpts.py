@@ -1,0 +1,52 @@
+"""An excerpt of an error has its cause, marks each cut, and has no password's hash."""
+
+import pytest
+
+from jobguard.inputs.excerpts import first_line
+from jobguard.inputs.masking import MASK, kept_text, masked
+
+
+@pytest.mark.parametrize(
+    ("error", "line"),
+    [
+        ("KeyError: 'id'", "KeyError: 'id'"),
+        ("OSError: no route\n\n", "OSError: no route"),
+        ("OSError: no route\r\nto host", "OSError: no route …"),
+        ("SyncError: \n  the token has expired\n  at 10:00", "SyncError: the token has expired …"),
+        ("OSError: " + "word " * 100, "OSError: " + "word " * 38 + "…"),
+        ("OSError: " + "x" * 500, "OSError: " + "x" * 190 + "…"),
+        ("", ""),
+    ],
+)
+def test_the_first_line_of_an_error(error: str, line: str) -> None:
+    assert first_line(error) == line
+
+
+def test_a_text_that_is_too_long_to_store_ends_with_a_mark() -> None:
+    assert kept_text("x" * 11, 10) == "x" * 9 + "…"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "{'password_hash': 'SALT'}",
+        "{'password_digest__0': 'SALT'}",
+        "{'api_token_1': 'SALT'}",
+        "passwordHash=SALT",
+        "('zoe', 'pbkdf2:sha256:260000$SALT$0f1e', 7)",
+        "('zoe', 'scrypt:32768:8:1$SALT$0f1e', 7)",
+        "(zoe, pbkdf2_sha256$870000$SALT$0f1e=, 7)",
+        "(zoe, $2b$12$SALT./0f1e, 7)",
+        "(zoe, argon2$argon2id$v=19$m=102400,t=2,p=8$SALT$0f1e, 7)",
+    ],
+)
+def test_the_hash_of_a_password_is_masked(text: str) -> None:
+    assert MASK in masked(text)
+    assert "SALT" not in masked(text)
+
+
+@pytest.mark.parametrize(
+    "text", ["commit_hash: 0f1e", "token_count=7", "it costs $2, or $2a year", "scrypt: no"]
+)
+def test_other_values_stay_readable(text: str) -> None:
+    assert masked(text) == text
