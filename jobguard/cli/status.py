@@ -30,7 +30,10 @@ def _print_status(found: observe.Status) -> None:
     click.echo(one_line(found.summary))
     if found.new:
         click.echo(f"{found.new:,} of {found.jobs:,} jobs {'has' if found.new == 1 else 'have'} not run yet.")
-    for each in found.attention:
+    for news in found.attention:
+        if news.is_good_news:
+            click.echo(one_line(news.text))
+    for each in (concern for concern in found.attention if not concern.is_good_news):
         since = f" since {utc(each.since)}" if each.since else ""
         click.echo(f"\n{one_line(each.subject)}: {word_for(each.state)}{since}\n  {one_line(each.text)}")
         if len(each.jobs) > 1 or (each.jobs and each.kind in (Kind.PAUSED, Kind.SILENCED)):

@@ -303,6 +303,8 @@ def _check_clock(client: Client) -> Iterator[Finding]:
 
 
 def _finding(concern: observe.Concern) -> Finding:
+    if concern.is_good_news:
+        return passed(concern.kind.row.check, concern.text)
     names = f" ({named(concern.jobs)})" if len(concern.jobs) > 1 else ""
     text = f"{concern.headline}{names}. {' '.join(concern.text.split())}"
     return (failed if concern.is_trouble else warned)(concern.kind.row.check, text, concern.fix)

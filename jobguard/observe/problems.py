@@ -426,7 +426,7 @@ class Kind(StrEnum):
     )
     UNDONE_RUNS = KindRow(
         "undone runs", SCHEDULE, ADVICE, "Some runs have gone wrong in the last day",
-        fix="nothing, if a rerun has finished the work, or later runs do it. Otherwise find each run, and "
+        fix="nothing, if later runs do the work. This advice ends after a day. Otherwise find each run, and "
         "repeat it unless it has taken place:\n"
         "  jobguard runs list --job JOB\n  jobguard runs again JOB DUE",
         told_by=REPORT,

@@ -9,6 +9,7 @@ from click.testing import CliRunner, Result
 
 from jobguard import Client, observe, schedules
 from jobguard.cli import main
+from jobguard.observe.wording import clock
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
 from jobguard_webui import create_app
@@ -116,3 +117,18 @@ def test_lists_have_an_errors_first_line_and_only_its_run_has_all_of_it(client: 
         assert f"  {DUPLICATE_ROW.splitlines()[0]} … It failed on worker-1" in printed, command
         assert "DETAIL" not in printed, command
     assert DUPLICATE_ROW in run("runs", "show", "digest").stdout
+
+
+def test_work_that_a_rerun_has_finished_is_one_line_of_good_news(client: Client, run: Run) -> None:
+    add(client, "digest", "report")
+    rerun = msgspec.structs.replace(done("digest", 60), n=2, lost=1)
+    ended(client, rerun, done("report", 60))
+    news = f"A rerun has finished the interrupted run of digest due at {clock(rerun.nominal)}."
+    assert run("status").stdout.splitlines() == ["All is well.", news]
+    (listed,) = json.loads(run("status", "-o", "json").stdout)["attention"]
+    assert (listed["kind"], listed["state"], listed["urgent"]) == ("undone runs", "undone runs", False)
+
+    ended(client, done("report", 50, Verdict.FAILED), done("report", 40))
+    summary, second, _, _, advice, *_ = run("status").stdout.splitlines()
+    assert (summary, second) == ("Nothing is urgent. One thing can wait.", news)
+    assert advice.startswith("  report: the run due at ")

@@ -139,7 +139,7 @@ def headline(concerns: Sequence[Concern], jobs: int, nothing_runs: str = "") -> 
         return "No jobs are planned yet."
     if nothing_runs:
         return nothing_runs
-    advice = sum(each.kind is not Kind.ALONE for each in concerns)
+    advice = sum(concern.kind is not Kind.ALONE and not concern.is_good_news for concern in concerns)
     later = {0: "", 1: " One thing can wait."}.get(advice, f" {advice} things can wait.")
     return f"{'Nothing is urgent' if advice else 'All is well'}.{later}"
 

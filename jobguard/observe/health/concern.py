@@ -72,6 +72,11 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
         return self.kind.row.part is JOB
 
     @property
+    def is_good_news(self) -> bool:
+        """Whether it says only that reruns have finished some work, so that nothing is left to do."""
+        return self.cause == FINISHED_BY_RERUNS
+
+    @property
     def can_be_closed(self) -> bool:
         return self.kind in CLOSABLE
 
@@ -111,6 +116,9 @@ def system_concern(
 def digest(*parts: object) -> str:
     """Return the id of a cause. Alarms and acknowledgements are stored under it, so it must stay the same."""
     return sha256(repr(parts).encode()).hexdigest()[:16]
+
+
+FINISHED_BY_RERUNS = digest(Kind.UNDONE_RUNS.value, "rerun")
 
 
 # --- acknowledgements -----------------------------------------------------------------------------

@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from jobguard.inputs.excerpts import first_line
-from jobguard.observe.health.concern import Concern, system_concern
+from jobguard.observe.health.concern import FINISHED_BY_RERUNS, Concern, system_concern
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import Kind
 from jobguard.observe.wording import as_lines, clock, named
@@ -15,7 +15,7 @@ from jobguard.runs.summary.setbacks import Setback, What, by_kind
 _SHOWN_FOR = timedelta(days=1)
 _JOBS_DESCRIBED = 5
 _ON_A_HOST = (
-    "nothing, if a rerun has finished the work, or later runs do it. Otherwise start the work again on a "
+    "nothing, if later runs do the work. This advice ends after a day. Otherwise start the work again on a "
     "host, a command with --again"
 )
 _CHOSEN = (What.STOPPED, What.REFUSED)
@@ -30,26 +30,46 @@ _PHRASES: dict[str, str] = {
     What.HELD: "{runs} {were} skipped while a deploy held all jobs",
     What.UNKNOWN: "{runs} may not have taken place",
     What.SUBTASKS: "{subtasks} of {runs} did not succeed",
-    What.RERUN: "{runs} {were} interrupted, and then finished by a rerun",
 }
 
 
 def undone_runs(jobs: Iterable[JobHealth], now: datetime) -> Iterator[Concern]:
-    """Yield one piece of advice for the last day's setbacks that no job's present problem shows."""
-    found = [
-        (job, setbacks)
-        for job in jobs
-        if job.setbacks and not job.disabled and (setbacks := _not_shown(job, now))
-    ]
-    if not found:
-        return
-    found.sort(key=lambda each: each[1][-1].at, reverse=True)
-    zone = found[0][0].zone
-    text = as_lines(f"{job.job}: {described(each, zone)}." for job, each in found[:_JOBS_DESCRIBED])
-    if others := [job.job for job, _ in found[_JOBS_DESCRIBED:]]:
+    """Sum up the last day's setbacks that no job's present problem shows: as advice, and as good news."""
+    undone: list[tuple[JobHealth, list[Setback]]] = []
+    finished: list[tuple[JobHealth, Setback]] = []
+    for job in jobs:
+        setbacks = _not_shown(job, now) if job.setbacks and not job.disabled else []
+        if left := [setback for setback in setbacks if setback.what != What.RERUN]:
+            undone.append((job, left))
+        finished += [(job, setback) for setback in setbacks if setback.what == What.RERUN]
+    if undone:
+        yield _advice(sorted(undone, key=lambda pair: pair[1][-1].at, reverse=True))
+    if finished:
+        yield _good_news(finished)
+
+
+def _advice(undone: Sequence[tuple[JobHealth, list[Setback]]]) -> Concern:
+    zone = undone[0][0].zone
+    text = as_lines(f"{job.job}: {described(setbacks, zone)}." for job, setbacks in undone[:_JOBS_DESCRIBED])
+    if others := [job.job for job, _ in undone[_JOBS_DESCRIBED:]]:
         text += f"\nAlso: {named(others, 10)}."
     concern = system_concern(Kind.UNDONE_RUNS, text=text)
-    yield replace(concern, fix=_ON_A_HOST) if all(job.needs_a_call for job, _ in found) else concern
+    return replace(concern, fix=_ON_A_HOST) if all(job.needs_a_call for job, _ in undone) else concern
+
+
+def _good_news(finished: Sequence[tuple[JobHealth, Setback]]) -> Concern:
+    """Say in one line what reruns have finished. Programs know it by the same kind as the advice."""
+    job, setback = finished[0]
+    runs = sum(setback.runs for _, setback in finished)
+    if runs == 1:
+        text = f"A rerun has finished the interrupted run of {job.job} due at {clock(setback.due, job.zone)}."
+    else:
+        names = named({job.job for job, _ in finished})
+        text = f"Reruns have finished {runs:,} interrupted runs of {names} in the last day."
+    concern = system_concern(Kind.UNDONE_RUNS, text=as_lines([text]))
+    return replace(
+        concern, cause=FINISHED_BY_RERUNS, headline="Reruns have finished interrupted work", fix=""
+    )
 
 
 def _not_shown(job: JobHealth, now: datetime) -> list[Setback]:
