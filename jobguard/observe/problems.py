@@ -32,8 +32,8 @@ RESTORE_FIRST = (
 # The placeholders stay, so that pasting this command starts nothing.
 _ONLY_IF_NOT = "only if it did not:\n  jobguard runs again JOB DUE"
 _OR_CLOSE = (
-    "a later run also ends this problem, if the same task succeeds in it. If nothing is left to do, close "
-    "it now:\n  jobguard acknowledge --close {name}"
+    "this problem also ends when the same task succeeds in a later run{not_before}. If nothing is left to "
+    "do, close it now:\n  jobguard acknowledge --close {name}"
 )
 _CHECK_THE_BROKER = (
     "the leading beat's log has the error. Check the broker and the queues:\n  celery -A proj jobguard doctor"
@@ -262,8 +262,8 @@ class Kind(StrEnum):
     EXPIRED = _job("expired", UNDONE, "missed", "{job} did not run", "{jobs} did not run")
     UNCLAIMED = _job(
         "unclaimed", UNDONE, "missed", "It is unknown whether {job} ran", "It is unknown whether {jobs} ran",
-        fix="the job's next run ends this problem. Look in the logs of workers without jobguard whether this "
-        f"run took place; {_ONLY_IF_NOT}",
+        fix="this problem ends when a later run succeeds on a worker with jobguard. Look in the logs of "
+        f"workers without jobguard whether this run took place; {_ONLY_IF_NOT}",
     )
     UNRECORDED = _job(
         "unrecorded", UNDONE, "lost", "{job} finished after it had lost its claim",

@@ -23,7 +23,7 @@ from jobguard.observe.health.jobs.lesser_problems import failing_often
 from jobguard.observe.health.store_health import Cluster, store_concerns
 from jobguard.observe.health.undone import undone_runs
 from jobguard.observe.problems import ABSENT, BEATS, RESTORE_FIRST, STORE_FIRST, WORST, Kind
-from jobguard.observe.wording import as_lines, named, sentence, shell_word, what_outage_did
+from jobguard.observe.wording import as_lines, clock, named, sentence, shell_word, what_outage_did
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.alarm import WEBHOOK
 from jobguard.runs.records.schedule import (
@@ -44,6 +44,8 @@ _AGAIN_ON_A_HOST = {
     "function": "call it again on a host, with `again` set (docs/locks.md shows how)",
     "apscheduler": "start one more run with job.modify(next_run_time=now), or add a one-off job again",
 }
+
+_AFTER_THE_OTHER_RUN = "another run is in progress, so wait for it. If it does not make up for this one,"
 
 # The texts of these problems have figures that differ from job to job.
 _OWN_FIGURES = (
@@ -347,12 +349,14 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     warning = first.repeat_warning
     if not alone:
         warning = repeat_warning(None) if any(each.repeat_warning for each in jobs) else ""
+    stays_until = max((job.stays_until for job in jobs if job.stays_until), default=None)
     facts = {
         "job": _shortened(first.job),
         "jobs": f"{len(jobs)} jobs",
         "in_a_row": f" ({first.failed_in_a_row} bad runs in a row)" if first.failed_in_a_row > 1 else "",
         "text": text,
         "subtasks": first.subtasks,
+        "not_before": f" after {clock(stays_until, first.zone)}" if stays_until else "",
         "share": f"{first.episode.failed:,} of {first.episode.runs:,} runs" if first.episode else "",
     }
     concern = Concern(
@@ -416,7 +420,8 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
     if job.route and job.route.problem:
         repeat = f"{route}\nthen {again}"
     elif alone:
-        repeat = f"{details}\nanother run is in progress now" if job.running else f"{details}\nthen {again}"
+        then = _AFTER_THE_OTHER_RUN if job.running and not is_repeating else "then"
+        repeat = f"{details}\n{then} {again}"
     else:
         repeat = f"{details}\n{again}" if job.needs_a_call else again
     if job.dead_queue:

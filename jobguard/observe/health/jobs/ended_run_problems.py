@@ -136,6 +136,7 @@ def _subtasks_undone(job: JobHealth, failing: Failing) -> JobHealth:
         error=run.error,
         detail=run.error,
         failed_in_a_row=failing.in_a_row,
+        stays_until=max((run.stays_until for run in runs_of(failing) if run.is_loss), default=None),
         last_succeeded=False,
     )
 

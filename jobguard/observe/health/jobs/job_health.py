@@ -75,6 +75,8 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     subtasks: str = ""
     repeat_warning: str = ""
     dead_queue: str = ""
+    # After a loss of subtasks, no later run ends the problem before this time.
+    stays_until: datetime | None = None
     # This is when an operator last closed a problem of the job's subtasks.
     closed_at: datetime | None = None
     route: Route | None = None
