@@ -11,10 +11,11 @@ from jobguard import Client, observe, schedules
 from jobguard.cli import main
 from jobguard.observe.wording import clock
 from jobguard.operate.audited import Actor
-from jobguard.runs.records.run import Verdict
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Open, Verdict
 from jobguard_webui import create_app
 from tests.harness.ports import REFUSING
-from tests.harness.sample_records import DUPLICATE_ROW, NOT_SOON, done, ended, run_of, worker
+from tests.harness.sample_records import DUPLICATE_ROW, NOT_SOON, done, ended, occurrence, put, run_of, worker
 
 Run = Callable[..., Result]
 
@@ -141,3 +142,14 @@ def test_the_advice_says_to_wait_for_a_run_in_progress(client: Client, run: Run,
     advice, command = map(str.strip, run("status").stdout.splitlines()[-2:])
     assert advice.startswith("another run is in progress, so wait for it. If it does not make up")
     assert command == f"jobguard runs again digest {lost.occurrence.stamp}"
+
+
+def test_a_repeat_is_late_only_since_it_was_requested(client: Client) -> None:
+    """The alarm about the broker takes its time from the jobs that wait."""
+    add(client, "digest")
+    repeat, requested_at = occurrence("digest", 9000), occurrence("digest", 300).nominal
+    record = Open(n=1, r=0, job="digest", nominal=repeat.nominal, task="t", trigger="manual")
+    record = msgspec.structs.replace(record, requested_at=requested_at, send_error="refused")
+    put(client, Keys(client.namespace).open(repeat), record)
+    (concern,) = observe.status(client).attention
+    assert (concern.kind, concern.since) == ("not published", requested_at)

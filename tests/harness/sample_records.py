@@ -113,7 +113,13 @@ def ended(client: Client, *records: Done) -> None:
 
 
 def rejected(
-    client: Client, run: Occurrence, *, slot: int = 0, seconds_ago: float = 0, token: int = 77
+    client: Client,
+    run: Occurrence,
+    *,
+    slot: int = 0,
+    seconds_ago: float = 0,
+    token: int = 77,
+    reason: str = "running",
 ) -> None:
     """Record that worker-2 rejected a second delivery of `run`, because worker-1 runs it."""
     keys = Keys(client.namespace)
@@ -122,7 +128,7 @@ def rejected(
         nominal=run.nominal,
         n=1,
         task_id="4711",
-        reason="running",
+        reason=reason,
         text="already running on worker-1 pid 4242",
         at=NOW - timedelta(seconds=seconds_ago),
         worker="celery@w2",

@@ -74,6 +74,13 @@ def test_what_went_wrong_is_summed_up_by_cause(client: Client, pages: FlaskClien
     assert "By cause" not in pages.get("/runs/").text
 
 
+def test_a_cause_counts_each_missed_run_of_a_record(client: Client, pages: FlaskClient) -> None:
+    missed = [replace(done(job, 90, Verdict.MISSED), count=count) for job, count in (("a", 3), ("b", 5))]
+    ended(client, *missed, *(done("c", seconds_ago, Verdict.FAILED) for seconds_ago in (1, 2, 3)))
+    page = pages.get("/runs/went-wrong", follow_redirects=True).text
+    assert re.findall(r">(\d+ runs) of", page.partition("By cause")[2]) == ["8 runs", "3 runs"]
+
+
 @pytest.mark.slow
 def test_a_window_has_each_run_once_on_whatever_page(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also if many runs are due in one second, and if more were due than are read at a time."""

@@ -30,6 +30,15 @@ def test_the_first_page_shows_leaders_runs_and_locks(client: Client, pages: Flas
     assert "<strong>1 of 1</strong> store nodes up" in page
 
 
+def test_a_run_that_only_waited_is_no_rejected_delivery_on_the_first_page(
+    client: Client, pages: FlaskClient
+) -> None:
+    run = run_of(client, "digest", lease=client.grant(600).id)
+    rejected(client, run, reason="overlap")
+    assert "Rejected deliveries" not in pages.get("/").text
+    assert "Rejected deliveries" in pages.get(f"/runs/{run_id(run)}").text
+
+
 def test_an_empty_store_says_what_to_do_next(pages: FlaskClient) -> None:
     page = pages.get("/").text
     for told in ("Get started", "No job is running", "jobguard run --once"):

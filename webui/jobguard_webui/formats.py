@@ -50,6 +50,7 @@ def install(app: Flask) -> None:
         countdown,
         state_name,
         breakable,
+        run_count,
         seconds_run,
         seconds_taken,
         usual_seconds,
@@ -224,6 +225,11 @@ def state_name(state: str) -> str:
 def breakable(name: str) -> Markup:
     """Let a name that is too long for its line break after its dots and underscores."""
     return Markup("<wbr>").join(re.split(r"(?<=[._])(?=[^._])", name))
+
+
+def run_count(runs: Iterable[Run]) -> int:
+    """Count runs, although one record may stand for many. A record with too many to count is counted once."""
+    return sum(max(run.count, 1) for run in runs)
 
 
 def seconds_run(run: Run) -> float:

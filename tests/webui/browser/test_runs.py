@@ -30,6 +30,15 @@ def test_the_runs_fit_on_every_screen(client: Client, tab: Page, width: int) -> 
     assert violations(tab) == []
 
 
+def test_only_a_phone_folds_the_filter(tab: Page) -> None:
+    tab.goto("/runs/")
+    expect(tab.get_by_label("Job contains")).to_be_visible()
+    tab.set_viewport_size({"width": 390, "height": 900})
+    expect(tab.get_by_label("Job contains")).to_be_hidden()
+    tab.get_by_text("Filter the runs").press("Enter")
+    expect(tab.get_by_label("Job contains")).to_be_visible()
+
+
 def test_what_went_wrong_is_one_key_away(client: Client, tab: Page) -> None:
     ended(
         client, done("export", 3600, Verdict.FAILED), done("digest", 3600, Verdict.SKIPPED), done("a", 90_000)
@@ -37,7 +46,7 @@ def test_what_went_wrong_is_one_key_away(client: Client, tab: Page) -> None:
     tab.get_by_role("link", name="What went wrong in the last 24 h").press("Enter")  # on the first page
     rows = tab.locator("tbody th")
     expect(rows).to_have_text(["export"])
-    tab.locator("summary").press("Enter")
+    tab.locator(".several summary").press("Enter")
     assert violations(tab) == []
     tab.get_by_label("skipped").press("Space")
     tab.get_by_label("Job contains").fill("DIG")

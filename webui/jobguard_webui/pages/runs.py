@@ -24,6 +24,7 @@ from jobguard.operate.release_holders import HolderChanged, stop_waiting
 from jobguard.runs.summary.same_error import error_pattern
 from jobguard_webui.auth import by_form
 from jobguard_webui.charts import steps
+from jobguard_webui.formats import run_count
 from jobguard_webui.reading import first_page, jobs_health, read, store
 
 bp = Blueprint("runs", __name__, url_prefix="/runs")
@@ -102,7 +103,7 @@ def _by_cause(find: Callable[..., observe.Page[observe.Run]]) -> tuple[list[list
             causes.setdefault((run.shown_as, error_pattern(why, run.job)), []).append(run)
         if not (cursor := page.next_cursor):
             break
-    return sorted(causes.values(), key=len, reverse=True), bool(cursor)
+    return sorted(causes.values(), key=run_count, reverse=True), bool(cursor)
 
 
 @bp.get("/went-wrong")

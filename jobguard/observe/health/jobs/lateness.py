@@ -42,7 +42,7 @@ class Late(msgspec.Struct, frozen=True, kw_only=True):
 
     `task` and `queue` are those of its message, if it was published and they are known. `error` says why it
     could not be sent. It has been waiting for `waited_seconds`, of which its job allows `allowed_seconds`, if
-    the job has a `start_deadline` or its message `expires`.
+    the job has a `start_deadline` or its message `expires`. An operator has started it at `requested_at`.
     """
 
     job: str
@@ -56,6 +56,7 @@ class Late(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     waited_seconds: float = 0.0
     allowed_seconds: float | None = None
+    requested_at: datetime | None = None
 
 
 class PlannedJobs:
@@ -226,6 +227,7 @@ def late_runs(
             schedule = jobs.schedules.records.get(record.job)
             late = _late(record.occurrence, *_why_unstarted(record, schedule, state.gave_way), now - due)
             late = replace(late, task=record.task, queue=record.queue, error=record.send_error)
+            late = replace(late, requested_at=record.requested_at)
             allowed_s = _allowed_s(record, schedule, due)
             found.append(replace(late, waited_seconds=waited.total_seconds(), allowed_seconds=allowed_s))
         elif record.job in jobs.schedules.revisions:

@@ -170,4 +170,6 @@ def with_late_run(job: JobHealth, late: Late, kind: Kind, find: FindRoute) -> Jo
         why = f"{found.text.removesuffix('.')}, so {the_run(late.nominal_time, job.zone)} waits."
     elif found:
         why = f"{why} {found.text}"
-    return job.having(kind, why, cause, route=found, detail=late.error)
+    # A repeat has the planned time of the run that it repeats, and was not late before it was requested.
+    since = late.requested_at or late.nominal_time
+    return job.having(kind, why, cause, since=since, route=found, detail=late.error)
