@@ -62,7 +62,9 @@ _CHANGES_MAX = 10_000
 _FIXED = {(3, 4): 42, (3, 5): 32, (3, 6): 12}
 """The first patch of each series without known faults in leases and revisions, by etcd's changelog."""
 
-NO_BEAT_NEEDED = passed("beats", "no beat leads, and none is needed: hosts start all jobs themselves")
+NO_BEAT_NEEDED = passed(
+    "beats", "no beat leads, and none is needed: hosts start all jobs themselves, or there are none"
+)
 
 
 # --- its nodes, and the way to them ---------------------------------------------------------------

@@ -137,10 +137,10 @@ def headline(concerns: Sequence[Concern], jobs: int, nothing_runs: str = "") -> 
         return f"{problems[0].headline}. {len(problems)} problems need attention."
     if problems:
         return f"{problems[0].headline}."
-    if not jobs:
-        return "No jobs are planned yet."
     if nothing_runs:
         return nothing_runs
+    if not jobs:
+        return "No jobs are planned yet."
     advice = sum(concern.kind is not Kind.ALONE and not concern.is_good_news for concern in concerns)
     later = {0: "", 1: " One thing can wait."}.get(advice, f" {advice} things can wait.")
     return f"{'Nothing is urgent' if advice else 'All is well'}.{later}"
