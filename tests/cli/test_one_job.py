@@ -135,7 +135,7 @@ def test_nobody_is_advised_to_start_a_job_that_is_running_again(client: Client, 
     client.put(keys.active(again), encode(claim), lease)
     put(client, keys.running(again), claim)
     (fix,) = (each.fix for each in observe.status(client).attention if each.state == "failed")
-    assert fix.endswith("\nanother run is in progress now")
+    assert fix.endswith("\nanother run is in progress, so wait for its result before you start one")
     assert "another run of digest is running or about to start" in run("runs", "again", "digest").stderr
 
 

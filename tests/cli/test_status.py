@@ -15,7 +15,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Open, Verdict
 from jobguard_webui import create_app
 from tests.harness.ports import REFUSING
-from tests.harness.sample_records import DUPLICATE_ROW, NOT_SOON, done, ended, occurrence, put, run_of, worker
+from tests.harness.sample_records import DUPLICATE_ROW, NOT_SOON, done, ended, occurrence, put, worker
 
 Run = Callable[..., Result]
 
@@ -133,15 +133,6 @@ def test_work_that_a_rerun_has_finished_is_one_line_of_good_news(client: Client,
     summary, second, _, _, advice, *_ = run("status").stdout.splitlines()
     assert (summary, second) == ("Nothing is urgent. One thing can wait.", news)
     assert advice.startswith("  report: the run due at ")
-
-
-def test_the_advice_says_to_wait_for_a_run_in_progress(client: Client, run: Run, beats: int) -> None:
-    add(client, "digest")
-    ended(client, lost := done("digest", 60, Verdict.LOST))
-    run_of(client, "digest", lease=beats)
-    advice, command = map(str.strip, run("status").stdout.splitlines()[-2:])
-    assert advice.startswith("another run is in progress, so wait for it. If it does not make up")
-    assert command == f"jobguard runs again digest {lost.occurrence.stamp}"
 
 
 def test_a_repeat_is_late_only_since_it_was_requested(client: Client) -> None:

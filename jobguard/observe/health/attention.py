@@ -45,7 +45,7 @@ _AGAIN_ON_A_HOST = {
     "apscheduler": "start one more run with job.modify(next_run_time=now), or add a one-off job again",
 }
 
-_AFTER_THE_OTHER_RUN = "another run is in progress, so wait for it. If it does not make up for this one,"
+_WAIT_FOR_THE_OTHER = "another run is in progress, so wait for its result before you start one"
 
 # The texts of these problems have figures that differ from job to job.
 _OWN_FIGURES = (
@@ -420,8 +420,7 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
     if job.route and job.route.problem:
         repeat = f"{route}\nthen {again}"
     elif alone:
-        then = _AFTER_THE_OTHER_RUN if job.running and not is_repeating else "then"
-        repeat = f"{details}\n{then} {again}"
+        repeat = f"{details}\n{_WAIT_FOR_THE_OTHER}" if job.running else f"{details}\nthen {again}"
     else:
         repeat = f"{details}\n{again}" if job.needs_a_call else again
     if job.dead_queue:
