@@ -170,7 +170,7 @@ class Kind(StrEnum):
         "subtasks keep retrying", URGENT, "hanging", "Subtasks of {job} keep retrying",
         several="Subtasks of {jobs} keep retrying",
         fix="fix the cause, and their next retries do the work. See the subtasks:\n  {show}\n"
-        "if such retries are normal, raise the policy subtasks_timeout",
+        "if such retries are normal, raise the policy subtasks_timeout for later runs",
         state="keeps retrying",
     )
     CRASHING = _job(
@@ -426,7 +426,7 @@ class Kind(StrEnum):
     )
     UNDONE_RUNS = KindRow(
         "undone runs", SCHEDULE, ADVICE, "Some runs have gone wrong in the last day",
-        fix="nothing, if later runs do the work. This advice ends after a day. Otherwise find each run, and "
+        fix="nothing, if later runs do the work. Otherwise find each run, and "
         "repeat it unless it has taken place:\n"
         "  jobguard runs list --job JOB\n  jobguard runs again JOB DUE",
         told_by=REPORT,

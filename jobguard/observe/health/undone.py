@@ -15,8 +15,7 @@ from jobguard.runs.summary.setbacks import Setback, What, by_kind
 _SHOWN_FOR = timedelta(days=1)
 _JOBS_DESCRIBED = 5
 _ON_A_HOST = (
-    "nothing, if later runs do the work. This advice ends after a day. Otherwise start the work again on a "
-    "host, a command with --again"
+    "nothing, if later runs do the work. Otherwise start the work again on a host, a command with --again"
 )
 _CHOSEN = (What.STOPPED, What.REFUSED)
 """An operator or the task's own code has decided against these runs. Only the daily report has them."""

@@ -17,6 +17,7 @@ from hashlib import sha256
 import msgspec
 from msgspec.structs import replace
 
+from jobguard.inputs.excerpts import cut
 from jobguard.runs.keys import Occurrence, period_of
 from jobguard.runs.periods import RunKind, kind_of
 from jobguard.runs.records.run import Done, Ground, Verdict
@@ -271,7 +272,7 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
         is_frequent = bool(was.streaks and recent.succeeded_at and at - recent.succeeded_at < TOO_LONG)
         if is_frequent and (cause in causes or len(causes) >= CAUSES_MAX):
             was = replace(was, relapses=was.relapses + 1, usual_cause=was.usual_cause or cause)
-            was = replace(was, usual_error=error[:_ERROR_MAX])
+            was = replace(was, usual_error=cut(error, _ERROR_MAX))
         earlier = (
             each for each in (*was.longest, (was.streak, was.at)) if each[0] and at - each[1] < EPISODE_GAP
         )

@@ -165,7 +165,7 @@ _REGRESSIONS = [
             "jobguard.celery.worker.subtasks",
             "SubtaskReports.note",
             r"""
-         error = ended.error[:ERROR_TEXT_MAX]
+         error = cut(ended.error, ERROR_TEXT_MAX)
 +        if subtask.depth > 100:
 +            ended, error = replace(ended, error=""), ""
 """,
