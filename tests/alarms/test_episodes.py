@@ -1,14 +1,22 @@
 """A job that fails now and then is one incident. A new error or an outage is another."""
 
 import json
+from dataclasses import replace
 from datetime import timedelta
-from functools import reduce
+from functools import partial, reduce
 from random import Random
 
 import pytest
 
 from jobguard import observe
+from jobguard.observe.facts.workers import route
 from jobguard.observe.health.jobs.episode import Episode, episode_of
+from jobguard.observe.health.jobs.job_health import JobFacts
+from jobguard.observe.health.jobs.judge import judge
+from jobguard.observe.problems import Kind
+from jobguard.runs.records.schedule import Control
+from jobguard.runs.records.subtasks import Failing
+from jobguard.runs.summary.job_summary import JobSummary, add
 from jobguard.runs.summary.setbacks import after_verdict
 from tests.alarms.desk import Desk, chat_texts
 from tests.alarms.team import ERRORS, Team
@@ -165,3 +173,29 @@ def test_the_webhook_gets_such_a_job_as_one_incident_too(desk: Desk, service: Re
         team.play("poll", "x..x..x..xx.x..x..y.")
         events = [json.loads(each.body)["type"] for each in hook.requests]
     assert events == ["failed", "recovered", "failed", "recovered", "failed", "failed", "recovered"]
+
+
+def test_a_routine_failure_does_not_hide_subtasks_that_have_failed() -> None:
+    """The failure raises no alarm, so the job would get none at all if it were the problem that is shown."""
+    verdicts = [run(5 * n, RAN if n % 3 else FAILED, error=ERRORS["x"]) for n in range(4)]
+    facts = JobFacts(
+        job=verdicts[0].job,
+        summary=reduce(add, verdicts, JobSummary()),
+        due_next=at(20),
+        definition=None,
+        by_hosts=False,
+        started_by="",
+        left_by_hosts=None,
+        control=Control(),
+        runs=[],
+        late=[],
+        failing=None,
+        unreported=None,
+        accounts=[],
+        closed=None,
+    )
+    find_route = partial(route, workers=[])
+    assert judge(facts, find_route, at(16)).has_routine_failure
+
+    failing = Failing(nominal=at(10), sent=3, failed=1, error="LookupError", since=at(11), at=at(11))
+    assert judge(replace(facts, failing=failing), find_route, at(16)).kind is Kind.SUBTASKS_FAILED

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from celery import Celery
@@ -49,13 +49,19 @@ class Application:
                 return schedstate(is_due and has_work, 120 - self.now().timestamp() % 120)
 
         times = (IfThereIsWork if self.script.source == "class" else crontab)(*self._cron().split()[:2])
+        # An interval in the code has no offset. To move it, the team makes it a crontab.
+        if self.script.is_interval and not self.offset:
+            times = timedelta(seconds=self.script.every)
         entry = {"task": self.task, "schedule": times, "options": self._options()}
         yearly = {"task": "ordinary", "args": [0], "schedule": crontab(0, 0, "*", 1, 1)}
         return {"yearly": yearly} | ({} if self.script.source == "run time" else {self.job: entry})
 
     def definition(self) -> schedules.Definition:
         policy, options = self.script.policy, self._options()
-        return schedules.Definition(task=self.task, cron=self._cron(), policy=policy, options=options)
+        times: dict[str, Any] = {"cron": self._cron()}
+        if self.script.is_interval:
+            times = {"every_seconds": self.script.every, "offset_seconds": self.offset % self.script.every}
+        return schedules.Definition(task=self.task, policy=policy, options=options, **times)
 
     def latest_due(self) -> int:
         return int(now()) - (int(now()) - FIRST_DUE - self.offset) % self.script.every

@@ -1,4 +1,4 @@
-"""Faults that jobguard has had. The judge must find each again, so its excuses cannot grow unnoticed."""
+"""Faults that jobguard has had, or could have. The judge must find each, so its excuses cannot grow."""
 
 from tests.simulation.days.regression import Regression
 from tests.simulation.fleet.bugs import Bug
@@ -35,6 +35,27 @@ BUGS = dict(
             "runs.recovery decide",
             "facts.is_task_gone",
             "False",
+        ),
+        _bug(
+            "repeat_after_a_failed_catch_up",
+            "status_fails",
+            "runs.periods present_after",
+            "(RunKind.TRIGGERED, RunKind.REPEAT)",
+            "(RunKind.TRIGGERED, RunKind.REPEAT, RunKind.CATCH_UP)",
+        ),
+        _bug(
+            "repeat_that_waits_with_queue_one",
+            "due_work_starts",
+            "runs.backlog _Ahead.__init__",
+            "is not RunKind.REPEAT",
+            "is not None",
+        ),
+        _bug(
+            "killed_subtask",
+            "status_fails",
+            "runs.subtasks.patience given_up",
+            "sorted(sight.dead & tally.holders.keys())",
+            "()",
         ),
     ]
 )

@@ -23,6 +23,7 @@ class Excuse(Enum):
     OLD_TASK = "A run keeps the task, arguments and policies that it began with"
     RESTORED = "a *missed* run may in fact have taken place.** The store has only lost its record."
     LOCKED = "If a call does not get its key in time, it is skipped"
+    SKIPPED_SUBTASKS = "show *ran* only if every subtask has succeeded or was skipped"
     SILENT_SUBTASK = "how long a due subtask may be silent before it is"
     LOCK_NEEDS_STORE = "These tasks need the store."
     NO_SENDER = "A beat sends the alarms."

@@ -1,4 +1,7 @@
-"""Short scripts, each of which has once broken a rule. Add one before you fix a fault."""
+"""Short scripts, each of which shows a fault that jobguard had, or a planted one.
+
+Add one before you fix a fault.
+"""
 
 from tests.simulation.owed.script import DAY, FIRST_DUE, script
 
@@ -39,4 +42,11 @@ SCENES = {
         (DUE + 10, "hold", 140), (DUE + 15, "repeat"), every=DAY, policy={"start_deadline": 100}
     ),
     "expiry_behind_a_repeat": script((225, "slow", 100), (230, "repeat"), expires=50),
+    "repeat_after_a_failed_catch_up": script(
+        (DUE - 30, "no_beat", 150), FAILS, (DUE + 170, "repeat", 1), every=DAY
+    ),
+    "repeat_that_waits_with_queue_one": script(
+        (238, "slow", 150), (250, "repeat", 1), policy={"overlap": "queue-one"}
+    ),
+    "killed_subtask": script((DUE + 10, "kill", 5), every=DAY, shape="subtasks", work_s=43),
 }

@@ -24,7 +24,10 @@ class Step(NamedTuple):
 
 @dataclass(frozen=True, repr=False)
 class Script:
-    """The job's `source` is "code", "run time", "rows", or a schedule "class" that reads a database."""
+    """The job's `source` is "code", "run time", "rows", or a schedule "class" that reads a database.
+
+    If it `is_interval`, it is due at the same times as its crontab would be.
+    """
 
     every: int = OFTEN
     work_s: int = 2
@@ -32,6 +35,7 @@ class Script:
     policy: dict[str, Any] = field(default_factory=dict)
     expires: int = 0
     source: str = "code"
+    is_interval: bool = False
     workers: int = 1
     steps: tuple[Step, ...] = ()
 
@@ -102,7 +106,7 @@ def draw(seed: int) -> Script:
     steps = [(start + random.randrange(5, 25 * count, 10), a, random.choice(_ACTS[a][1])) for a in acts]
     if random.random() < 0.6:
         steps.append(random.choice((*4 * [(due - 2, "fail", 1)], (due + 1, "kill", 5))))
-    return script(
+    drawn = script(
         *steps,
         every=every,
         work_s=random.choice((2, 2, 13, 13, 43)),
@@ -112,3 +116,6 @@ def draw(seed: int) -> Script:
         source=random.choices(("code", "run time", "rows"), (4, 1, 1))[0],
         workers=random.choices((1, 2), (3, 1))[0],
     )
+    # A daily interval is due at midnight, and that of a row counts from the row's last run.
+    may_be_interval = every == OFTEN and drawn.source != "rows"
+    return replace(drawn, is_interval=may_be_interval and random.random() < 0.4)

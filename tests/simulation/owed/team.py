@@ -25,6 +25,7 @@ from tests.simulation.fleet.processes import SimProcess
 from tests.simulation.owed.application import Application
 from tests.simulation.owed.idle_time import IdleTime
 from tests.simulation.owed.ledger import AGAIN, Ask, Listed, Said, due_of, now, utc
+from tests.simulation.owed.work import DEATH_S
 
 _ANN = schedules.Actor(by="ann", via="cli", reason="the script says so")
 # Within this time, leases expire, and the beat has asked the workers.
@@ -88,6 +89,9 @@ class Team:
         """Kill one worker, and replace it after so long."""
         with self._turns["workers"], self._ledger.span("kill"):
             self._replace_worker(signal.SIGKILL, seconds)
+            # The beat counts a worker as dead by its monotonic clock, so the calendar must not jump yet.
+            if "subtasks" in self._script.shape:
+                self._idle.real_time(DEATH_S)
 
     def no_beat(self, seconds: int) -> None:
         with self._turns["beat"], self._ledger.span("no beat"):

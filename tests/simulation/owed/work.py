@@ -13,6 +13,10 @@ from tests.simulation.owed.script import DAY, FIRST_DUE, Script
 
 # jobguard gets this long to notice an outcome, and a dead process or a lost message.
 NOTICE_S, LOSS_S = 10, 60
+# It gets this long to count a killed worker as dead, and to give up the subtasks that were running there.
+DEATH_S = 80
+# Other subtasks may come again after the broker's visibility timeout, and may then be silent for an hour.
+_SILENCE_S = 2 * 3600 + 300
 OUTAGES = ("no beat", "no store", "restore")
 DELAYS = (*OUTAGES, "no worker", "busy", "hold")
 
@@ -47,9 +51,15 @@ class Work:
 
     def is_forgotten(self, since: float, until: float) -> bool:
         """Whether jobguard may have lost its knowledge of this time."""
-        return self.excused(Excuse.RESTORED, self.meets(since - LOSS_S, until, "restore")) or self.excused(
-            Excuse.NEW_JOB, self.meets(since - NOTICE_S, until, "rename job")
-        )
+        if self.excused(Excuse.RESTORED, self.meets(since - LOSS_S, until, "restore")):
+            return True
+        is_renamed = self.meets(since - NOTICE_S, until, "rename job")
+        return self.excused(Excuse.NEW_JOB, is_renamed and not self._is_left_out(since))
+
+    def _is_left_out(self, due: float) -> bool:
+        """Whether a planned time has neither a call nor a verdict."""
+        has_verdict = any(run.due == due for run in self.ledger.listed)
+        return due in self.planned and not (self.of(due) or has_verdict)
 
     # --- one piece of work ---
 
@@ -58,6 +68,28 @@ class Work:
 
     def asked(self, due: float, *acts: str) -> list[float]:
         return [each.at for each in self.ledger.asks if each.due == due and each.act in acts]
+
+    def was_stopped(self, due: float, since: float) -> bool:
+        """Whether a person has stopped the run that was planned or asked for at `since`.
+
+        A stop excuses no repeat that follows it. The stop of a repeat does not excuse the regular run.
+        """
+        until = min(self.asked(due, "repeat"), default=inf) if since == due else inf
+        return self.excused(Excuse.STOPPED, any(since <= at < until for at in self.asked(due, "stop")))
+
+    def may_be_silent(self, due: float, at: float) -> bool:
+        """Whether jobguard may still be waiting for a period's subtasks, because their worker was killed."""
+        if self.pieces == {0}:
+            return False
+        subtasks = [call for call in self.of(due) if call.piece]
+        # A worker reports once a second which subtasks it is running.
+        was_running = any(call.how == "killed" and call.began + 2 < call.ended < at for call in subtasks)
+        wait_s = DEATH_S if was_running else _SILENCE_S
+        kills = [span for span in self.ledger.spans if span.what == "kill" and span.since < at]
+        is_waiting = any(
+            due - 20 < kill.until and at < self.calm_after(kill.until, wait_s, *OUTAGES) for kill in kills
+        )
+        return self.excused(Excuse.SILENT_SUBTASK, is_waiting)
 
     def done_at(self, due: float, after: float = -inf) -> float:
         done = [each for each in self.of(due, after) if each.how == "done"]
@@ -134,7 +166,7 @@ class Work:
     def undone(self, at: float) -> list[float]:
         """Return the last day's periods whose work was neither done nor given up by an operator."""
         over = (due for due in self.planned if at - DAY + 60 < due < at - 60 and self.done_at(due) > at)
-        return [due for due in over if not self.excused(Excuse.STOPPED, self.asked(due, "stop"))]
+        return [due for due in over if not self.was_stopped(due, due)]
 
     def standing_failure(self, at: float, known_for_s: float) -> Call | None:
         """Return a regular run's failure after which neither that work nor the present work was tried."""
@@ -149,7 +181,7 @@ class Work:
             if not (
                 self.excused(Excuse.STOPPED, is_killed and is_stopped)
                 or self.excused(Excuse.RERUN, is_killed and "on_lost" in self.script.policy)
-                or self.excused(Excuse.SILENT_SUBTASK, call.piece and self.meets(call.began, at, "kill"))
+                or (call.piece and self.may_be_silent(call.due, at))
                 or self.is_forgotten(call.due, at)
             ):
                 return call
