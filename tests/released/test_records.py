@@ -23,6 +23,7 @@ from jobguard.runs.call_limits import Completed
 from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.periods import RunKind, kind_of
 from jobguard.runs.records.alarm import Acknowledgement, Alarm, LastReports, Message, Receipt, Silence
+from jobguard.runs.records.clash import OwnEntries
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import Header
 from jobguard.runs.records.run import Done, Open
@@ -38,7 +39,16 @@ from jobguard.runs.records.subtasks import (
 )
 from jobguard.runs.summary.job_summary import JobSummary
 from tests.harness.postgres import Postgres
-from tests.harness.releases import RELEASES, SINCE_0_2, SINCE_0_3, SINCE_0_4, SINCE_0_5, SINCE_0_6, SINCE_0_7
+from tests.harness.releases import (
+    RELEASES,
+    SINCE_0_2,
+    SINCE_0_3,
+    SINCE_0_4,
+    SINCE_0_5,
+    SINCE_0_6,
+    SINCE_0_7,
+    SINCE_0_8,
+)
 from tests.harness.stores import Cluster, Kind, make
 from tests.released.readings import FLAGS, keys_of, readings
 
@@ -166,6 +176,16 @@ def test_a_backlog_is_read_whole_and_in_its_order(client: Client) -> None:
     runs = [each for each, _ in backlog_of(Keys("night"), "bill").send(client).runs]
     assert [kind_of(each) for each in runs[:4]] == 2 * [RunKind.REPEAT] + 2 * [RunKind.REGULAR]
     assert all(each.takes_turns for each in runs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recorded", SINCE_0_8, indirect=True)
+def test_the_line_of_a_failure_and_the_entries_of_a_standby_are_read_whole(client: Client) -> None:
+    keys = Keys("night")
+    assert_read_whole(client, keys, {"done": Done, "own-entries": OwnEntries})
+    failures = [decode(kv.value, Done) for kv in client.prefix(keys.prefix("done", "broken")).kvs]
+    assert failures
+    assert all("night.py" in failure.failed_in for failure in failures)
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py postgres   # a dump, in FOLDER/postgres
 
 FOLDER is where this file is. The records name the path of CHECKOUT, so put that in /tmp.
-CHECKOUT is one of 11e1b162, so the imports below are those of that commit. Its beat, worker and library write
+CHECKOUT is one of 9c45243d, so the imports below are those of that commit. Its beat, worker and library write
 the records; only verdicts that take a disaster are written here, with the library's record types.
 For the next release, move this file into its folder, and add what that release stores.
 """
@@ -38,6 +38,7 @@ from jobguard.operate.holds import KeptHold  # noqa: E402
 from jobguard.runs.holds import staying  # noqa: E402
 from jobguard.runs.keys import Keys, Occurrence  # noqa: E402
 from jobguard.runs.records.alarm import Alarm  # noqa: E402
+from jobguard.runs.records.clash import OwnEntries  # noqa: E402
 from jobguard.runs.records.encoding import decode, encode  # noqa: E402
 from jobguard.runs.records.failover import JournalEntry  # noqa: E402
 from jobguard.runs.records.run import Attempt, Open, Verdict  # noqa: E402
@@ -455,7 +456,11 @@ def disasters(client: Client) -> None:
 
 
 def leftovers(client: Client, url: str) -> None:
-    """Of processes that died: a lock and a run that they hold, until their leases end."""
+    """Of processes that died: a lock, a run and a standby's own entries, until their leases end."""
+    entries = OwnEntries(beat="host-2:4243", jobs=["weekly digest"])
+    client.put(
+        Keys("night").key("own-entries", entries.beat), encode(entries), lease=client.grant(MONTHS_S).id
+    )
     run_of(client, "import", lease=client.grant(MONTHS_S).id)
     take = f"jobguard.Client(sys.argv[1]).lock('stocktaking', ttl={MONTHS_S}).acquire()"
     subprocess.run(
