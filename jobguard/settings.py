@@ -549,23 +549,38 @@ def current_app() -> Any:
         return None
     current = getattr(state._tls, "current_app", None)
     default = state.default_app
-    is_stand_in = default is not None and default.main == "default" and not default.fixups
-    chosen = list(dict.fromkeys(filter(None, (current, None if is_stand_in else default))))
+    named_default = None if _is_stand_in(default) else default
+    chosen = list(dict.fromkeys(filter(None, (current, named_default))))
     # If the project has named a default, no other app has a say.
-    others = [each for each in list(state._apps) if each.set_as_current and (is_stand_in or default is None)]
-    apps = list(dict.fromkeys((*chosen, *sorted(others, key=lambda each: str(each.main)))))
+    others = [app for app in list(state._apps) if app.set_as_current and named_default is None]
+    apps = list(dict.fromkeys((*chosen, *sorted(others, key=lambda app: str(app.main)))))
     if len(apps) < 2:
         return apps[0] if apps else default
     # A second app mostly sends tasks to another project, and has no settings of jobguard.
     if own := next(filter(_has_settings, chosen), None):
         return own
-    stores = {each: store for each in apps if (store := _store_of(each))}
+    return _app_with_store(apps, current, default)
+
+
+def _is_stand_in(app: Any) -> bool:
+    return app is not None and app.main == "default" and not app.fixups
+
+
+def _app_with_store(apps: list[Any], current: Any, default: Any) -> Any:
+    """Choose the app that names a store. If apps disagree about the store, warn of that."""
+    stores = {app: store for app in apps if (store := _store_of(app))}
     configured = [*filter(_has_settings, stores)]
-    rivals = [each for each in stores if configured and stores[each] != stores[configured[0]]]
-    is_unclear = any(each in configured for each in rivals)
-    if is_unclear or (rivals and any(variable(f"{_PREFIX}{name}".upper()) for name in _STORE)):
-        _warn_once(_RIVALS, " and ".join(repr(each.main) for each in stores))
-    return (current or default) if is_unclear else next(iter(configured or stores), default)
+    rivals = [app for app in stores if configured and stores[app] != stores[configured[0]]]
+    is_unclear = any(app in configured for app in rivals)
+    if is_unclear or (rivals and _has_store_variable()):
+        _warn_once(_RIVALS, " and ".join(repr(app.main) for app in stores))
+    if is_unclear:
+        return current or default
+    return next(iter(configured or stores), default)
+
+
+def _has_store_variable() -> bool:
+    return any(variable(f"{_PREFIX}{name}".upper()) for name in _STORE)
 
 
 def _has_settings(app: Any) -> bool:

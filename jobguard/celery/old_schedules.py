@@ -102,25 +102,14 @@ def _row(app: Celery, row: Any) -> OldSchedule:
     if start and not isinstance(times, At):
         last = max(last, start - (times.period if isinstance(times, Every) else _SECOND))
     headers = _json_field(row, "headers", dict)
-    options = {name: getattr(row, name) for name in ("queue", "exchange", "routing_key", "priority")}
-    options |= {"headers": headers, "expires": end.isoformat() if end else row.expire_seconds}
-    options = {name: value for name, value in options.items() if value not in (None, "", {})}
+    options = _options_of_row(row, headers, end)
     message = _message(
         app, row.task, _json_field(row, "args", list), _json_field(row, "kwargs", dict), options
     )
 
     now = datetime.now(UTC)
-    paused = ""
-    paused_until = None
     until = end if end and end > now else None
-    # A one-off row that has run counts as disabled, even if its beat has yet to disable it.
-    if not row.enabled or (row.one_off and row.total_run_count):
-        paused = "it was disabled in django-celery-beat"
-    elif end and not until:
-        paused = "it has expired"
-    elif start and start > now:
-        paused = "it starts later"
-        paused_until = start.replace(microsecond=0)
+    paused, paused_until = _pause_of_row(row, start, end, now)
 
     # django-celery-results stores this header with each result.
     sent = message | {"options": message["options"] | {"headers": headers | {"periodic_task_name": row.name}}}
@@ -132,6 +121,27 @@ def _row(app: Celery, row: Any) -> OldSchedule:
         paused=paused,
         paused_until=paused_until,
     )
+
+
+def _options_of_row(row: Any, headers: dict[str, Any], end: datetime | None) -> dict[str, Any]:
+    """Return the options that a row sets for its messages."""
+    options = {name: getattr(row, name) for name in ("queue", "exchange", "routing_key", "priority")}
+    options |= {"headers": headers, "expires": end.isoformat() if end else row.expire_seconds}
+    return {name: value for name, value in options.items() if value not in (None, "", {})}
+
+
+def _pause_of_row(
+    row: Any, start: datetime | None, end: datetime | None, now: datetime
+) -> tuple[str, datetime | None]:
+    """Return why a row is not due at present, and until when. The reason is empty if it may run."""
+    # A one-off row that has run counts as disabled, even if its beat has yet to disable it.
+    if not row.enabled or (row.one_off and row.total_run_count):
+        return "it was disabled in django-celery-beat", None
+    if end and end <= now:
+        return "it has expired", None
+    if start and start > now:
+        return "it starts later", start.replace(microsecond=0)
+    return "", None
 
 
 def _times_of_row(app: Celery, row: Any) -> Times:

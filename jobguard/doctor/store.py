@@ -199,21 +199,26 @@ def _check_access(client: Client, cluster: observe.Cluster) -> Iterator[Finding]
 
 
 def _open_ports(client: Client, members: Sequence[observe.Member]) -> tuple[set[str], set[str]]:
-    """Return the URLs that let strangers in as clients, and those that let them in as peers.
-
-    An etcd or an older build reports neither, so it is judged by the URLs that it announces.
-    """
-    clients = {url for each in members for url in each.open_urls or ()}
-    peers = {url for each in members for url in each.open_peer_urls or ()}
-    others = [each for each in members if each.open_urls is None and each.state != "unreachable"]
+    """Return the URLs that let strangers in as clients, and those that let them in as peers."""
+    clients = {url for member in members for url in member.open_urls or ()}
+    peers = {url for member in members for url in member.open_peer_urls or ()}
+    # An etcd or an older build reports neither, so it is judged by the URLs that it announces.
+    others = [member for member in members if member.open_urls is None and member.state != "unreachable"]
     if others and _needs_a_user(client):
-        peers.update(url for each in others for url in each.peer_urls if url.startswith("http:"))
-    else:
-        ours = client.endpoints.certificates
-        may_need_certificate = ours is not None and ours.cert is not None
-        announced = (url for each in others for url in each.client_urls if not is_loopback(url))
-        clients.update(url for url in announced if url.startswith("http:") or not may_need_certificate)
-    return clients, peers
+        return clients, peers | _plain_peer_urls(others)
+    return clients | _open_client_urls(client, others), peers
+
+
+def _plain_peer_urls(members: Sequence[observe.Member]) -> set[str]:
+    return {url for member in members for url in member.peer_urls if url.startswith("http:")}
+
+
+def _open_client_urls(client: Client, members: Sequence[observe.Member]) -> set[str]:
+    """Return the URLs at which other hosts reach members that need no user, and no certificate either."""
+    ours = client.endpoints.certificates
+    may_need_certificate = ours is not None and ours.cert is not None
+    announced = (url for member in members for url in member.client_urls if not is_loopback(url))
+    return {url for url in announced if url.startswith("http:") or not may_need_certificate}
 
 
 def _needs_a_user(client: Client) -> bool:

@@ -78,12 +78,15 @@ def split_login(urls: Iterable[str]) -> UrlLogin:
             f"write a database's address as {_DATABASE_FORM}, with nothing before it, and a node's as "
             f"http://host:port{f', not {wrong[0]!r}' if has_no_secret else ''}"
         )
+    return _split_login_of_nodes(urls)
+
+
+def _split_login_of_nodes(urls: Iterable[str]) -> UrlLogin:
     parts = [_parts(url) for url in urls]
     logins = {login for _, login, _ in parts if login}
     # A comma in a password has cut its URL in two, so a part of the password looks like a host.
-    is_cut = any(login and not scheme for scheme, login, _ in parts) and not all(
-        login for _, login, _ in parts
-    )
+    has_login_without_scheme = any(login and not scheme for scheme, login, _ in parts)
+    is_cut = has_login_without_scheme and not all(login for _, login, _ in parts)
     if len(logins) > 1 or is_cut:
         raise ValueError("all endpoints must have the same user and password; write a comma in them as %2C")
     username, colon, password = next(iter(logins), "").partition(":")

@@ -61,37 +61,48 @@ def settle(said: Times, row: Row, stored: Times | None, now: datetime, past: Row
     `stored` has the times by which the row has been planned so far, if there are any.
     """
     row = _completed(row, past)
-    is_new = past.is_new
+    if row.rewritten and not row.once:
+        # The application has set the last run itself, so the row starts from scratch.
+        stored = None
+        past = replace(past, is_new=True)
     start = row.start and _rounded_up(row.start)
     seen = row.rewritten or now
-    if row.rewritten and not row.once:
-        stored = None
-        is_new = True
-    after = row.last_run or min(row.changed or now, now)
-    if start and (row.last_run is None or row.last_run < start):
-        after = max(start, _rounded_up(min(after, now))) - _INSTANT
-        # The first run of an interval is at its start.
-        phase = after + _INSTANT
-    else:
-        phase = after.replace(microsecond=0)
+    after, phase = _counts_from(row, start, now)
     times = within(said, start if row.once else _postponed(start, row, stored, seen), row.until)
     if isinstance(times, Every) and isinstance(stored, Every) and _same_rhythm(times, stored):
         times = replace(times, offset=stored.offset)
     elif isinstance(times, Every):
         times = _in_phase(times, phase)
-        is_shortened = isinstance(stored, Every) and times.period < stored.period
-        # The row may not have counted the last planned run yet.
-        last = after if is_new else max(after, past.planned_until or after)
-        if (is_new or is_shortened) and not row.once and next(times.after(last), seen) < seen - _EDIT_DELAY:
-            # It is overdue. As with Celery's own beat, it runs at once, and counts from then.
+        if not row.once and _is_overdue(times, stored, past, after, seen):
+            # As with Celery's own beat, it runs at once, and counts from then.
             times = _in_phase(times, _rounded_up(seen))
             after = seen - _INSTANT
     if row.once:
         return _one_run(times, min(after, now), stored, now)
     # The row was edited or enabled again, and that must not start an extra run.
-    if not is_new:
+    if not past.is_new:
         after = max(after, now - _EDIT_DELAY)
     return Settled(times, _before_owed_run(times, after, now))
+
+
+def _counts_from(row: Row, start: datetime | None, now: datetime) -> tuple[datetime, datetime]:
+    """Return after which time a row's runs are owed, and with which time an interval is in phase."""
+    after = row.last_run or min(row.changed or now, now)
+    if start and (row.last_run is None or row.last_run < start):
+        # The first run of an interval is at its start.
+        first_run = max(start, _rounded_up(min(after, now)))
+        return first_run - _INSTANT, first_run
+    return after, after.replace(microsecond=0)
+
+
+def _is_overdue(times: Every, stored: Times | None, past: RowPast, after: datetime, seen: datetime) -> bool:
+    """Whether a new or shortened interval was already due when a beat saw it."""
+    is_shortened = isinstance(stored, Every) and times.period < stored.period
+    if not (past.is_new or is_shortened):
+        return False
+    # The row may not have counted the last planned run yet.
+    last = after if past.is_new else max(after, past.planned_until or after)
+    return next(times.after(last), seen) < seen - _EDIT_DELAY
 
 
 def _completed(row: Row, past: RowPast) -> Row:

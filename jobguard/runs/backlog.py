@@ -87,22 +87,26 @@ class Backlog:
         With queue-one, `run` takes turns from the start. A run `is_patient` if it has a long `expires`.
         """
         # A worker without jobguard never reports that the next run may start, so no run waits for it.
-        others = [(e, since) for e, since in self.runs if e.nominal != run.nominal and not e.unguarded]
+        guarded = [(other, since) for other, since in self.runs if not other.unguarded]
+        others = [(other, since) for other, since in guarded if other.nominal != run.nominal]
         if not others:
             return run
         ahead = _Ahead(others, self.usual_s, now)
         if run.takes_turns:
             return run if ahead.has_place_for_queue_one() else None
-        if any(each.unguarded for each, _ in self.runs):
+        if len(guarded) < len(self.runs):
             return run
+        return self._behind(ahead, run, expires or _in_a_day(run, now), is_patient=is_patient)
 
+    def _behind(self, ahead: _Ahead, run: Open, waits_until: datetime, *, is_patient: bool) -> Open | None:
+        """Decide about a run whose policy is to skip it if another run is in its way."""
         lined_up = replace(run, overlap="wait", planner="")
         if is_patient and (ahead.is_backlog or ahead.waiting) and not ahead.overruns():
             return lined_up
         if ahead.has_room and self._is_worth_waiting(run, ahead):
             if run.deadline is None or self.start_deadline_s is not None:
                 return lined_up
-            return replace(lined_up, deadline=run.expires or expires or max(run.deadline, now + DAY))
+            return replace(lined_up, deadline=run.expires or waits_until)
         if not ahead.is_backlog or self._may_pass(run):
             return run
         # If the backlog only lacks a worker, the run waits for as long as it would have in the queue.
@@ -125,6 +129,11 @@ class Backlog:
         A long backlog sends each run only one period before its deadline. A slower queue would drop them all.
         """
         return (self.start_deadline_s or DEADLINE_MIN.total_seconds()) > run.period_s
+
+
+def _in_a_day(run: Open, now: datetime) -> datetime:
+    """Return the time in a day, or the run's own deadline if that is later."""
+    return max(run.deadline or now, now + DAY)
 
 
 def is_lined_up(run: Open) -> bool:

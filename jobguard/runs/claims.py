@@ -22,7 +22,7 @@ from jobguard.runs.keys import HOLD, Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Attempt, Done, Open
 from jobguard.runs.records.schedule import Identity
-from jobguard.runs.state import Standing, reads, state_of
+from jobguard.runs.state import RunState, Standing, reads, state_of
 from jobguard.runs.transaction_parts import (
     Seen,
     Transaction,
@@ -36,6 +36,10 @@ from jobguard.runs.transaction_parts import (
     put_verdict,
     see,
 )
+
+_NOT_HANDED_OVER = "the attempt before has not handed over yet"
+# A claim that fails ends with these reads. The numbers are their places in the answer.
+_HOLD, _CHECKPOINT, _RUNNING, _CHILD, _IDENTITY = range(-5, 0)
 
 
 class RejectionReason(StrEnum):
@@ -158,7 +162,7 @@ def claim(
             get_op(keys.child(lease, attempt.child)) if attempt.child else get_op(own),
             get_op(keys.identity()),
         ),
-        read=lambda answer: _read_claim(answer, keys, occurrence, attempt, overlap, identity, past_hold),
+        read=_Request(keys, occurrence, attempt, overlap, identity, past_hold).read,
         likely=True,
     )
 
@@ -179,72 +183,110 @@ def _compare_open(
     return (unclaimed, compare_mod(key, earlier_retry.mod_revision)), (put_op(key, encode(ours)),)
 
 
-def _read_claim(
-    answer: TxnResponse,
-    keys: Keys,
-    occurrence: Occurrence,
-    attempt: Attempt,
-    overlap: str,
-    identity: str,
-    past_hold: HoldState | None,
-) -> Claimed | Rejected:
-    if answer.succeeded:
-        seen = see(first(answer, -1), Open)
-        assert seen is not None, "the claim compared it"
-        return Claimed(answer.revision, seen, first(answer, -2))
-    state = state_of(answer)
-    opened = state.open
-    own = state.attempt
-    active = state.active
-    mine = attempt.nonce
-    if own and own.record.nonce == mine and active and active.record.nonce == mine and opened:
-        # An earlier sending of this claim had succeeded.
-        return Claimed(active.create_revision, opened, first(answer, -4))
-    holder, token = (active.record, active.create_revision) if active else (None, 0)
-    whose = see(first(answer, -1), Identity)
-    if identity and (whose is None or whose.record.id != identity):
-        began = whose.record.since if whose else None
-        return Rejected(RejectionReason.ELSEWHERE, "it was planned in another store", since=began)
-    standing = state.standing(attempt.n, attempt.r)
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """What a claim has asked for, which is needed to read the store's answer. `claim` explains the fields."""
+
+    keys: Keys
+    occurrence: Occurrence
+    attempt: Attempt
+    overlap: str
+    identity: str
+    past_hold: HoldState | None
+
+    def read(self, answer: TxnResponse) -> Claimed | Rejected:
+        """Say whether the claim holds. If several things are in its way, name the most lasting one."""
+        if answer.succeeded:
+            seen = see(first(answer, -1), Open)
+            assert seen is not None, "the claim compared it"
+            return Claimed(answer.revision, seen, first(answer, -2))
+        state = state_of(answer)
+        if claimed := self._claimed_before(answer, state):
+            return claimed
+        if rejected := self._of_another_store(answer) or _with_result(state):
+            return rejected
+        if state.open is None:
+            return Rejected(RejectionReason.UNKNOWN, "this run is not open")
+        return (
+            self._by_own_run(state, state.open.record)
+            or self._by_others(answer, state.open)
+            or self._by_unclaimed_retry(state, state.open)
+        )
+
+    def _claimed_before(self, answer: TxnResponse, state: RunState) -> Claimed | None:
+        """Return the claim if an earlier sending of this transaction has succeeded, but lost its answer."""
+        if not (state.attempt and state.active and state.open):
+            return None
+        if state.attempt.record.nonce == state.active.record.nonce == self.attempt.nonce:
+            return Claimed(state.active.create_revision, state.open, first(answer, _CHECKPOINT))
+        return None
+
+    def _of_another_store(self, answer: TxnResponse) -> Rejected | None:
+        ours = see(first(answer, _IDENTITY), Identity)
+        if self.identity and (ours is None or ours.record.id != self.identity):
+            began = ours.record.since if ours else None
+            return Rejected(RejectionReason.ELSEWHERE, "it was planned in another store", since=began)
+        return None
+
+    def _by_own_run(self, state: RunState, record: Open) -> Rejected | None:
+        """Return the rejection if another delivery has this attempt, or the run is at another attempt."""
+        holder = state.active.record if state.active else None
+        token = state.active.create_revision if state.active else 0
+        match state.standing(self.attempt.n, self.attempt.r):
+            case Standing.RUNNING if holder:
+                text = f"already running on {holder.holder}"
+                return Rejected(RejectionReason.RUNNING, text, holder, token=token)
+            case Standing.SPENT if spent := state.attempt:
+                text = f"attempt already claimed by {spent.record.holder}"
+                return Rejected(RejectionReason.CLAIMED, text, spent.record, token=spent.create_revision)
+            case Standing.PASSED:
+                text = f"attempt {record.n} retry {record.r} is open by now"
+                # Within the same attempt, this is a copy of a message that ran without a guard. The retry
+                # that is open has the same task id, and a delivery that is superseded has its id revoked.
+                reason = RejectionReason.CLAIMED if record.n == self.attempt.n else RejectionReason.SUPERSEDED
+                return Rejected(reason, text, holder, token=token)
+            case Standing.EARLY if holder:
+                return Rejected(RejectionReason.PREDECESSOR, _NOT_HANDED_OVER, holder, token=token)
+        return None
+
+    def _by_others(self, answer: TxnResponse, opened: Seen[Open]) -> Rejected | None:
+        """Return the rejection if the worker, a hold or another run of the job is in the way."""
+        keys = self.keys
+        if self.attempt.child and first(answer, _CHILD) is None:
+            return Rejected(RejectionReason.CHILD, "the worker has given up this pool process")
+        hold = HoldState.of(keys, kvs(answer, _HOLD))
+        is_held = hold.mod_revision != self.past_hold.mod_revision if self.past_hold else hold.has_process
+        if is_held:
+            return Rejected(RejectionReason.HELD, "a deploy holds all jobs", waiting=opened, hold=hold)
+        others = [kv for kv in kvs(answer, _RUNNING) if keys.occurrence(kv.key) != self.occurrence]
+        if not others or self.overlap == "allow":
+            return None
+        holder = decode(others[0].value, Active)
+        other = keys.occurrence(others[0].key)
+        text = overlap_text(other, holder)
+        token = others[0].mod_revision
+        return Rejected(RejectionReason.OVERLAP, text, holder, token=token, other=other, waiting=opened)
+
+    def _by_unclaimed_retry(self, state: RunState, opened: Seen[Open]) -> Rejected:
+        """Return the rejection that is left: the run's record was still at an earlier retry."""
+        attempt = self.attempt
+        # If the previous retry has handed over since `earlier_retry` was read, the next claim needs none.
+        is_behind = state.standing(attempt.n, attempt.r) is Standing.EARLY and opened.record.n == attempt.n
+        earlier_retry = opened if is_behind else None
+        return Rejected(RejectionReason.PREDECESSOR, _NOT_HANDED_OVER, earlier_retry=earlier_retry)
+
+
+def _with_result(state: RunState) -> Rejected | None:
+    """Return the rejection if the run has its verdict, or if its task has returned."""
     if state.done:
         done = state.done.record
         text = f"already {done.verdict}" + (f" on {done.host} pid {done.pid}" if done.host else "")
         return Rejected(RejectionReason.DONE, text, None, done, done.token)
-    if opened is None:
-        return Rejected(RejectionReason.UNKNOWN, "this run is not open")
-    if (waiting := opened.record.waiting) and not waiting.workflow:
+    waiting = state.open.record.waiting if state.open else None
+    if waiting and not waiting.workflow:
         text = f"already returned on {waiting.done.host} pid {waiting.done.pid}"
         return Rejected(RejectionReason.DONE, text, None, waiting.done, waiting.done.token)
-    if standing is Standing.RUNNING and holder:
-        return Rejected(RejectionReason.RUNNING, f"already running on {holder.holder}", holder, token=token)
-    if standing is Standing.SPENT and own:
-        text = f"attempt already claimed by {own.record.holder}"
-        return Rejected(RejectionReason.CLAIMED, text, own.record, token=own.create_revision)
-    same_attempt = opened.record.n == attempt.n
-    if standing is Standing.PASSED:
-        text = f"attempt {opened.record.n} retry {opened.record.r} is open by now"
-        # Within the same attempt, this is a copy of a message that ran without a guard. The retry that is
-        # open has the same task id, and a delivery that is superseded has its task id revoked.
-        reason = RejectionReason.CLAIMED if same_attempt else RejectionReason.SUPERSEDED
-        return Rejected(reason, text, holder, token=token)
-    waits = "the attempt before has not handed over yet"
-    if standing is Standing.EARLY and holder:
-        return Rejected(RejectionReason.PREDECESSOR, waits, holder, token=token)
-    if attempt.child and first(answer, -2) is None:
-        return Rejected(RejectionReason.CHILD, "the worker has given up this pool process")
-    hold = HoldState.of(keys, kvs(answer, -5))
-    if hold.mod_revision != past_hold.mod_revision if past_hold else hold.has_process:
-        return Rejected(RejectionReason.HELD, "a deploy holds all jobs", waiting=opened, hold=hold)
-    others = [kv for kv in kvs(answer, -3) if keys.occurrence(kv.key) != occurrence]
-    if others and overlap != "allow":
-        other = decode(others[0].value, Active)
-        which = keys.occurrence(others[0].key)
-        text = overlap_text(which, other)
-        token = others[0].mod_revision
-        return Rejected(RejectionReason.OVERLAP, text, other, token=token, other=which, waiting=opened)
-    # If the previous retry has handed over since `earlier_retry` was read, the next claim does not need it.
-    before = opened if standing is Standing.EARLY and same_attempt else None
-    return Rejected(RejectionReason.PREDECESSOR, waits, earlier_retry=before)
+    return None
 
 
 def overlap_text(other: Occurrence, claim: Active, how: str = "running on") -> str:

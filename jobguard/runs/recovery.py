@@ -31,7 +31,7 @@ from msgspec.structs import replace
 from jobguard.runs.holds import NO_HOLD, HoldState, is_parked
 from jobguard.runs.records.run import RERUN_WAIT_MAX, Attempt, Checkpoint, Ground, Open, Verdict, Waiting
 from jobguard.runs.records.schedule import Control
-from jobguard.runs.records.subtasks import Series, Tally
+from jobguard.runs.records.subtasks import Series, Tally, WorkflowEnd
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.state import Phase, RunState
@@ -203,11 +203,7 @@ def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
     """
     assert state.open, "only an open run needs something"
     record = state.open.record
-    start = state.open.record.due
-    now = facts.now
-    workers = facts.workers
-    lacks_outcome = record.waiting or (state.attempt and not state.attempt.record.outcome)
-    if state.phase is Phase.RUNNING or facts.may_still_run or (facts.after_outage and lacks_outcome):
+    if _may_be_at_work(state, record, facts):
         return DoNothing()
     if facts.from_backup:
         return End(Verdict.MISSED, RESTORED, ground=Ground.RESTORED)
@@ -215,32 +211,59 @@ def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
     # But the worker writes this after the delivery (`after_delivery` in celery/task/guard.py), and Celery has
     # sent the retry before. If the process dies in between, the attempt counts as lost.
     if state.phase is Phase.LAPSED and state.attempt:
-        return _lost(record, state.attempt.record, None if facts.fail_chosen else facts.checkpoint, now)
+        checkpoint = None if facts.fail_chosen else facts.checkpoint
+        return _lost(record, state.attempt.record, checkpoint, facts.now)
     if record.waiting:
-        return _after_waiting(record, record.waiting, facts.tally or Tally(), now)
+        return _after_waiting(record, record.waiting, facts.tally or Tally(), facts.now)
+    return _out_of_time(record, facts) or _kept_back(record, facts) or _for_message(state, record, facts)
+
+
+def _may_be_at_work(state: RunState, record: Open, facts: RunFacts) -> bool:
+    """Whether the run's body is running, or a worker may be about to say how it has ended."""
+    lacks_outcome = bool(record.waiting or (state.attempt and not state.attempt.record.outcome))
+    return state.phase is Phase.RUNNING or facts.may_still_run or (facts.after_outage and lacks_outcome)
+
+
+def _out_of_time(record: Open, facts: RunFacts) -> RecoveryStep | None:
+    """Return the step if it is too late or too early to start the open attempt."""
+    now = facts.now
     if record.deadline and not record.claimed and now > record.deadline + DEADLINE_GRACE:
         return _past_deadline(record, record.deadline, facts)
-    if now < start:
-        return DoNothing(start)
+    if now < record.due:
+        return DoNothing(record.due)
     # Count the wait from when a worker last had the message. A worker may have a backlog of days, and may
     # also restart or fail to answer once.
-    if record.claimed and now > max(start, facts.received_at or start) + _longest_wait(record):
-        return _unstarted_for_long(record, workers)
-    if facts.pause and not (facts.maybe_sent or record.claimed or record.unguarded):
+    waits_since = max(record.due, facts.received_at or record.due)
+    if record.claimed and now > waits_since + _longest_wait(record):
+        return _unstarted_for_long(record, facts.workers)
+    return None
+
+
+def _kept_back(record: Open, facts: RunFacts) -> RecoveryStep | None:
+    """Return the step if a pause, a hold or another run of the job keeps this run from starting."""
+    may_have_left = facts.maybe_sent or record.claimed or record.unguarded
+    if facts.pause and not may_have_left:
         return End(Verdict.SKIPPED, facts.pause.skip_reason, ground=Ground.PAUSED)
-    if is_parked(record) and facts.hold.keeps_back(now, has_begun=record.claimed):
+    if is_parked(record) and facts.hold.keeps_back(facts.now, has_begun=record.claimed):
         return DoNothing()
     if facts.busy and record.takes_turns:
-        return _while_job_is_busy(record, workers) if facts.maybe_sent else DoNothing()
-    if record.r == 0 and not facts.maybe_sent and not record.unguarded:
+        return _while_job_is_busy(record, facts.workers) if facts.maybe_sent else DoNothing()
+    return None
+
+
+def _for_message(state: RunState, record: Open, facts: RunFacts) -> RecoveryStep:
+    """Decide whether a run that may start now needs its first message, or another one."""
+    has_no_message = record.r == 0 and not facts.maybe_sent and not record.unguarded
+    if has_no_message:
         return DoNothing() if facts.behind_lapsed else Publish(first=True)
-    if facts.is_task_gone and workers is Workers.GUARDED and not (record.unguarded or record.own_call):
+    needs_new_message = facts.workers is Workers.GUARDED and not (record.unguarded or record.own_call)
+    if facts.is_task_gone and needs_new_message:
         why = f"the job's task was renamed, and no worker knows {record.task!r} any more"
         return End(Verdict.LOST if record.claimed else Verdict.LATE, why)
     if record.r and record.expires:
         # Workers have postponed the expiry of a retry for as long as a hold kept it back.
-        record = replace(record, expires=record.expires + facts.hold.time_held(record.nominal, now))
-    return _resend(state, record, workers, now, facts.pace, hurry=facts.a_worker_stops)
+        record = replace(record, expires=record.expires + facts.hold.time_held(record.nominal, facts.now))
+    return _resend(state, record, facts)
 
 
 def _after_waiting(record: Open, waiting: Waiting, tally: Tally, now: datetime) -> DoNothing | End:
@@ -249,26 +272,47 @@ def _after_waiting(record: Open, waiting: Waiting, tally: Tally, now: datetime) 
     quiet_since = max(record.due, tally.reported_at or record.due)
     tally = replace(counting.added(tally, sent), reported_at=quiet_since)
     tally = counting.concluded(tally, has_task_ended=True, now=now)
-    end = tally.workflow if waiting.workflow and tally.workflow and tally.workflow.n == record.n else None
-    last = max(waiting.done.finished, tally.last_ended or waiting.done.finished)
-    if end and end.error:
-        return End(Verdict.FAILED, f"{_REPLACED}, in which {end.task} failed", end.error, last)
-    if end and not waiting.subtasks:
-        return End(Verdict.RAN, f"{_REPLACED}, which has ended", at=last)
-    # A run that holds up no other waits for longer than its subtasks' patience, in case they still report.
-    if tally.waiting or (not waiting.subtasks and (tally.lost or tally.unreported)):
-        patience_ends = (until + patience.GIVEN_UP_WITHIN for _, _, until in patience.deadlines(tally))
-        if now < (until := max((quiet_since + timedelta(seconds=waiting.timeout_s), *patience_ends))):
-            return DoNothing(until)
+    last_end = max(waiting.done.finished, tally.last_ended or waiting.done.finished)
+
+    workflow = _workflow_end(record, waiting, tally)
+    if workflow and workflow.error:
+        return End(Verdict.FAILED, f"{_REPLACED}, in which {workflow.task} failed", workflow.error, last_end)
+    if workflow and not waiting.subtasks:
+        return End(Verdict.RAN, f"{_REPLACED}, which has ended", at=last_end)
+
+    reports_by = _reports_expected_by(waiting, tally, quiet_since)
+    if reports_by and now < reports_by:
+        return DoNothing(reports_by)
     if tally.waiting:
-        silence = f"the run ended after {waiting.timeout_s:,.0f} s without a report"
-        if not waiting.subtasks:
-            return End(Verdict.LOST, f"{_REPLACED}, whose end is not known; {silence}")
-        counts = counting.text(tally, is_overdue=True)
-        return End(Verdict.LOST, f"{counts}; {silence}", ground=Ground.SUBTASKS, detail=counts)
+        return _without_reports(waiting, tally)
     if now < quiet_since + _ALL_REPORTED:
         return DoNothing(quiet_since + _ALL_REPORTED)
-    return _by_subtasks(tally, last, is_cut_short=waiting.workflow and not end)
+    return _by_subtasks(tally, last_end, is_cut_short=waiting.workflow and not workflow)
+
+
+def _workflow_end(record: Open, waiting: Waiting, tally: Tally) -> WorkflowEnd | None:
+    """Return the end of the workflow that the run waits for. An earlier attempt's workflow does not count."""
+    is_awaited = waiting.workflow and tally.workflow and tally.workflow.n == record.n
+    return tally.workflow if is_awaited else None
+
+
+def _reports_expected_by(waiting: Waiting, tally: Tally, quiet_since: datetime) -> datetime | None:
+    """Return until when a run waits for its silent subtasks, or None if it waits for none."""
+    # A run that holds up no other waits for longer than its subtasks' patience, in case they still report.
+    awaits_given_up = not waiting.subtasks and (tally.lost or tally.unreported)
+    if not (tally.waiting or awaits_given_up):
+        return None
+    patience_ends = (until + patience.GIVEN_UP_WITHIN for _, _, until in patience.deadlines(tally))
+    return max((quiet_since + timedelta(seconds=waiting.timeout_s), *patience_ends))
+
+
+def _without_reports(waiting: Waiting, tally: Tally) -> End:
+    """Return the verdict of a run that has waited in vain for some of its subtasks."""
+    silence = f"the run ended after {waiting.timeout_s:,.0f} s without a report"
+    if not waiting.subtasks:
+        return End(Verdict.LOST, f"{_REPLACED}, whose end is not known; {silence}")
+    counts = counting.text(tally, is_overdue=True)
+    return End(Verdict.LOST, f"{counts}; {silence}", ground=Ground.SUBTASKS, detail=counts)
 
 
 def _by_subtasks(tally: Tally, last: datetime, *, is_cut_short: bool) -> End:
@@ -356,47 +400,58 @@ def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) ->
     return End(verdict, with_send_error(reason, record))
 
 
-def _resend(
-    state: RunState, record: Open, workers: Workers, now: datetime, pace: ResendPace, *, hurry: bool
-) -> RecoveryStep:
+def _resend(state: RunState, record: Open, facts: RunFacts) -> RecoveryStep:
     """Decide when to send a run's message again, after a beat has sent it or has died while sending it."""
+    workers = facts.workers
     if record.unguarded:
         return DoNothing()
     if workers is Workers.MIXED:
         return NoteUnguarded()
+    sent, resend_at = _sent_and_resend_times(record, facts.pace)
+    if facts.a_worker_stops and record.published <= 1:
+        resend_at = min(resend_at, sent + facts.pace.ask_after)
+    # Ask soon after the first sending, and not only just before the next. By then, the worker that took the
+    # message might be gone, and could not answer.
+    if workers is Workers.UNKNOWN and facts.now >= min(resend_at, sent + facts.pace.ask_after):
+        return AskWorkers()
+    if facts.now < resend_at:
+        return DoNothing(resend_at)
+    if workers is Workers.UNASKED:
+        return AskWorkers()
+    return _after_search(state, record, facts, sent)
+
+
+def _sent_and_resend_times(record: Open, pace: ResendPace) -> tuple[datetime, datetime]:
+    """Return since when a worker could have started the run's last message, and when another may follow."""
     sent = max(record.published_at or record.not_before or record.nominal, record.eta or record.nominal)
     if record.retry_at and sent < record.retry_at:
         # Celery sent the retry's message when the task asked for the retry.
-        sent = record.retry_at
-        due = sent + RETRY_GRACE
+        resend_at = record.retry_at + RETRY_GRACE
         # Once its message has expired, the run would only keep the job's next run from starting.
         if record.expires:
-            due = min(due, max(sent, record.expires) + DEADLINE_GRACE)
-    elif record.published == 0:
-        due = sent
-    else:
-        due = sent + _pause(pace.again_s, record.published - 1)
-    if hurry and record.published <= 1:
-        due = min(due, sent + pace.ask_after)
-    # Ask soon after the first sending, and not only just before the next. By then, the worker that took the
-    # message might be gone, and could not answer.
-    if workers is Workers.UNKNOWN and now >= min(due, sent + pace.ask_after):
-        return AskWorkers()
-    if now < due:
-        return DoNothing(due)
-    if workers is Workers.UNASKED:
-        return AskWorkers()
-    lost = workers is Workers.GUARDED or (workers is Workers.PERHAPS and now >= sent + pace.perhaps_held)
-    if record.expires is not None and now >= record.expires and (lost or workers is Workers.QUEUED):
+            resend_at = min(resend_at, max(record.retry_at, record.expires) + DEADLINE_GRACE)
+        return record.retry_at, resend_at
+    if record.published == 0:
+        return sent, sent
+    return sent, sent + _pause(pace.again_s, record.published - 1)
+
+
+def _after_search(state: RunState, record: Open, facts: RunFacts, sent: datetime) -> RecoveryStep:
+    """Decide by where the message is, when it is time to send it again."""
+    workers = facts.workers
+    is_held_too_long = workers is Workers.PERHAPS and facts.now >= sent + facts.pace.perhaps_held
+    is_lost = workers is Workers.GUARDED or is_held_too_long
+    has_expired = record.expires is not None and facts.now >= record.expires
+    if has_expired and (is_lost or workers is Workers.QUEUED):
         # A worker would drop this message and the next one, and an open run may block its job for a day.
         return End(Verdict.EXPIRED, with_send_error("its message expired before a worker started it", record))
-    if lost and not record.own_call:
+    if is_lost and not record.own_call:
         return Publish(first=False)
-    if (lost or workers is Workers.VANISHED) and state.begun:
+    if (is_lost or workers is Workers.VANISHED) and state.begun:
         return GiveWay()
     if workers is Workers.VANISHED and not record.claimed:
         return NoteUnguarded()
-    return DoNothing(now + _LOOK_AGAIN)
+    return DoNothing(facts.now + _LOOK_AGAIN)
 
 
 def with_send_error(text: str, record: Open) -> str:

@@ -170,18 +170,7 @@ class NodeConfig:
                 f"--initial-cluster-state {initial_cluster_state!r} is not {NEW} or {EXISTING}."
             )
         _check_timing(heartbeat_interval, election_timeout)
-        if snapshot_count <= 0:
-            raise StartupError(f"--snapshot-count {snapshot_count} must be at least 1.")
-        if auto_compaction_revisions < 0:
-            raise StartupError(
-                f"--auto-compaction-revisions {auto_compaction_revisions} must be positive, or 0: no limit."
-            )
-        if quota_backend_bytes < 0:
-            raise StartupError(
-                f"--quota-backend-bytes {quota_backend_bytes} must be at least 1, or 0 for no quota."
-            )
-        if backup_count <= 0:
-            raise StartupError(f"--backup-count {backup_count} must be at least 1.")
+        _check_amounts(snapshot_count, auto_compaction_revisions, quota_backend_bytes, backup_count)
         own = next(voter for voter in voters if voter.name == name)
         return cls(
             name=name,
@@ -350,6 +339,23 @@ def _seconds(flag: str, text: str) -> float:
         raise StartupError(f"{flag} {text!r} is not a duration such as 90s, 10m or 1h30m.")
     hours, minutes, seconds = (float(part or 0) for part in parts.groups())
     return 3600 * hours + 60 * minutes + seconds
+
+
+def _check_amounts(
+    snapshot_count: int, auto_compaction_revisions: int, quota_backend_bytes: int, backup_count: int
+) -> None:
+    if snapshot_count <= 0:
+        raise StartupError(f"--snapshot-count {snapshot_count} must be at least 1.")
+    if auto_compaction_revisions < 0:
+        raise StartupError(
+            f"--auto-compaction-revisions {auto_compaction_revisions} must be positive, or 0: no limit."
+        )
+    if quota_backend_bytes < 0:
+        raise StartupError(
+            f"--quota-backend-bytes {quota_backend_bytes} must be at least 1, or 0 for no quota."
+        )
+    if backup_count <= 0:
+        raise StartupError(f"--backup-count {backup_count} must be at least 1.")
 
 
 def _check_timing(heartbeat_ms: int, election_ms: int) -> None:

@@ -8,7 +8,7 @@ series end, and an alert on their absence fires.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from importlib.metadata import version
 
@@ -55,8 +55,15 @@ def metrics() -> Response:
 
 
 def _lines(view: observe.Overview) -> Iterator[str]:
-    now = datetime.now(UTC)
-    jobs = view.health
+    yield from _problems(view)
+    yield from _states(view.health)
+    yield from _times(view.health, datetime.now(UTC))
+    yield from _past_runs(view.health)
+    built = {"version": version("jobguard")}
+    yield from _family("jobguard_build_info", "gauge", "The version of this server.", [(built, 1)])
+
+
+def _problems(view: observe.Overview) -> Iterator[str]:
     beat_leads = all(each.kind is not Kind.NO_LEADER for each in view.attention)
     yield from _family(
         "jobguard_beat_has_leader", "gauge", "1 if a beat leads, or if none is needed.", [({}, beat_leads)]
@@ -68,6 +75,9 @@ def _lines(view: observe.Overview) -> Iterator[str]:
         "How many problems of each kind jobguard status lists. Trouble makes it fail.",
         [({"kind": kind, "trouble": str(bad).lower()}, count) for (kind, bad), count in counts.items()],
     )
+
+
+def _states(jobs: Sequence[observe.JobHealth]) -> Iterator[str]:
     yield from _family(
         "jobguard_jobs",
         "gauge",
@@ -82,6 +92,9 @@ def _lines(view: observe.Overview) -> Iterator[str]:
         "1 for each job that needs attention. The state says why, as on the first page.",
         [({"schedule": each.job, "state": each.state}, 1) for each in troubled],
     )
+
+
+def _times(jobs: Sequence[observe.JobHealth], now: datetime) -> Iterator[str]:
     yield from _by_job(
         "jobguard_schedule_last_success_timestamp_seconds",
         "When a run of the job last succeeded.",
@@ -105,6 +118,9 @@ def _lines(view: observe.Overview) -> Iterator[str]:
         "How late a run is that should have been planned, published or started by now; 0 if none is.",
         {each.job: each.late_seconds for each in jobs},
     )
+
+
+def _past_runs(jobs: Sequence[observe.JobHealth]) -> Iterator[str]:
     took = [(each.job, each.usual_seconds) for each in jobs if each.usual_seconds is not None]
     yield from _family(
         "jobguard_run_duration_seconds",
@@ -127,8 +143,6 @@ def _lines(view: observe.Overview) -> Iterator[str]:
             for verdict, count in each.ended.items()
         ],
     )
-    built = {"version": version("jobguard")}
-    yield from _family("jobguard_build_info", "gauge", "The version of this server.", [(built, 1)])
 
 
 def _by_job(name: str, help: str, values: Mapping[str, float]) -> Iterator[str]:

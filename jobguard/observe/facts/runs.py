@@ -284,9 +284,7 @@ def runs(
     opened = [
         run
         for run in opened
-        if (not verdicts or run.verdict in verdicts or (run.is_at_work and Phase.RUNNING in verdicts))
-        and text in run.job.casefold()
-        and start <= run.nominal_time < end
+        if _has_state(run, verdicts) and text in run.job.casefold() and start <= run.nominal_time < end
     ]
     if verdicts and verdicts <= {*UNENDED}:
         return reader.page(with_subtasks(reader, opened), revision)
@@ -297,11 +295,21 @@ def runs(
 
     history: ByEnd | ByPlannedTime = ByEnd(reader, job)
     if text or since or until:
-        names = [job] if job else names_in_history(reader)
-        history = ByPlannedTime(reader, [name for name in names if text in name.casefold()], start, end)
+        history = ByPlannedTime(reader, _jobs_named(reader, job, text), start, end)
     ended, following = history.page(limit, cursor, is_wanted if verdicts else None)
     items = with_subtasks(reader, [*opened, *map(_ended_run, ended)])
     return reader.page(items, revision or history.revision, following)
+
+
+def _has_state(run: Run, verdicts: frozenset[str]) -> bool:
+    """Whether an open run passes a filter. A run that waits for its subtasks also counts as running."""
+    return not verdicts or run.verdict in verdicts or (run.is_at_work and Phase.RUNNING in verdicts)
+
+
+def _jobs_named(reader: Reader, job: str | None, text: str) -> list[str]:
+    """Return `job`, or else all jobs that have a history, as far as their names contain `text`."""
+    names = [job] if job else names_in_history(reader)
+    return [name for name in names if text in name.casefold()]
 
 
 def run(client: Client, id: str, *, stale: bool = False) -> Run:

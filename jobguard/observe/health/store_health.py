@@ -154,9 +154,9 @@ def assess(members: Sequence[Member], *, serves: bool = False) -> tuple[Health, 
 
     `serves` says that a quorum has answered a read, whatever the members report.
     """
-    voters = [each for each in members if not each.learner]
-    alive = sum(each.state != "unreachable" for each in voters)
-    following = sum(each.state in ("leader", "follower", "unknown") for each in voters)
+    voters = [member for member in members if not member.learner]
+    alive = sum(voter.state != "unreachable" for voter in voters)
+    following = sum(voter.state in ("leader", "follower", "unknown") for voter in voters)
     size = len(voters)
     needed = len(voters) // 2 + 1
     counted = f"{alive} of {size} node{'s' * (size != 1)} answer{'s' * (alive == 1)}"
@@ -169,14 +169,20 @@ def assess(members: Sequence[Member], *, serves: bool = False) -> tuple[Health, 
     if following < alive:
         counted += f", {following} of them follow{'s' * (following == 1)} the leader"
     left = _spare_voters(members)
-    spare = f"{left} more may fail" if left > 0 else "no other may fail"
-    has_problem = any(each.trouble or each.state == "no leader" for each in voters)
-    awaits_third = size == 2 and not all(each.name for each in members)
-    if alive < size or has_problem or awaits_third:
+    if _is_degraded(members):
+        spare = f"{left} more may fail" if left > 0 else "no other may fail"
         return "degraded", f"{counted}: reads and writes work, {spare}."
     if size == 1:
         return "well", "The store's only node is up. If it fails, no job can start."
     return "well", f"{counted}, {left or 'no node'} may fail."
+
+
+def _is_degraded(members: Sequence[Member]) -> bool:
+    """Whether a voter has a problem, or two voters still wait for a third that was announced."""
+    voters = [member for member in members if not member.learner]
+    has_problem = any(voter.trouble or voter.state in ("unreachable", "no leader") for voter in voters)
+    awaits_third = len(voters) == 2 and not all(member.name for member in members)
+    return has_problem or awaits_third
 
 
 def _why_writes_are_refused(members: Sequence[Member]) -> str:

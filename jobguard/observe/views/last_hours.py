@@ -1,6 +1,7 @@
 """Read the timeline of the first page: how the last hours went, and what was changed meanwhile."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from heapq import nlargest
 from itertools import groupby
@@ -83,46 +84,64 @@ class LastHours(msgspec.Struct, frozen=True, kw_only=True):
 
 def last_hours(reader: Reader, concerns: Iterable[Concern], report: HealthReport, now: datetime) -> LastHours:
     """Read the recent runs of the jobs that `concerns` name, and of as many others as there is room for."""
-    keys = reader.keys
-    start = now - BEFORE
-    problems = [each for each in concerns if each.jobs and each.kind not in ABSENT][:_PROBLEMS]
-    of_problems = {job for each in problems for job in each.jobs}
-    others = [each for each in report.items if each.job not in of_problems and _has_run(each, start)]
-    chosen = [each.job for each in nlargest(_LANES - len(problems), others, key=_worth_a_lane)]
-    names = {*chosen, *(job for each in problems for job in each.jobs[:_JOBS])}
-    jobs = {each.job: each for each in report.items if each.job in names}
-
-    first = [Occurrence(job.job, _first_due(job, start)) for job in jobs.values()]
-    asked = [last_keys(keys.prefix("done", run.job), _RUNS_OF_A_JOB, start=keys.done(run)) for run in first]
-    since = keys.key("audit", f"{start:%Y-%m-%dT%H:%M}")
-    *ended, entries = reader.read(
-        *asked, last_keys(keys.prefix("audit"), _AUDIT_ENTRIES_READ, start=since)
-    ).ranges
-    cut = {job for job, kvs in zip(jobs, ended, strict=True) if len(kvs) == _RUNS_OF_A_JOB}
-    found = with_subtasks(reader, [run for kvs in ended for run in ended_runs(kvs)])
-    found += [run for run in report.runs if run.job in jobs]
-    recent = [run for run in found if (run.finished_at or now) > start]
-
-    def lane(names: list[str], concern: Concern | None = None) -> Lane:
-        shown = [jobs[name] for name in names[:_JOBS] if name in jobs]
-        runs = [run for job in shown for run in recent if run.job == job.job]
-        due = [job.starts_next for job in shown if job.starts_next and job.starts_next > now]
-        drawn_from = min((run.nominal_time for run in runs if run.job in cut), default=None)
-        return Lane(jobs=names, concern=concern, runs=runs, due=due, drawn_from=drawn_from)
+    earliest = now - BEFORE
+    problems = [concern for concern in concerns if concern.jobs and concern.kind not in ABSENT][:_PROBLEMS]
+    others = _others_that_ran(report, problems, earliest)
+    chosen = [job.job for job in nlargest(_LANES - len(problems), others, key=_worth_a_lane)]
+    names = {*chosen, *(name for concern in problems for name in concern.jobs[:_JOBS])}
+    recent = _read_recent(reader, report, names, now)
 
     # Jobs with many runs come first. The others follow in the order in which they ran.
-    healthy = sorted((each for job in chosen if (each := lane([job])).runs), key=_place)
-    lanes = [*(lane(each.jobs, each) for each in problems), *healthy]
-    start = max(start, min((_began(run) for run in recent), default=start))
-    step = next(each for each in _STEPS if each * _TICKS >= now - start)
+    healthy = sorted((lane for name in chosen if (lane := recent.lane([name])).runs), key=_place)
+    lanes = [*(recent.lane(concern.jobs, concern) for concern in problems), *healthy]
+    start = max(earliest, min(map(_began, recent.runs), default=earliest))
+    step = next(step for step in _STEPS if step * _TICKS >= now - start)
     return LastHours(
-        start=min(max(_floored(start, step), now - BEFORE), now),
+        start=min(max(_floored(start, step), earliest), now),
         now=now,
         step=step,
         lanes=lanes,
         left_out=len(others) - len(chosen),
-        changes=_changes(entries)[:_CHANGES],
+        changes=_changes(recent.audit_entries)[:_CHANGES],
     )
+
+
+@dataclass(frozen=True, slots=True)
+class _RecentRuns:
+    """The `runs` of the `jobs` that get a lane. Those in `cut` have more runs than were read."""
+
+    jobs: Mapping[str, JobHealth]
+    runs: Sequence[Run]
+    cut: Set[str]
+    audit_entries: Sequence[KeyValue]
+    now: datetime
+
+    def lane(self, names: list[str], concern: Concern | None = None) -> Lane:
+        shown = [self.jobs[name] for name in names[:_JOBS] if name in self.jobs]
+        runs = [run for job in shown for run in self.runs if run.job == job.job]
+        due = [job.starts_next for job in shown if job.starts_next and job.starts_next > self.now]
+        drawn_from = min((run.nominal_time for run in runs if run.job in self.cut), default=None)
+        return Lane(jobs=names, concern=concern, runs=runs, due=due, drawn_from=drawn_from)
+
+
+def _read_recent(reader: Reader, report: HealthReport, names: Set[str], now: datetime) -> _RecentRuns:
+    keys = reader.keys
+    start = now - BEFORE
+    jobs = {job.job: job for job in report.items if job.job in names}
+    first = [Occurrence(job.job, _first_due(job, start)) for job in jobs.values()]
+    asked = [last_keys(keys.prefix("done", run.job), _RUNS_OF_A_JOB, start=keys.done(run)) for run in first]
+    since = keys.key("audit", f"{start:%Y-%m-%dT%H:%M}")
+    audit = last_keys(keys.prefix("audit"), _AUDIT_ENTRIES_READ, start=since)
+    *ended, entries = reader.read(*asked, audit).ranges
+    cut = {job for job, kvs in zip(jobs, ended, strict=True) if len(kvs) == _RUNS_OF_A_JOB}
+    runs = with_subtasks(reader, [run for kvs in ended for run in ended_runs(kvs)])
+    runs += [run for run in report.runs if run.job in jobs]
+    return _RecentRuns(jobs, [run for run in runs if (run.finished_at or now) > start], cut, entries, now)
+
+
+def _others_that_ran(report: HealthReport, problems: Iterable[Concern], since: datetime) -> list[JobHealth]:
+    of_problems = {name for concern in problems for name in concern.jobs}
+    return [job for job in report.items if job.job not in of_problems and _has_run(job, since)]
 
 
 def _has_run(job: JobHealth, since: datetime) -> bool:

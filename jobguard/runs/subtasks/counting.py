@@ -129,53 +129,71 @@ def _with_bits(before: bytes, size: int, outcomes: Iterable[SubtaskEnd]) -> tupl
 def added(tally: Tally, report: SubtaskReport) -> Tally:
     """Add a report to a tally. A subtask that was delivered twice has failed if either delivery has."""
     senders, is_cut = _with_sends(tally.senders, report)
-    sent = tally.sent + sum(each.sent for each in senders.values())
-    sent -= sum(each.sent for each in tally.senders.values())
-    by_series: dict[str, list[SubtaskEnd]] = defaultdict(list)
-    for each in report.ended:
-        by_series[each.subtask.sender if each.subtask.sender in senders else ""].append(each)
-    unnumbered = [each for each in by_series.pop("", ()) if each.error]
+    newly_sent = _total_sent(senders) - _total_sent(tally.senders)
+    by_series, unnumbered = _by_series(report.ended, senders)
     news = list(unnumbered)
     failures = list(unnumbered)
     for name, outcomes in by_series.items():
-        series = senders[name]
-        ended_bits, new = _with_bits(series.ended, series.sent, outcomes)
-        failed_bits, failed = _with_bits(
-            series.failed, series.sent, [each for each in outcomes if each.error]
-        )
-        dropped, _ = _with_bits(
-            series.dropped, series.sent, [e for e in outcomes if e.cause == Cause.DROPPED]
-        )
-        skipped, _ = _with_bits(series.skipped, series.sent, [e for e in outcomes if e.is_skipped])
-        task = series.task or outcomes[0].task
-        senders[name] = replace(
-            series, ended=ended_bits, failed=failed_bits, dropped=dropped, skipped=skipped, task=task
-        )
-        news += new
-        failures += failed
-    cancelled = [task for each in failures for task in each.cancels]
-    end = report.workflow
-    workflow = tally.workflow
-    if end and not (workflow and workflow.n >= end.subtask.n):
-        workflow = WorkflowEnd(n=end.subtask.n, task=end.task, error=end.error)
+        senders[name], new_ends, new_failures = _with_outcomes(senders[name], outcomes)
+        news += new_ends
+        failures += new_failures
+    cancelled = [task for failure in failures for task in failure.cancels]
+    holders = {**tally.holders, **report.holders}
+    once_tasks = {end.task for end in report.ended if end.is_once}
     tally = replace(
         tally,
-        workflow=workflow,
-        sent=sent + len(unnumbered) + len(cancelled),
+        workflow=_latest_workflow(tally.workflow, report.workflow),
+        sent=tally.sent + newly_sent + len(unnumbered) + len(cancelled),
         succeeded=tally.succeeded + len(news) - len(failures),
         failed=tally.failed + len(failures) + len(cancelled),
-        dropped=sum(unpacked(each.dropped).bit_count() for each in senders.values()),
+        dropped=sum(unpacked(series.dropped).bit_count() for series in senders.values()),
         skipped=sum(map(_skipped, senders.values())),
         cut=tally.cut or report.cut or is_cut,
-        last_ended=latest(tally.last_ended, *(each.at for each in news)),
+        last_ended=latest(tally.last_ended, *(end.at for end in news)),
         errors=_grouped(tally.errors, failures),
-        holders={name: each for name, each in {**tally.holders, **report.holders}.items() if each},
-        once=sorted({*tally.once, *(each.task for each in report.ended if each.is_once)})[:TASKS_MAX],
+        holders={worker: holding for worker, holding in holders.items() if holding},
+        once=sorted(once_tasks.union(tally.once))[:TASKS_MAX],
         cancelled=_plus(tally.cancelled, cancelled),
-        unnumbered=_plus(tally.unnumbered, [each.task for each in unnumbered]),
+        unnumbered=_plus(tally.unnumbered, [failure.task for failure in unnumbered]),
         chords=_with_chords(tally.chords, report),
     )
     return with_series(tally, senders)
+
+
+def _total_sent(senders: Mapping[str, Series]) -> int:
+    return sum(series.sent for series in senders.values())
+
+
+def _by_series(
+    ends: Iterable[SubtaskEnd], senders: Mapping[str, Series]
+) -> tuple[dict[str, list[SubtaskEnd]], list[SubtaskEnd]]:
+    """Group outcomes by their series. Of those that have none, return only the failures."""
+    by_series: dict[str, list[SubtaskEnd]] = defaultdict(list)
+    for end in ends:
+        by_series[end.subtask.sender if end.subtask.sender in senders else ""].append(end)
+    unnumbered = [end for end in by_series.pop("", ()) if end.error]
+    return by_series, unnumbered
+
+
+def _with_outcomes(
+    series: Series, ends: Sequence[SubtaskEnd]
+) -> tuple[Series, list[SubtaskEnd], list[SubtaskEnd]]:
+    """Set the bits of some outcomes in their series. Also return the new outcomes, and the new failures."""
+    size = series.sent
+    ended, new_ends = _with_bits(series.ended, size, ends)
+    failed, new_failures = _with_bits(series.failed, size, [end for end in ends if end.error])
+    dropped, _ = _with_bits(series.dropped, size, [end for end in ends if end.cause == Cause.DROPPED])
+    skipped, _ = _with_bits(series.skipped, size, [end for end in ends if end.is_skipped])
+    task = series.task or ends[0].task
+    series = replace(series, ended=ended, failed=failed, dropped=dropped, skipped=skipped, task=task)
+    return series, new_ends, new_failures
+
+
+def _latest_workflow(known: WorkflowEnd | None, end: SubtaskEnd | None) -> WorkflowEnd | None:
+    """Return the end of the latest attempt's workflow. Within one attempt, the first report counts."""
+    if end is None or (known and known.n >= end.subtask.n):
+        return known
+    return WorkflowEnd(n=end.subtask.n, task=end.task, error=end.error)
 
 
 def with_series(tally: Tally, senders: dict[str, Series]) -> Tally:

@@ -207,24 +207,43 @@ def recorded(
     If the run `fails_itself`, its verdict is the setback.
     """
     recent = recent or Recent()
-    count = tally.failed + tally.lost + len(tally.unsent)
-    error = next((each.error for each in reasons(tally)), "")
+    error = next((reason.error for reason in reasons(tally)), "")
     if not before.is_problem:
         recent = after_failure(recent, run.job, f"{is_loss(tally)} {error}", error, now)
-    own = next((each for each in recent.setbacks if each.due == run.nominal and each.is_one), None)
-    if own and tally.is_problem and own.subtasks == count:
-        return recent
-    if before.is_problem and not tally.is_problem and run == run.original:
+    if not tally.is_problem:
+        return _without_problem(recent, run, was_problem=before.is_problem)
+
+    count = tally.failed + tally.lost + len(tally.unsent)
+    setback = Setback(what=What.SUBTASKS, due=run.nominal, at=now, subtasks=count, error=error)
+    if own := _own_setback(recent, run):
+        return _recounted(recent, own, setback)
+    repeats_setback = run != run.original and any(known.has(run) for known in recent.setbacks)
+    is_accounted_for = before.is_problem or fails_itself or repeats_setback
+    return recent if is_accounted_for else with_setback(recent, setback)
+
+
+def _without_problem(recent: Recent, run: Occurrence, *, was_problem: bool) -> Recent:
+    """Drop the setback of a run whose subtasks are no problem now."""
+    if was_problem and run == run.original:
         return replace(recent, setbacks=made_up(recent.setbacks, run))
-    others = replace(recent, setbacks=[each for each in recent.setbacks if each is not own])
-    repeats_setback = run != run.original and any(each.has(run) for each in recent.setbacks)
-    is_first = not (before.is_problem or fails_itself or repeats_setback)
-    if not tally.is_problem or not (own or is_first):
-        return others
-    at = own.at if own and count < own.subtasks else now
-    return with_setback(
-        others, Setback(what=What.SUBTASKS, due=run.nominal, at=at, subtasks=count, error=error)
-    )
+    return _without(recent, _own_setback(recent, run))
+
+
+def _recounted(recent: Recent, old: Setback, new: Setback) -> Recent:
+    """Replace a run's setback. It keeps its time unless more subtasks have gone wrong."""
+    if new.subtasks == old.subtasks:
+        return recent
+    if new.subtasks < old.subtasks:
+        new = replace(new, at=old.at)
+    return with_setback(_without(recent, old), new)
+
+
+def _own_setback(recent: Recent, run: Occurrence) -> Setback | None:
+    return next((known for known in recent.setbacks if known.due == run.nominal and known.is_one), None)
+
+
+def _without(recent: Recent, setback: Setback | None) -> Recent:
+    return replace(recent, setbacks=[known for known in recent.setbacks if known is not setback])
 
 
 def recorded_success(

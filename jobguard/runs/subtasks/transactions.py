@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, prefix_end, put_op
-from jobguard.etcd.wire import RangeRequest, RequestOp, TxnResponse, int64
+from jobguard.etcd.wire import Compare, RangeRequest, RequestOp, TxnResponse, int64
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable, readable
 from jobguard.runs.records.run import Done, Open, Verdict
@@ -20,7 +20,8 @@ from jobguard.runs.subtasks import problems, retries
 from jobguard.runs.subtasks.counting import SubtaskReport, added, concluded, has_too_many_failed, text
 from jobguard.runs.subtasks.patience import Sight, deadlines, given_up
 from jobguard.runs.summary.job_summary import DAYS, Totals, with_retried
-from jobguard.runs.transaction_parts import Fence, Seen, Transaction, first, kvs, only_if, see
+from jobguard.runs.summary.setbacks import Recent
+from jobguard.runs.transaction_parts import Fence, R, Seen, Transaction, first, kvs, only_if, see
 
 # This many of a job's latest runs are searched for a success.
 _LATEST = 60
@@ -99,53 +100,107 @@ def store(
 ) -> Transaction[bool]:
     """Store a report. With a `sight`, also give up the subtasks that can no longer be expected."""
     run = origin.occurrence
-    empty = Tally(tolerated=origin.tolerated, timeout_s=origin.timeout_s)
-    before = seen.tally.record if seen.tally else empty
-    tally = with_report(before, report, seen.account.record if seen.account else None, seen.now)
-    if sight:
-        tally = given_up(tally, sight, seen.now)
-    tally = retries.followed(tally, report.retrying.values(), seen.now)
-    tally = concluded(tally, has_task_ended=seen.has_task_ended, now=seen.now)
+    before = _record(seen.tally) or Tally(tolerated=origin.tolerated, timeout_s=origin.timeout_s)
+    tally = _up_to_date(seen, before, report, sight)
+
     # A run that waits has no problem before its subtasks have ended. Its verdict then raises the alarm.
     is_judged = not (origin.waits and seen.is_open) or (seen.has_task_ended and not tally.waiting)
     failing, unreported = _problems(seen, run, before, tally, is_judged=is_judged)
     tally = replace(tally, is_problem=is_judged and has_too_many_failed(tally))
-    fails_itself = seen.has_failed or (seen.is_open and (origin.waits or seen.has_task_ended))
-    days, tally = _counted_by_day(seen, tally, fails_itself=fails_itself)
-    recent = days.recent if days else None
-    if tally.is_problem or before.is_problem:
-        recent = problems.recorded(recent, run, before, tally, seen.now, fails_itself=fails_itself)
-    if not (tally.is_problem or tally.waiting or seen.is_open) and (seen.account or tally != before):
-        recent = problems.recorded_success(recent, run, tally, failing, seen.now)
-    days = replace(days or FailedDays(), recent=recent) if days or recent else None
-    usual = days.retried if days else []
-    account = _open_account(seen, origin, tally, usual)
+
+    days, tally = _counted_by_day(seen, tally, fails_itself=_fails_itself(seen, origin))
+    days = _with_recent(days, _recent(seen, origin, before, tally, failing))
+    account = _open_account(seen, origin, tally, days.retried if days else [])
     is_settled_now = account is None and (seen.account or not seen.tally)
-    if is_settled_now and (retried := with_retried(usual, tally.retried_s)) != usual:
-        days = replace(days or FailedDays(), retried=retried)
-    if is_settled_now and seen.verdict and tally.last_ended and tally.succeeded == tally.sent - tally.failed:
-        totals = ((days.totals if days else None) or Totals()).plus(seen.verdict, tally.last_ended)
-        days = replace(days or FailedDays(), totals=totals)
-    skipped = days.all_skipped if days else None
-    if is_settled_now and (now_skipped := problems.all_skipped(skipped, run.nominal, tally)) != skipped:
-        days = replace(days or FailedDays(), all_skipped=now_skipped)
-    changes: list[tuple[bytes, Seen[Any] | None, Record | None]] = [
-        (keys.subtasks(run), seen.tally, tally),
-        (keys.open_account(run), seen.account, account),
-        (keys.failed_subtasks(run.job), seen.failing, failing),
-        (keys.unreported_subtasks(run.job), seen.unreported, unreported),
-        (keys.subtask_days(run.job), seen.days, days),
+    if is_settled_now:
+        days = _with_settled_run(days, run, tally, seen.verdict)
+
+    of_run = [
+        _Change(keys.subtasks(run), seen.tally, tally),
+        _Change(keys.open_account(run), seen.account, account),
     ]
+    of_job = [
+        _Change(keys.failed_subtasks(run.job), seen.failing, failing),
+        _Change(keys.unreported_subtasks(run.job), seen.unreported, unreported),
+        _Change(keys.subtask_days(run.job), seen.days, days),
+    ]
+    # Compare the job's records only if they change, so that its other runs do not conflict with this one.
+    compared = [*of_run, *(change for change in of_job if change.is_needed)]
     compare = [compare_mod(keys.done(run), seen.done_revision), *([fence.holds()] if fence else ())]
-    writes = []
-    for position, (key, was, record) in enumerate(changes):
-        is_changed = record != (was.record if was else None)
-        # Compare the job's records only if they change, so that its other runs do not conflict with this one.
-        if is_changed or position < 2:
-            compare.append(compare_mod(key, was.mod_revision if was else 0))
-        if is_changed:
-            writes.append(put_op(key, encode(record)) if record else delete_op(key))
-    return only_if(compare, *writes)
+    compare += [change.compare() for change in compared]
+    return only_if(compare, *(change.write() for change in compared if change.is_needed))
+
+
+@dataclass(frozen=True, slots=True)
+class _Change:
+    """A key with the record that was `seen` there, and the `record` that it should have, if any."""
+
+    key: bytes
+    seen: Seen[Any] | None
+    record: Record | None
+
+    @property
+    def is_needed(self) -> bool:
+        return self.record != (self.seen.record if self.seen else None)
+
+    def compare(self) -> Compare:
+        return compare_mod(self.key, self.seen.mod_revision if self.seen else 0)
+
+    def write(self) -> RequestOp:
+        return put_op(self.key, encode(self.record)) if self.record else delete_op(self.key)
+
+
+def _record(seen: Seen[R] | None) -> R | None:
+    return seen.record if seen else None
+
+
+def _up_to_date(seen: Stored, before: Tally, report: SubtaskReport, sight: Sight | None) -> Tally:
+    tally = with_report(before, report, _record(seen.account), seen.now)
+    if sight:
+        tally = given_up(tally, sight, seen.now)
+    tally = retries.followed(tally, report.retrying.values(), seen.now)
+    return concluded(tally, has_task_ended=seen.has_task_ended, now=seen.now)
+
+
+def _fails_itself(seen: Stored, origin: Origin) -> bool:
+    """Whether the run's own verdict reports a failure, or will report that of its subtasks."""
+    return seen.has_failed or (seen.is_open and (origin.waits or seen.has_task_ended))
+
+
+def _recent(
+    seen: Stored, origin: Origin, before: Tally, tally: Tally, failing: Failing | None
+) -> Recent | None:
+    """Return the job's recent record of subtasks, with this run's failure or success."""
+    run = origin.occurrence
+    recent = seen.days.record.recent if seen.days else None
+    if tally.is_problem or before.is_problem:
+        fails_itself = _fails_itself(seen, origin)
+        recent = problems.recorded(recent, run, before, tally, seen.now, fails_itself=fails_itself)
+    has_ended_well = not (tally.is_problem or tally.waiting or seen.is_open)
+    if has_ended_well and (seen.account or tally != before):
+        recent = problems.recorded_success(recent, run, tally, failing, seen.now)
+    return recent
+
+
+def _with_recent(days: FailedDays | None, recent: Recent | None) -> FailedDays | None:
+    return replace(days or FailedDays(), recent=recent) if days or recent else None
+
+
+def _with_settled_run(
+    days: FailedDays | None, run: Occurrence, tally: Tally, verdict: Done | None
+) -> FailedDays | None:
+    """Add to the job's record how long a run has retried and taken, and whether its subtasks were skipped."""
+    before = days or FailedDays()
+    after = replace(
+        before,
+        retried=with_retried(before.retried, tally.retried_s),
+        all_skipped=problems.all_skipped(before.all_skipped, run.nominal, tally),
+    )
+    have_all_ended = tally.succeeded == tally.sent - tally.failed
+    if verdict and tally.last_ended and have_all_ended:
+        after = replace(after, totals=(before.totals or Totals()).plus(verdict, tally.last_ended))
+    # A job gets the record only when there is something to keep.
+    return days if after == before else after
 
 
 def with_report(before: Tally, report: SubtaskReport, account: OpenAccount | None, now: datetime) -> Tally:

@@ -101,10 +101,10 @@ _REGRESSIONS = [
             "Without remote control, a retry that the broker has lost keeps all later runs from starting.",
             "9baaea4c Send a message again only if it is lost, on any broker",
             "jobguard.runs.recovery",
-            "_resend",
+            "_after_search",
             r"""
 -        return GiveWay()
-+        return DoNothing(now + _LOOK_AGAIN)
++        return DoNothing(facts.now + _LOOK_AGAIN)
 """,
         ),
         "broker-restart-no-control",

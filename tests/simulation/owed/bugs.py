@@ -12,6 +12,7 @@ def _bug(scene: str, rule: str, place: str, right: str, wrong: str) -> tuple[str
 
 
 _SPEAKS, _ADMIT = "runs.periods speaks_for_job", "runs.backlog Backlog.admit"
+_BEHIND = "runs.backlog Backlog._behind"
 BUGS = dict(
     [
         _bug("stopped_repeat", "status_fails", _SPEAKS, "before is not Work.OWED", "True"),
@@ -20,7 +21,7 @@ BUGS = dict(
         _bug(
             "backfill_with_queue_one", "due_work_starts", _ADMIT, "ahead.has_place_for_queue_one()", "False"
         ),
-        _bug("backlog_on_a_busy_queue", "in_order", _ADMIT, "if not ahead.is_backlog or", "if True or"),
+        _bug("backlog_on_a_busy_queue", "in_order", _BEHIND, "if not ahead.is_backlog or", "if True or"),
         _bug(
             "backfill_with_locks",
             "asked_work_starts",
@@ -32,7 +33,7 @@ BUGS = dict(
         _bug(
             "retry_of_a_renamed_task",
             "due_work_starts",
-            "runs.recovery decide",
+            "runs.recovery _for_message",
             "facts.is_task_gone",
             "False",
         ),

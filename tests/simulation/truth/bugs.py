@@ -150,7 +150,7 @@ _REGRESSIONS = [
             "jobguard.runs.subtasks.counting",
             "added",
             r"""
--    cancelled = [task for each in failures for task in each.cancels]
+-    cancelled = [task for failure in failures for task in failure.cancels]
 +    cancelled = []
 """,
         ),

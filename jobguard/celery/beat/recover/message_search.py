@@ -8,9 +8,10 @@ All this runs in the `Probe` of lost_messages.py, one search at a time.
 
 import logging
 import time
-from collections.abc import Collection, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from itertools import product
 
 from celery import Celery
 from celery.utils.log import get_logger
@@ -183,30 +184,29 @@ class MessageSearch:
         asked = time.monotonic()
         self._unguarded.recall(fence)
         nodes, can_ask = self._find_workers(listed.keys(), routes)
-        guarded = {
-            node.name: node
-            for node in nodes
-            if node.guards and (node.name in listed or any(node.may_run(route) for route in routes))
-        }
+        guarded = _our_guarded(nodes, listed.keys(), routes)
         self._nodes |= guarded
-        blind = not can_ask or any(each and each.is_unaskable for each in listed.values())
+        entries = [worker for worker in listed.values() if worker]
+        blind = not can_ask or any(worker.is_unaskable for worker in entries)
         # If no worker answers, a worker without jobguard may still be there, and too busy to answer.
         state = Workers.UNASKED if guarded or blind or self._all_guarded else Workers.NONE
-        able = {name for name, each in self._listed.items() if each and RECEIVED in each.answers}
-        census = _Census.of(listed, guarded.keys(), able)
+        census = _Census.of(listed, guarded.keys(), self._able_to_list_messages())
         # A busy worker with the pool `solo` does not answer, but still lists its messages in the store.
         if messages and (state is Workers.UNASKED or census.stored):
             self._look_for(messages, census, can_ask=can_ask and state is Workers.UNASKED)
         self._unguarded.note(nodes, routes, asked, guarded_before=self._listed.keys() | self._nodes.keys())
         self._unguarded.report(routes, fence)
-        for route in routes:
-            for node in nodes:
-                if node.throws_away(route):
-                    self._warn_of_thrown_away(node, route)
+        for route, node in product(routes, nodes):
+            if node.throws_away(route):
+                self._warn_of_thrown_away(node, route)
         unguarded = self._unguarded.nodes
         unclear = self._unguarded.unclear
-        stops = any(each and each.shutting_down for each in listed.values())
+        stops = any(worker.shutting_down for worker in entries)
         return Findings(time.monotonic(), state, blind, stops, unguarded, unclear)
+
+    def _able_to_list_messages(self) -> set[str]:
+        """Return the workers whose release can say which messages they hold."""
+        return {name for name, worker in self._listed.items() if worker and RECEIVED in worker.answers}
 
     def _find_workers(
         self, listed: Collection[str], routes: Collection[TaskRoute]
@@ -247,7 +247,7 @@ class MessageSearch:
         self, messages: Sequence[tuple[Open, TaskRoute]], census: _Census, *, can_ask: bool
     ) -> None:
         """Add a look to the trail of each message."""
-        ids = [each.task_id or task_id(self._keys.namespace, each.occurrence, each.n) for each, _ in messages]
+        ids = [run.task_id or task_id(self._keys.namespace, run.occurrence, run.n) for run, _ in messages]
         routes = {route for _, route in messages}
         # Ask the broker first. Otherwise a message could move unseen from its queue to a worker that has
         # already answered.
@@ -255,31 +255,40 @@ class MessageSearch:
         answers = self._ask_for_deliveries(sorted(census.to_ask), ids, routes)
         deliveries = {**census.stored, **answers}
         silent = census.absent | (census.to_ask - answers.keys())
-        busy = [name for name in silent if (entry := self._listed.get(name)) and entry.full]
         now = time.monotonic()
-        on_sqs = broker_kind(self._app) == "sqs"
+        length_lag_s = SQS_LAG_S if broker_kind(self._app) == "sqs" else 0.0
         looks = {}
         for route in routes:
-            # If one worker on this route has remote control off, workers without jobguard may have it off,
-            # too.
-            all_answer = can_ask and not any(self._may_hold(name, route) for name in census.unaskable)
-            looks[route] = MessageSearchResult(
+            counted = MessageSearchResult(
                 at=now,
                 length=lengths[route.queue],
+                length_lag_s=length_lag_s,
                 taken=self._taken(route, deliveries),
-                silent=any(self._may_hold(name, route) for name in silent),
-                busy=any(self._may_hold(name, route) for name in busy),
-                sees_all=all_answer or self._all_guarded,
-                length_lag_s=SQS_LAG_S if on_sqs else 0.0,
-                # A worker needs a moment to note what it holds, or to requeue it when it shuts down.
-                held_lag_s=0.0 if all_answer and not census.stopping else 2 * HELD_S,
             )
-        held = b"".join(each.held for each in deliveries.values())
+            looks[route] = self._with_doubts(counted, route, census, silent, can_ask=can_ask)
+        held = b"".join(of_worker.held for of_worker in deliveries.values())
         trails = {key: trail for key, trail in self._trails.items() if now - trail.last.at < _TRAIL_S}
         for (record, route), id in zip(messages, ids, strict=True):
             key = _copy_key(record)
             trails[key] = follow(trails.get(key), replace(looks[route], held=has_digest(held, id)))
         self._trails = trails
+
+    def _with_doubts(
+        self, look: MessageSearchResult, route: TaskRoute, census: _Census, silent: Set[str], *, can_ask: bool
+    ) -> MessageSearchResult:
+        """Add to a look where a message on this route could be, although the look has not seen it."""
+        silent_here = [name for name in silent if self._may_hold(name, route)]
+        entries = filter(None, map(self._listed.get, silent_here))
+        # If one worker on this route has remote control off, workers without jobguard may have it off, too.
+        all_answer = can_ask and not any(self._may_hold(name, route) for name in census.unaskable)
+        return replace(
+            look,
+            silent=bool(silent_here),
+            busy=any(worker.full for worker in entries),
+            sees_all=all_answer or self._all_guarded,
+            # A worker needs a moment to note what it holds, or to requeue it when it shuts down.
+            held_lag_s=0.0 if all_answer and not census.stopping else 2 * HELD_S,
+        )
 
     def _ask_for_deliveries(
         self, nodes: list[str], ids: list[str], routes: Collection[TaskRoute]
@@ -441,6 +450,17 @@ class _UnguardedNodes:
         if self._named and not named:
             logger.info("jobguard: no unguarded worker answers any more")
         self._named = named
+
+
+def _our_guarded(
+    nodes: Iterable[WorkerNode], listed: Collection[str], routes: Collection[TaskRoute]
+) -> dict[str, WorkerNode]:
+    """Return the guarded workers by name, without those of other projects on the same broker."""
+    return {
+        node.name: node
+        for node in nodes
+        if node.guards and (node.name in listed or any(node.may_run(route) for route in routes))
+    }
 
 
 def _copy_key(record: Open) -> _CopyKey:

@@ -88,20 +88,9 @@ def _stop_bodies_without_claim(
     shared: Shared, reports: list[ActivityReport], claimed: set[str], lease: int
 ) -> list[ActivityReport]:
     """Stop the tasks in `reports` whose claims are gone. `claimed` has the nonces of the claims found."""
-    bodies = (each for each in reports if each.has_body)
-    ours = (
-        each for each in bodies if each.lease == lease or each.sparing.keeps_claim or each.sparing.has_lock
-    )
-    missing = {report.nonce for report in ours} - claimed
-    # `claimed` may lack a new claim, because a node lists the keys of a lease without asking a quorum. So ask
-    # a quorum for the missing claims and places before their bodies are stopped.
+    missing = {report.nonce for report in reports if _needs_claim(report, lease)} - claimed
     if missing:
-        active = shared.client.prefix(shared.keys.prefix("active")).kvs
-        missing -= {decode(kv.value, Active).nonce for kv in active if kv.lease == lease}
-        places = shared.client.prefix(shared.keys.prefix("locks"), keys_only=True).kvs
-        missing -= {kv.key.rpartition(b"/")[2].decode() for kv in places}
-        # A body that has ended meanwhile needs no claim any more.
-        missing &= {report.nonce for report in shared.reports() if report.has_body}
+        missing = _confirmed_missing(shared, missing, lease)
     # If the lease has expired meanwhile, all its claims are missing. Spared bodies get theirs back.
     if missing and shared.client.time_to_live(lease).TTL < 0:
         missing -= {report.nonce for report in reports if report.sparing != NOT_SPARED}
@@ -110,6 +99,26 @@ def _stop_bodies_without_claim(
     for nonce in set(shared.directory.asked_to_stop()) - {report.nonce for report in reports}:
         shared.directory.forget_stop(nonce)
     return [report for report in reports if report.nonce in missing]
+
+
+def _needs_claim(report: ActivityReport, lease: int) -> bool:
+    """Whether a process runs a body that began on this lease, or that has outlived an earlier one."""
+    is_spared = report.sparing.keeps_claim or report.sparing.has_lock
+    return report.has_body and (report.lease == lease or is_spared)
+
+
+def _confirmed_missing(shared: Shared, nonces: set[str], lease: int) -> set[str]:
+    """Return the `nonces` of running bodies for which a quorum knows no claim, and no place in a queue.
+
+    A node lists the keys of a lease without asking a quorum, so its list may lack a new claim.
+    """
+    active = shared.client.prefix(shared.keys.prefix("active")).kvs
+    claims = {decode(kv.value, Active).nonce for kv in active if kv.lease == lease}
+    locks = shared.client.prefix(shared.keys.prefix("locks"), keys_only=True).kvs
+    places = {kv.key.rpartition(b"/")[2].decode() for kv in locks}
+    # A body that has ended meanwhile needs no claim any more.
+    still_running = {report.nonce for report in shared.reports() if report.has_body}
+    return (nonces - claims - places) & still_running
 
 
 def _free_abandoned(shared: Shared, claims: Claims, places: dict[bytes, str]) -> None:

@@ -11,9 +11,9 @@ from jobguard.celery.worker.shared import Shared
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.header import Header
-from jobguard.runs.records.run import Attempt, Verdict
-from jobguard.runs.state import Standing, reads, state_of
-from jobguard.runs.transaction_parts import see
+from jobguard.runs.records.run import Active, Attempt, Open, Verdict
+from jobguard.runs.state import RunState, Standing, reads, state_of
+from jobguard.runs.transaction_parts import Seen, see
 from jobguard.system.threads import AGAIN_S
 
 
@@ -25,43 +25,71 @@ def free_claim(
     Returns the moment at which the process died, and the delivery. That has `own_call` set if the run's
     record has.
     """
-    keys = shared.keys
-    run = delivery.occurrence
-    at = (delivery.header.n, delivery.r)
     if ending is Verdict.LOST and report.activity is Activity.CLAIMING:
-        claim = see(shared.client.get(keys.attempt(run, *at)), Attempt)
-        if claim is not None and claim.record.nonce == report.nonce:
-            shared.send(claim_endings.give_back(keys, run, attempt=claim.record, lease=0, delete_child=False))
-    state = state_of(shared.client.txn(success=reads(keys, run, *at)))
-    active = state.active
-    opened = state.open
-    standing = state.standing(*at)
-    done = state.done.record if state.done and not opened else None
-    # If the lease has expired, the attempt's record is all that is left of the claim.
-    last = active or (state.attempt if state.attempt and not state.attempt.record.outcome else None)
-    if opened and last and last.record.child == report.incarnation:
-        held = last.record
-        token = int(last.create_revision)
-        log = log_left_by(shared.directory, held.pid, held.nonce) if shared.settings.record_output else None
-        if ending is Verdict.LOST:
-            killed = bool(shared.directory.why_killed(held.pid))
-            shared.send(abandoning(keys, run, held, token, reason, log, killed=killed))
-        else:
-            done = verdict_of(opened.record, held, token, Verdict.FAILED, reason=reason, error=reason)
-            kept = None if log is None else held.as_attempt(log=log)
-            finish = partial(claim_endings.finish, keys, run, token=token, done=done, with_output=kept)
-            late = report.sparing.keeps_claim
-            shared.send(finish(attempt=held.as_attempt(), counts_late=True) if late else finish())
-    elif opened and standing in (Standing.OPEN, Standing.EARLY):
+        _give_back(shared, delivery, report.nonce)
+    n = delivery.header.n
+    state = state_of(shared.client.txn(success=reads(shared.keys, delivery.occurrence, n, delivery.r)))
+    standing = state.standing(n, delivery.r)
+    claim = _last_claim(state)
+    if state.open and claim and claim.record.child == report.incarnation:
+        _end_attempt(shared, state.open.record, claim, report, ending, reason)
+    elif state.open and standing in (Standing.OPEN, Standing.EARLY):
         # If a worker of an older version has sent this retry, only the record says `own_call`.
-        if opened.record.own_call:
+        if state.open.record.own_call:
             return Death.BEFORE_BODY, delivery.with_header(own_call=True)
         # If it had a body, that ran without the store, and a beat sends the run again.
         return Death.NOT_NEEDED if report.has_body else Death.BEFORE_BODY, delivery
     elif standing is Standing.RUNNING:
         return Death.NOT_NEEDED, delivery
-    completed = done and done.n == at[0] and done.verdict in (Verdict.RAN, Verdict.FAILED)
-    return Death.AFTER_VERDICT if completed else Death.OTHERWISE, delivery
+    return Death.AFTER_VERDICT if _has_completed(state, n) else Death.OTHERWISE, delivery
+
+
+def _give_back(shared: Shared, delivery: Delivery, nonce: str) -> None:
+    """Take back the claim of a process that died before its body began, so that no attempt is lost."""
+    keys = shared.keys
+    run = delivery.occurrence
+    claim = see(shared.client.get(keys.attempt(run, delivery.header.n, delivery.r)), Attempt)
+    if claim is not None and claim.record.nonce == nonce:
+        shared.send(claim_endings.give_back(keys, run, attempt=claim.record, lease=0, delete_child=False))
+
+
+def _last_claim(state: RunState) -> Seen[Active] | Seen[Attempt] | None:
+    """Return the claim that has no outcome yet. After its lease, only the attempt's record is left."""
+    if state.active:
+        return state.active
+    return state.attempt if state.attempt and not state.attempt.record.outcome else None
+
+
+def _end_attempt(
+    shared: Shared,
+    record: Open,
+    claim: Seen[Active] | Seen[Attempt],
+    report: ActivityReport,
+    ending: Verdict,
+    reason: str,
+) -> None:
+    """Record that the attempt of a dead process is lost, or that its run has failed."""
+    keys = shared.keys
+    run = record.occurrence
+    held = claim.record
+    token = int(claim.create_revision)
+    log = log_left_by(shared.directory, held.pid, held.nonce) if shared.settings.record_output else None
+    if ending is Verdict.LOST:
+        killed = bool(shared.directory.why_killed(held.pid))
+        shared.send(abandoning(keys, run, held, token, reason, log, killed=killed))
+        return
+    done = verdict_of(record, held, token, Verdict.FAILED, reason=reason, error=reason)
+    with_log = None if log is None else held.as_attempt(log=log)
+    finish = partial(claim_endings.finish, keys, run, token=token, done=done, with_output=with_log)
+    was_spared = report.sparing.keeps_claim
+    shared.send(finish(attempt=held.as_attempt(), counts_late=True) if was_spared else finish())
+
+
+def _has_completed(state: RunState, n: int) -> bool:
+    """Whether the body of attempt `n` has returned or raised, and the run has its verdict."""
+    if state.done is None or state.open:
+        return False
+    return state.done.record.n == n and state.done.record.verdict in (Verdict.RAN, Verdict.FAILED)
 
 
 def lose_unstarted(shared: Shared, header: Header, attempt: Attempt) -> float | None:

@@ -35,7 +35,7 @@ from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.records.alarm import Acknowledgement, Silence
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Open
-from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, Gone
+from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, Gone, StoredSchedule
 from jobguard.runs.records.subtasks import FailedDays, Failing, OpenAccount
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.subtasks.problems import RETIRED_FOR
@@ -46,6 +46,8 @@ _CHANGES_READ = 2000
 _NO_SUMMARY = JobSummary()
 _NO_CONTROL = Control()
 _OfJob = TypeVar("_OfJob", Run, Late, OpenAccount)
+# The health of a job at rest follows from these. The time is when the job is due next.
+_Basis = tuple[JobSummary, datetime | None, StoredSchedule | None, FailedDays | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +80,17 @@ class HealthReport(Page[JobHealth], frozen=True, kw_only=True):
     runs: list[Run]
     loose_ends: LooseEnds
     hold: HoldState = NO_HOLD
+
+
+@dataclass(frozen=True, slots=True)
+class _Reading:
+    """What one look has read about all jobs, by the job's name."""
+
+    summaries: Mapping[str, JobSummary]
+    runs: Mapping[str, list[Run]]
+    late: Mapping[str, list[Late]]
+    accounts: Mapping[str, list[OpenAccount]]
+    hold: HoldState
 
 
 class HealthCheck:
@@ -113,7 +126,8 @@ class HealthCheck:
         late = _by_job(behind.late)
         summaries = self._summaries.found(mark)
         find = self._route_finder(reader)
-        items = list(self._judge_all(summaries, _by_job(runs), late, find, hold, now))
+        reading = _Reading(summaries, _by_job(runs), late, _by_job(self._accounts.records.values()), hold)
+        items = list(self._judge_all(reading, find, now))
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
         gone = (late.keys() | summaries.keys() | self._failing.records.keys()) - {each.job for each in items}
         retired = gone.union(each.job for each in items if each.disabled) - {CLEAN_UP}
@@ -159,15 +173,7 @@ class HealthCheck:
 
         return cache(lambda task, queue: route(task, queue, workers()))
 
-    def _judge_all(
-        self,
-        summaries: Mapping[str, JobSummary],
-        runs: Mapping[str, list[Run]],
-        late: Mapping[str, list[Late]],
-        find: FindRoute,
-        hold: HoldState,
-        now: datetime,
-    ) -> Iterator[JobHealth]:
+    def _judge_all(self, reading: _Reading, find: FindRoute, now: datetime) -> Iterator[JobHealth]:
         """Yield the health of each job.
 
         A job is at rest if it has no open or late run, no pause and no subtasks to report. Then its health
@@ -175,60 +181,62 @@ class HealthCheck:
         Its health also changes with time if runs went wrong or were skipped. Then it is judged once a minute.
         """
         jobs = self.jobs
-        failing = self._failing.records
-        unreported = self._unreported.records
-        accounts = _by_job(self._accounts.records.values())
-        closed = self._closed.records
-        busy = {*runs, *late, *jobs.controls.revisions, *failing, *unreported, *accounts, *closed}
-        of_subtasks = {job: each.recent for job, each in self._days.records.items() if each.recent}
+        busy = self._busy_jobs(reading)
         if (period := (now.timestamp() // 60, len(jobs.schedules.revisions))) != self._period:
             self._period = period
-            busy.update(
-                job
-                for job, each in summaries.items()
-                if each.recent or (each.hours and each.hours.overlapped)
-            )
+            busy.update(job for job, summary in reading.summaries.items() if _changes_with_time(summary))
             if (zone := _usual_zone(jobs)) != self._zone:
                 self._zone = zone
                 self._at_rest = {}
-        busy.update(of_subtasks)
         before = self._at_rest
         self._at_rest = {}
         for job in (*jobs.schedules.revisions, *jobs.by_hosts()):
-            own = summaries.get(job, _NO_SUMMARY), jobs.due_next(job), jobs.definition(job)
-            days = self._days.records.get(job)
-            basis = (*own, days)
+            summary = reading.summaries.get(job, _NO_SUMMARY)
+            basis = summary, jobs.due_next(job), jobs.definition(job), self._days.records.get(job)
             known, health = before.get(job, ((), None))
             if job in busy or health is None or not all(map(is_, known, basis)):
-                by_hosts = job not in jobs.schedules.revisions
-                at_hosts = jobs.of_hosts.records.get(job) if by_hosts else None
-                cursor = jobs.cursors.records.get(job)
-                facts = JobFacts(
-                    job,
-                    *own,
-                    by_hosts=by_hosts,
-                    started_by=at_hosts.started_by if at_hosts else "",
-                    attended=bool(at_hosts and at_hosts.attended),
-                    left_by_hosts=jobs.left_by_hosts(job),
-                    control=jobs.controls.records.get(job, _NO_CONTROL),
-                    runs=runs.get(job, []),
-                    late=late.get(job, []),
-                    failing=failing.get(job),
-                    unreported=unreported.get(job),
-                    accounts=accounts.get(job, []),
-                    closed=closed.get(job),
-                    of_subtasks=of_subtasks.get(job),
-                    usual_zone=self._zone,
-                    hold=hold,
-                    sent_by_other=cursor.sent_by_other if cursor else None,
-                    totals=days.totals if days else None,
-                    all_skipped=days.all_skipped if days else None,
-                )
-                health = judge(facts, find, now)
+                health = judge(self._facts(job, basis, reading), find, now)
             # A health with a route is not kept, because routes change with the workers.
             if job not in busy and not health.route:
                 self._at_rest[job] = basis, health
             yield with_silence(health, self._silences.records.get(job), now)
+
+    def _busy_jobs(self, reading: _Reading) -> set[str]:
+        """Return the jobs that are not at rest."""
+        with_subtasks = {*self._failing.records, *self._unreported.records, *self._closed.records}
+        with_subtasks.update(reading.accounts)
+        with_subtasks.update(job for job, days in self._days.records.items() if days.recent)
+        return {*reading.runs, *reading.late, *self.jobs.controls.revisions, *with_subtasks}
+
+    def _facts(self, job: str, basis: _Basis, reading: _Reading) -> JobFacts:
+        jobs = self.jobs
+        summary, due_next, definition, days = basis
+        by_hosts = job not in jobs.schedules.revisions
+        at_hosts = jobs.of_hosts.records.get(job) if by_hosts else None
+        cursor = jobs.cursors.records.get(job)
+        return JobFacts(
+            job,
+            summary,
+            due_next,
+            definition,
+            by_hosts=by_hosts,
+            started_by=at_hosts.started_by if at_hosts else "",
+            attended=bool(at_hosts and at_hosts.attended),
+            left_by_hosts=jobs.left_by_hosts(job),
+            control=jobs.controls.records.get(job, _NO_CONTROL),
+            runs=reading.runs.get(job, []),
+            late=reading.late.get(job, []),
+            failing=self._failing.records.get(job),
+            unreported=self._unreported.records.get(job),
+            accounts=reading.accounts.get(job, []),
+            closed=self._closed.records.get(job),
+            of_subtasks=days.recent if days else None,
+            usual_zone=self._zone,
+            hold=reading.hold,
+            sent_by_other=cursor.sent_by_other if cursor else None,
+            totals=days.totals if days else None,
+            all_skipped=days.all_skipped if days else None,
+        )
 
     def _bad_ends(
         self, jobs: set[str], summaries: Mapping[str, JobSummary], now: datetime
@@ -274,6 +282,10 @@ class HealthCheck:
         by_hosts = self.jobs.of_hosts.records
         jobs = {job for job in (*planned, *by_hosts) if len(job.encode()) > NAME_BYTES_MAX}
         return sorted(jobs.union(job for job in planned if len(planned[job].task.encode()) > NAME_BYTES_MAX))
+
+
+def _changes_with_time(summary: JobSummary) -> bool:
+    return bool(summary.recent or (summary.hours and summary.hours.overlapped))
 
 
 def with_silence(job: JobHealth, silence: Silence | None, now: datetime) -> JobHealth:

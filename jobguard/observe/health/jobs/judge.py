@@ -5,6 +5,7 @@ A job may have several problems, and shows one. `_problems` lists them, and `_we
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from enum import IntEnum
 
 from msgspec.structs import replace
 
@@ -23,6 +24,18 @@ from jobguard.runs.records.run import BY_HAND, Done, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, Control, StoredSchedule
 from jobguard.runs.summary.job_summary import usual
 from jobguard.runs.summary.setbacks import Setback
+
+
+class _Weight(IntEnum):
+    """What a problem leads to, the least first."""
+
+    ADVICE = 0
+    # This is advice, too, but it is about the present run.
+    RUN_WAITS = 1
+    FAILS_STATUS = 2
+    # It raises an alarm only if the job has had no success for hours (`must_alarm`).
+    ALARM_IF_STOPPED = 3
+    ALARM = 4
 
 
 def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
@@ -57,16 +70,17 @@ def _problems(
     yield retries
 
 
-def _weight(job: JobHealth) -> int:
-    """Rank a problem by what it leads to, so that none hides a louder one.
-
-    4 raises an alarm, and 3 does so if the job `must_alarm`. 2 only makes `status` fail. 1 and 0 are advice.
-    """
+def _weight(job: JobHealth) -> _Weight:
+    """Rank a problem by what it leads to, so that none hides a louder one."""
     if job.kind is None or job.kind.row.level is ADVICE:
-        return job.kind is Kind.WAITING
+        return _Weight.RUN_WAITS if job.kind is Kind.WAITING else _Weight.ADVICE
     if job.kind is Kind.STOPPED:
-        return 3 if job.must_alarm else 2
-    return 2 if not job.kind.row.event else 3 if job.has_routine_failure else 4
+        return _Weight.ALARM_IF_STOPPED if job.must_alarm else _Weight.FAILS_STATUS
+    if not job.kind.row.event:
+        return _Weight.FAILS_STATUS
+    if job.has_routine_failure:
+        return _Weight.ALARM_IF_STOPPED
+    return _Weight.ALARM
 
 
 def _having_stopped(job: JobHealth, found: JobHealth, stop: Stopped) -> JobHealth:
