@@ -85,7 +85,7 @@ def prepare() -> None:
     standard_library.install_datetime("celery", "kombu", "jobguard", "billiard", "vine")
     fleet.install()
     warnings.showwarning = lambda message, *_: logging.getLogger("warnings").warning("%s", message)
-    _watch(claims, "_read_claim", _count_rejection)
+    _watch(claims._Request, "read", _count_rejection)
     _watch(rejected, "Rejected", _count_rejection)  # without a claim, for a message of another namespace
     _watch(beat_recovery, "decide", _count_step)
     gc.collect()
