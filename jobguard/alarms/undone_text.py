@@ -47,12 +47,14 @@ def runs_text(count: int) -> str:
 def account_lines(report: Report, jobs: Jobs, zone: str) -> Iterator[str]:
     """Yield one line for each job, and then say which time they cover."""
     local = zone_or_utc(zone)
-    for position, each in enumerate(report.accounts[:_COUNTED]):
-        causes = [_cause(setback, local, in_full=position < _IN_FULL) for setback in each.setbacks]
-        causes += [f"{each.overlapped:,} skipped behind another run"] * bool(each.overlapped)
-        causes += [f"{each.outstanding:,} with subtasks outstanding"] * bool(each.outstanding)
-        total = [f"{each.worked:,} of {runs_text(each.due)} succeeded"] * bool(report.period)
-        yield f"{_title(each, jobs)}: {'; '.join((*total, *causes))}."
+    for position, account in enumerate(report.accounts[:_COUNTED]):
+        parts = [f"{account.worked:,} of {runs_text(account.due)} succeeded"] if report.period else []
+        parts += [_cause(setback, local, in_full=position < _IN_FULL) for setback in account.setbacks]
+        if account.overlapped:
+            parts.append(f"{account.overlapped:,} skipped behind another run")
+        if account.outstanding:
+            parts.append(f"{account.outstanding:,} with subtasks outstanding")
+        yield f"{_title(account, jobs)}: {'; '.join(parts)}."
     if others := report.accounts[_COUNTED:]:
         counts = [f"{plain(each.job, NAME_MAX)} ({each.undone:,})" for each in others[:_NAMED]]
         yield f"Also undone: {some_of(counts, len(others))}."
@@ -65,9 +67,10 @@ def account_lines(report: Report, jobs: Jobs, zone: str) -> Iterator[str]:
 
 def _title(account: Account, jobs: Jobs) -> str:
     job = jobs.get(account.job)
-    return plain(account.job, NAME_MAX) + (
-        " (removed)" if job is None else " (fails often)" * job.fails_often
-    )
+    name = plain(account.job, NAME_MAX)
+    if job is None:
+        return f"{name} (removed)"
+    return f"{name} (fails often)" if job.fails_often else name
 
 
 def _cause(setback: Setback, zone: tzinfo, *, in_full: bool) -> str:
@@ -90,33 +93,45 @@ def _short(moment: datetime, zone: tzinfo) -> str:
 
 def what_stays_undone(alarm: Alarm, jobs: Jobs) -> str:
     """Say which runs of an alarm that ends have not been made up for; empty if none."""
-    began = {name: min(seen.since or seen.at, seen.at) for name, seen in alarm.jobs.items() if name in jobs}
-    if not alarm.jobs and alarm.subject in (BEATS, SCHEDULE):
-        began = dict.fromkeys(jobs, alarm.began)
-    undone = {
-        name: left
-        for name, since in began.items()
-        if (left := [each for each in jobs[name].setbacks if each.at >= since and each.what != What.RERUN])
-    }
+    undone = _undone_during(alarm, jobs)
     overlapped = {
         name: count
         for name, seen in alarm.jobs.items()
         if name in jobs and (count := _overlapped(jobs[name], seen, undone.get(name, ())))
     }
-    if not (names := sorted({*undone, *overlapped})):
+    if not (undone or overlapped):
         return ""
-    every = [each for setbacks in undone.values() for each in setbacks]
-    runs = sum(each.runs for each in every) + sum(overlapped.values())
-    whose = plain(names[0], NAME_MAX) if len(names) == 1 else f"{len(names):,} jobs"
-    which = f"{runs_text(runs)} of {whose}"
-    if overlapped:
-        which += f", {sum(overlapped.values()):,} of them skipped"
-    elif runs == 1 and every[0].is_one:
-        due = clock(every[0].due, jobs[names[0]].zone)
-        which = f"{'subtasks of ' * bool(every[0].subtasks)}the run of {whose} due at {due}"
-    is_unknown = not overlapped and all(each.what == What.UNKNOWN for each in every)
+    kinds = {setback.what for setbacks in undone.values() for setback in setbacks}
+    is_unknown = not overlapped and kinds == {What.UNKNOWN}
     lead = "Not known to have run" if is_unknown else "Still undone"
-    return " ".join((f"{lead}: {which}.", *how_to_repeat(undone, jobs)))
+    return " ".join((f"{lead}: {_which_runs(undone, overlapped, jobs)}.", *how_to_repeat(undone, jobs)))
+
+
+def _undone_during(alarm: Alarm, jobs: Jobs) -> Undone:
+    """Return the setbacks since an alarm's problem began. A problem of the beats concerns all jobs."""
+    began = {name: min(seen.since or seen.at, seen.at) for name, seen in alarm.jobs.items() if name in jobs}
+    if not alarm.jobs and alarm.subject in (BEATS, SCHEDULE):
+        began = dict.fromkeys(jobs, alarm.began)
+    undone = {}
+    for name, since in began.items():
+        recent = (setback for setback in jobs[name].setbacks if setback.at >= since)
+        if setbacks := [setback for setback in recent if setback.what != What.RERUN]:
+            undone[name] = setbacks
+    return undone
+
+
+def _which_runs(undone: Undone, overlapped: Mapping[str, int], jobs: Jobs) -> str:
+    """Name a single run by its planned time, and count several."""
+    names = sorted({*undone, *overlapped})
+    setbacks = [setback for of_job in undone.values() for setback in of_job]
+    runs = sum(setback.runs for setback in setbacks) + sum(overlapped.values())
+    whose = plain(names[0], NAME_MAX) if len(names) == 1 else f"{len(names):,} jobs"
+    if overlapped:
+        return f"{runs_text(runs)} of {whose}, {sum(overlapped.values()):,} of them skipped"
+    if runs == 1 and setbacks[0].is_one:
+        the_run = f"the run of {whose} due at {clock(setbacks[0].due, jobs[names[0]].zone)}"
+        return f"subtasks of {the_run}" if setbacks[0].subtasks else the_run
+    return f"{runs_text(runs)} of {whose}"
 
 
 def _overlapped(job: JobHealth, seen: Sighting, setbacks: Sequence[Setback]) -> int:

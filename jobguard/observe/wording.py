@@ -172,42 +172,64 @@ def _on_process(done: Done) -> str:
 
 def why_ended(done: Done, zone: str = "UTC") -> str:
     """Say in a sentence how a run has ended, and why."""
-    at = _on_process(done)
-    because = f": {done.reason}" if done.reason else ""
-    ground, detail = done.read_reason()
     match done.verdict:
         case Verdict.RAN:
             killed = " jobguard had killed an earlier attempt, which may have left a lock behind."
-            return f"Ran{last_attempt(done)}{because}.{killed if done.killed else ''}"
+            return f"Ran{last_attempt(done)}{_because(done)}.{killed if done.killed else ''}"
         case Verdict.FAILED:
             return _why_failed(done)
-        case Verdict.SKIPPED if blocking := done.run_in_the_way:
-            how = detail if ground is Ground.IN_THE_WAY else "in its way"
-            return f"Not started: the run due at {clock(blocking.nominal, zone)} was {how}."
-        case Verdict.SKIPPED if done.until:
-            return f"No run was started until {clock(done.until, zone)}{because}."
         case Verdict.SKIPPED:
-            return f"Not started{because or ': another run of the job was running'}."
+            return _why_skipped(done, zone)
         case Verdict.MISSED:
-            many = f" {done.count} runs" if done.count > 1 else ""
-            # A beat cannot lead without the store, and does not record which was down.
-            down = " Either the beats or the store were down." if ground is Ground.NO_BEAT else ""
-            return f"Missed{many}: {detail}.{down}"
+            return _why_missed(done)
         case Verdict.LATE:
-            return f"Not started{because or ': no worker started it in time'}.{_about_deadline(done, zone)}"
+            return (
+                f"Not started{_because(done, 'no worker started it in time')}.{_about_deadline(done, zone)}"
+            )
         case Verdict.EXPIRED:
-            return f"Not started{because or ': its message expired or was revoked'}."
+            return f"Not started{_because(done, 'its message expired or was revoked')}."
         case Verdict.LOST:
             return sentence(done.reason) if done.reason else "Lost."
         case Verdict.RELEASED:
-            who = detail if ground is Ground.OPERATOR else f"an operator{because}"
-            return f"Stopped{at} by {who}." if done.host else f"Ended while it was waiting, by {who}."
+            return _why_released(done)
         case Verdict.UNCLAIMED if done.is_broadcast:
-            return f"Sent to all workers{because}."
+            return f"Sent to all workers{_because(done)}."
         case Verdict.UNCLAIMED:
-            return f"Published, and never claimed{because or ': an unguarded worker may have run it'}."
+            return f"Published, and never claimed{_because(done, 'an unguarded worker may have run it')}."
         case Verdict.UNRECORDED:
-            return f"The body finished{at}, but its claim was gone by then{because}."
+            return f"The body finished{_on_process(done)}, but its claim was gone by then{_because(done)}."
+
+
+def _because(done: Done, usual_reason: str = "") -> str:
+    """Return a verdict's reason as the end of a sentence, with its colon."""
+    reason = done.reason or usual_reason
+    return f": {reason}" if reason else ""
+
+
+def _why_skipped(done: Done, zone: str) -> str:
+    if blocking := done.run_in_the_way:
+        ground, detail = done.read_reason()
+        how = detail if ground is Ground.IN_THE_WAY else "in its way"
+        return f"Not started: the run due at {clock(blocking.nominal, zone)} was {how}."
+    if done.until:
+        return f"No run was started until {clock(done.until, zone)}{_because(done)}."
+    return f"Not started{_because(done, 'another run of the job was running')}."
+
+
+def _why_missed(done: Done) -> str:
+    ground, detail = done.read_reason()
+    many = f" {done.count} runs" if done.count > 1 else ""
+    # A beat cannot lead without the store, and does not record which was down.
+    down = " Either the beats or the store were down." if ground is Ground.NO_BEAT else ""
+    return f"Missed{many}: {detail}.{down}"
+
+
+def _why_released(done: Done) -> str:
+    ground, detail = done.read_reason()
+    who = detail if ground is Ground.OPERATOR else f"an operator{_because(done)}"
+    if done.host:
+        return f"Stopped{_on_process(done)} by {who}."
+    return f"Ended while it was waiting, by {who}."
 
 
 def _why_failed(done: Done) -> str:

@@ -11,6 +11,7 @@ from jobguard.jobs.times import COUNTED, RUNS_COMPARED, Cron, Times, owed_run, s
 from jobguard.observe.reader import Reader, under
 from jobguard.runs.holds import HoldState
 from jobguard.runs.keys import Keys
+from jobguard.runs.periods import is_by_operator
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 
@@ -28,8 +29,7 @@ def owed_by_move(
     newest = {"limit": RUNS_COMPARED, "sort_order": "DESCEND", "keys_only": True}
     asked = (replace(under(keys.prefix(part, old.job)), **newest) for part in ("open", "done"))
     times = (keys.occurrence(kv.key).nominal for kvs in reader.read(*asked).ranges for kv in kvs)
-    # A time with microseconds belongs to a run that an operator started.
-    planned = [each for each in times if not each.microsecond]
+    planned = [nominal for nominal in times if not is_by_operator(nominal)]
     return owed_run(before, new, planned, since=old.since, cursor=cursor.nominal, now=now)
 
 

@@ -35,9 +35,29 @@ class Work(IntEnum):
 def kind_of(run: Open | Done) -> RunKind:
     if run.trigger == "catch-up":
         return RunKind.CATCH_UP
-    if run.trigger == "backfill" or (run.trigger != "schedule" and run.nominal != period_of(run.nominal)):
+    if run.trigger == "backfill" or (run.trigger != "schedule" and is_repeat(run.nominal)):
         return RunKind.REPEAT
     return RunKind.TRIGGERED if run.trigger == "manual" else RunKind.REGULAR
+
+
+def is_repeat(nominal: datetime) -> bool:
+    """Whether a planned time is that of a repeat. Prefer `kind_of` if the run's record is at hand."""
+    return nominal != period_of(nominal)
+
+
+def is_repeat_of(nominal: datetime, earlier: datetime) -> bool:
+    """Whether a run does the work of an `earlier` one again, which may itself be a repeat."""
+    return period_of(nominal) <= earlier < nominal
+
+
+def is_by_operator(nominal: datetime) -> bool:
+    """Whether a planned time is that of a triggered run or a repeat. Crontabs are due at whole seconds."""
+    return nominal.microsecond != 0
+
+
+def is_of_same_backfill(one: datetime, other: datetime) -> bool:
+    """Whether two runs within a backfill's window belong to the same backfill of that window."""
+    return one.microsecond == other.microsecond
 
 
 def is_other_work(one: datetime, other: datetime) -> bool:

@@ -64,9 +64,13 @@ class Account:
 
     def is_harmless(self, *, has_problem: bool, recurs: bool) -> bool:
         """Whether these runs need no daily report. Overlaps need none if other runs do the work."""
-        harmless = [What.HELD] * (self.due >= FREQUENT) + [What.STOPPED] * (not recurs)
         if self.overlapped and (has_problem or self.due == self.undone):
             return False
+        harmless = set()
+        if self.due >= FREQUENT:
+            harmless.add(What.HELD)
+        if not recurs:
+            harmless.add(What.STOPPED)
         return all(each.what in harmless and not each.interrupted for each in self.setbacks)
 
 

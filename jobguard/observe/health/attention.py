@@ -5,6 +5,7 @@ gone. This module decides from the facts that it is given, and reads nothing.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from difflib import get_close_matches
 from typing import Any
@@ -402,52 +403,93 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
 
     Invariant: a command selects only the runs of this problem, also if it is pasted days later.
     """
-    name = as_argument(job.job) if alone else "JOB"
-    run = f"{name} {stamp(job.nominal_time) if alone and job.nominal_time else 'DUE'}"
-    show = f"jobguard runs show {run if alone else name}"
-    is_repeating = alone and job.nominal_time is not None and job.is_repeating(job.nominal_time)
-    if job.needs_a_call:
-        again = _AGAIN_ON_A_HOST.get(job.started_by, "start it again on a host, a command with --again")
-        again = again if alone else f"for each job, {again}"
-    elif is_repeating:
-        again = "wait for its repeat, which an operator has requested"
-    elif alone:
-        again = f"start it again:\n  jobguard runs again {run}"
-    else:
-        again = f"see them, and start them again:\n  jobguard runs again --problem {cause}"
-    route = _fix_route(job.route, of_one_job=alone, is_urgent=job.urgent) if job.route else ""
-    details = f"see the {'run' if alone else 'run of each job'}:\n  {show}"
-    if job.route and job.route.problem:
-        repeat = f"{route}\nthen {again}"
-    elif alone:
-        repeat = f"{details}\n{_WAIT_FOR_THE_OTHER}" if job.running else f"{details}\nthen {again}"
-    else:
-        repeat = f"{details}\n{again}" if job.needs_a_call else again
-    if job.dead_queue:
-        repeat = f"start a worker with -Q {shell_word(job.dead_queue)}; "
-        repeat += "waiting subtasks then run, unless they have expired"
-    elif warning and not is_repeating:
-        repeat = f"{details}\n{warning} Only if that is harmless, {again}"
-    if job.by_hosts:
-        no_host = "check that cron or its scheduler runs on its hosts. "
-        if not job.needs_a_call:
-            no_host = f"check that its scheduler runs on its hosts, and then {again}\n"
-        no_host += "If they no longer start it, or you have "
-        no_host += "changed its line or times, remove it until its next start:\n"
-        no_host += f"  jobguard schedules remove {name}"
-    else:
-        no_host = f"wait for its next run, or start one now:\n  jobguard trigger {name}"
+    steps = _Steps(job, cause, warning, alone)
     return {
-        "name": name,
-        "option": name.removeprefix("-- "),
-        "no_host": no_host,
-        "show": show,
-        "again": again,
-        "repeat": repeat,
-        "route": route,
-        "where": show if job.started_by == "command" else f"jobguard runs stack {name}",
+        "name": steps.name,
+        "option": steps.name.removeprefix("-- "),
+        "no_host": steps.without_host(),
+        "show": steps.show(),
+        "again": steps.again(),
+        "repeat": steps.repeat(),
+        "route": steps.route(),
+        "where": steps.show() if job.started_by == "command" else f"jobguard runs stack {steps.name}",
         "limit": "a timeout" if job.by_hosts else "Celery's time_limit on the task",
     }
+
+
+@dataclass(frozen=True, slots=True)
+class _Steps:
+    """Words what an operator can do about a job. Unless the job is `alone`, it stands for several."""
+
+    job: JobHealth
+    cause: str
+    warning: str
+    alone: bool
+
+    @property
+    def name(self) -> str:
+        """The job as the argument of a command."""
+        return as_argument(self.job.job) if self.alone else "JOB"
+
+    @property
+    def run(self) -> str:
+        """The run as the arguments of a command."""
+        due = self.job.nominal_time
+        return f"{self.name} {stamp(due) if self.alone and due else 'DUE'}"
+
+    @property
+    def is_repeating(self) -> bool:
+        due = self.job.nominal_time
+        return self.alone and due is not None and self.job.is_repeating(due)
+
+    def show(self) -> str:
+        return f"jobguard runs show {self.run if self.alone else self.name}"
+
+    def again(self) -> str:
+        """Say how to start the run again."""
+        if self.job.needs_a_call:
+            how = _AGAIN_ON_A_HOST.get(
+                self.job.started_by, "start it again on a host, a command with --again"
+            )
+            return how if self.alone else f"for each job, {how}"
+        if self.is_repeating:
+            return "wait for its repeat, which an operator has requested"
+        if self.alone:
+            return f"start it again:\n  jobguard runs again {self.run}"
+        return f"see them, and start them again:\n  jobguard runs again --problem {self.cause}"
+
+    def route(self) -> str:
+        """Say how to get a worker for the run."""
+        job = self.job
+        return _fix_route(job.route, of_one_job=self.alone, is_urgent=job.urgent) if job.route else ""
+
+    def repeat(self) -> str:
+        """Say all that it takes to get the work done: what to look at or to fix, and then the repeat."""
+        job = self.job
+        details = f"see the {'run' if self.alone else 'run of each job'}:\n  {self.show()}"
+        if job.dead_queue:
+            start = f"start a worker with -Q {shell_word(job.dead_queue)}"
+            return f"{start}; waiting subtasks then run, unless they have expired"
+        if self.warning and not self.is_repeating:
+            return f"{details}\n{self.warning} Only if that is harmless, {self.again()}"
+        if job.route and job.route.problem:
+            return f"{self.route()}\nthen {self.again()}"
+        if self.alone:
+            return f"{details}\n{_WAIT_FOR_THE_OTHER}" if job.running else f"{details}\nthen {self.again()}"
+        return f"{details}\n{self.again()}" if job.needs_a_call else self.again()
+
+    def without_host(self) -> str:
+        """Say what to do about a run that no host has started."""
+        if not self.job.by_hosts:
+            return f"wait for its next run, or start one now:\n  jobguard trigger {self.name}"
+        if self.job.needs_a_call:
+            check = "check that cron or its scheduler runs on its hosts. "
+        else:
+            check = f"check that its scheduler runs on its hosts, and then {self.again()}\n"
+        return (
+            f"{check}If they no longer start it, or you have changed its line or times, "
+            f"remove it until its next start:\n  jobguard schedules remove {self.name}"
+        )
 
 
 def _fix_route(route: Route, *, of_one_job: bool, is_urgent: bool) -> str:

@@ -19,6 +19,7 @@ from jobguard.observe.paging import Page
 from jobguard.observe.reader import Reader, last_keys, last_written
 from jobguard.observe.wording import clock
 from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.periods import is_repeat
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
@@ -144,7 +145,7 @@ def _overlap(in_progress: Sequence[Run], schedule: Schedule) -> str:
     policy = schedule.policy.get("overlap", "skip")
     follows = _OVERLAP.get(policy, f"and the job's policy for a new one is {policy}")
     first = Occurrence(schedule.job, in_progress[0].nominal_time)
-    if policy == "skip" and first != first.original:
+    if policy == "skip" and is_repeat(first.nominal):
         follows = "and it is a repeat or a backfill, so a new one waits for it"
     return f"The run that was due at {clock(in_progress[0].nominal_time)} has not ended, {follows}."
 

@@ -20,6 +20,7 @@ from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
 from jobguard.observe.reader import KeyValues, Reader, last_keys, under
 from jobguard.runs.keys import REPEATS, Keys, Occurrence, moment, stamp
+from jobguard.runs.periods import is_of_same_backfill
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import BY_HAND, Attempt, Verdict
@@ -129,8 +130,7 @@ def _has_started(entry: Audit, occurrence: Occurrence) -> bool:
     if entry.action == "backfill":
         with suppress(ValueError):
             first, last = map(moment, entry.after.rpartition(": ")[2].split(" to "))
-            # Two backfills of one window differ in their microseconds.
-            return first <= occurrence.nominal <= last and first.microsecond == occurrence.nominal.microsecond
+            return first <= occurrence.nominal <= last and is_of_same_backfill(first, occurrence.nominal)
     return entry.action in ("trigger", "run again") and entry.after.partition(",")[0] == occurrence.stamp
 
 

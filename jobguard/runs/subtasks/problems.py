@@ -12,7 +12,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobguard.runs.keys import Occurrence, period_of
+from jobguard.runs import periods
+from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.subtasks import AllSkipped, Cause, Failing, Tally, Undone
 from jobguard.runs.subtasks.counting import (
     TASKS_MAX,
@@ -168,7 +169,7 @@ def cured(was: Failing | None, nominal: datetime, tally: Tally) -> Failing | Non
     runs = []
     has_succeeded = False
     for each in runs_of(was):
-        is_repeat = period_of(nominal) <= each.nominal < nominal
+        is_repeat = periods.is_repeat_of(nominal, each.nominal)
         left = left_undone(each, tally, is_repeat=is_repeat)
         has_succeeded |= left != each.tasks and tally.last_ended > was.at
         # The run itself is no cure, and neither is a backfill of an earlier day.
@@ -217,14 +218,14 @@ def recorded(
     setback = Setback(what=What.SUBTASKS, due=run.nominal, at=now, subtasks=count, error=error)
     if own := _own_setback(recent, run):
         return _recounted(recent, own, setback)
-    repeats_setback = run != run.original and any(known.has(run) for known in recent.setbacks)
+    repeats_setback = periods.is_repeat(run.nominal) and any(known.has(run) for known in recent.setbacks)
     is_accounted_for = before.is_problem or fails_itself or repeats_setback
     return recent if is_accounted_for else with_setback(recent, setback)
 
 
 def _without_problem(recent: Recent, run: Occurrence, *, was_problem: bool) -> Recent:
     """Drop the setback of a run whose subtasks are no problem now."""
-    if was_problem and run == run.original:
+    if was_problem and not periods.is_repeat(run.nominal):
         return replace(recent, setbacks=made_up(recent.setbacks, run))
     return _without(recent, _own_setback(recent, run))
 
@@ -251,7 +252,7 @@ def recorded_success(
 ) -> Recent | None:
     """Return the job's recent record after a run's account was settled without too many failures."""
     is_left = failing and any(each.nominal == run.original.nominal for each in runs_of(failing))
-    repeat = run if run != run.original else None
+    repeat = run if periods.is_repeat(run.nominal) else None
     return after_success(recent, now, repeat) if tally.succeeded > tally.skipped and not is_left else recent
 
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from jobguard.inputs.excerpts import cut
 from jobguard.runs.keys import Occurrence, period_of
-from jobguard.runs.periods import RunKind, kind_of
+from jobguard.runs.periods import RunKind, is_repeat, kind_of
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.summary.same_error import error_pattern
 from jobguard.system.struct_types import build_decoders, structs_in
@@ -304,8 +304,7 @@ def with_setback(recent: Recent, new: Setback) -> Recent:
     outage = of_latest_outage([*setbacks, new])
     sums: dict[tuple[str, int, bool, bool], Setback] = {}
     for each in setbacks:
-        is_repeat = each.due != period_of(each.due)
-        key = each.what, hour_of(max(each.at, new.at - _BY_THE_HOUR)), each in outage, is_repeat
+        key = each.what, hour_of(max(each.at, new.at - _BY_THE_HOUR)), each in outage, is_repeat(each.due)
         sums[key] = sums[key].and_then(each) if key in sums else each
     error = new.error if len(new.error) <= _SHORT_ERROR_MAX else f"{new.error[:_SHORT_ERROR_MAX]}…"
     return replace(recent, setbacks=[*sums.values(), replace(new, error=error)])

@@ -24,6 +24,7 @@ from jobguard.etcd.wire import Compare, KeyValue, RangeRequest, RequestOp, TxnRe
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import REPEATS, RUN_RECORDS, Keys, Occurrence
+from jobguard.runs.periods import is_by_operator
 from jobguard.runs.records.encoding import Record, encode
 from jobguard.runs.records.run import BY_HAND, FINE, Done
 from jobguard.runs.records.schedule import Cursor
@@ -97,8 +98,9 @@ class Needed:
         return nominal in self.unsettled or self.prevents_duplicate(nominal)
 
     def prevents_duplicate(self, nominal: datetime) -> bool:
-        # A run whose time has microseconds was started by an operator, and no beat plans it again.
-        return self.after is not None and nominal > self.after and (self.by_hosts or not nominal.microsecond)
+        # No beat plans a run again that an operator has started.
+        may_be_planned_again = self.by_hosts or not is_by_operator(nominal)
+        return self.after is not None and nominal > self.after and may_be_planned_again
 
     def unneeded(self, keys: Keys, verdicts: Iterable[KeyValue]) -> list[KeyValue]:
         counted = (kv for kv in verdicts if kv.mod_revision <= self.summarised)

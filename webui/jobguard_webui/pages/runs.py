@@ -57,12 +57,8 @@ def index() -> ResponseReturnValue:
         del asked["zone"]
     wanted = {"job": asked["job"] or None, "containing": asked["name"] or None, "verdict": verdicts}
     find = partial(read, observe.runs, since=since, until=until, **wanted)
-    page = find(cursor=cursor)
     is_filtered = bool(verdicts or since or until or asked["job"] or asked["name"])
-    rows = [(run, 0) for run in page.items] if is_filtered else _folded(page.items)
-    if page.next_cursor and 2 * len(rows) < len(page.items):
-        page = find(cursor=cursor, limit=FOLDED_READ)
-        rows = _folded(page.items)
+    page, rows = _read_rows(partial(find, cursor=cursor), is_filtered=is_filtered)
     return render_template(
         "runs/index.html",
         page=page,
@@ -78,6 +74,18 @@ def index() -> ResponseReturnValue:
         jobs=read(observe.job_names, limit=SUGGESTED_MAX),
         verdicts=observe.FILTERS,
     )
+
+
+def _read_rows(
+    find: Callable[..., observe.Page[observe.Run]], *, is_filtered: bool
+) -> tuple[observe.Page[observe.Run], list[tuple[observe.Run, int]]]:
+    """Read a page of runs, and return it with its rows. If folding leaves few rows, read more runs."""
+    page = find()
+    rows = [(run, 0) for run in page.items] if is_filtered else _folded(page.items)
+    if page.next_cursor and 2 * len(rows) < len(page.items):
+        page = find(limit=FOLDED_READ)
+        rows = _folded(page.items)
+    return page, rows
 
 
 def _folded(runs: Sequence[observe.Run]) -> list[tuple[observe.Run, int]]:

@@ -47,7 +47,7 @@ from jobguard.locking.lock_queue import RECORD_TURN_S, SHORT_WAIT_S, wait_in_que
 from jobguard.runs import call_limits, lock_leases
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed, QueuedCall, QueuedTurn, TurnQueue
 from jobguard.runs.keys import Occurrence, stamp, task_id
-from jobguard.runs.periods import is_other_work
+from jobguard.runs.periods import is_by_operator, is_other_work
 from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.records.run import Ground
 from jobguard.runs.records.subtasks import SUBTASK, read_subtask
@@ -377,8 +377,8 @@ class LimitedCall:
         run = self.run
         window = timedelta(seconds=self.option.window)
         apart = run.nominal - before.planned if run and before.planned and run.job == before.job else None
-        # A triggered run has a fraction of a second, and would do the same work again.
-        is_apart = run and not run.nominal.microsecond and apart and apart >= window
+        # A triggered run would do the same work again.
+        is_apart = run and not is_by_operator(run.nominal) and apart and apart >= window
         return not is_apart and before.until > self.process.client.store_time()
 
     @property

@@ -20,6 +20,7 @@ from jobguard.observe.health.jobs.retrying import retrying
 from jobguard.observe.health.jobs.stopped import Stopped, stopped
 from jobguard.observe.problems import ADVICE, CLOSABLE, Kind
 from jobguard.observe.wording import clock
+from jobguard.runs.periods import is_repeat
 from jobguard.runs.records.run import BY_HAND, Done, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, Control, StoredSchedule
 from jobguard.runs.summary.job_summary import usual
@@ -136,7 +137,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
 def _started_by_hand(facts: JobFacts) -> list[datetime]:
     """Return the planned times of operators' open runs, and of repeats whose subtasks are outstanding."""
     senders = (each.origin.occurrence for each in facts.accounts)
-    repeats = {each.nominal for each in senders if each != each.original}
+    repeats = {run.nominal for run in senders if is_repeat(run.nominal)}
     return sorted(repeats.union(run.nominal_time for run in facts.runs if run.trigger in BY_HAND))
 
 
