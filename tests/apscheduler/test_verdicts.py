@@ -274,3 +274,20 @@ def test_orderly_deploys_under_a_run_that_progresses_are_no_crashes(
         server.executor._adopt_runs(server.attendance)
         eventually(lambda: len(DONE) == attempts)  # noqa: B023
     assert problem(processes.client, now())[0] is kind
+
+
+def test_processes_get_time_to_continue_a_run_after_a_pause(
+    processes: Processes, start: datetime, gate: Event
+) -> None:
+    def sync() -> None:
+        jobguard.current().checkpoint(jobguard.current().last_checkpoint)
+        work()
+        assert gate.wait(60)
+
+    server = Server(processes, start, DAY, sync)
+    blocked_run(processes, server, start)
+    shut_down_and_exit(processes, server)
+    end = now() + 60 * MINUTE
+    schedules.pause(processes.client, "sync", until=end, actor=schedules.Actor("ann", "test", "a migration"))
+    assert problem(processes.client, end + 5 * SECOND) == (None, None)
+    assert problem(processes.client, end + 5 * MINUTE) == (Kind.ABANDONED, None)

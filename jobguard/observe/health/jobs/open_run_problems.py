@@ -75,8 +75,9 @@ def _is_left(run: Run, facts: JobFacts, now: datetime) -> bool:
         return False
     has_just_stopped = False
     if run.progress and run.progress.resumable:
-        stopped_at = max(run.progress.at, _at_hosts(run, facts).shut_down_at or run.progress.at)
-        has_just_stopped = now - stopped_at <= HOSTS_GRACE
+        # No process continues a run before its job's pause has ended.
+        moments = run.progress.at, _at_hosts(run, facts).shut_down_at, facts.control.until
+        has_just_stopped = now - max(filter(None, moments)) <= HOSTS_GRACE
     return not (facts.attended and (has_just_stopped or facts.hold.active(now)))
 
 
