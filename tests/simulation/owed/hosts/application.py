@@ -1,5 +1,6 @@
 """The job, and the processes that start it. Each piece of its work is a `Call` in the ledger."""
 
+import os
 import signal
 import threading
 import time
@@ -38,6 +39,8 @@ class Application:
         self.host, self.minute, self.pieces_to_fail = Host("web"), 0, 0
         self.schedulers: list[Any] = []
         self.servers: dict[SimProcess, threading.Event] = {}
+        # These servers end right after `shutdown`, without waiting for their job, as uvicorn does.
+        self.hasty: set[SimProcess] = set()
         self.at_work: dict[SimProcess, Call] = {}
 
     def start_servers(self) -> None:
@@ -50,6 +53,9 @@ class Application:
 
     def kill(self, process: SimProcess) -> None:
         process.signal(signal.SIGKILL)
+        self._note_death(process)
+
+    def _note_death(self, process: SimProcess) -> None:
         self.servers.pop(process, None)
         if call := self.at_work.pop(process, None):
             call.ended, call.how = now(), "killed"
@@ -57,12 +63,17 @@ class Application:
     def _serve(self, stop: threading.Event) -> None:
         scheduler = BackgroundScheduler(timezone=UTC)
         scheduler.add_executor(OnceExecutor(Client([store.URL]), ttl=15, stand_by=self._script.stand_by))
-        scheduler.add_job(self._work, CronTrigger(minute=f"{self.minute}-59/10", timezone=UTC), id=JOB)
+        trigger = CronTrigger(minute=f"{self.minute}-59/10", timezone=UTC)
+        scheduler.add_job(self._work, trigger, id=JOB, misfire_grace_time=self._script.grace)
         scheduler.start()
         self.schedulers.append(scheduler)
         stop.wait()
         self.schedulers.remove(scheduler)
-        scheduler.shutdown()
+        process = self._stage.system.running
+        scheduler.shutdown(wait=process not in self.hasty)
+        if process in self.hasty:
+            self._note_death(process)
+            os.kill(os.getpid(), signal.SIGKILL)
 
     def _call(self, *, again: bool) -> None:
         # The line exits with an error.

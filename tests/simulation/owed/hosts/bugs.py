@@ -23,12 +23,21 @@ SCENES = {
     "kill_in_a_hang": _scene((603, "hang", 20), (619, "kill", 2), hosts=2),
     "no_standby": _scene((611, "kill", 2), stand_by=False),
     "pasted_advice": _scene((611, "kill", 2), (700, "paste", 0), hosts=1),
+    "long_repeat": _scene((611, "kill", 2), (850, "paste", 0), hosts=1, is_rare=True),
     "restored_open_run": _scene((611, "restore", 150), resumable=True),
     "call_after_a_restore": _scene((580, "restore", 200), (850, "late_call", 0), starter="cron"),
     "stopped_repeat": _scene((580, "fail", 1), (660, "stopped_repeat", 0), resumable=True),
     "stopped_again": _scene((580, "fail", 1), (660, "stopped_repeat", 0), starter="cron", resumable=True),
     "repeat_of_an_earlier_run": _scene((580, "fail", 1), (660, "repeat", 1)),
     "failure": _scene((580, "fail", 1)),
+    "missed_in_a_restart": _scene((580, "restart", 40), (850, "paste", 0), is_rare=True),
+    "late_within_its_grace": _scene((580, "restart", 40), (850, "paste", 0), is_rare=True, grace=None),
+    "passed_over": _scene((580, "restart", 40), (1180, "restart", 40), grace=None),
+    "restart_in_a_pause": _scene((611, "pause", 400), (619, "restart", 2), resumable=True),
+    "restarts": _scene((611, "restart", 2), (1211, "restart", 2)),
+    "restart_of_a_rare_job": _scene((611, "restart", 2), is_rare=True),
+    "new_time_in_its_deploy": _scene((1180, "roll", 200), (1203, "edit", 200)),
+    "stop_after_a_hang": _scene((603, "hang", 20), (619, "kill", 2), (627, "stopped_repeat", 0)),
 }
 
 _RUNS, _SPEAKS = "runs.host_runs", "runs.periods speaks_for_job"
@@ -58,6 +67,29 @@ _ROWS = [
     ("stopped_again", "reported", f"{_RUNS} release", "if run.failed or", "if True or"),
     ("repeat_of_an_earlier_run", "reported", _SPEAKS, "work > before", "True"),
     ("failure", "true_ran", f"{_RUNS} end", "Verdict.FAILED if error else", "Verdict.RAN if error else"),
+    ("passed_over", "has_verdict", "apscheduler.missed_runs _between", "times.append(following)", "pass"),
+    (
+        "late_within_its_grace",
+        "advice",
+        f"{_RUNS} offer_repeat",
+        "if now.job and now.is_overdue(nominal, at):",
+        "if False:",
+    ),
+    (
+        "restarts",
+        "calm_deploys",
+        "apscheduler.executor OnceExecutor._note_shutdown",
+        "due.note_shutdown(deadline)",
+        "pass",
+    ),
+    (
+        "restart_of_a_rare_job",
+        "alarm_comes",
+        "observe.health.jobs.open_run_problems _left_run",
+        "and newer_run_follows(job, facts, undone_since, now)",
+        "or True",
+    ),
+    ("long_repeat", "one_alarm", "alarms.rules _stands_for", "alarm.kind == Kind.ABANDONED and", "False and"),
 ]
 BUGS = {
     scene: Regression(Bug(scene, "", "", *f"jobguard.{place}".split(), f"-{right}\n+{wrong}"), scene, rule)

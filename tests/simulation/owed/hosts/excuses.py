@@ -15,4 +15,8 @@ class Excuse(Enum):
     RESTORED = "All locks are lost."
     IN_DOUBT = "The store has only lost its record."
     REMOVED = "run `jobguard schedules remove` with the old name"
+    CUT_OFF = "That also happens if it is cut off from the store"
+    NEWER_RUN = "raises no alarm if the job is due again within an hour"
+    ROUTINE = "the job has recovered from such failures before"
+    EDITED = "during the deploy that sets it"
     OLD_CHECKPOINT = "A checkpoint lasts until the job's next run starts."

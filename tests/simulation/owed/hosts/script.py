@@ -6,11 +6,14 @@ from dataclasses import asdict, dataclass, replace
 from random import Random
 
 PERIOD, PIECES, PIECE_S = 600, 4, 8
+# The daily report is due then.
+REPORT_AT = 1980
 STARTERS = ("apscheduler", "cron")
 
 # Each act is a method of `Team`, with these arguments.
 _ACTS = {
-    "deploy": (2, 40),
+    "deploy": (2, 40, 200),
+    "restart": (2, 2, 40),
     "roll": (3, 20, 200),
     "edit": (3, 200),
     "kill": (2, 30),
@@ -27,13 +30,19 @@ _ACTS = {
 
 @dataclass(frozen=True, repr=False)
 class Script:
-    """A step is a time, an act and its argument. After an edit, the steps move with the job's times."""
+    """A step is a time, an act and its argument. After an edit, the steps move with the job's times.
+
+    If the job `is_rare`, jobguard takes its next run for far away, as with a nightly job. `grace` is
+    APScheduler's misfire_grace_time.
+    """
 
     steps: tuple[tuple[int, str, int], ...]
     starter: str = "apscheduler"
     resumable: bool = False
     stand_by: bool = True
     hosts: int = 2
+    is_rare: bool = False
+    grace: int | None = 1
 
     def __repr__(self) -> str:
         return repr(asdict(self))
@@ -58,4 +67,6 @@ def draw(seed: int) -> Script:
         resumable=chance.random() < 0.5,
         stand_by=chance.random() < 0.7,
         hosts=chance.choice((1, 2, 2, 3)),
+        is_rare=chance.random() < 0.5,
+        grace=chance.choice((1, 1, 1, 200, None)),
     )

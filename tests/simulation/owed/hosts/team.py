@@ -55,6 +55,18 @@ class Team:
             self._idle.sleep(seconds)
             self._code.start_servers()
 
+    def restart(self, seconds: int) -> None:
+        """Shut all servers down without waiting for their job, and start new ones after so long."""
+        with self._deploys, self._ledger.span("down" if self._code.servers else "deploy"):
+            with self._ledger.span("shutdown"):
+                self._idle.real_time(seconds + _LEASES_S)
+                self._code.hasty.update(self._code.servers)
+                while self._code.servers:
+                    self._code.servers.popitem()[1].set()
+                time.sleep(2)
+            time.sleep(seconds - 2)
+            self._code.start_servers()
+
     def roll(self, seconds: int) -> None:
         """Start new servers, and stop the old ones after so long."""
         with self._deploys:
@@ -135,7 +147,10 @@ class Team:
     def paste(self, _: int) -> None:
         """Paste the command with which an alarm advises a repeat."""
         self.look()
-        if advice := AGAIN.search(self._ledger.looks[-1].text):
+        status = self._ledger.looks[-1]
+        # A person reads the mail, which may be older than the status.
+        alarms = [mail.text for mail in self._ledger.mails[-1:] if mail.kind == "failure"]
+        if status.kind == "trouble" and (advice := AGAIN.search(" ".join([*alarms, status.text]))):
             try:
                 self._again(datetime.fromisoformat(advice[2]))
             except JobguardError as error:
