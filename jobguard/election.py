@@ -1,9 +1,8 @@
 """Leader election: candidates queue as for a lock, and any program can ask who leads."""
 
-import os
+import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from threading import Lock as Mutex
 from types import FrameType
 
 from jobguard.errors import Compacted, NotHolder
@@ -16,6 +15,7 @@ from jobguard.locking.held_places import HeldPlace, refuse_endless_wait
 from jobguard.locking.lock_queue import Contender, Place, root
 from jobguard.locking.waiting import take_turn
 from jobguard.session import Session
+from jobguard.system.forks import this_process
 from jobguard.watch import Watch
 
 
@@ -37,8 +37,8 @@ class Election(Block):
         self.ttl = ttl
         self._client = client
         self._root = root(client, "election", name)
-        self._pid = os.getpid()
-        self._campaigning = Mutex()
+        self._pid = this_process()
+        self._campaigning = threading.Lock()
         # `_waiting` is set during a campaign, and `_elected` once the candidate leads.
         self._waiting: Wait | None = None
         self._elected: Place | None = None
@@ -214,14 +214,14 @@ class Election(Block):
 
     def _leading_place(self) -> Place:
         place = self._elected
-        if place is None or self._pid != os.getpid():
+        if place is None or self._pid != this_process():
             raise NotHolder(f"not the leader of {self.name!r}")
         return place
 
     def _after_fork(self) -> None:
-        if self._pid != os.getpid():
-            self._pid = os.getpid()
-            self._campaigning = Mutex()
+        if self._pid != this_process():
+            self._pid = this_process()
+            self._campaigning = threading.Lock()
             self._waiting = self._elected = None
             self._earlier_keys = []
 

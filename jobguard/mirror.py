@@ -7,22 +7,25 @@ and the callbacks are called for each key that differs.
 A forked child begins with its parent's copy, and catches up in the same way. It does so at its first read, or
 by itself if the program has added callbacks.
 
+While uWSGI loads a site, no thread may follow the store. Each read then asks the store, once a second at
+most, and the callbacks are left to the workers.
+
 Invariant: the mapping always shows one revision, never half of a transaction. Each change makes a new dict,
 so readers need no lock.
 """
 
-import _thread
 import logging
-import os
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from threading import Condition, Event, Thread, current_thread
-from threading import Lock as Mutex
 from weakref import WeakValueDictionary, finalize
 
 from jobguard.errors import Compacted, JobguardError, Unavailable
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
+from jobguard.system import uwsgi
+from jobguard.system.forks import after_fork, this_process
+from jobguard.system.threads import call_later, is_half_green, write_log
 from jobguard.watch import Batch, PulsedWatch, Watch
 
 log = logging.getLogger("jobguard.mirror")
@@ -66,6 +69,8 @@ class Mirror(Mapping[bytes, KeyValue]):
     def on_change(self, callback: OnChange) -> None:
         """Call `callback(key, record)` in a thread after each change. The record of a deleted key is None."""
         _with_callbacks[id(self)] = self
+        if uwsgi.is_loading_site():
+            uwsgi.call_in_workers(_follow_soon)
         self._while_followed(callback)
 
     def _while_followed(self, callback: OnChange) -> None:
@@ -75,7 +80,7 @@ class Mirror(Mapping[bytes, KeyValue]):
 
     def close(self) -> None:
         """Stop following the store until the next read."""
-        follower = self._followers.get(os.getpid())
+        follower = self._followers.get(this_process())
         # The copies of parent processes go, too.
         self._followers.clear()
         if follower is not None:
@@ -102,27 +107,34 @@ class Mirror(Mapping[bytes, KeyValue]):
         return self._follower().wait_for(revision, timeout)
 
     def _follower(self) -> "_Follower":
-        found = self._followers.get(os.getpid())
-        if found is None:
+        follower = self._followers.get(this_process())
+        if follower is None:
             parents = next(reversed(list(self._followers.values())), None)
             new = _Follower(self._client, self._prefix, self._callbacks, parents)
-            found = self._followers.setdefault(os.getpid(), new)
-        found.start()
-        return found
+            follower = self._followers.setdefault(this_process(), new)
+        follower.start()
+        return follower
 
 
 # A mapping cannot be hashed, so the mirrors are kept by their ids.
 _with_callbacks: WeakValueDictionary[int, Mirror] = WeakValueDictionary()
 
 
-def _after_fork() -> None:
-    if any(each._followers for each in _with_callbacks.values()):
-        # `Thread.start` would wait for the thread, and so let gevent run other greenlets in mid-fork.
-        _thread.start_new_thread(_follow_in_child, ())
+@after_fork
+def _follow_soon() -> None:
+    if any(mirror._followers for mirror in list(_with_callbacks.values())):
+        call_later(_AFTER_FORK_S, _follow_in_child, if_impossible=_warn_of_late_gevent)
+
+
+def _warn_of_late_gevent() -> None:
+    write_log(
+        log.warning,
+        "gevent has patched this process after its fork, so on_change callbacks begin only at the first "
+        "read. Call gevent.monkey.patch_all() before the site loads",
+    )
 
 
 def _follow_in_child() -> None:
-    time.sleep(_AFTER_FORK_S)
     for mirror in list(_with_callbacks.values()):
         try:
             if mirror._followers:
@@ -130,9 +142,6 @@ def _follow_in_child() -> None:
         # This happens only if the parent had no copy either.
         except JobguardError as error:
             log.warning("mirror of %r is not followed until its next read: %s", mirror._prefix, error)
-
-
-os.register_at_fork(after_in_child=_after_fork)
 
 
 def _abandon(followers: dict[int, "_Follower"]) -> None:
@@ -148,57 +157,90 @@ class _Follower:
         self, client: EtcdClient, prefix: str | bytes, callbacks: list[OnChange], parents: "_Follower | None"
     ) -> None:
         self.items: dict[bytes, KeyValue] = parents.items if parents else {}
+        # The callbacks have heard of all changes up to these items.
+        self._reported: dict[bytes, KeyValue] = parents._reported if parents else {}
+        # A copy that no thread has followed may be very old.
+        self._catch_up_s = _CATCH_UP_S if parents and parents._thread else client.timeout
+        self._next_look_at = 0.0
         self._client = client
         self._prefix = prefix
         self._callbacks = callbacks
         self._revision: int = parents._revision if parents else 0
-        self._pid = os.getpid()
+        self._pid = this_process()
         # This is set once the copy is this process's own.
-        self._has_loaded = Event()
-        self._changed = Condition()
-        self._starting = Mutex()
-        self._thread: Thread | None = None
+        self._has_loaded = threading.Event()
+        self._changed = threading.Condition()
+        self._starting = threading.Lock()
+        self._thread: threading.Thread | None = None
         self._watch: Watch | None = None
-        self._closed = Event()
+        self._closed = threading.Event()
         self.abandoned = False
 
     @property
     def _is_wanted(self) -> bool:
         # Under gevent, the parent's thread is a greenlet, which survives a fork.
-        return not (self._closed.is_set() or self.abandoned) and self._pid == os.getpid()
+        return not (self._closed.is_set() or self.abandoned) and self._pid == this_process()
 
     def start(self) -> None:
         if self._thread is not None:
             return
+        uwsgi.warn_if_threads_are_off()
         timeout = self._client.timeout + _CATCH_UP_S
         if not self._starting.acquire(timeout=timeout):
             raise Unavailable(f"{self._prefix!r} was not read within {timeout:g} s")
         try:
-            if self._thread is None:
-                if not self._revision:
-                    self._load()
-                thread = Thread(target=self._follow, name="jobguard-mirror", daemon=True)
-                thread.start()
-                self._has_loaded.wait(_CATCH_UP_S)
-                self._thread = thread
+            if uwsgi.is_loading_site():
+                self._look()
+            elif self._thread is None:
+                self._start_thread()
         finally:
             self._starting.release()
+
+    def _start_thread(self) -> None:
+        if not self._revision:
+            self._load()
+        thread = threading.Thread(target=self._follow, name="jobguard-mirror", daemon=True)
+        thread.start()
+        if not self._has_loaded.wait(self._catch_up_s):
+            log.warning(
+                "mirror of %r has the values from before the fork, until the store answers", self._prefix
+            )
+        self._thread = thread
+
+    def _look(self) -> None:
+        """Read the prefix without a thread and without callbacks, unless that has just been done."""
+        if time.monotonic() < self._next_look_at:
+            return
+        try:
+            self._read_all()
+        except JobguardError as error:
+            if not self._revision:
+                raise
+            log.warning("mirror of %r cannot be read: %s", self._prefix, error)
+        self._next_look_at = time.monotonic() + RETRY_S
 
     def close(self) -> None:
         self._closed.set()
         if (watch := self._watch) is not None:
             watch.close()
-        if (thread := self._thread) is not None and thread is not current_thread():
+        if (thread := self._thread) is not None and thread is not threading.current_thread():
             thread.join(timeout=5.0)
 
     def wait_for(self, revision: int, timeout: float) -> bool:
+        if uwsgi.is_loading_site() and self._thread is None:
+            self._next_look_at = 0.0
+            self.start()
+            return self._revision >= revision
         # A callback must not wait, because its own thread applies the next change.
-        if current_thread() is self._thread:
+        if threading.current_thread() is self._thread:
             return self._revision >= revision
         with self._changed:
             return self._changed.wait_for(lambda: self._revision >= revision, timeout)
 
     def _follow(self) -> None:
+        if is_half_green():
+            # This is a real thread, which cannot use the sockets of the program's greenlets.
+            self._client = self._client.at(self._client.urls)
         if not self._has_loaded.is_set():
             self._reload()
         while self._is_wanted:
@@ -216,7 +258,7 @@ class _Follower:
 
     def _read(self, watch: Watch) -> None:
         while self._is_wanted:
-            if (batch := watch.poll(_ABANDONED_S)) is not None and self._pid == os.getpid():
+            if (batch := watch.poll(_ABANDONED_S)) is not None and self._pid == this_process():
                 self._apply(batch)
 
     def _reload(self) -> None:
@@ -228,17 +270,19 @@ class _Follower:
                 log.warning("mirror of %r cannot be read: %s", self._prefix, error)
                 self._closed.wait(RETRY_S)
 
-    def _load(self) -> None:
+    def _read_all(self) -> None:
         answer = self._client.prefix(self._prefix)
-        first = self._revision == 0
-        before = self.items
-        now = {kv.key: kv for kv in answer.kvs}
-        self._publish(now, answer.revision)
+        items = {kv.key: kv for kv in answer.kvs}
+        if not (self._revision and self._callbacks):
+            self._reported = items
+        self._publish(items, answer.revision)
+
+    def _load(self) -> None:
+        self._read_all()
         self._has_loaded.set()
-        if not first:
-            gone = [(key, None) for key in before if key not in now]
-            new = [(key, kv) for key, kv in now.items() if before.get(key) != kv]
-            self._call_back([*gone, *new])
+        gone = [(key, None) for key in self._reported if key not in self.items]
+        new = [(key, kv) for key, kv in self.items.items() if self._reported.get(key) != kv]
+        self._call_back([*gone, *new])
 
     def _apply(self, batch: Batch) -> None:
         items = dict(self.items)
@@ -261,6 +305,7 @@ class _Follower:
             self._changed.notify_all()
 
     def _call_back(self, changes: list[tuple[bytes, KeyValue | None]]) -> None:
+        self._reported = self.items
         for key, kv in changes:
             for callback in list(self._callbacks):
                 try:

@@ -14,20 +14,20 @@ renewal.
 
 import logging
 import math
-import os
+import threading
 from collections import defaultdict, deque
 from collections.abc import Callable
 from enum import Enum
-from threading import Event, Thread
-from threading import Lock as Mutex
 from weakref import WeakKeyDictionary
 
 from jobguard.errors import JobguardError, LeaseExpired
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import Compare
 from jobguard.postgres.repeats import one_look
+from jobguard.system import uwsgi
 from jobguard.system.clock import boottime
-from jobguard.system.threads import green, native_thread, write_log
+from jobguard.system.forks import this_process
+from jobguard.system.threads import has_green_sockets, native_thread, write_log
 
 log = logging.getLogger("jobguard.session")
 
@@ -61,6 +61,7 @@ class Session:
 
         The store may grant a longer TTL than was asked for. The attribute `ttl` has the granted one.
         """
+        uwsgi.warn_if_threads_are_off()
         sent = boottime()
         grant = client.grant(ttl)
         self.lease_id = grant.id
@@ -69,7 +70,7 @@ class Session:
         self.client = client
         self._renewing_client = self._client_for_this_thread()
         self.asked_ttl = ttl
-        self._pid = os.getpid()
+        self._pid = this_process()
         self._deadline = sent + grant.ttl
         # The lease is still renewed for this long after its deadline.
         self._recovery_s = 0.0
@@ -82,13 +83,13 @@ class Session:
         self.why_lost = ""
         self._revoke_in_background = False
         # `_wake` ends the pause of the renewing thread, and `_changed` that of the watching thread.
-        self._wake = Event()
-        self._changed = Event()
+        self._wake = threading.Event()
+        self._changed = threading.Event()
         self._on_suspect: list[Callback] = []
         self._on_lost: list[Callback] = []
         # This mutex makes sure that a callback and the thread that will call it are added together.
-        self._registering = Mutex()
-        self._watcher: Thread | None = None
+        self._registering = threading.Lock()
+        self._watcher: threading.Thread | None = None
         native_thread(self._keep_alive, f"jobguard-lease-{grant.id:x}", self.abandon).start()
 
     def __enter__(self) -> "Session":
@@ -103,7 +104,7 @@ class Session:
 
         It is 0 after the lease's end, and in a forked child, which does not own the lease.
         """
-        return 0.0 if self._closed or self._pid != os.getpid() else self._deadline
+        return 0.0 if self._closed or self._pid != this_process() else self._deadline
 
     def recover_after_elections(self) -> None:
         """Keep renewing the lease for one more TTL after its deadline. So a state of LOST may change back.
@@ -165,7 +166,7 @@ class Session:
 
     def _revoke(self, timeout: float | None = None) -> bool:
         """Revoke the lease. Returns False if the store did not answer."""
-        if self._pid != os.getpid():
+        if self._pid != this_process():
             return True
         try:
             self._client_for_this_thread().revoke(self.lease_id, timeout=timeout)
@@ -177,11 +178,11 @@ class Session:
 
     def _client_for_this_thread(self) -> EtcdClient:
         # Under gevent a real thread renews the lease, and cannot share sockets and locks with greenlets.
-        return self.client.at(self.client.urls) if green() else self.client
+        return self.client.at(self.client.urls) if has_green_sockets() else self.client
 
     def abandon(self) -> None:
         """Stop renewing the lease, so it expires within its TTL."""
-        if self._pid == os.getpid() and not self._closed:
+        if self._pid == this_process() and not self._closed:
             self._closed = True
             self._wake.set()
             self._changed.set()
@@ -200,7 +201,7 @@ class Session:
         finally:
             self._renews_when_lost = False
             # gevent closes a socket only in the thread that has opened it.
-            if green():
+            if has_green_sockets():
                 self._renewing_client.close()
 
     def _renew_until_closed(self) -> bool:
@@ -295,7 +296,7 @@ class Session:
 
     def _start_watching(self) -> None:
         if self._watcher is None or not self._watcher.is_alive():
-            self._watcher = Thread(target=self._watch, name="jobguard-lease-watch", daemon=True)
+            self._watcher = threading.Thread(target=self._watch, name="jobguard-lease-watch", daemon=True)
             self._watcher.start()
 
     def _watch(self) -> None:
@@ -323,7 +324,7 @@ class Session:
                 self._on_lost = []
                 self._watcher = None
         for callback in callbacks:
-            Thread(target=callback, name=f"jobguard-{state.value}", daemon=True).start()
+            threading.Thread(target=callback, name=f"jobguard-{state.value}", daemon=True).start()
 
 
 def hold_by(session: Session, key: Compare | None) -> None:
@@ -341,7 +342,7 @@ def renew_when_lost(session: Session, is_working: bool) -> None:
 
 
 def is_renewed(session: Session) -> bool:
-    return session.state is not State.LOST or (session._renews_when_lost and session._pid == os.getpid())
+    return session.state is not State.LOST or (session._renews_when_lost and session._pid == this_process())
 
 
 # --- spare leases -------------------------------------------------------------------------------------------

@@ -18,10 +18,9 @@ import logging
 import os
 import secrets
 import socket
+import threading
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from threading import Lock as Mutex
-from threading import Thread
 from typing import Any, Generic, TypeVar, get_origin
 from weakref import WeakKeyDictionary
 
@@ -39,6 +38,7 @@ from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit, RefusedConfig
 from jobguard.runs.transaction_parts import audited_change
 from jobguard.session import Session
+from jobguard.system.forks import this_process
 from jobguard.system.struct_types import build_decoders
 
 log = logging.getLogger("jobguard.config")
@@ -81,13 +81,13 @@ class TypedConfig(Generic[T]):
 
     def _after_fork(self) -> None:
         # This mutex is held while the object is replaced.
-        self._taking = Mutex()
+        self._taking = threading.Lock()
         # `_seen` has the stored values that were checked last. `_refused` says why they do not fit.
         self._seen: Mapping[bytes, KeyValue] | None = None
         self._refused = ""
         self._report = _Report(self._client, self.prefix, self.kind.__name__)
         # This comes last, so that no other thread uses the parent's mutex.
-        self._pid = os.getpid()
+        self._pid = this_process()
 
     @property
     def value(self) -> T:
@@ -145,7 +145,7 @@ class TypedConfig(Generic[T]):
         return f"the configuration {self.prefix!r} of type {self.kind.__name__}"
 
     def _latest(self) -> T | None:
-        if self._pid != os.getpid():
+        if self._pid != this_process():
             self._after_fork()
         if not self._follows:
             self._follows = True
@@ -281,13 +281,13 @@ class _Report:
         self._type = type
         self._why = ""
         self._session: Session | None = None
-        self._writing = Mutex()
+        self._writing = threading.Lock()
 
     def say(self, why: str) -> None:
         """Report `why`, or end the report if it is empty. A thread does it, so readers do not wait."""
         if why != self._why:
             self._why = why
-            Thread(target=self._write, name="jobguard-config-report", daemon=True).start()
+            threading.Thread(target=self._write, name="jobguard-config-report", daemon=True).start()
 
     def _write(self) -> None:
         with self._writing:

@@ -11,10 +11,10 @@ watchers, and then sends each a pulse. So a silence needs no further check.
 """
 
 import logging
+import threading
 import time
 from collections import deque
 from collections.abc import Iterator
-from threading import Event
 from typing import NamedTuple, Self
 
 import msgspec
@@ -27,6 +27,7 @@ from jobguard.etcd.http import AnswerLost, NotConnected
 from jobguard.etcd.login import DENIED, asks_for_new_token, needs_new_token
 from jobguard.etcd.txn import prefix_end, to_bytes
 from jobguard.etcd.wire import int64
+from jobguard.system.forks import this_process
 
 log = logging.getLogger("jobguard.watch")
 
@@ -52,6 +53,7 @@ class _Stream(NamedTuple):
     """The connection that serves a watch, with the lines read from it.
 
     `rest` is the start of a line whose end has not come yet, and `token` is the login token of the request.
+    `pid` is the process that has opened the connection.
     """
 
     node: Node
@@ -59,6 +61,7 @@ class _Stream(NamedTuple):
     lines: deque[bytes]
     rest: list[bytes]
     token: str
+    pid: int
 
 
 class Watch:
@@ -88,7 +91,7 @@ class Watch:
         self._has_pulse = False
         # Until this time, a missing pulse is no reason to leave a node.
         self._patient_until = 0.0
-        self._closed = Event()
+        self._closed = threading.Event()
         self._reading = False
         # How often a new token was fetched since the last watch that succeeded.
         self._logins = 0
@@ -133,7 +136,7 @@ class Watch:
     def close(self) -> None:
         """Close the watch. A thread that is waiting in `poll` returns at once."""
         self._closed.set()
-        if (stream := self._stream) is not None:
+        if (stream := self._stream) is not None and stream.pid == this_process():
             stream.connection.interrupt()
         if not self._reading:
             self._disconnect()
@@ -170,7 +173,8 @@ class Watch:
 
     def _next_message(self, deadline: float) -> wire.WatchResponse | None:
         while not self._closed.is_set():
-            self._end_detour()
+            if self._stream is not None and self._is_outdated(self._stream):
+                self._disconnect()
             stream = self._stream or self._connect(deadline)
             if stream is None:
                 if time.monotonic() >= deadline:
@@ -284,7 +288,7 @@ class Watch:
         node.worked()
         self._last_message_at = time.monotonic()
         self._has_pulse = False
-        self._stream = _Stream(node, connection, deque(), [], token)
+        self._stream = _Stream(node, connection, deque(), [], token, this_process())
         return self._stream
 
     def _next_node(self, deadline: float) -> tuple[Node, float]:
@@ -294,13 +298,14 @@ class Watch:
             endpoints.detour.wait_for_member(min(deadline, time.monotonic() + _MEMBER_WAIT_S))
         return endpoints.next()
 
-    def _end_detour(self) -> None:
-        """Leave an announced member when the client does. After a restore, it may serve the former store."""
-        stream = self._stream
-        if stream is None or not isinstance(stream.node, AnnouncedNode):
-            return
-        if self._client.endpoints.next()[0] is not stream.node:
-            self._disconnect()
+    def _is_outdated(self, stream: _Stream) -> bool:
+        """Whether the stream is a parent process's, or is at an announced member that the client has left.
+
+        After a restore, such a member may still serve the former store.
+        """
+        if stream.pid != this_process():
+            return True
+        return isinstance(stream.node, AnnouncedNode) and self._client.endpoints.next()[0] is not stream.node
 
     def _request(self) -> bytes:
         return wire.encode(

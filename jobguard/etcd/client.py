@@ -17,7 +17,6 @@ harmless.
 """
 
 import logging
-import os
 import secrets
 import time
 from collections.abc import Iterable, Sequence
@@ -53,6 +52,7 @@ from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
 from jobguard.inputs.harmful_text import escape_our_log_records
 from jobguard.inputs.urls import UrlLogin, endpoints_and_login
 from jobguard.system.clock import boottime
+from jobguard.system.forks import this_process
 from jobguard.system.struct_types import build_decoders
 from jobguard.system.threads import write_log
 
@@ -204,7 +204,7 @@ class EtcdClient:
     @property
     def endpoints(self) -> Endpoints:
         """This process's connections to the nodes. For their addresses, use `urls`."""
-        if self._endpoints.pid != os.getpid():
+        if self._endpoints.pid != this_process():
             self._endpoints = self._endpoints.after_fork()
         return self._endpoints
 

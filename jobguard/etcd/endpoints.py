@@ -18,14 +18,15 @@ Invariant: no lock is held during I/O.
 """
 
 import _thread
-import os
 import time
 from collections import deque
 from contextlib import closing, suppress
+from copy import copy
 from enum import Enum, auto
+from functools import partial
 from math import inf
 from random import SystemRandom
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -47,6 +48,7 @@ from jobguard.etcd.store_kinds import StoreKind, kind_of
 from jobguard.etcd.tls import Certificates
 from jobguard.postgres.endpoint import DatabaseEndpoint
 from jobguard.postgres.refusals import StillLoggingIn
+from jobguard.system.forks import this_process
 from jobguard.system.threads import start_without_signals
 
 BACKOFF_FIRST = 0.05
@@ -283,7 +285,7 @@ class Endpoints:
         *,
         follows_members: bool = True,
     ) -> None:
-        self.pid = os.getpid()
+        self.pid = this_process()
         self.certificates = certificates
         self.login = login
         self.nodes = tuple(Node(each, certificates, login) for each in endpoints)
@@ -296,9 +298,14 @@ class Endpoints:
 
     def after_fork(self) -> "Endpoints":
         """Return the same nodes for a forked child, with connections of its own."""
+        return copy(self)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Copy and pickle the addresses and the credentials, but no connection."""
         login = self.login and self.login.with_own_lock()
         endpoints = tuple(node.endpoint for node in self.nodes)
-        return Endpoints(endpoints, self.certificates, login, follows_members=self.detour is not None)
+        make = partial(Endpoints, follows_members=self.detour is not None)
+        return make, (endpoints, self.certificates, login)
 
     def ask(
         self,

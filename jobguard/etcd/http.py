@@ -9,7 +9,6 @@ All deadlines are on the monotonic clock. The process's default socket timeout i
 """
 
 import encodings.idna  # noqa: F401 - now, because a child that is forked during a late import may hang
-import os
 import socket as sockets
 import ssl
 import time
@@ -25,7 +24,7 @@ from urllib3.util import parse_url, wait_for_read
 
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.tls import Certificates, explained, refused_us
-from jobguard.system.forks import no_fork
+from jobguard.system.forks import PerProcess, after_fork, no_fork
 
 HEAD_BYTES_MAX = 64 * 1024
 """No store sends a longer head."""
@@ -111,17 +110,15 @@ def _socket_options() -> list[tuple[int, int, int | bytes]]:
 
 SOCKET_OPTIONS = _socket_options()
 
-_open: "WeakSet[Connection]" = WeakSet()
+_open: "PerProcess[WeakSet[Connection]]" = PerProcess(WeakSet)
 
 
+@after_fork
 def _close_inherited() -> None:
-    # Two processes must not read from one socket. And while a forked child has a copy open, the store cannot
-    # notice that the parent died.
-    for connection in list(_open):
-        connection.close()
-
-
-os.register_at_fork(after_in_child=_close_inherited)
+    # While a forked child has a copy of a socket open, the store cannot notice that the parent died.
+    for connections in _open.pop_inherited():
+        for connection in list(connections):
+            connection.close()
 
 
 class Connection:
@@ -143,7 +140,7 @@ class Connection:
             raise NotConnected(f"{endpoint.url}: {_reason(error)}") from error
         assert self._dialled.sock is not None
         self._socket = self._dialled.sock
-        _open.add(self)
+        _open.get().add(self)
 
     def still_open(self) -> bool:
         return self._dialled.sock is not None and not wait_for_read(self._socket, timeout=0.0)

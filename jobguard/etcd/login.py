@@ -12,10 +12,11 @@ Invariant: a password is never logged, and one from a file is read for each logi
 """
 
 import os
+import threading
 from collections.abc import Callable
 from copy import copy
 from pathlib import Path
-from threading import Lock
+from typing import Any
 
 import msgspec
 
@@ -56,18 +57,23 @@ class Login:
         self._username = username
         self._password = password
         self._file = password_file
-        self._renewing = Lock()
+        self._renewing = threading.Lock()
         self.token = ""
         # A login may take this much longer than the request that needs it.
         self.extra_s = 0.0
         self._read_password()
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Copy and pickle all but the lock. In a forked child, the thread that holds it does not exist."""
+        return vars(self) | {"_renewing": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._renewing = threading.Lock()
+
     def with_own_lock(self) -> "Login":
         """Return a copy with a lock of its own, for a forked child or another client."""
-        other = copy(self)
-        # In a forked child, the thread that held the original lock does not exist, and never releases it.
-        other._renewing = Lock()
-        return other
+        return copy(self)
 
     def credentials(self) -> tuple[str, str]:
         """Return the user and the password, for a store that checks them when a connection is opened."""

@@ -12,7 +12,8 @@ import re
 import ssl
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import NamedTuple, NoReturn
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
 
 from jobguard.system.forks import no_fork
 from jobguard.system.threads import write_log
@@ -63,13 +64,20 @@ class Certificates:
         # This identifies the files that were last logged as unreadable.
         self._logged: list[tuple[int, ...]] = []
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Copy and pickle only the names of the files."""
+        make = partial(Certificates, server=self._server, cert=self.cert, key=self._key, cacert=self.cacert)
+        return make, ()
+
     def context(self) -> ssl.SSLContext:
         """Return a TLS context for the next connection, made from the files as they are now.
 
         If changed files cannot be used, it logs a warning and returns the context from before.
         """
         seen, context = self._in_use
-        if (found := self._identify_files()) == seen:
+        # A context from before gevent's patches cannot wrap gevent's sockets.
+        is_usable = isinstance(context, self._server or ssl.SSLContext)
+        if (found := self._identify_files()) == seen and is_usable:
             return context
         try:
             with no_fork():

@@ -29,10 +29,10 @@ import logging
 import os
 import secrets
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
-from threading import Lock as Mutex
 from typing import Literal
 
 import msgspec
@@ -142,7 +142,7 @@ class Place:
         # If the request to enter was sent twice, the first sending may still take effect.
         self._entered_twice = False
         # The first call of `leave` takes this mutex, and never releases it.
-        self._leaving = Mutex()
+        self._leaving = threading.Lock()
         self._watch: Watch | None = None
 
     @property

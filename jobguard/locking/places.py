@@ -1,13 +1,13 @@
 """What a lock and a semaphore share: each block and each `acquire` takes its own place in the queue."""
 
 import logging
-import os
 from abc import abstractmethod
 from collections.abc import Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from copy import copy
+from functools import partial
 from types import FrameType
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 from jobguard.errors import LockLost, NotAcquired, NotHolder, OutcomeUnknown, Unavailable
 from jobguard.etcd.client import EtcdClient
@@ -17,6 +17,8 @@ from jobguard.locking.held_places import HeldPlace, callers_holds
 from jobguard.locking.lock_queue import Contender
 from jobguard.locking.waiting import take_turn
 from jobguard.session import Session, renew_when_lost
+from jobguard.system.forks import PerProcess
+from jobguard.system.threads import is_half_green
 
 log = logging.getLogger("jobguard.lock")
 
@@ -34,17 +36,22 @@ class Places(Block):
     _WHAT: ClassVar[str]
     _BUSY: ClassVar[str]
 
-    def __init__(self, client: EtcdClient, name: str, ttl: float, timeout: float | None) -> None:
+    def __init__(
+        self, client: EtcdClient, name: str, ttl: float, timeout: float | None, most: int = 1
+    ) -> None:
         check_arguments(self._WHAT, name, ttl, timeout)
         super().__init__()
         self.name = name
         self.ttl = ttl
         self._client = client
         self._timeout = timeout
-        # The holds are kept by pid, oldest first, because a forked child holds nothing.
-        self._holds_by_pid: dict[int, list[HeldPlace]] = {}
-        self._gates: dict[int, Gate] = {}
+        # The holds are oldest first. A forked child holds nothing.
+        self._holds_by_process: PerProcess[list[HeldPlace]] = PerProcess(list)
+        self._gates = PerProcess(partial(Gate, most))
         self._copied_for: HeldPlace | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_copied_for": None}
 
     @abstractmethod
     def _contender(self) -> Contender:
@@ -56,12 +63,11 @@ class Places(Block):
 
     @property
     def _holds(self) -> list[HeldPlace]:
-        return self._holds_by_pid.setdefault(os.getpid(), [])
+        return self._holds_by_process.get()
 
     @property
     def _gate(self) -> Gate:
-        pid = os.getpid()
-        return self._gates.get(pid) or self._gates.setdefault(pid, Gate(self._contender().most))
+        return self._gates.get()
 
     def _own(self) -> list[HeldPlace]:
         """Return the holds that are known to be the caller's, newest first."""
@@ -87,7 +93,9 @@ class Places(Block):
     # --- taking ---
 
     def _new_wait(self, timeout: float | None = None) -> AbstractContextManager[Wait]:
-        return self._gate.line(self._timeout if timeout is None else timeout)
+        timeout = self._timeout if timeout is None else timeout
+        # The gate would block a greenlet's whole thread, and with it the greenlet that holds the lock.
+        return nullcontext(Wait(timeout)) if is_half_green() else self._gate.line(timeout)
 
     def _enter(self, wait: Wait, frame: FrameType) -> HeldPlace:
         if hold := self._take(wait, frame):
@@ -111,7 +119,8 @@ class Places(Block):
         return hold is not None
 
     def _take(self, wait: Wait, frame: FrameType | None = None) -> HeldPlace | None:
-        is_admitted = self._gate.pass_through(wait, answer_s=2 * self._client.timeout)
+        answer_s = 2 * self._client.timeout
+        is_admitted = is_half_green() or self._gate.pass_through(wait, answer_s)
         place = is_admitted and take_turn(self._client, self._contender(), self.ttl, wait)
         if not place:
             return None

@@ -8,11 +8,11 @@ The watches of a process share their polls. Any answer shows that the store has 
 one watch asks for the others too, and only those whose keys have changed ask for themselves.
 """
 
+import threading
 import time
 from collections.abc import Callable
 from itertools import islice
 from random import SystemRandom
-from threading import Event
 from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
@@ -25,6 +25,7 @@ from jobguard.postgres.facts import SERVER_PATH
 from jobguard.postgres.link import parameters_of
 from jobguard.postgres.requests import checked
 from jobguard.system.struct_types import build_decoders
+from jobguard.system.threads import is_half_green
 
 POLL_FIRST_S = 0.01
 # After a change the watch pauses this long, so that a burst comes in batches.
@@ -78,7 +79,7 @@ class Channel:
         self._has_failed = False
         self._parameters = parameters_of(url, self._login)
         self._database = shared_database(url, self._parameters)
-        self._interrupted = Event()
+        self._interrupted = threading.Event()
         self._watched = wire.WatchCreateRequest()
         self._polled_at = 0.0
         self._pause_s = 0.0
@@ -134,7 +135,7 @@ class Channel:
         due = self._polled_at + self._pause_s * self._pace
         try:
             self._database.waiting_watches.add(self)
-            if self._interrupted.wait(max(min(due, deadline) - time.monotonic(), 0.0)):
+            if self._is_interrupted_within(max(min(due, deadline) - time.monotonic(), 0.0)):
                 return None
         finally:
             self._database.waiting_watches.discard(self)
@@ -152,6 +153,13 @@ class Channel:
             self._advance(report.progress.revision)
             return wire.stream_line(report.progress)
         return self._poll()
+
+    def _is_interrupted_within(self, seconds: float) -> bool:
+        if not is_half_green():
+            return self._interrupted.wait(seconds)
+        # Waiting for the event would stop all other greenlets.
+        time.sleep(seconds)
+        return self._interrupted.is_set()
 
     def _poll(self) -> bytes:
         asked = time.monotonic()

@@ -8,7 +8,6 @@ transaction mode sees no state between two requests.
 import hashlib
 import logging
 import math
-import os
 import time
 from email.utils import formatdate
 from functools import lru_cache, partial
@@ -31,6 +30,7 @@ from jobguard.postgres.pool import Pool
 from jobguard.postgres.repeats import POLL, KnownAnswers, StoreState
 from jobguard.postgres.requests import SqlRequest
 from jobguard.postgres.schema import EDITION, INSTALLED_QUERY, VERSION, InstalledSchema, schema_sql
+from jobguard.system.forks import PerProcess
 from jobguard.system.struct_types import build_decoders
 
 log = logging.getLogger("jobguard.client")
@@ -299,11 +299,11 @@ def _ms_until(deadline: float) -> int:
 _missed_since: dict[str, float] = {}
 """For each URL whose schema this process or its parent has used: since when it is gone, or infinity."""
 
-_databases: dict[tuple[str, str], Database] = {}
-os.register_at_fork(after_in_child=_databases.clear)
+_databases: PerProcess[dict[tuple[str, str], Database]] = PerProcess(dict)
 
 
 def shared_database(url: str, parameters: Parameters) -> Database:
     """Return this process's Database. A client with another password does not get its connections."""
     login = hashlib.sha256(repr((parameters.get("user"), parameters.get("password"))).encode()).hexdigest()
-    return _databases.get((url, login)) or _databases.setdefault((url, login), Database(url))
+    databases = _databases.get()
+    return databases.get((url, login)) or databases.setdefault((url, login), Database(url))

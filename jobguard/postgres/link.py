@@ -12,6 +12,7 @@ import select
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import Any
 from weakref import WeakSet
 
@@ -19,7 +20,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.etcd.http import AnswerLost, NotConnected
 from jobguard.inputs.urls import without_schema
 from jobguard.postgres import drivers, libpq
-from jobguard.system.forks import no_fork
+from jobguard.system.forks import PerProcess, after_fork, no_fork
 
 Parameters = dict[str, str | int | None]
 
@@ -55,20 +56,17 @@ def parameters_of(url: str, credentials: tuple[str, str] | None = None) -> Param
         raise ConfigurationError(f"the database's URL cannot be used: {reason}") from None
 
 
-_open: "WeakSet[Link]" = WeakSet()
+_open: "PerProcess[WeakSet[Link]]" = PerProcess(WeakSet)
 
 
+@after_fork
 def _disown_inherited() -> None:
     # To close a connection would end it for the parent too, because libpq says goodbye to the server. So the
     # child only replaces its copy of the socket. No driver closes the connections of another process.
-    for link in list(_open):
+    for link in list(chain.from_iterable(_open.pop_inherited())):
         # The driver raises its error if the link has no socket.
         with suppress(link._driver.error), open(os.devnull, "rb") as nothing:
             os.dup2(nothing.fileno(), link._connection.socket, inheritable=False)
-    _open.clear()
-
-
-os.register_at_fork(after_in_child=_disown_inherited)
 
 
 class Link:
@@ -84,7 +82,7 @@ class Link:
         conninfo = " ".join(f"{name}={_quoted(value)}" for name, value in parameters.items())
         with no_fork():
             self._connection = self._driver.start(conninfo.encode(errors="surrogateescape"))
-            _open.add(self)
+            _open.get().add(self)
         self._login = self._log_in()
 
     @property
@@ -180,8 +178,8 @@ class Link:
 
     def close(self) -> None:
         # A link that is not in `_open` is closed already, or belongs to the parent process.
-        if self in _open:
-            _open.discard(self)
+        if self in _open.get():
+            _open.get().discard(self)
             self._connection.finish()
         self.on_close()
 

@@ -24,7 +24,8 @@ from jobguard.etcd.http import NotConnected
 from jobguard.postgres.link import Failed, Link, Parameters
 from jobguard.postgres.login import PendingLogin, connect_timeout
 from jobguard.postgres.refusals import Refusals, StillLoggingIn
-from jobguard.system.threads import is_beside_greenlets, start_without_signals, unpatched
+from jobguard.system import uwsgi
+from jobguard.system.threads import is_beside_greenlets, is_half_green, start_without_signals, unpatched
 
 CONNECTIONS_MAX = 3
 BUSY_S = 0.2
@@ -70,7 +71,9 @@ class Pool:
         A read-only database serves only a caller that `only_reads`. It gets no statement from the others,
         because it would write each one into its log.
         """
-        with nullcontext() if urgent or is_beside_greenlets() else self._turn(deadline):
+        # Real threads and greenlets cannot wait for each other's locks.
+        skips_line = urgent or is_beside_greenlets() or is_half_green()
+        with nullcontext() if skips_line else self._turn(deadline):
             link = self._take(parameters, deadline)
             try:
                 if link.is_read_only and not only_reads:
@@ -120,7 +123,7 @@ class Pool:
         self._start_closer()
 
     def _start_closer(self) -> None:
-        if _took(self._no_closer):
+        if not uwsgi.is_loading_site() and _took(self._no_closer):
             start_without_signals(partial(unpatched("_thread", "start_new_thread"), self._close_unused, ()))
 
     def close_idle(self, *, keep: int = 0) -> None:

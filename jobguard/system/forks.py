@@ -1,10 +1,13 @@
-"""Delay forks while another thread may hold a lock that its child would need.
+"""Notice that this is a new process, and delay forks while another thread may hold a lock.
+
+A process is new if its pid has changed. So code that keeps a connection, a lock or a thread asks
+`this_process` before it uses it, or keeps it in a `PerProcess`. Python's fork hook only makes us notice
+sooner, because servers such as uWSGI fork without it.
 
 A forked child has only the thread that forked. A lock that another thread held stays locked there, and the
 child hangs as soon as it needs it. One child in two thousand hung in its first TLS handshake. Others hung
-when they looked up the store's host name, or wrote their first line into the log.
-
-Python itself makes new locks for the child's log handlers, but not for the files that they write to.
+when they looked up the store's host name, or wrote their first line into the log. Python itself makes new
+locks for the child's log handlers, but not for the files that they write to.
 """
 
 import logging
@@ -12,31 +15,91 @@ import os
 import threading
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 DELAY_MAX_S = 0.5
 """How long a fork waits for threads in a `no_fork` block. A longer block mostly waits for the network."""
 
-_blocks = 0
-_changed = threading.Condition()
-# These locks of `logging` are held during a fork.
-_log_locks: list[Any] = []
+T = TypeVar("T")
+
+_pid = os.getpid()
+_after_fork: list[Callable[[], None]] = []
+
+
+# --- a new process ------------------------------------------------------------------------------------------
+
+
+def this_process() -> int:
+    """Return the pid. In a new process, the first call runs the functions of `after_fork`."""
+    global _pid
+    pid = os.getpid()
+    if pid != _pid:
+        _pid = pid
+        for function in _after_fork:
+            function()
+    return pid
+
+
+def after_fork(function: Callable[[], None]) -> Callable[[], None]:
+    """Have each new process call `function` once. The process's other threads may be working by then."""
+    _after_fork.append(function)
+    return function
+
+
+class PerProcess(Generic[T]):
+    """A value that each process makes for itself when it first needs it. A pickled copy begins empty, too."""
+
+    def __init__(self, make: Callable[[], T]) -> None:
+        self._make = make
+        self._by_pid: dict[int, T] = {}
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return PerProcess, (self._make,)
+
+    def get(self) -> T:
+        pid = this_process()
+        if pid not in self._by_pid:
+            # If two threads get here, both use the first value.
+            self._by_pid.setdefault(pid, self._make())
+        return self._by_pid[pid]
+
+    def pop_inherited(self) -> list[T]:
+        """Remove and return the values of this process's ancestors."""
+        return [self._by_pid.pop(pid) for pid in list(self._by_pid) if pid != this_process()]
+
+
+# --- delaying a fork ----------------------------------------------------------------------------------------
+
+
+class _NoForkBlocks:
+    """Counts the threads that are in a `no_fork` block."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.changed = threading.Condition()
+        # These locks of `logging` are held during a fork.
+        self.log_locks: list[Any] = []
+
+
+_blocks = PerProcess(_NoForkBlocks)
 
 
 @contextmanager
 def no_fork() -> Iterator[None]:
     """Delay forks until the end of the `with` block, for `DELAY_MAX_S` at most."""
-    global _blocks
-    with _changed:
-        _blocks += 1
+    blocks = _blocks.get()
+    with blocks.changed:
+        blocks.count += 1
     try:
         yield
     finally:
-        with _changed:
-            _blocks = max(_blocks - 1, 0)
-            _changed.notify_all()
+        # A child that was forked inside the block must not wait for its parent's lock.
+        if blocks is _blocks.get():
+            with blocks.changed:
+                blocks.count -= 1
+                blocks.changed.notify_all()
 
 
 def allow_forks_beside_threads() -> None:
@@ -48,10 +111,11 @@ def allow_forks_beside_threads() -> None:
 
 
 def _before_fork() -> None:
+    blocks = _blocks.get()
     until = time.monotonic() + DELAY_MAX_S
     # Holding this lock keeps any block from beginning before the fork is over.
-    _changed.acquire()
-    _changed.wait_for(lambda: _blocks == 0, DELAY_MAX_S)
+    blocks.changed.acquire()
+    blocks.changed.wait_for(lambda: blocks.count == 0, DELAY_MAX_S)
     # While a handler writes, it holds its own lock, too. The lock of `logging` comes first, as `dictConfig`
     # takes them in that order.
     if _take(logging._lock, until):  # type: ignore[attr-defined]
@@ -63,21 +127,15 @@ def _before_fork() -> None:
 def _take(lock: Any, until: float) -> bool:
     taken = lock is not None and lock.acquire(timeout=max(until - time.monotonic(), 0.0))
     if taken:
-        _log_locks.append(lock)
+        _blocks.get().log_locks.append(lock)
     return taken
 
 
 def _in_parent() -> None:
-    while _log_locks:
-        _log_locks.pop().release()
-    _changed.release()
+    blocks = _blocks.get()
+    while blocks.log_locks:
+        blocks.log_locks.pop().release()
+    blocks.changed.release()
 
 
-def _in_child() -> None:
-    global _blocks, _changed
-    _blocks, _changed = 0, threading.Condition()
-    # Python has given the child new locks.
-    _log_locks.clear()
-
-
-os.register_at_fork(before=_before_fork, after_in_parent=_in_parent, after_in_child=_in_child)
+os.register_at_fork(before=_before_fork, after_in_parent=_in_parent, after_in_child=this_process)

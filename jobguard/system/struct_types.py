@@ -6,19 +6,21 @@ whose Structs are decoded builds their decoders while it is imported, when nobod
 """
 
 import os
+import threading
 from collections.abc import Iterator, Mapping
-from threading import Lock
 
 import msgspec
 
-_alone = Lock()
-# A child must not inherit the lock from a thread that it does not have.
-os.register_at_fork(before=_alone.acquire, after_in_parent=_alone.release, after_in_child=_alone.release)
+from jobguard.system.forks import PerProcess
+
+_alone = PerProcess(lambda: threading.Lock())
+# A child must not inherit a decoder that is half built.
+os.register_at_fork(before=lambda: _alone.get().acquire(), after_in_parent=lambda: _alone.get().release())
 
 
 def build_decoders(*kinds: type) -> None:
     """Build the decoders of these types, before any thread decodes them."""
-    with _alone:
+    with _alone.get():
         for kind in kinds:
             msgspec.json.Decoder(kind)
 

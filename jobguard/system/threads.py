@@ -6,15 +6,17 @@ renewals need a real thread.
 Such a thread has greenlets of its own, and has to end before the interpreter does. Up to Python 3.13 one that
 wakes up later is ended in the middle of greenlet's C++ code, and may crash the process.
 
-Invariant: gevent is imported only where it has patched `threading` already, so never into a program that does
-not use it.
+gevent may patch after our modules were imported, as with gunicorn's `--preload`. So write `threading.Lock()`,
+because `from threading import Lock` would keep the lock that blocks all greenlets.
+
+Invariant: gevent is never imported into a program that has not imported it itself.
 """
 
+import _thread
 import atexit
 import heapq
 import itertools
 import logging
-import os
 import signal
 import sys
 import threading
@@ -28,6 +30,7 @@ from typing import Any, Self
 from weakref import WeakSet
 
 from jobguard.errors import JobguardError
+from jobguard.system.forks import PerProcess
 
 logger = logging.getLogger("jobguard.background")
 
@@ -45,8 +48,22 @@ _this_thread = local()
 
 def green() -> bool:
     """Whether gevent has replaced threads by greenlets in this process."""
+    return _is_patched("threading")
+
+
+def has_green_sockets() -> bool:
+    """Whether gevent has patched sockets, so each works only in the real thread that has opened it."""
+    return green() or _is_patched("socket")
+
+
+def is_half_green() -> bool:
+    """Whether gevent has patched sockets but not threads, as `patch_all(thread=False)` does."""
+    return has_green_sockets() and not green()
+
+
+def _is_patched(module: str) -> bool:
     monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and bool(monkey.is_module_patched("threading"))
+    return monkey is not None and bool(monkey.is_module_patched(module))
 
 
 def is_beside_greenlets() -> bool:
@@ -68,6 +85,37 @@ def native_thread(target: Callable[[], None], name: str, stop: Callable[[], None
     if not green():
         return Thread(target=target, name=name, daemon=True)
     return _ThreadBesideGreenlets(target=target, name=name, daemon=True, stop=stop)
+
+
+def call_later(seconds: float, work: Callable[[], None], if_impossible: Callable[[], None]) -> None:
+    """Call `work` in a thread of a new process, or in a greenlet if gevent patches the process meanwhile.
+
+    A greenlet must be started by the main thread. That is impossible if gevent is imported only later.
+    """
+    was_green = green()
+    patchings: list[object] = []
+
+    def in_thread() -> None:
+        time.sleep(seconds)
+        if patchings:
+            return
+        if green() == was_green:
+            work()
+        else:
+            if_impossible()
+
+    if "gevent.monkey" in sys.modules and not was_green:
+        from gevent import events, spawn_later
+
+        def on_event(event: object) -> None:
+            if isinstance(event, events.GeventWillPatchAllEvent):
+                patchings.append(event)
+            elif isinstance(event, events.GeventDidPatchAllEvent):
+                spawn_later(seconds, work)
+
+        events.subscribers.append(on_event)
+    # `Thread.start` would wait for the thread, and so let gevent run other greenlets in mid-fork.
+    _thread.start_new_thread(in_thread, ())
 
 
 def start_without_signals(start: Callable[[], object]) -> None:
@@ -109,9 +157,7 @@ class _Life:
         self.stop = stop
 
 
-_lives: WeakSet[_Life] = WeakSet()
-# A forked child has none of these threads.
-os.register_at_fork(after_in_child=_lives.clear)
+_lives: PerProcess[WeakSet[_Life]] = PerProcess(WeakSet)
 
 
 @cache
@@ -124,11 +170,12 @@ def _kept_by_threads() -> Any:
 
 @atexit.register
 def _end_threads() -> None:
+    lives = _lives.get()
     # Loop over the functions, because a loop variable would keep the last `_Life` alive.
-    for stop in [life.stop for life in _lives]:
+    for stop in [life.stop for life in lives]:
         stop()
     deadline = time.monotonic() + _WAIT_AT_EXIT_S
-    while _lives and time.monotonic() < deadline:
+    while lives and time.monotonic() < deadline:
         # Sleeping lets greenlets run, one of which takes each thread out of its pool.
         time.sleep(0.001)
 
@@ -147,7 +194,7 @@ class _ThreadBesideGreenlets(Thread):
         from gevent.threadpool import ThreadPool
 
         life = _Life(self._stop_target)
-        _lives.add(life)
+        _lives.get().add(life)
         pool = ThreadPool(1)
         self._result = pool.spawn(self._run_for, gevent.get_hub(), life)
         # Otherwise the pool would keep its thread and two file descriptors.

@@ -1,15 +1,21 @@
 """A prefork worker forks with a client in use. A child must not use or harm what belongs to its parent."""
 
+import copy
 import logging
 import os
+import pickle
 import socket
+import subprocess
+import sys
 import threading
 import time
 import traceback
 import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -65,11 +71,76 @@ def test_parent_and_children_never_read_each_others_answers(client: Client) -> N
             each.result()
 
 
+def test_a_child_that_was_forked_without_hooks_has_its_own_connections(store: Cluster) -> None:
+    """uWSGI forks in C. This program has no other thread that could hold the GIL meanwhile."""
+    program = """if True:
+        import ctypes, os, sys, time
+        import jobguard
+
+        client = jobguard.Client(sys.argv[1], timeout=30)
+        watch = client.watch("forked in C")
+        watch.poll(0.2)
+
+        def read_own_key(name):
+            client.put(name, name)
+            assert all(client.get(name).value == name.encode() for _ in range(200))
+
+        read_own_key("parent")
+        if (child := ctypes.PyDLL(None).fork()) == 0:
+            watch.close()
+            read_own_key("child")
+            os._exit(0)
+        stream = watch._stream
+        read_own_key("parent")
+        assert os.waitpid(child, 0)[1] == 0
+        client.put("forked in C", "")
+        assert watch.poll(30) and watch._stream is stream
+    """
+    subprocess.run([sys.executable, "-c", program, *store.endpoints], check=True, timeout=100)
+
+
+def test_uwsgi_never_forks_beside_a_thread_of_the_configuration(
+    client: Client, other: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A worker would hang if that thread had the GIL. Without a master, the loading process is worker 1."""
+    own_hook = Mock()
+    server = SimpleNamespace(worker_id=lambda: 0, masterpid=os.getpid, has_threads=1, post_fork_hook=own_hook)
+    monkeypatch.setitem(sys.modules, "uwsgi", server)
+    monkeypatch.setattr("jobguard.mirror._AFTER_FORK_S", 0.0)
+    monkeypatch.setattr("jobguard.mirror.RETRY_S", 0.0)
+    threads = set(threading.enumerate())
+    config = jobguard.Config("db", client)
+    hosts: list[str] = []
+    config["host"] = "db1"
+    config.on_change(lambda name, value: hosts.append(value))
+    other.put(config.key("host"), "db2")
+    assert config["host"] == "db2"
+    assert set(threading.enumerate()) <= threads
+    server.worker_id = lambda: 1
+    server.post_fork_hook()
+    eventually(lambda: hosts == ["db2"])
+    own_hook.assert_called_once()
+    config.close()
+
+
+@pytest.mark.parametrize("clone", [copy.deepcopy, lambda original: pickle.loads(pickle.dumps(original))])
+def test_a_lock_in_use_can_be_copied_and_its_copy_holds_nothing(
+    client: Client, clone: Callable[[Any], Any]
+) -> None:
+    shared = client.semaphore("s", 2, 600)
+    with client.lock("l", 600) as lock, shared, shared as second:
+        for held in (lock, second):
+            other = clone(held)
+            assert not other.is_valid()
+            assert not other.acquire(0)
+            other._client.close()
+
+
 @pytest.mark.of_nodes
 def test_a_child_closes_its_copies_of_the_parents_sockets(client: Client) -> None:
     """Otherwise the store would not notice the parent's death while a child lives."""
     client.get("k")
-    inherited = [connection._socket.fileno() for connection in _open]
+    inherited = [connection._socket.fileno() for connection in _open.get()]
     assert inherited
 
     def work() -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from jobguard.client import Client
 from tests.harness.certificates import Authority
+from tests.harness.stores import Cluster
 
 pytestmark = pytest.mark.slow
 
@@ -56,13 +57,13 @@ def test_each_greenlet_has_with_blocks_of_its_own() -> None:
         from types import SimpleNamespace
         import gevent
         from jobguard.client import Client
-        from jobguard.locking.held_places import Hold, refuse_endless_wait
+        from jobguard.locking.held_places import HeldPlace, refuse_endless_wait
         from jobguard.locking.lock_queue import Place, root
 
         client = Client()
         line = root(client, "lock", "l")
         place = Place(client, SimpleNamespace(state="held"), line, f"{line}/1/a")
-        Hold(place, sys._getframe()).give_to_caller()
+        HeldPlace(place, sys._getframe()).give_to_caller()
         gevent.spawn(refuse_endless_wait, client, "lock", "l").get()
         try:
             refuse_endless_wait(client, "lock", "l")
@@ -71,6 +72,34 @@ def test_each_greenlet_has_with_blocks_of_its_own() -> None:
         raise SystemExit("not refused")
     """
     subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=100)
+
+
+def test_greenlets_share_a_lock_although_threads_are_not_patched(store: Cluster) -> None:
+    """The threads that renew their leases must not use the greenlets' sockets."""
+    program = """
+        from gevent import monkey
+        monkey.patch_all(thread=False)
+        import sys
+        import gevent
+        import jobguard
+
+        client = jobguard.Client(sys.argv[1], namespace="real threads", timeout=30)
+        lock, inside = client.lock("l", 600), []
+
+        def work(number):
+            with lock as held:
+                inside.append(number)
+                session = held._holds[0].place.session
+                deadline = session.deadline
+                session._wake.set()
+                while session.deadline == deadline:
+                    gevent.sleep(0.01)
+                session._wake.clear()
+                assert inside.pop() == number
+
+        gevent.joinall([gevent.spawn(work, number) for number in range(3)], raise_error=True)
+    """
+    subprocess.run([sys.executable, "-c", textwrap.dedent(program), *store.endpoints], check=True, timeout=60)
 
 
 def test_a_thread_that_reads_a_renewed_certificate_waits_for_no_greenlet(tmp_path: Path) -> None:

@@ -1,0 +1,62 @@
+"""What differs under uWSGI, which loads a site once, and then forks its workers in C.
+
+It does not wait for the GIL before a fork. If one of our threads has the GIL or waits for it, the new worker
+hangs forever. Workers are replaced at any time, so the process that loads the site should keep no thread.
+"""
+
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+log = logging.getLogger("jobguard.client")
+
+_IMPORTED_BY = os.getpid()
+
+
+def _server() -> Any:
+    """Return the module that uWSGI gives its sites, or None in any other program."""
+    module = sys.modules.get("uwsgi")
+    return module if hasattr(module, "worker_id") else None
+
+
+def is_loading_site() -> bool:
+    """Whether the caller is loading a site from which uWSGI will fork its workers."""
+    server = _server()
+    if server is None or server.worker_id() != 0:
+        return False
+    # Mules and spoolers have no worker id either. Without a master, `masterpid` is 0.
+    will_fork = os.getpid() == (server.masterpid() or _IMPORTED_BY)
+    return will_fork and threading.current_thread() is threading.main_thread()
+
+
+def call_in_workers(function: Callable[[], None]) -> None:
+    """Have each worker call `function` at its start, after the site's own hook."""
+    server = _server()
+    earlier = getattr(server, "post_fork_hook", None)
+    if getattr(earlier, "calls", None) is function:
+        return
+
+    def hook() -> None:
+        try:
+            if earlier is not None:
+                earlier()
+        finally:
+            function()
+
+    hook.calls = function  # type: ignore[attr-defined]
+    server.post_fork_hook = hook
+
+
+@cache
+def warn_if_threads_are_off() -> None:
+    """Log once which option is missing. uWSGI before 2.0.27 stops all threads between requests by default."""
+    server = _server()
+    if server is not None and not server.has_threads:
+        log.warning(
+            "uWSGI runs no threads between requests, so the live configuration gets stale, and leases "
+            "expire. Start it with the option enable-threads"
+        )
