@@ -10,7 +10,7 @@ from jobguard.cli.command import OUTPUT, one_line, print_fix, print_json
 from jobguard.cli.options import NAME_THE_STORE, no_store_is_set, read_settings, store_options
 from jobguard.client import Client
 from jobguard.doctor.findings import Diagnosis, Finding, diagnosis, failed, warned
-from jobguard.doctor.store import NO_BEAT_NEEDED, check_store
+from jobguard.doctor.store import NO_BEAT_NEEDED, NO_JOBS, check_store
 from jobguard.errors import ConfigurationError
 from jobguard.postgres.installing import only_reading
 
@@ -80,7 +80,7 @@ def _print_findings(seen: Diagnosis) -> None:
 def _without_an_app(client: Client) -> Iterable[Finding]:
     uses_celery = True
     for each in check_store(client):
-        uses_celery &= each != NO_BEAT_NEEDED
+        uses_celery &= each not in (NO_BEAT_NEEDED, NO_JOBS)
         yield each
     if not uses_celery:
         return

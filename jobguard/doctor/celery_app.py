@@ -51,6 +51,7 @@ from jobguard.doctor.store import (
     CONFIRM_DST,
     check_store,
     clock_change,
+    for_an_app,
     guarding_workers,
     latest_verdicts,
     longest_runs,
@@ -120,7 +121,7 @@ class WorkerReports:
 def check_app(app: Celery, client: Client) -> Iterator[Finding]:
     another_sends = False
     store_answers = True
-    for finding in check_store(client):
+    for finding in map(for_an_app, check_store(client)):
         another_sends |= finding.check == "schedulers"
         store_answers &= (finding.check, finding.status) != ("endpoints", "fail")
         yield finding

@@ -28,8 +28,9 @@ from jobguard.jobs.times import CLOCK_LIMIT_S, Times
 from jobguard.observe.facts.alarms import alarms
 from jobguard.observe.facts.cluster import MEMBER_ANSWER_S
 from jobguard.observe.facts.locks import leading_beat
+from jobguard.observe.health.concern import system_concern
 from jobguard.observe.health.store_health import etcd_room_commands, store_concerns
-from jobguard.observe.problems import DATA_LOST, RENEW, STORE, STORE_FIRST
+from jobguard.observe.problems import DATA_LOST, RENEW, STORE, STORE_FIRST, Kind
 from jobguard.observe.reader import Reader, last_written
 from jobguard.observe.wording import duration, named
 from jobguard.runs.keys import Keys
@@ -62,9 +63,8 @@ _CHANGES_MAX = 10_000
 _FIXED = {(3, 4): 42, (3, 5): 32, (3, 6): 12}
 """The first patch of each series without known faults in leases and revisions, by etcd's changelog."""
 
-NO_BEAT_NEEDED = passed(
-    "beats", "no beat leads, and none is needed: hosts start all jobs themselves, or there are none"
-)
+NO_BEAT_NEEDED = passed("beats", "no beat leads, and none is needed: hosts start all jobs themselves")
+NO_JOBS = passed("beats", "no beat leads, and none is needed: this namespace has no scheduled jobs")
 
 
 # --- its nodes, and the way to them ---------------------------------------------------------------
@@ -317,12 +317,17 @@ def _finding(concern: observe.Concern) -> Finding:
     return (failed if concern.is_trouble else warned)(concern.kind.row.check, text, concern.fix)
 
 
+def for_an_app(finding: Finding) -> Finding:
+    """Return a finding of `check_store` as it applies to a Celery app, whose beat may never have started."""
+    return _finding(system_concern(Kind.NO_LEADER, due="")) if finding == NO_JOBS else finding
+
+
 def _check_problems(client: Client) -> Iterator[Finding]:
     """Report what `jobguard status` does. The check `quorum` has reported what the nodes themselves say."""
     view = observe.overview(client)
     beat = leading_beat(view.leaders)
     if beat is None and not view.needs_beat:
-        yield NO_BEAT_NEEDED
+        yield NO_JOBS if view.is_without_jobs else NO_BEAT_NEEDED
     elif beat and view.cluster.health == "down":
         yield failed("beats", "no beat can plan a run", STORE_FIRST)
     elif beat and (count := len(beat.standing_by)):

@@ -519,3 +519,9 @@ def test_workers_that_do_not_know_the_task_option_are_named(app: Celery) -> None
     ((status, text),) = found("now@test", "older@test", "plain@test")
     assert status == "fail"
     assert text.startswith("older@test, plain@test would run alone without a turn")
+
+
+def test_an_app_needs_a_beat_although_its_namespace_has_only_configuration(app: Celery, bench: Bench) -> None:
+    bench.client.put(bench.client.key("config", "db", "host"), '"db1"')
+    for findings, status in ((check_store(bench.client), "pass"), (check_app(app, bench.client), "fail")):
+        assert [finding.status for finding in findings if finding.check == "beats"] == [status]
