@@ -27,9 +27,14 @@ app.conf.beat_schedule = {
 # The digest fences its writes. So two runs may overlap, and a run may be repeated even if it is lost before
 # its first checkpoint. Every run of the last minute is caught up, however long no beat led.
 app.conf.jobguard_jobs = {
-    "digest": {"on_lost": {"rerun": 5}, "overlap": "allow", "catch_up": {"all": 10}, "start_deadline": 60}
+    "digest": {"on_lost": {"rerun": 5}, "overlap": "allow", "catch_up": {"all": 10}, "start_deadline": 60},
+    "reminders": {"on_lost": "rerun", "subtasks_timeout": 30},
 }
+# By default, Redis keeps the messages of a killed worker for an hour before it delivers them again.
+app.conf.broker_transport_options = {"visibility_timeout": 8}
 app.conf.broker_connection_retry_on_startup = True
+# There are no results, so Celery need not add its clean-up job.
+app.conf.result_expires = None
 
 app.conf.jobguard_enabled = True
 app.conf.jobguard_endpoints = os.environ.get("JOBGUARD_ENDPOINTS", PROCFILE_STORES).split(",")
@@ -77,7 +82,7 @@ def send_reminders() -> None:
         send_reminder.delay(user)
 
 
-@app.task(name="send_reminder")  # type: ignore[untyped-decorator]
+@app.task(name="send_reminder", acks_late=True, time_limit=5)  # type: ignore[untyped-decorator]
 def send_reminder(user: int) -> None:
     # This stands for a slow mail server.
     time.sleep(0.4)

@@ -7,22 +7,20 @@ import secrets
 import shutil
 import sys
 import tempfile
-import time
-from contextlib import closing, suppress
+from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
 
 import click
-from kombu.exceptions import OperationalError
 
 from jobguard.client import Client
 from jobguard.config import Config
 from jobguard.demo.outbox import FIRST_SENDER
 from jobguard.demo.processes import DemoError, DemoSystem, stopped_at_the_end
 from jobguard.demo.report import LiveReport, Say, printer
-from jobguard.demo.scenario import JOB, Scenario, deliver_again, table
+from jobguard.demo.scenario import JOB, Scenario, table
 from jobguard.demo.stuck_lock import release_a_stuck_lock
-from jobguard.errors import JobguardError
+from jobguard.demo.supervisor import Supervisor
 from jobguard.system.extras import install_command
 
 
@@ -97,27 +95,9 @@ def run(system: DemoSystem, say: Say, kill: bool) -> bool:
             release_a_stuck_lock(system, client, say)
             hint = " ".join(f"{name}={value}" for name, value in system.client_environment.items())
             say(f"try in another shell: {hint} {Path(sys.argv[0]).absolute()} runs list")
-            say("kill -9 whatever you like; Ctrl-C here stops everything")
-            supervise(system, client, say)
+            say(f"kill -9 whatever you like: {system.pids}")
+            say("Ctrl-C here stops everything")
+            Supervisor(system, client, say).run()
         finally:
             live.close()
     return True
-
-
-def supervise(system: DemoSystem, client: Client, say: Say) -> None:
-    """Restart each process that the user kills, until Ctrl-C.
-
-    Also deliver one digest twice, so that the user sees how the second delivery is rejected.
-    """
-    again = None
-    while True:
-        for name, process in system.processes.items():
-            if not process.runs():
-                say(f"{name} was killed; its supervisor starts it again in 10 s")
-                # Wait, so that the user sees what happens without the process.
-                time.sleep(10)
-                system.launch(name)
-        # The user may have killed the store or the broker.
-        with suppress(JobguardError, OperationalError):
-            again = again or deliver_again(system, client)
-        time.sleep(0.5)

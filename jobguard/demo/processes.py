@@ -136,18 +136,19 @@ class DemoSystem:
         """Start all processes, and yield a line about each. At the end, the store and the web UI answer."""
         self.folder.mkdir(parents=True, exist_ok=True)
         if "broker" in self.processes:
-            yield "broker    " + str(self.broker)
-            self.launch("broker")
+            yield self._launched("broker", str(self.broker))
         self._await_port("broker", str(self.broker))
         for store in STORES:
-            yield f"{store}    {self.endpoints[store]}"
-            self.launch(store)
+            yield self._launched(store, self.endpoints[store])
         for store in STORES:
             self._await_url(store, f"{self.endpoints[store]}/health")
         for name in (*WORKERS, *BEATS, "web"):
-            yield f"{name:9} log in {self.processes[name].log}"
-            self.launch(name)
+            yield self._launched(name, f"log in {self.processes[name].log}")
         self._await_url("web", f"{self.web_url}/livez")
+
+    def _launched(self, name: str, details: str) -> str:
+        self.launch(name)
+        return f"{name:9} pid {self.processes[name].pid:<8} {details}"
 
     def stop(self) -> None:
         deadline = time.monotonic() + STOP_SECONDS
@@ -182,6 +183,10 @@ class DemoSystem:
         except ProcessLookupError:
             return None
         return next((n for n, each in self.processes.items() if each.process and each.pid == session), None)
+
+    @property
+    def pids(self) -> str:
+        return ", ".join(f"{name} {process.pid}" for name, process in self.processes.items())
 
     @property
     def client_environment(self) -> dict[str, str]:

@@ -16,15 +16,19 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import asdict
 
-from jobguard import Client, Config
+from jobguard import Client, Config, observe
 from jobguard.demo import outbox
 from jobguard.demo.command import demo
 from jobguard.demo.outbox import RECIPIENTS, Email
 from jobguard.demo.scenario import RunResult
+from jobguard.demo.supervisor import status_lines
+from jobguard.observe.health.attention import job_concerns
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.system.extras import install_command
+from tests.harness.sample_records import health
 from tests.harness.stores import Cluster, Kind
 
 pytestmark = pytest.mark.timeout(300)
@@ -61,6 +65,15 @@ def test_a_delivery_that_ran_besides_is_a_fault() -> None:
     assert run(7, 7, 9, 9).fault == "attempt 1 ran 2 times"
 
 
+def test_the_terminal_names_the_button_for_a_problem_that_would_stay() -> None:
+    (lost,) = job_concerns([health("reminders", "subtasks lost")])
+    status = observe.Status(
+        state="trouble", summary="Lost.", attention=[observe.Trouble(**asdict(lost))], jobs=1, running=0
+    )
+    _, button = status_lines(status, "http://ui")
+    assert button.endswith(f"press 'Close the problem' at http://ui/problems/{lost.cause}")
+
+
 @pytest.mark.slow
 def test_a_worker_that_starts_after_the_sender_was_changed_has_the_new_one(
     stores: Callable[[Kind], Cluster], tmp_path: Path
@@ -92,6 +105,25 @@ def running() -> Iterator["subprocess.Popen[str]"]:
         process.wait(60)
     assert process.stdout is not None
     process.stdout.close()
+
+
+@pytest.mark.release
+def test_after_the_kill_of_a_busy_worker_the_demo_says_that_all_is_well(
+    running: "subprocess.Popen[str]",
+) -> None:
+    assert running.stdout is not None
+    lines = running.stdout
+
+    def read_until(pattern: str) -> re.Match[str]:
+        return next(filter(None, (re.search(pattern, line) for line in lines)))
+
+    pids = dict(re.findall(r"(\w+) (\d+)", read_until("whatever you like: (.*)")[1]))
+    read_until("STATUS: ")
+    worker = read_until(r"digest \S+  claimed by (\w+)")[1]
+    os.kill(int(pids[worker]), signal.SIGKILL)
+    read_until(f"{worker} is started again, with pid")
+    read_until("STATUS: All is well")
+    read_until("A rerun has finished the interrupted run of digest")
 
 
 @pytest.mark.release
