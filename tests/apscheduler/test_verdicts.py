@@ -30,7 +30,6 @@ from jobguard.runs.holds import Hold
 from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.records.encoding import encode
 from tests.apscheduler.test_executor import DONE, MISSED, SECOND, Processes, now, work
-from tests.apscheduler.test_executor import gate as gate
 from tests.apscheduler.test_executor import processes as processes
 from tests.harness.stores import eventually
 
@@ -201,6 +200,15 @@ def test_a_first_run_that_is_dropped_is_missed(processes: Processes, start: date
 
 
 # --- runs that a deploy ends ---
+
+
+@pytest.fixture
+def gate(processes: Processes) -> Iterator[Event]:
+    gate = Event()
+    yield gate
+    gate.set()
+    # A run that ended only after the store had gone would keep the interpreter from exiting.
+    eventually(lambda: not any(executor._threads for executor in processes.executors))
 
 
 def shut_down_and_exit(processes: Processes, server: Server, *, is_orderly: bool = True) -> None:
