@@ -119,9 +119,9 @@ def test_the_readmes_figures_are_the_manuals() -> None:
     assert claim in (DOCS / "performance.md").read_text()
 
 
-def test_every_page_is_in_the_readme() -> None:
-    readme = (ROOT / "README.md").read_text()
-    assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in readme] == []
+def test_every_page_is_in_the_index() -> None:
+    table = (DOCS / "index.md").read_text().partition("\n## ")[0]
+    assert [page.name for page in DOCS.glob("*.md") if f"({page.name})" not in table] == ["index.md"]
 
 
 def test_every_decision_is_in_the_index() -> None:

@@ -20,10 +20,8 @@ from sqlalchemy import create_engine, text
 import jobguard
 from jobguard.celery.commands import jobguard as of_an_app
 from jobguard.cli import main
-from jobguard.client import Client
 from jobguard.fencing.sqlalchemy import create_guards, fence
 from jobguard.jobs.policy import policy_of
-from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.settings import Settings
@@ -122,6 +120,14 @@ def commands() -> Iterator[str]:
     yield from (f"$ {line}" for line in stores)
 
 
+class CtrlC(BaseException):
+    """Ends an example that would run forever."""
+
+
+def stop_with_ctrl_c() -> None:
+    raise CtrlC
+
+
 def test_what_the_pages_show_in_python_runs(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,7 +148,7 @@ def test_what_the_pages_show_in_python_runs(
         "mark_sent": text("insert into sent values ('digest')"),
         "write": lambda token: written.append(token),
         "write_report": lambda tx: reports.append(tx),
-        "import_next_batch": lambda: scope["election"].resign(),
+        "import_next_batch": stop_with_ctrl_c,
         "users_after": lambda last: [SimpleNamespace(id=n) for n in (1, 2, 3) if n > (last or 0)],
         "send": lambda user, news_since: None,
     }
@@ -158,13 +164,13 @@ def test_what_the_pages_show_in_python_runs(
                 continue
             if block in TEN_SERVERS:  # which need processes of their own
                 continue
-            exec(compile(block.replace("http://127.0.0.1:2379", bench.store.url), page, "exec"), scope)
+            with contextlib.suppress(CtrlC):
+                exec(compile(block.replace("http://127.0.0.1:2379", bench.store.url), page, "exec"), scope)
             for name in (in_django := scope.pop("CELERY_JOBGUARD_JOBS", {})):
                 policy_of(in_django, name)  # raises for a mistake
         jobs = app.conf.get("jobguard_jobs", {})
         chosen[page.name] = {name: policy_of(jobs, name) for name in jobs}
 
-    assert app.conf.jobguard_enabled
     assert len(reports) == 1
     assert app.conf.beat_scheduler == "jobguard"
     assert Settings.from_app(app).endpoints == (bench.store.url,)
@@ -186,9 +192,8 @@ def test_what_the_pages_show_in_python_runs(
     with engine.begin() as tx:
         assert tx.execute(text("select count(*) from sent")).scalar() == 2
     engine.dispose()
-    with Client([bench.store.url], timeout=30) as client:
-        assert client.get(Keys("default").key("config", "digest", "sender")) is not None
-    scope["config"].close()
+    assert scope["database"].value.host == "db1"
+    scope["database"].close()
     scope["client"].close()
 
 

@@ -1,4 +1,4 @@
-"""A reader follows docs/first-project.md, and releases a second lock with the README's two requests.
+"""A reader follows docs/first-project.md.
 
 Only the ports are the test's, and its own venv stands in for the first step.
 """
@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import debian
 from tests.harness.pages import Shell, blocks, shows, steps
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
@@ -31,24 +30,6 @@ def follow(shell: Shell, block: str) -> None:
             assert shows(printed, lines)
 
 
-def release_by_rest(shell: Shell, readme: str) -> None:
-    (block,) = (each for each in blocks(readme, "console") if each.startswith("$ curl"))
-    (find, *found), (release, *released) = steps(block.replace("\\\n", ""))
-    shell.run(
-        f"export {' '.join(f'{name}={value}' for name, value in debian.environment('curl').items())} PATH"
-    )
-    shell.run(f"PATH=$PATH:{debian.program(*debian.CURL).parent}")
-    hold = "import jobguard, time; lock = jobguard.client().lock('reports'); lock.acquire(); time.sleep(900)"
-    shell.run(f'python -c "{hold}" &')
-    eventually(lambda: shell.says(find, ["fencing_token"]), 240, "the lock is listed")
-    printed = shell.run(find)[1]
-    (token,) = re.findall(r'"fencing_token":(\d+)', printed)
-    assert shows(printed, [line.replace(":42,", f":{token},") for line in found])
-    assert shell.says(release.replace('"42"', f'"{token}"'), released)
-    assert shell.says("jobguard locks list", ["No lock is held."])
-    shell.run("kill $!")
-
-
 def kill_the_leading_beat(shell: Shell) -> None:
     def leader() -> list[str]:
         return re.findall(r"^beat +\S+ pid (\d+)", shell.run("jobguard leaders")[1], re.MULTILINE)
@@ -65,10 +46,8 @@ def kill_the_leading_beat(shell: Shell) -> None:
 
 def test_a_flask_project_gets_three_nodes_two_beats_and_a_released_lock(tmp_path: Path) -> None:
     free = dict(zip(PORTS, map(str, free_ports(len(PORTS))), strict=True))
-    page, readme = (
-        re.sub(rf"\b({'|'.join(PORTS)})\b", lambda port: free[port[0]], (ROOT / name).read_text())
-        for name in ("docs/first-project.md", "README.md")
-    )
+    written = (ROOT / "docs" / "first-project.md").read_text()
+    page = re.sub(rf"\b({'|'.join(PORTS)})\b", lambda port: free[port[0]], written)
     (tmp_path / "shop.py").write_text(*blocks(page, "python"))
     (tmp_path / "Procfile").write_text(*blocks(page, "procfile"))
     _, start, look, release, stop = blocks(page, "console")
@@ -78,7 +57,6 @@ def test_a_flask_project_gets_three_nodes_two_beats_and_a_released_lock(tmp_path
         for block in (start, look, release):
             follow(shell, block)
         eventually(lambda: "LockLost" in (tmp_path / "import.log").read_text(), 240, "the import ends")
-        release_by_rest(shell, readme)
         kill_the_leading_beat(shell)
         follow(shell, stop)
         eventually(lambda: not shell.running(), 240, "the last step ends every process")

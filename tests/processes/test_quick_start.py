@@ -1,0 +1,143 @@
+"""A reader pastes the README's quick start into a shell, in the folder of an app that knows no jobguard.
+
+They get the mail and the page, release a lock with the README's two requests, and switch off again. Only the
+ports, the paths and the mail server are the test's. The slow tier's own venv stands in for the two installs.
+"""
+
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import urllib3
+
+from tests.harness import debian, redis_broker
+from tests.harness.mailbox import Mailbox, mailbox
+from tests.harness.pages import Shell, blocks, shows, steps
+from tests.harness.ports import free_ports
+from tests.harness.stores import eventually
+
+pytestmark = pytest.mark.timeout(900)
+
+ROOT = Path(__file__).resolve().parents[2]
+APP = """
+from celery import Celery
+
+app = Celery("proj", broker="{broker}")
+app.conf.beat_schedule = {{"digest": {{"task": "proj.digest", "schedule": 365 * 86400}}}}
+
+@app.task
+def digest():
+    raise ValueError("no subscribers")
+"""
+
+
+@pytest.fixture
+def inbox() -> Iterator[Mailbox]:
+    with mailbox() as inbox:
+        yield inbox
+
+
+@pytest.fixture
+def shell(tmp_path: Path) -> Iterator[Shell]:
+    with redis_broker.running(tmp_path) as broker, closing(Shell(tmp_path)) as shell:
+        (tmp_path / "proj.py").write_text(APP.format(broker=broker.url))
+        # A busy machine must not look like an outage.
+        shell.run("set -m; export JOBGUARD_SESSION_TTL=120 JOBGUARD_TIMEOUT=60")
+        yield shell
+
+
+@pytest.fixture
+def readme(shell: Shell, inbox: Mailbox, tmp_path: Path) -> str:
+    store, peer, web = free_ports(3)
+    shell.run(f"export JOBGUARD_STORE_LISTEN_CLIENT_URLS=http://127.0.0.1:{store}")
+    shell.run(f"export JOBGUARD_STORE_LISTEN_PEER_URLS=http://127.0.0.1:{peer}")
+    ours = {
+        ":2379": f":{store}",
+        ":8008": f":{web}",
+        "relay.example.org:25": f"127.0.0.1:{inbox.port}",
+        "~/": f"{tmp_path}/",
+        "/path/to/jobguard": str(ROOT),
+    }
+    return re.sub(
+        "|".join(map(re.escape, ours)), lambda text: ours[text[0]], (ROOT / "README.md").read_text()
+    )
+
+
+def paste(shell: Shell, command: str, shown: list[str]) -> None:
+    if command == "jobguard status":
+        eventually(lambda: shell.says(command, shown), 240, f"`{command}` prints {shown}")
+    else:
+        code, printed = shell.run(command)
+        assert (code, shows(printed, shown)) == (0, True)
+
+
+def first_page(address: str, token: str) -> str:
+    """Sign in with the form, and return the page that follows."""
+    with urllib3.PoolManager(retries=False, timeout=60) as browser:
+        form = {"token": token, "name": "ann"}
+        signed_in = browser.request("POST", f"{address}/sign-in", fields=form, headers={"Origin": address})
+        cookie = signed_in.headers["Set-Cookie"].partition(";")[0]
+        return browser.request("GET", address, headers={"Cookie": cookie}).data.decode()
+
+
+def release_by_rest(shell: Shell, readme: str) -> None:
+    (block,) = (block for block in blocks(readme, "console") if block.startswith("$ curl"))
+    (find, *listed), (release, *released) = steps(block.replace("\\\n", ""))
+    shell.run(
+        f"export {' '.join(f'{name}={value}' for name, value in debian.environment('curl').items())} PATH"
+    )
+    shell.run(f"PATH=$PATH:{debian.program(*debian.CURL).parent}")
+    hold = "import jobguard, time; lock = jobguard.client().lock('reports'); lock.acquire(); time.sleep(900)"
+    shell.run(f'python -c "{hold}" &')
+    eventually(lambda: shell.says(find, ["fencing_token"]), 240, "the lock is listed")
+    printed = shell.run(find)[1]
+    (token,) = re.findall(r'"fencing_token":(\d+)', printed)
+    assert shows(printed, [line.replace(":42,", f":{token},") for line in listed])
+    assert shell.says(release.replace('"42"', f'"{token}"'), released)
+    assert shell.says("jobguard locks list", ["No lock is held."])
+    shell.run("kill $!")
+
+
+def switch_off(shell: Shell, section: str) -> None:
+    for job in ("' web '", "' beat '", "' worker '", "' store '"):
+        shell.run(f"kill %?{job}; wait %?{job}")
+    eventually(lambda: not shell.running(), 240, "every process has ended")
+    for command in re.findall(r"`([^`]+)`", section.partition("**To switch off**")[2]):
+        assert shell.run(command)[0] == 0
+    shell.run("celery -A proj beat --loglevel INFO > plain.log 2>&1 &")
+    eventually(
+        lambda: shell.says("cat plain.log", ["celery.beat.PersistentScheduler"]), 240, "Celery's own beat"
+    )
+
+
+@pytest.mark.parametrize(
+    "installs",
+    [pytest.param(False, marks=pytest.mark.slow), pytest.param(True, marks=pytest.mark.release)],
+    ids=["in our venv", "with pip"],
+)
+def test_a_reader_gets_the_mail_and_the_page(
+    shell: Shell, readme: str, inbox: Mailbox, tmp_path: Path, installs: bool
+) -> None:
+    if installs:
+        shell.run(f"unset PYTHONPATH; export PIP_CONSTRAINT={ROOT / 'constraints.txt'}")
+        paste(shell, "python3 -m venv venv && . venv/bin/activate && pip install 'celery[redis]'", [])
+    else:
+        (tmp_path / "jobguard-venv").symlink_to(sys.prefix)
+    section = readme.partition("## Add it to your project")[2].partition("\n## ")[0]
+    for block in blocks(section, "console"):
+        for command, *shown in steps(block):
+            if installs or "pip install" not in command:
+                paste(shell, command, shown)
+    assert inbox.subjects == ["jobguard: Test message"]
+
+    ((address, print_token),) = re.findall(r"Open <(.+?)>.*?`(.+?)`", section)
+    eventually(lambda: shell.says("cat web.log", [address]), 240, "the web UI listens")
+    assert "All is well" in first_page(address, shell.run(print_token)[1].strip())
+
+    shell.run("jobguard trigger digest")
+    eventually(lambda: "jobguard: digest failed" in inbox.subjects, 240, "the alarm")
+    release_by_rest(shell, readme)
+    switch_off(shell, section)
