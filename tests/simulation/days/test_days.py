@@ -39,8 +39,8 @@ def test_each_exception_is_needed(played: dict[str, Any]) -> None:
 def test_the_exceptions_are_the_rows_of_the_manual_with_their_policies() -> None:
     section = (ROOT / "docs" / "what-changes.md").read_text()
     rows = re.findall(r"^\| (.+) \| (.+) \|$", section, re.MULTILINE)[1:]
-    assert len(rows) == len(TABLE)
-    for (change, remedy), row in zip(rows, TABLE, strict=True):
+    # The later rows are about what these days do not have, such as killed processes and signals.
+    for (change, remedy), row in zip(rows[: len(TABLE)], TABLE, strict=True):
         assert change.startswith(row.begins)
         assert remedy.startswith("You cannot.") == (not row.avoided_by)
         for name, value in row.avoided_by.items():
