@@ -468,41 +468,68 @@ def _during_hold(keys: Keys, now: Situation, me: Candidate) -> Write | None:
 
 
 def _unheld_step(keys: Keys, now: Situation, me: Candidate) -> HostStep:
+    """Decide as if no deploy held the jobs. The run has ended, is new, or is open."""
     if now.holder and now.holder.record.nonce == me.nonce:
         return Proceed(int(now.holder.create_revision))
-    if now.is_planned and now.done and now.done.trigger != "host" and not now.has_open(me.nominal):
-        # This verdict is about the beat's task, and not about our command.
-        return _name_is_taken(me)
-    if now.done and not now.has_open(me.nominal) and (me.seen or not me.again):
-        return _retry(keys, now, now.done, me) or Leave(_verdict_text(now.done), now.done)
-    is_resumable = now.checkpoint and now.checkpoint.record.resumable and not now.holder
-    if is_resumable and me.again and not (me.start_over or me.former) and now.other_work(me):
+    is_open = now.has_open(me.nominal)
+    if now.done and not is_open and (step := _after_verdict(keys, now, now.done, me)):
+        return step
+    if _would_resume_other_work(now, me):
         return Refuse(_OTHER_CHECKPOINT)
     known = now.job.record if now.job else None
-    mine = now.open_run(me.nominal)
-    if known is None or mine is None:
+    if known is None or not is_open:
         return _arrive(keys, now, known, me)
+    if now.holder is None and (step := _while_no_process_runs(keys, now, known, me)):
+        return step
+    return _wait_or_leave(keys, now, known, me)
+
+
+def _after_verdict(keys: Keys, now: Situation, done: Done, me: Candidate) -> HostStep | None:
+    """Decide about a run that has ended. None if an operator starts it again."""
+    if now.is_planned and done.trigger != "host":
+        # This verdict is about the beat's task, and not about our command.
+        return _name_is_taken(me)
+    if me.again and not me.seen:
+        return None
+    return _retry(keys, now, done, me) or Leave(_verdict_text(done), done)
+
+
+def _would_resume_other_work(now: Situation, me: Candidate) -> bool:
+    """Whether an operator's repeat would continue at the checkpoint of another command or call."""
+    is_resumable = now.checkpoint and now.checkpoint.record.resumable and not now.holder
+    wants_to_resume = me.again and not (me.start_over or me.former)
+    return bool(is_resumable and wants_to_resume and now.other_work(me))
+
+
+def _while_no_process_runs(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> HostStep | None:
+    """Take this process's open run, or end an abandoned run before it. None if others have priority."""
     head = known.runs[0]
-    if now.holder is None:
-        # A run from a backup may have ended since. Only a process from before the restore knows it has not.
-        is_in_doubt = now.is_from_backup(head) and head.cluster != me.began_in and not me.again
-        if head is mine and is_in_doubt:
-            return Leave(RESTORED)
-        if head is not mine and not _awaited(now, head, me):
-            return Write(_end_as_lost(keys, now, known, me))
-        if head is mine and not (head.holder == me.former != "" and _others_wait(now, me)):
-            # An operator may start a run from scratch that its host has left open.
-            is_restart = me.again and me.start_over and not me.former
-            return Write(_restart(keys, now, known, me) if is_restart else _take(keys, now, known, me))
+    if head.nominal != me.nominal:
+        return None if _awaited(now, head, me) else Write(_end_as_lost(keys, now, known, me))
+    # A run from a backup may have ended since. Only a process from before the restore knows it has not.
+    if now.is_from_backup(head) and head.cluster != me.began_in and not me.again:
+        return Leave(RESTORED)
+    had_last_try = me.former != "" and head.holder == me.former
+    if had_last_try and _others_wait(now, me):
+        return None
+    # An operator may start a run from scratch that its host has left open.
+    if me.again and me.start_over and not me.former:
+        return Write(_restart(keys, now, known, me))
+    return Write(_take(keys, now, known, me))
+
+
+def _wait_or_leave(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> HostStep:
+    """Decide about an open run that this process cannot take now."""
     holder = now.holder.record if now.holder else None
-    if not me.stands_by and head is mine and holder:
+    is_first = known.runs[0].nominal == me.nominal
+    if holder and is_first and not me.stands_by:
         return Leave(f"{holder.where} runs it since {holder.since:%H:%M:%S} UTC", is_running=True)
-    if not _waits(now, me):
-        wait = stand_by(keys, me)
-        if me.survived and head is mine:
-            return Write(_change(keys, now, _with_survivor(now, known, me), *wait.success))
-        return Write(wait)
-    return StandBy(holder)
+    if _waits(now, me):
+        return StandBy(holder)
+    wait = stand_by(keys, me)
+    if me.survived and is_first:
+        return Write(_change(keys, now, _with_survivor(now, known, me), *wait.success))
+    return Write(wait)
 
 
 def _retry(keys: Keys, now: Situation, done: Done, me: Candidate) -> Write | None:
@@ -525,18 +552,32 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
         return _name_is_taken(me)
     if me.seen:
         return Leave("it has ended")
-    if known and not me.again and me.nominal <= known.refuses_until:
+    if not me.again and (step := _if_too_late_or_paused(keys, now, known, me)):
+        return step
+    if known and known.runs:
+        return _behind_open_runs(keys, now, known, me)
+    # A holder without an open run comes from a restored backup, and stays until its lease ends.
+    if now.holder:
+        return StandBy(now.holder.record)
+    return Write(_take(keys, now, _admitted(now, me), me, *_from_scratch(keys, now, me)))
+
+
+def _if_too_late_or_paused(
+    keys: Keys, now: Situation, known: OnceJob | None, me: Candidate
+) -> HostStep | None:
+    """Turn a new run away that only an operator may start. None if nothing speaks against it."""
+    if known and me.nominal <= known.refuses_until:
         return Leave(f"a later run has begun, {stamp(known.latest_run)}")
-    if now.control and now.control.skips(me.nominal) and not me.again:
+    if now.control and now.control.skips(me.nominal):
         return _skip(keys, now, me, reason=now.control.skip_reason, ground=Ground.PAUSED)
     # A punctual start leaves no time for another host's run and then a restore, so only a late one stops.
-    if known and now.may_have_run(me.nominal) and me.late_by > known.patience and not me.again:
+    if known and now.may_have_run(me.nominal) and me.late_by > known.patience:
         return _skip(keys, now, me, Verdict.MISSED, reason=RESTORED, ground=Ground.RESTORED)
-    if known is None or not known.runs:
-        # A holder without an open run comes from a restored backup, and stays until its lease ends.
-        if now.holder:
-            return StandBy(now.holder.record)
-        return Write(_take(keys, now, _admitted(now, me), me, *_from_scratch(keys, now, me)))
+    return None
+
+
+def _behind_open_runs(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> HostStep:
+    """Decide about a new run while earlier ones are open: end an abandoned one, queue up, or skip."""
     head = known.runs[0]
     if not now.holder and not _awaited(now, head, me):
         return Write(_end_as_lost(keys, now, known, me))
@@ -887,32 +928,38 @@ def offer_repeat(
 
     An abandoned run ends as lost, and an overdue one as missed, so that no process starts it as well.
     """
-    if now.job and now.is_overdue(nominal, at):
-        opened = OnceRun(nominal=repeat.nominal, offered=at, cluster=now.cluster)
-        job = msgspec.structs.replace(now.job.record, latest=nominal, runs=(*now.runs, opened))
-        return _change(
-            keys, now, job, _put_verdict(keys, job, nominal, Verdict.MISSED, "", at, reason=_NO_HOST)
-        )
-    run = now.open_run(nominal)
-    saved = now.checkpoint.record.at if now.checkpoint and nominal in now.resumable else None
-    left = (run.offered or saved) if run else None
-    is_busy = run and (now.holder or now.waiting or (left and at - left <= HOSTS_GRACE))
-    if not now.job or not (original := run or now.done) or is_busy or now.has_open(repeat.nominal):
+    if now.job is None:
         return None
     known = now.job.record
-    writes = []
-    work = ""
-    if run:
-        how = {"reason": "no process had it when it was repeated", "lost": run.lost_by_now, "work": run.work}
-        how["ground"] = Ground.SHUT_DOWN if run.shut_down_at else Ground.OTHER
-        writes.append(_put_verdict(keys, known, nominal, Verdict.LOST, "", at, **how))
+    opened = OnceRun(nominal=repeat.nominal, offered=at, cluster=now.cluster)
+    if now.is_overdue(nominal, at):
+        job = msgspec.structs.replace(known, latest=nominal, runs=(*now.runs, opened))
+        missed = _put_verdict(keys, job, nominal, Verdict.MISSED, "", at, reason=_NO_HOST)
+        return _change(keys, now, job, missed)
+    run = now.open_run(nominal)
+    original = run or now.done
+    if original is None or now.has_open(repeat.nominal) or (run and _may_continue(now, run, at)):
+        return None
+    writes = [_lost_to_repeat(keys, known, run, at)] if run else []
     if now.checkpoint and now.checkpoint.record.resumable and not start_over:
         copy = msgspec.structs.replace(now.checkpoint.record, lost=0)
-        work = original.work
+        opened = msgspec.structs.replace(opened, work=original.work)
         writes.append(put_op(keys.checkpoint(repeat), encode(copy)))
-    opened = OnceRun(nominal=repeat.nominal, work=work, offered=at, cluster=now.cluster)
-    runs = *(each for each in now.runs if each is not run), opened
-    return _change(keys, now, msgspec.structs.replace(known, runs=runs), *writes)
+    others = (other for other in now.runs if other is not run)
+    return _change(keys, now, msgspec.structs.replace(known, runs=(*others, opened)), *writes)
+
+
+def _may_continue(now: Situation, run: OnceRun, at: datetime) -> bool:
+    """Whether a process is at the job, or the open run that was read has only just been left to others."""
+    saved_at = now.checkpoint.record.at if now.checkpoint and run.nominal in now.resumable else None
+    left_at = run.offered or saved_at
+    return bool(now.holder or now.waiting or (left_at and at - left_at <= HOSTS_GRACE))
+
+
+def _lost_to_repeat(keys: Keys, job: OnceJob, run: OnceRun, at: datetime) -> RequestOp:
+    how = {"reason": "no process had it when it was repeated", "lost": run.lost_by_now, "work": run.work}
+    how["ground"] = Ground.SHUT_DOWN if run.shut_down_at else Ground.OTHER
+    return _put_verdict(keys, job, run.nominal, Verdict.LOST, "", at, **how)
 
 
 def retime(

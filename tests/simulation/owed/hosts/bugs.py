@@ -54,7 +54,7 @@ _ROWS = [
     ("edit", "quiet", "apscheduler.attendance Attendance.look", "if stored is None or", "if True or"),
     ("hang", "alone", "hosts.start Turn._keep_claim", "if now.lapsed == me.nonce:", "if False:"),
     ("no_standby", "once", "apscheduler.executor OnceExecutor.__init__", "asbool(stand_by)", "True"),
-    ("pasted_advice", "advice", f"{_RUNS} offer_repeat", "run or now.done)", "now.done)"),
+    ("pasted_advice", "advice", f"{_RUNS} offer_repeat", "original = run or now.done", "original = now.done"),
     (
         "restored_open_run",
         "once",
@@ -62,7 +62,13 @@ _ROWS = [
         'record.cluster not in ("", self.cluster)',
         "False",
     ),
-    ("call_after_a_restore", "once", f"{_RUNS} _arrive", "now.may_have_run(me.nominal)", "False"),
+    (
+        "call_after_a_restore",
+        "once",
+        f"{_RUNS} _if_too_late_or_paused",
+        "now.may_have_run(me.nominal)",
+        "False",
+    ),
     ("stopped_repeat", "reported", _SPEAKS, "before is not Work.OWED", "True"),
     ("stopped_again", "reported", f"{_RUNS} release", "if run.failed or", "if True or"),
     ("repeat_of_an_earlier_run", "reported", _SPEAKS, "work > before", "True"),
@@ -72,7 +78,7 @@ _ROWS = [
         "late_within_its_grace",
         "advice",
         f"{_RUNS} offer_repeat",
-        "if now.job and now.is_overdue(nominal, at):",
+        "if now.is_overdue(nominal, at):",
         "if False:",
     ),
     (
