@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import click
@@ -31,7 +31,7 @@ from jobguard.cli.options import about_options, read_settings, store_options
 from jobguard.client import Client
 from jobguard.errors import JobguardError, LeaseExpired, LockLost, NotAcquired, OutcomeUnknown, Unavailable
 from jobguard.hosts.leased_command import CommandEnded
-from jobguard.hosts.start import is_skip
+from jobguard.hosts.start import Ended, is_skip
 from jobguard.jobs.host_times import seconds_in
 from jobguard.jobs.policy import NOTHING, About
 from jobguard.lock import Lock, holders
@@ -81,6 +81,59 @@ def _read_timeout(ctx: click.Context, parameter: click.Parameter, text: str | No
     if not (seconds := seconds_in(text) or seconds_in(f"{text}s")):
         raise click.UsageError(f"--timeout {text} is not a time above zero, such as 30s or 10m")
     return seconds
+
+
+@dataclass(frozen=True, slots=True)
+class _JobOptions:
+    """The options that only --once uses, as they were given."""
+
+    cron: str | None
+    every: str | None
+    zone: str | None
+    tries: int | None
+    again: bool
+    start_over: bool
+    no_wait: bool
+    about: About
+
+    @property
+    def says_how_to_run(self) -> bool:
+        return bool(self.cron or self.every or self.zone or self.tries or self.again or self.no_wait)
+
+    @property
+    def has_one_schedule(self) -> bool:
+        return (self.cron is None) != (self.every is None) and bool(self.cron or self.every)
+
+    def job(self, client: Client, name: str, ttl: float, *, queues: bool) -> Once:
+        job = client.once(
+            name,
+            cron=self.cron or "",
+            every=self.every or "",
+            zone=self.zone or "",
+            wait=queues,
+            stand_by=not self.no_wait,
+            tries=self.tries or 1,
+            ttl=ttl,
+        )
+        job.about = self.about.checked()
+        job.again = self.again
+        job.start_over = self.start_over
+        return job
+
+
+def _check_usage(once: str | None, lock: str | None, wait: float, options: _JobOptions) -> None:
+    if (once is None) == (lock is None):
+        raise click.UsageError("choose either --once or --lock")
+    if lock and options.says_how_to_run:
+        raise click.UsageError("--cron, --every, --zone, --tries, --again and --no-wait require --once")
+    if lock and options.about != NOTHING:
+        raise click.UsageError("--description, --owner, --runbook and the --alert options require --once")
+    if once and not options.has_one_schedule:
+        raise click.UsageError("a schedule is required: give either --cron or --every a value")
+    if options.start_over and not options.again:
+        raise click.UsageError("--start-over belongs to --again")
+    if once and 0 < wait < math.inf:
+        raise click.UsageError("with --once, --wait takes no duration")
 
 
 @click.command(
@@ -157,18 +210,8 @@ def run(
     jobguard passes signals on to the command, and exits with the command's exit code. If jobguard itself
     fails, it exits with 125.
     """
-    if (once is None) == (lock is None):
-        raise click.UsageError("choose either --once or --lock")
-    if lock and (cron or every or zone or tries or again or no_wait):
-        raise click.UsageError("--cron, --every, --zone, --tries, --again and --no-wait require --once")
-    if lock and about != NOTHING:
-        raise click.UsageError("--description, --owner, --runbook and the --alert options require --once")
-    if once and ((cron is None) == (every is None) or not (cron or every)):
-        raise click.UsageError("a schedule is required: give either --cron or --every a value")
-    if start_over and not again:
-        raise click.UsageError("--start-over belongs to --again")
-    if once and 0 < wait < math.inf:
-        raise click.UsageError("with --once, --wait takes no duration")
+    job_options = _JobOptions(cron, every, zone, tries, again, start_over, no_wait, about)
+    _check_usage(once, lock, wait, job_options)
     # A renewal that fails is repeated, so it does not concern those who read the command's output.
     logging.getLogger("jobguard").setLevel(logging.ERROR)
     foreground = Foreground(timeout)
@@ -182,21 +225,9 @@ def run(
                     foreground, command, client, lock, ttl, wait=wait, without_store=without_store
                 )
             else:
-                job = client.once(
-                    once or "",
-                    cron=cron or "",
-                    every=every or "",
-                    zone=zone or "",
-                    wait=wait > 0,
-                    stand_by=not no_wait,
-                    tries=tries or 1,
-                    ttl=ttl,
-                )
-                job.about = about.checked()
+                job = job_options.job(client, once or "", ttl, queues=wait > 0)
                 job.command_timeout = timeout
                 job.command = _readable(shlex.join(command))
-                job.again = again
-                job.start_over = start_over
                 ended = _run_once(foreground, command, job, options, without_store=without_store)
     except JobguardError as error:
         say(why(error))
@@ -245,35 +276,45 @@ def _run_once(
         if found.warning and not failed:
             say(found.warning)
         ended = _run(foreground, command, _environment(job, found, store), found)
-        if ended.stopped:
-            lost = found.session.why_lost
-            say(f"the command was stopped: {f'its lease is lost: {lost}' if lost else ended.stopped}")
-            found.lose()
-            failed = replace(ended, exit_code=OUR_FAILURE, signal=0)
-        elif _is_interrupted(foreground, ended):
-            # Leave the run without a verdict, as if this host had died.
-            found.session.close()
-            say("the command was interrupted by SIGTERM; a standby host, or the next start, takes over")
-            return ended
-        else:
-            failed, again = _finish(foreground, command, found, ended)
-            if not again:
-                return failed
-        if foreground.ending_signals:
+        failed, is_left_open = _end_try(foreground, command, found, ended)
+        if not is_left_open or foreground.ending_signals:
             return failed
         found = job.take()
         if ended.stopped and isinstance(found, Turn):
             say("the command is started again")
-    if failed and not (found.done and found.done.verdict is Verdict.RAN):
-        if found.done and found.done.verdict is Verdict.RELEASED:
-            say(f"{job.name!r} was {found.done.reason}")
-        return failed
-    if found.warning and not is_skip(found):
-        say(found.warning)
+    return _end_without_turn(job, found, failed)
+
+
+def _end_try(
+    foreground: Foreground, command: Sequence[str], turn: Turn, ended: CommandEnded
+) -> tuple[CommandEnded, bool]:
+    """Give up the turn. Returns how this process would end, and whether it may make another try."""
+    if ended.stopped:
+        lost = turn.session.why_lost
+        say(f"the command was stopped: {f'its lease is lost: {lost}' if lost else ended.stopped}")
+        turn.lose()
+        return replace(ended, exit_code=OUR_FAILURE, signal=0), True
+    if _is_interrupted(foreground, ended):
+        # Leave the run without a verdict, as if this host had died.
+        turn.session.close()
+        say("the command was interrupted by SIGTERM; a standby host, or the next start, takes over")
+        return ended, False
+    return _finish(foreground, command, turn, ended)
+
+
+def _end_without_turn(job: Once, outcome: Ended, own_failure: CommandEnded | None) -> CommandEnded:
+    """Say why nothing is left to do. This host's own failure counts, unless another try has succeeded."""
+    verdict = outcome.done.verdict if outcome.done else None
+    if own_failure and verdict is not Verdict.RAN:
+        if outcome.done and verdict is Verdict.RELEASED:
+            say(f"{job.name!r} was {outcome.done.reason}")
+        return own_failure
+    if outcome.warning and not is_skip(outcome):
+        say(outcome.warning)
     # Say this only on a terminal, because cron would send it as a mail from each host.
     elif sys.stderr.isatty():
-        say(f"nothing to do: {found.why}")
-    return CommandEnded(OUR_FAILURE if found.undone else 0)
+        say(f"nothing to do: {outcome.why}")
+    return CommandEnded(OUR_FAILURE if outcome.undone else 0)
 
 
 def _is_interrupted(foreground: Foreground, ended: CommandEnded) -> bool:
