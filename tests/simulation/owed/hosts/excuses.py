@@ -16,6 +16,7 @@ class Excuse(Enum):
     IN_DOUBT = "The store has only lost its record."
     REMOVED = "run `jobguard schedules remove` with the old name"
     CUT_OFF = "That also happens if it is cut off from the store"
+    NO_SUCCESSOR = "The run stays unfinished, and is reported as *lost* after two minutes"
     NEWER_RUN = "raises no alarm if the job is due again within an hour"
     ROUTINE = "the job has recovered from such failures before"
     EDITED = "during the deploy that sets it"

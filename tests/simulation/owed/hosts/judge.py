@@ -120,6 +120,7 @@ class Judge:
                 NO_STANDBY=any(map(self._may_be_lost, calls)),
                 UNSAVED=any(map(self._has_no_checkpoint, calls)),
                 IN_DOUBT=self._restored(since, look.at),
+                NO_SUCCESSOR="No process has taken it up" in look.text and self._was_down_for_long(look.at),
                 # Only the sender of alarms reaches the store in a hang, and it sees the hosts' leases end.
                 CUT_OFF=look.kind == "failure" and self._ledger.meets(look.at - _SETTLES_S, look.at, "hang"),
             ):
