@@ -1,7 +1,8 @@
-"""What `rules` can answer about a problem: which message people get, or why they get none.
+"""Define the answers of rules.py: which message people get about a problem, or why they get none.
 
-The values are the sentences of a job's page. The reasons are in the order of the tables in `rules`, and
-"The rules" in docs/alarm-reference.md has the same words in the same order.
+A failed digest may end as `Send.FIRST`, and in the next round as `Quiet.RAISED`. The values are sentences,
+which a job's page shows to say why no alarm has come. The reasons are in the order of the tables in `rules`,
+and "The rules" in docs/alarm-reference.md has the same words in the same order.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -48,10 +49,14 @@ class Send(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A concern on its way through the tables. It has no `outcome` until a row fits.
+    """A concern on its way through the tables of rules.py.
 
-    A message would name `jobs`, and `left_out` says why it would not name the others. A problem of the
-    system, that is of the store, the beats or the schedule, has neither. `gathering` is for the next round.
+    - `jobs` are those that a message would name.
+    - `left_out` says why it would not name the others.
+    - `gathering` is kept for the next round.
+    - `outcome` is None until a row fits.
+
+    A problem of the store, the beats or the schedule has neither `jobs` nor `left_out`.
     """
 
     concern: Concern

@@ -1,7 +1,8 @@
-"""Decide when an open alarm ends, for all its jobs or for some. Pure.
+"""Decide when an open alarm ends, for all its jobs or for some.
 
-A job also looks healthy while its late run has only just started, after an operator has stopped its hanging
-run, while its late run waits for another one, and while it is paused. None of that is a recovery.
+The digest hangs, people get an alarm, and an operator stops the run. The job now has no problem, but no
+digest has gone out. So the alarm stays open until a run succeeds. A job also looks healthy while its late run
+has only just started or waits for another one, and while it is paused. None of that is a recovery.
 
 Invariant: an alarm about jobs ends only when each has succeeded, has been disabled, removed or silenced, or
 an operator has closed its problem. If the jobs fail often, it ends with their episodes (`jobs.episode`).

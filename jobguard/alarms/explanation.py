@@ -1,4 +1,8 @@
-"""Say whether a job's present problem raises an alarm, and why not, by the sender's own rules."""
+"""Say whether a job's present problem raises an alarm, and why not, by the sender's own rules.
+
+An operator sees a failed job on its page, and wonders why no mail has come. The page then asks `explain`,
+which may answer that the job is silenced, or that its failure is routine.
+"""
 
 from jobguard.alarms.incidents import Causes
 from jobguard.alarms.rules import UNSERVED

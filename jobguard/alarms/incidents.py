@@ -1,4 +1,8 @@
-"""Keep one alarm for each cause, for people. A round has four stages, and each is pure:
+"""Play one round of the alarms for people, so that each cause has one alarm.
+
+Every few seconds, the sender has a list of present problems and a list of open alarms. Say that the digest is
+failing and has no alarm, while the export has an alarm and is healthy again. The round then returns two
+changes, which open one alarm and close the other. It has four stages, and none of them does any I/O:
 
 1. `rules.weigh` finds the concerns that are worth an alarm.
 2. `endings` closes the open alarms that are over.
@@ -48,7 +52,7 @@ class Causes:
         closed = {cause for each in ended for cause in each.close}
         staying = {each.cause: each for each in opened if each.cause not in closed}
 
-        look = AlarmFacts(
+        facts = AlarmFacts(
             jobs=jobs,
             now=now,
             settled=settled,
@@ -57,11 +61,11 @@ class Causes:
             lingering=[each for each in staying.values() if each.cause not in alarming],
             memory=self._memory.seeing(concerns, now),
         )
-        self.cases = cases | {cause: decide(cases[cause], look) for cause in alarming}
+        self.cases = cases | {cause: decide(cases[cause], facts) for cause in alarming}
         gathering = {cause: case.gathering for cause, case in self.cases.items() if case.gathering}
-        self._memory = dataclasses.replace(look.memory, gathering=gathering)
+        self._memory = dataclasses.replace(facts.memory, gathering=gathering)
 
-        sent = (change_for(case, look) for case in self.cases.values())
+        sent = (change_for(case, facts) for case in self.cases.values())
         return [*ended, *filter(None, sent)]
 
 

@@ -1,5 +1,8 @@
 """Deliver what waits in the store for one receiver, and try again until it is accepted.
 
+Say that Slack is down for ten minutes. The alarm about the digest stays in the store meanwhile, and is tried
+again and again. It is deleted when Slack has accepted it.
+
 Each receiver has an outbox with its own keys and its own thread. So a slow one delays no other.
 """
 
@@ -49,12 +52,13 @@ RECOVERED = "recovered"
 class JobEvent(Record, frozen=True, kw_only=True):
     """Something that the webhook's receiver is notified of, about a job.
 
-    It is stored under events/<id> until the receiver has taken it. While the job is unhealthy, its last
-    event is also stored under told/<job>.
+    It is stored under events/<id> until the receiver has taken it. While the job is unhealthy, its last event
+    is also stored under told/<job>.
 
-    `event` is failed, lost, missed, late, hanging or recovered. `state` is the job's state, as the first page
-    shows it. `hidden_run` is a run that was reported, and that a late or hanging run hides now. With
-    `fails_often`, the event is one of the routine failures of a job that fails often.
+    - `event` is failed, lost, missed, late, hanging or recovered.
+    - `state` is the job's state, as the first page shows it.
+    - `hidden_run` is a run that was reported, and that a late or hanging run hides now.
+    - `fails_often`: the event is one of the routine failures of a job that fails often.
     """
 
     id: str

@@ -1,5 +1,7 @@
 """Keep what users wrote from being read as markup in a message, and cut a message to a service's size.
 
+A task's error may contain "@channel". Sent as it is, that would notify a whole team in Slack.
+
 Many services read Markdown, HTML or mentions even in a plain message, and Apprise escapes these only for
 some.
 """

@@ -1,5 +1,8 @@
 """Decide when people get a report, and what is in it. Pure.
 
+A minutely import fails three times in a night, and recovers each time. That wakes no one. The next daily
+report says that 1,437 of its 1,440 runs succeeded.
+
 The daily report is an account of all undone work, whatever alarms have said. After an outage of the beats, a
 message says at once which runs were missed. The next daily report has those runs, too.
 

@@ -1,5 +1,8 @@
 """Send messages through Apprise, to the services in `jobguard_notify`.
 
+Each URL in that setting, such as slack://… or mailto://…, becomes a `Service` with a method `deliver`.
+On-call services such as PagerDuty also get the incident's name, so that the all-clear resolves it.
+
 Invariant: no text that comes from Apprise is passed on, because it may contain a part of the URL.
 Invariant: nothing is remembered between messages, because another process may resolve an incident.
 """

@@ -1,4 +1,9 @@
-"""Word undone work: the lines of a report, and the lines with which an alarm ends. See `message_text`."""
+"""Word undone work: the lines of a report, and the lines with which an alarm ends.
+
+The import fails at 10:00, and succeeds at 10:05. "Recovered" alone would suggest that nothing is left to do.
+So the message adds "Still undone: the run of import due at 10:00", and the command that repeats it. The rules
+of message_text.py apply here, too.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, tzinfo

@@ -1,4 +1,8 @@
-"""Make the ids by which URLs and JSON name jobs and runs, and read them back."""
+"""Make the ids by which URLs and JSON name jobs and runs, and read them back.
+
+A job may have any name, even one with a slash. So a URL names the digest of 02:00 by an opaque id, which
+`run_id` makes, and `occurrence_of` reads back.
+"""
 
 import base64
 import binascii

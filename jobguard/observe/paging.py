@@ -1,4 +1,8 @@
-"""Divide lists into pages. A cursor names the last item of a page, so the next page skips none."""
+"""Divide lists into pages.
+
+New items arrive while a person reads. With "skip the first 50", the second page would then repeat some items,
+or leave some out. So a cursor names the last item of a page, and the next page begins after that item.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar

@@ -78,9 +78,11 @@ URGENT, UNDONE, ADVICE = Level
 class KindRow:
     """All that follows from a problem's kind. The sentences are templates, which its facts fill in.
 
-    `several` is the headline if several jobs have the problem. `event` is the webhook's name for it, and is
-    set only for a job's own problem. The doctor reports it under `check`. `state` is the word that releases
-    have used for it, if that is not its `name`. `told_by` overrides the usual `outlet`.
+    - `several` is the headline if several jobs have the problem.
+    - `event` is the webhook's name for it. It is set only for a job's own problem.
+    - `check` is the name under which the doctor reports it.
+    - `state` is the word that releases have used for it, if that is not its `name`.
+    - `told_by` overrides the usual `outlet`.
     """
 
     name: str

@@ -1,5 +1,8 @@
 """Read the store: several ranges of keys at one revision, and records by their type.
 
+A page may need the open runs and their claims. If it read them one after the other, a run could end in
+between, and would look lost. So `Reader.read` asks for all ranges in one request.
+
 Invariant: a record that cannot be read is left out, so it hides no other.
 """
 

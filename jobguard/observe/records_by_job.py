@@ -1,5 +1,7 @@
 """Read one record of each job again and again, at the cost of what has changed since the last time.
 
+The first page needs the summaries of perhaps 100,000 jobs every few seconds, and only a few have changed.
+
 Each reading asks only for the records that are newer than the last one, and how many records there are. If
 there are fewer than are known, some were deleted. Counting the keys part by part then shows where.
 """

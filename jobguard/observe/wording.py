@@ -1,4 +1,8 @@
-"""Put values into text: durations, times, lists of names, and the sentence that explains a run."""
+"""Put values into text: durations, times, lists of names, and the sentence that explains a run.
+
+Pages, commands and alarms should say the same thing in the same words. So all of them get a sentence such as
+"Not started: no worker started it in time." from `why_ended`.
+"""
 
 import re
 from collections.abc import Iterable

@@ -1,5 +1,8 @@
 """Decide whether a new run starts, waits for its turn, or is skipped. `Backlog.admit` has the rules.
 
+An import runs every five minutes. At 10:04 an operator repeats the failed run of 09:00, which takes two
+minutes. The 10:05 run is not skipped. It waits, and starts at 10:06.
+
 A skip is harmless if the run in the way is doing the work that is due now. A repeat, a backfill or a catch-up
 is working on an earlier period, so the new run waits for it. Then the new run starts late, and may be in the
 way of the next run, which waits too. That backlog shrinks as long as runs take less than their period,
@@ -69,9 +72,12 @@ class _Ahead:
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """A job's open `runs` in their order, each with its start if it has begun.
+    """A job's open runs, and what is needed to decide whether a new run may wait behind them.
 
-    A run usually takes `usual_s`. `succeeded_for` is the latest planned time that has succeeded.
+    - `runs` are in their order, each with its start if it has begun.
+    - `usual_s` is how long a run usually takes.
+    - `start_deadline_s` is the job's policy, if it has set one.
+    - `succeeded_for` is the latest planned time that has succeeded.
     """
 
     runs: Sequence[tuple[Open, datetime | None]] = ()

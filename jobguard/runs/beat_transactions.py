@@ -1,4 +1,9 @@
-"""Build the transactions by which the leading beat activates its schedule, and plans and ends runs."""
+"""Build the transactions by which the leading beat activates its schedule, and plans and ends runs.
+
+A beat may lose its leadership at any moment, and learn of that only later. Say that it freezes at 01:59, and
+a standby plans the 02:00 run. When the first beat wakes up, it tries to plan that run, too. So the
+transactions of a leader compare its `Fence`, and the store refuses those of a former leader.
+"""
 
 from collections.abc import Sequence
 from datetime import datetime

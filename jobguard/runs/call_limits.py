@@ -1,5 +1,8 @@
 """Queue the calls of tasks whose `jobguard` option limits how many calls run at a time.
 
+Say that `sync(customer)` has a `lock` on its argument, and two calls for customer 7 arrive together. Both
+enter that customer's queue. The first one runs, and the second one waits or leaves.
+
     enter ──▶ waiting ─────▶ may run ──complete──▶ gone, with completed/<name> in its place
       │          └──leave──▶ gone  └──leave──▶ gone
       └──▶ not entered, because another call may run, or has completed lately

@@ -1,5 +1,8 @@
 """Store how far a run has come, so that its next attempt can continue there.
 
+An export has written 400 of 1,000 rows, and has called `checkpoint(400)`, when its worker dies. The rerun
+reads `last_checkpoint`, and begins with row 401.
+
 A run has one checkpoint, under checkpoints/<job>/<nominal>. It is not a part of another record, because older
 beats rewrite those, and would drop it. It is deleted when the run succeeds. Otherwise it stays for as long as
 the verdict, so that an operator can resume the run.

@@ -1,5 +1,9 @@
 """Finish a run, hand it over to a retry or another attempt, or take it from its worker.
 
+A claim begins in claims.py, and each way to end it is one transaction here. If the body returns, `finish`
+writes the verdict. If it calls `retry()`, the run stays open for the next message. If its process dies, the
+worker calls `abandon`, and the leading beat decides about a rerun.
+
 The key `active` is attached to the worker's lease, and its create_revision is the fencing token. The key
 `running` stays from the first claim to the verdict. So a run that waits for a rerun or a retry still counts
 as running, and the job's overlap policy can hold back other runs.

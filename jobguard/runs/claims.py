@@ -1,4 +1,11 @@
-"""Claim a run for a worker before the task's body starts, and say why a claim was rejected."""
+"""Claim a run for a worker before the task's body starts, and say why a claim was rejected.
+
+The broker delivers the message of the 02:00 digest twice, to two workers. Each sends the transaction of
+`claim` to the store. The first one writes the attempt's key, and runs the body. The second finds that key,
+and gets a `Rejected` that names the first worker.
+
+The other transactions here deal with a run that has no claim: they end it, or put it back to wait.
+"""
 
 from dataclasses import dataclass
 from datetime import datetime
@@ -78,13 +85,18 @@ class Claimed:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """The claim was rejected for `reason`, which `text` explains to people.
+    """A claim that the store has rejected, and what was in its way.
 
-    `holder` is the claim that is in the way, if any. `token` belongs to that claim, or to the attempt that
-    ended the run. If the holder has another run, `other` is that run. `waiting` is our own run's record, if
-    an overlap or a hold keeps it waiting. `earlier_retry` is that record if it is still at a retry that was
-    never claimed, and should be passed to the next claim. If the run was planned in another store, `since` is
-    when this namespace began.
+    - `reason` is for code, and `text` explains it to people.
+    - `holder` is the claim that is in the way, if any.
+    - `done` is the run's verdict, if it has one.
+    - `token` belongs to the holder's claim, or to the attempt that ended the run.
+    - `other` is the holder's run, if that is another run than ours.
+    - `earlier_retry` is our run's record if it is still at a retry that was never claimed. Pass it to the
+      next claim.
+    - `waiting` is our run's record, if an overlap or a hold keeps the run waiting.
+    - `since` is when this namespace began, if the run was planned in another store.
+    - `hold` is the hold that is in the way.
     """
 
     reason: RejectionReason

@@ -1,5 +1,9 @@
 """Say whether a deploy holds all jobs, and until when. `operate/holds.py` begins and ends a hold.
 
+A deploy runs `jobguard hold -- ./manage.py migrate`. From then on no run starts, and the migration begins
+when the running ones have ended. If the deploy's process dies, its lease expires, and jobs start again. Three
+keys say all this:
+
     deploy-hold/record    the latest hold. It stays, because it explains the runs that were due in it
     deploy-hold/process   exists while the hold lasts, on a lease of the process that began it
     deploy-hold/obeyed    the id of the hold that a leading beat has seen
@@ -52,14 +56,15 @@ class HoldPhase(Enum):
 class Hold(Record, frozen=True, kw_only=True):
     """An operator's order that no run starts.
 
-    It explains the runs that were due from `covers_from` on. It ends at `until`, or at `renewed_until` if it
-    needs a process and that has died. It has `ended` if its deploy or an operator said so, and else expires.
-
-    Once its command has succeeded, a hold may stay until the `old_workers` are replaced. The leading beat
-    then ends it. A beat of 0.5.0 ignores that field, keeps the hold for its full time, and calls it expired.
-
-    The command of 0.5.0 waits for retries and reruns, so they must start during its hold. Only a hold that
-    `stops_begun_runs` keeps them back.
+    - `covers_from`: the hold explains the runs that were due from then on.
+    - `until` is when it ends at the latest.
+    - `renewed_until` is when it ends if it needs a process, and that has died.
+    - `ended` is set if its deploy or an operator has ended it. Otherwise it expires.
+    - `old_workers` keep the hold going after its command has succeeded. The leading beat ends it when they
+      are replaced. A beat of 0.5.0 ignores this field, keeps the hold for its full time, and calls it
+      expired.
+    - `stops_begun_runs` says that retries and reruns are kept back, too. The command of 0.5.0 waits for
+      those, so they must start during its hold.
     """
 
     id: str

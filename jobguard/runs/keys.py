@@ -1,5 +1,9 @@
 """Name the keys of the Celery plugin in the store, and the runs that they belong to.
 
+A run is known by its job and its planned time, which together are an `Occurrence`. Its keys begin with what
+they say about it. So the digest of 02:00 has `open/digest/<time>` while it waits, and `done/digest/<time>`
+when it has ended. One range of keys then lists all open runs, or one job's history.
+
 Invariant: older and newer code use the same keys, so their formats never change. Names in keys are
 percent-encoded, so a job may have any name. Times are in UTC.
 """

@@ -1,9 +1,18 @@
-"""Say which period a run serves, and whether that period's work is done, owed or given up. Pure.
+"""Say which period a run serves, and whether that period's work is done, owed or given up.
 
 jobguard records runs, but its promises are about work. Each planned time begins a *period*, which has one
 piece of work. Most runs serve the present period. A repeat or a backfill serves its original run's period.
 
-A job's summary keeps the one verdict that `speaks_for_job`. Health, `status` and alarms go by that verdict.
+Say that the digest fails on Monday and on Tuesday. An operator then repeats Monday's run, and it succeeds.
+That is the job's latest verdict, but Tuesday's digest is still owed. So Tuesday's failure still
+`speaks_for_job`. A job's summary keeps that one verdict, and health, `status` and alarms go by it.
+
+A run's key has only its job and its planned time, so the time also says why the run exists:
+
+    02:00:00          the regular run
+    02:00:00.000001   its first repeat
+    09:41:07.312      a run that an operator has triggered
+    09:41:07.312001   the first repeat of that run
 
 Invariant: owed work stays its job's problem until a run has done that work, or a later period's.
 """

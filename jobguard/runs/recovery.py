@@ -1,5 +1,9 @@
 """Decide what an open run needs now: nothing, a publication, another attempt, or its verdict.
 
+The leading beat calls `decide` for each open run, again and again, and carries out the step that it returns.
+For the 02:00 digest, the first step is `Publish`. While a worker runs it, the step is `DoNothing`. If that
+worker dies, the step is `Rerun` or `End`, as the job's policy says.
+
 An attempt is lost in these cases, and `_lost` decides what follows:
 
     its body is stopped or interrupted           `abandon` in celery/task/guard.py
@@ -9,7 +13,7 @@ An attempt is lost in these cases, and `_lost` decides what follows:
 
 A rerun or retry is also lost if, for a day, no worker starts it or has its message (`_unstarted_for_long`).
 
-If no worker claims a run, `whereabouts` decides where its message is. It is sent again only if it is lost.
+If no worker claims a run, whereabouts.py decides where its message is. It is sent again only if it is lost.
 A copy of a message that merely waits would do harm, although it never runs: the application's signals see it,
 and Celery counts it against the task's rate limit.
 
@@ -20,11 +24,8 @@ does not know what the old workers ran.
 Invariant: a decision reads no clock and no store, and guesses nothing about the broker.
 """
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime, timedelta
-from enum import Enum, auto
-from math import inf
 
 from msgspec.structs import replace
 
@@ -32,10 +33,10 @@ from jobguard.runs.holds import NO_HOLD, HoldState, is_parked
 from jobguard.runs.records.run import RERUN_WAIT_MAX, Attempt, Checkpoint, Ground, Open, Verdict, Waiting
 from jobguard.runs.records.schedule import Control
 from jobguard.runs.records.subtasks import Series, Tally, WorkflowEnd
-from jobguard.runs.records.worker import Worker
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.state import Phase, RunState
 from jobguard.runs.subtasks import counting, patience
+from jobguard.runs.whereabouts import Workers
 
 # The message of a retry may arrive this late.
 RETRY_GRACE = timedelta(seconds=30)
@@ -55,32 +56,6 @@ _RERUN_S = (0, 10, 60, 300, 600)
 RERUNS = 3
 # No run gets more reruns than this, however much progress it makes.
 RESUMES_MAX = 100
-_DISORDER = 2
-"""Workers must take this many times a queue's length before a message has left it. SQS keeps no strict order.
-"""
-
-
-class Workers(Enum):
-    """What the leading beat knows of the workers that may have a run's message."""
-
-    # The workers were not asked recently.
-    UNKNOWN = auto()
-    # No worker answered.
-    NONE = auto()
-    # Some workers do not guard their tasks, and may have taken the message.
-    MIXED = auto()
-    # The workers were not asked about this run. All guard their tasks, or the run names those that do not.
-    UNASKED = auto()
-    # A worker that guards its tasks has received the message.
-    RECEIVED = auto()
-    # The message may be waiting in its queue.
-    QUEUED = auto()
-    # All workers guard their tasks, but one did not answer, or the queue's length is unknown.
-    PERHAPS = auto()
-    # All workers guard their tasks, and the message is lost.
-    GUARDED = auto()
-    # The message is lost, or a worker that the beat cannot see has taken it.
-    VANISHED = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,14 +140,17 @@ RecoveryStep = DoNothing | AskWorkers | NoteUnguarded | GiveWay | Publish | Reru
 class RunFacts:
     """What the leading beat knows about an open run, besides the run's own records.
 
-    The run is `busy` if it must wait for another run of its job. It is `behind_lapsed` if it would be skipped
-    for another run that may be dead. `maybe_sent` says that a beat may have sent the open attempt's message,
-    and `received_at` is when a worker last said that it has that message. If `a_worker_stops`, that worker
-    will not start the messages that it holds.
-
-    The body `may_still_run` if its lease has expired, but it may have been spared. `after_outage` says that
-    the store has just come back, so workers are about to report. `fail_chosen` says that the user has set
-    `on_lost` to "fail", which also applies to a resumable run. A run in a backlog has its job's `pause`.
+    - `from_backup`: the run's record comes from a backup, so the run may have taken place since.
+    - `busy`: the run must wait for another run of its job.
+    - `maybe_sent`: a beat may have sent the open attempt's message.
+    - `workers` says where that message is.
+    - `received_at` is when a worker last said that it has that message.
+    - `a_worker_stops`: a worker is shutting down, and will not start the messages that it holds.
+    - `may_still_run`: the body's lease has expired, but its worker may have let it continue.
+    - `after_outage`: the store has just come back, so workers are about to report.
+    - `behind_lapsed`: the run would be skipped for another run, which may be dead.
+    - `fail_chosen`: the user has set `on_lost` to "fail", which also applies to a resumable run.
+    - `pause` is the job's pause, if the run waits in a backlog.
     """
 
     now: datetime
@@ -464,132 +442,3 @@ def attempt_text(record: Open) -> str:
 
 def _pause(seconds: tuple[float, ...], count: int) -> timedelta:
     return timedelta(seconds=seconds[min(count, len(seconds) - 1)])
-
-
-# --- what the workers were doing when a run became late ---
-
-# The text names at most this many workers, and this many jobs of each.
-_NAMED_MAX = 3
-_MESSAGE = {
-    Workers.RECEIVED: "a worker had its message, and ",
-    Workers.QUEUED: "its queue was not empty, and ",
-    Workers.GUARDED: "its message was gone, and ",
-}
-
-
-def what_workers_did(
-    record: Open, found: Workers, listed: Collection[Worker], jobs: Mapping[str, Collection[str]]
-) -> str:
-    """Describe the workers that should have started a run. `jobs` are those that each worker is running."""
-    # A worker that is shutting down has given up its queues, and an old worker does not report them.
-    ours = [
-        _what_it_did(each, record.task, jobs.get(each.worker, ()))
-        for each in listed
-        if not record.queue or each.queues is None or record.queue in each.queues or each.shutting_down
-    ]
-    more = [f"{len(ours) - _NAMED_MAX} more were connected"] if len(ours) > _NAMED_MAX else []
-    none = f"no worker consumed queue {record.queue!r}" if listed else "no worker with jobguard was connected"
-    return _MESSAGE.get(found, "") + ("; ".join(ours[:_NAMED_MAX] + more) or none)
-
-
-def _what_it_did(worker: Worker, task: str, jobs: Collection[str]) -> str:
-    if worker.shutting_down:
-        return f"{worker.worker} was shutting down"
-    if worker.queues is not None and not worker.knows(task):
-        return f"{worker.worker} did not know the task"
-    if worker.full:
-        return f"{worker.worker} was busy" + (f" with {', '.join(sorted(jobs)[:_NAMED_MAX])}" if jobs else "")
-    return f"{worker.worker} had not reported being busy"
-
-
-# --- where the message of an unclaimed run is ---
-#
-# The leading beat looks for the message every few seconds, first in its queue and then in the workers.
-# Workers can say which messages they hold. A broker says only how long a queue is, so the beat counts: once
-# the workers have taken more messages than were waiting, ours is no longer among them. That also finds a lost
-# message in a queue that is never empty, and never gives up on one in a queue that nobody reads.
-#
-# A message that is in neither place is lost, unless a worker without jobguard has taken it. Such a worker
-# claims nothing, and only remote control reveals it. So a second message is safe only if remote control shows
-# no such worker, or if the user says that there is none.
-#
-# Invariant: time alone never makes a message in a queue count as lost.
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MessageSearchResult:
-    """What the broker and the guarded workers said about one message, in this order.
-
-    `length` is the length of the message's queue, or None if unknown. The message is `held` if a worker that
-    is not shutting down has it. `silent` says that a worker of that queue did not say what it holds. If such
-    a worker is `busy`, the message may lie unread in its connection. The beat `sees_all` if there is no
-    worker without jobguard, or if it would know of one.
-
-    A new message may be missing from `length` for `length_lag_s`. A message may be out of its queue for
-    `held_lag_s` before it counts as held.
-    """
-
-    at: float
-    length: int | None
-    # This counts, by worker, all messages ever taken from the queue, except those of a higher priority.
-    taken: Mapping[str, int] = field(default_factory=dict)
-    held: bool = False
-    silent: bool = False
-    busy: bool = False
-    sees_all: bool = True
-    length_lag_s: float = 0.0
-    held_lag_s: float = 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class Trail:
-    """What all looks for one message add up to.
-
-    The message has left its queue once the workers have taken `ahead` more messages. Since `missing_since`,
-    it was found neither in its queue nor in a worker.
-    """
-
-    since: float
-    last: MessageSearchResult
-    ahead: float = inf
-    missing_since: float | None = None
-
-    @property
-    def is_too_early(self) -> bool:
-        return self.last.at - self.since < self.last.length_lag_s
-
-
-def follow(trail: Trail | None, look: MessageSearchResult) -> Trail:
-    """Add a look to the trail of a message. `trail` is None for the first look since the message was sent."""
-    begun = Trail(trail.since if trail else look.at, look)
-    if look.held or begun.is_too_early:
-        # A worker may return the message to its queue, so the count starts again.
-        return begun
-    ahead = 0.0 if look.length == 0 else inf
-    if trail is not None and ahead:
-        before = trail.last.taken
-        ahead = trail.ahead - sum(max(now - before.get(name, now), 0) for name, now in look.taken.items())
-        # Use the previous look's length, because `taken` may be some seconds old. A worker's next count would
-        # then include messages that had left the queue before this look.
-        if trail.last.length and not trail.last.held and not trail.is_too_early:
-            ahead = min(ahead, _DISORDER * trail.last.length)
-    if ahead > 0 and (look.length is not None or ahead < inf):
-        return Trail(begun.since, look, ahead)
-    missing_since = look.at if trail is None or trail.missing_since is None else trail.missing_since
-    return Trail(begun.since, look, ahead, missing_since)
-
-
-def whereabouts(trail: Trail) -> Workers | None:
-    """Decide where a message is. Return None if another look is needed in a moment."""
-    look = trail.last
-    if look.held:
-        return Workers.RECEIVED
-    if trail.missing_since is None:
-        return Workers.QUEUED if look.length or look.sees_all else Workers.NONE
-    # A worker may have started during this look, and taken the message too late to be asked.
-    has_just_left = trail.since < trail.missing_since == look.at
-    if has_just_left or look.at - trail.missing_since < look.held_lag_s:
-        return None
-    if look.silent or trail.ahead > 0:
-        return Workers.PERHAPS if look.sees_all else Workers.NONE
-    return Workers.GUARDED if look.sees_all else Workers.VANISHED

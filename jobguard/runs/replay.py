@@ -1,5 +1,8 @@
 """Make up for the writes that a failover of PostgreSQL has lost, so that no run is in doubt.
 
+Say that a worker claims the 02:00 run, and the database fails over to a replica that lacks this write. The
+run now looks as if it had never started, and must not start again.
+
 A new cluster cannot tell which runs have started in the former one: see restore.py. But no body starts
 without a claim, and each worker keeps a journal of its claims. So the workers write their lost claims and
 outcomes again. Once all have done so, a run without a claim has not started, and the failover was only an

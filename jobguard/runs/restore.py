@@ -1,5 +1,8 @@
 """Decide whether a run may have started in another store, before this one was restored from a backup.
 
+Say that the backup is from 01:00, the digest went out at 02:00, and the store is restored at 03:00. In the
+restored store, the digest looks overdue. Starting it would send it twice.
+
 A backup knows nothing of what happened after it was taken. So such a run ends as missed, and never starts.
 A restored store is a new cluster, and there are three signs of that:
 

@@ -1,10 +1,15 @@
 """Read the state of a run from its keys, for the beat, the workers and the pages alike.
 
-open/       the run has no verdict yet; its record names the open attempt and retry
-running/    the last claim, from the first one until the verdict, or until the run gives way
-active/     the claim of the worker that has the run now, on that worker's lease
-attempts/   one for each attempt or retry that was claimed, unless the claim was given back
-done/       the verdict
+No record has a field for the state. The state is which of the run's keys exist:
+
+    open/       the run has no verdict yet; its record names the open attempt and retry
+    running/    the last claim, from the first one until the verdict, or until the run gives way
+    active/     the claim of the worker that has the run now, on that worker's lease
+    attempts/   one for each attempt or retry that was claimed, unless the claim was given back
+    done/       the verdict
+
+So a dead worker need not write anything. Its lease expires, and the store deletes active/. The run is then
+open at an attempt that was claimed and has no worker, which is the phase LAPSED.
 """
 
 from collections.abc import Callable, Iterable
@@ -37,10 +42,13 @@ class Phase(StrEnum):
 class Standing(Enum):
     """The state of a run, as seen by a message for one attempt and retry.
 
-    The run has ENDED if it has a verdict, and is UNKNOWN if it was never planned or its history is trimmed.
-    If the message's attempt was claimed, it is RUNNING now, or is SPENT because it asked for a retry or was
-    lost. If it was never claimed, the run may be OPEN for it, may have PASSED it, or may still be at an
-    earlier attempt or retry, so that the message is EARLY.
+    - ENDED: the run has a verdict.
+    - UNKNOWN: the run was never planned, or its history is trimmed.
+    - RUNNING: the message's attempt was claimed, and is running now.
+    - SPENT: it was claimed, and has asked for a retry or was lost.
+    - OPEN: it was never claimed, and the run is waiting for it.
+    - PASSED: it was never claimed, and the run is at a later attempt or retry.
+    - EARLY: it was never claimed, and the run is still at an earlier one.
     """
 
     ENDED = auto()

@@ -38,9 +38,9 @@ from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.records.schedule import CODE, Control, Cursor, StoredSchedule
-from jobguard.runs.recovery import Workers
 from jobguard.runs.restore import DatabasePast
 from jobguard.runs.transaction_parts import Fence
+from jobguard.runs.whereabouts import Workers
 from jobguard.settings import Settings
 
 START = datetime(2026, 11, 24, 2, tzinfo=UTC)

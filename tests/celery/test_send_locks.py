@@ -22,7 +22,7 @@ from jobguard.celery.task.messages.delivery import Delivery
 from jobguard.celery.task.messages.message_fate import NotRun
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.recovery import Workers
+from jobguard.runs.whereabouts import Workers
 from tests.celery.beat.messages import NOON, NOWHERE, record
 from tests.celery.stage import Stage, concerns, job, problems_of_jobs, publish, work
 

@@ -17,7 +17,7 @@ from jobguard.celery.beat.send.sending import Sent
 from jobguard.client import Client
 from jobguard.doctor.celery_app import check_app
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.recovery import Workers
+from jobguard.runs.whereabouts import Workers
 from tests.celery.beat.questions import DUE, WORK, answered, run
 from tests.celery.stage import publish
 from tests.harness import sqs

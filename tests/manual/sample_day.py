@@ -29,7 +29,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.alarm import NOTIFY, Receipt
 from jobguard.runs.records.run import Attempt, Open, Outcome, Verdict
 from jobguard.runs.records.worker import Worker, task_digests
-from jobguard.runs.recovery import Workers
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import Stage
 from tests.harness.sample_records import put
 

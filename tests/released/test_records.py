@@ -29,11 +29,11 @@ from jobguard.runs.records.header import Header
 from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import Gone, StoredSchedule
 from jobguard.runs.records.subtasks import (
-    FailedDays,
     Failing,
     Lookout,
     OpenAccount,
     Outstanding,
+    SubtaskSummary,
     Tally,
     read_subtask,
 )
@@ -244,7 +244,7 @@ def test_subtasks_and_the_runs_that_wait_for_them_are_read_whole(client: Client,
         "subtasks": Tally,
         "failed-subtasks": Failing,
         **(since_0_4 if recorded.name in SINCE_0_4 else of_0_3),
-        "subtask-days": FailedDays,
+        "subtask-days": SubtaskSummary,
         "subtasks-once": Completed,
         "open": Open,
         "done": Done,

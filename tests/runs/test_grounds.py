@@ -15,6 +15,7 @@ from jobguard.runs.records.subtasks import Series, Tally
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.subtasks import counting
 from jobguard.runs.summary.job_summary import JobSummary, add
+from jobguard.runs.whereabouts import Workers
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 RUN = Open(n=1, r=0, job="digest", nominal=NOW, task="t", send_error="refused")
@@ -39,8 +40,8 @@ def given_up() -> recovery.RecoveryStep:
 KILLED = Attempt(n=1, r=0, host="h", pid=1, nonce="x", since=NOW, error="killed")
 AUDIT = Audit(at=NOW, by="ann", via="cli", action="release", target="digest", reason="it hangs")
 CASES = [
-    (decided(recovery._late(RUN, recovery.Workers.GUARDED)), Ground.NOT_PUBLISHED, "refused"),
-    (decided(recovery._late(replace(RUN, published=1), recovery.Workers.GUARDED)), Ground.NO_WORKER, ""),
+    (decided(recovery._late(RUN, Workers.GUARDED)), Ground.NOT_PUBLISHED, "refused"),
+    (decided(recovery._late(replace(RUN, published=1), Workers.GUARDED)), Ground.NO_WORKER, ""),
     (decided(recovery._lost(RUN, KILLED, None, NOW)), Ground.OTHER, "killed"),
     (decided(given_up()), Ground.SUBTASKS, "3 of 3 subtasks have not reported"),
     (ended(Verdict.UNCLAIMED, reason=BROADCAST, ground=Ground.BROADCAST), Ground.BROADCAST, BROADCAST),

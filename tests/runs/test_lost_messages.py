@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from jobguard.runs.recovery import MessageSearchResult, Workers, follow, whereabouts
+from jobguard.runs.whereabouts import MessageSearchResult, Workers, follow, whereabouts
 
 QUEUED, LOST = Workers.QUEUED, Workers.GUARDED
 

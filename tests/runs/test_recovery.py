@@ -18,12 +18,12 @@ from jobguard.runs.recovery import (
     Rerun,
     ResendPace,
     RunFacts,
-    Workers,
     decide,
 )
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.state import RunState
 from jobguard.runs.transaction_parts import Seen
+from jobguard.runs.whereabouts import Workers
 
 DUE = datetime(2026, 11, 24, 2, tzinfo=UTC)
 

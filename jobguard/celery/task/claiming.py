@@ -213,7 +213,10 @@ def _may_spare(process: PoolProcess, delivery: Delivery, lease: WorkerLease) -> 
 
 
 def _sparing(process: PoolProcess, run: Open, checkpoint: Checkpoint | None) -> Sparing:
-    """Say what could start in the place of a spared body, by the run's policy and its job's schedule."""
+    """Say which other start this body could overlap, if it kept running after its lease has expired.
+
+    That is a rerun if the run may have one, and otherwise the job's next run.
+    """
     if not is_last(run, checkpoint):
         return Sparing(Rival.RERUN)
     # The next run does not wait for this one, so it is never a rival.

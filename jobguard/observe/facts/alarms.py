@@ -1,4 +1,8 @@
-"""Show whether a process sends alarms, to which receivers, and when one last got through."""
+"""Show whether a process sends alarms, to which receivers, and when one last got through.
+
+A team believes that it gets alarms, but Slack has refused its token for a week. No alarm can say that. So the
+senders store a receipt for each receiver, and `alarms` reads these for the pages and the doctor.
+"""
 
 from datetime import datetime
 

@@ -1,4 +1,8 @@
-"""Read the audit log: who changed what, by hand or by a deploy, and why."""
+"""Read the audit log: who changed what, by hand or by a deploy, and why.
+
+If the digest did not run, an entry such as "paused by ann: the database is being moved" says why. `audit`
+lists all entries, and `schedule_changes` only those about schedules.
+"""
 
 from collections.abc import Callable
 from datetime import datetime

@@ -1,4 +1,9 @@
-"""Read where the beats have their jobs from, what the leader cannot send, and which other beats send."""
+"""Read where the beats have their jobs from, what the leader cannot send, and which other beats send.
+
+A job can be silent without a single bad run. Its entry may have a typo, or only a standby may know it. It can
+also run twice, if an old beat without jobguard still sends it. The beats and workers store such findings, and
+this module reads them.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -22,11 +27,13 @@ _MARGIN = timedelta(minutes=1)
 
 @dataclass(frozen=True, slots=True)
 class Schedulers:
-    """The source of the leading beat's jobs, which is empty if no beat leads, and those of the standbys.
+    """Where the beats have their jobs from, and what keeps them from sending some.
 
-    `others` has only the standbys' sources that differ from the leader's. `unfit` says why the leading beat
-    cannot do its work, and `unfit_standbys` says so for each standby, by name. `clashes` are the beats of
-    another project or environment in this namespace.
+    - `leading` is the source of the leading beat's jobs. It is empty if no beat leads.
+    - `others` has the standbys' sources that differ from the leader's.
+    - `unfit` says why the leading beat cannot do its work.
+    - `unfit_standbys` says so for each standby, by name.
+    - `clashes` are the beats of another project or environment in this namespace.
     """
 
     leading: str = ""

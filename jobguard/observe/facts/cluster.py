@@ -1,5 +1,8 @@
 """Ask the members of the store for their status, and find out who leads. This needs no leader.
 
+When two of three nodes are down, no ordinary read works, and that is when operators need an answer most. So
+`survey` asks each member for itself. health/store_health.py then judges the answers.
+
 A member that does not answer within MEMBER_ANSWER_S counts as unreachable.
 """
 
@@ -40,15 +43,18 @@ _FULL = "the store is full (alarm:NOSPACE)"
 class Member(msgspec.Struct, frozen=True, kw_only=True):
     """A member of the store, as it describes itself. Numbers are null if it does not answer.
 
-    `lag` is how many log entries it is behind the member that has applied most. `version` is the release of
-    etcd that it claims to be. `build` is the program that it runs, such as `jobguard 0.1.0`.
-
-    `clock_error_s` is by how much its clock is ahead of the majority's, or 0 if they agree. At `open_urls`
-    other hosts need no password and no certificate. At `open_peer_urls` peers need no certificate although
-    users need passwords. Both are null if the member does not report them. `alarms` are etcd's, such as
-    NOSPACE. An `empty` member is new, and waits for the other founders. `backups` is null if it makes none.
-    `certificate_expires` is when the first of its certificates expires. `certificate_errors` say why it could
-    not start with its certificate files as they are now.
+    - `version` is the release of etcd that it claims to be.
+    - `build` is the program that it runs, such as `jobguard 0.1.0`.
+    - `lag` is how many log entries it is behind the member that has applied most.
+    - `clock_error_s` is by how much its clock is ahead of the majority's, or 0 if they agree.
+    - `open_urls` are those at which other hosts need no password and no certificate.
+    - `open_peer_urls` are those at which peers need no certificate, although users need passwords. Both lists
+      are null if the member does not report them.
+    - `alarms` are etcd's, such as NOSPACE.
+    - `empty`: it is new, and waits for the other founders.
+    - `backups` is null if it makes none.
+    - `certificate_expires` is when the first of its certificates expires.
+    - `certificate_errors` say why it could not start with its certificate files as they are now.
     """
 
     id: str

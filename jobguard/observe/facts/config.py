@@ -1,4 +1,9 @@
-"""Read the values of the live configuration from the store."""
+"""Read the values of the live configuration from the store.
+
+An operator has set `db/host`, and wants to know what it was before. `config` lists the present values, each
+with the processes that have refused it. `config_history` lists who changed what, and `config_since` says what
+a roll-back would undo.
+"""
 
 from collections.abc import Iterable
 from datetime import datetime

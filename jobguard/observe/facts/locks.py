@@ -71,12 +71,13 @@ class LeaseHolder(Holder, frozen=True, kw_only=True):
 
 
 class Lock(LeaseHolder, frozen=True, kw_only=True):
-    """A lock or a run that is held, and the processes that wait for it. A release names its `revision`.
+    """A lock or a run that is held, and the processes that wait for it.
 
-    `pool` is that of the worker whose task has the lock, if a release concerns the task. Only a "prefork"
-    worker can stop it. It is "hosts" for a run that a host has started itself. A semaphore has a `limit`
-    above 1, and each of its `holders` is listed as a lock. For viewers, a task's lock has no arguments in its
-    `name`, and then no `id`.
+    - `name`: for viewers, a task's lock has no arguments in it, and then no `id`.
+    - `revision` is what a release must name.
+    - `limit` is above 1 for a semaphore. Each of its `holders` is listed as a lock.
+    - `pool` is that of the worker whose task has the lock, if a release concerns the task. Only a "prefork"
+      worker can stop it. It is "hosts" for a run that a host has started itself.
     """
 
     id: str

@@ -1,5 +1,8 @@
 """Show the deliveries that workers have rejected lately, and which process had the run instead.
 
+The broker delivers the digest's message a second time, and that worker drops it. This list shows that it
+happened, and that the first worker had the run.
+
 A worker keeps its last few rejections until it stops. Runs that never started (skipped, missed or late) are
 not listed here, because their verdicts say why.
 """

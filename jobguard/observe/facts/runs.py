@@ -113,24 +113,31 @@ class RunProgress(msgspec.Struct, frozen=True, kw_only=True):
 class Run(msgspec.Struct, frozen=True, kw_only=True):
     """A run of a job. `verdict` says how it ended, or its state until then.
 
-    `attempts` does not count retries. `why` explains the verdict in a sentence. `host`, `pid` and `worker`
-    name the process that ran it, or that rejected it if it was skipped, missed, late or expired. `sent_at` is
-    when the message of the current attempt was last sent, and is known until the run ends. `blocked_by`
-    is the id of the run that was in progress when this one was skipped, or null if that is not known. `queue`
-    is where its message went. It is known for a run that has not ended or was late. `waits_for` is
-    "subtasks" or "workflow" if its task has ended, and the run stays open for these. `output` has the last
-    lines that a command has printed, and is empty for viewers. If its subtasks made the run fail or be lost,
-    `subtasks_at_end` has their counts at that time, in a few words. `own_time_limit_seconds` is like
-    `time_limit_seconds`, but leaves out a limit that the app sets for all tasks. If the task raised the
-    `error`, `failed_in` names the application's last line by file, number and function.
+    - `why` explains the verdict in a sentence.
+    - `attempts` does not count retries.
+    - `host`, `pid` and `worker` name the process that ran it. If it was skipped, missed, late or expired,
+      they name the one that rejected it.
+    - `sent_at` is when the message of the current attempt was last sent. It is known until the run ends.
+    - `own_time_limit_seconds` is like `time_limit_seconds`, but leaves out a limit that the app sets for all
+      tasks.
+    - `failed_in` names the application's last line by file, number and function, if the task raised the
+      `error`.
+    - `output` has the last lines that a command has printed. It is empty for viewers.
+    - `blocked_by` is the id of the run that was in progress when this one was skipped, or null if that is not
+      known.
+    - `queue` is where its message went. It is known for a run that has not ended or was late.
+    - `subtasks_at_end` has the counts of its subtasks in a few words, if they made the run fail or be lost.
+    - `waits_for` is "subtasks" or "workflow" if its task has ended, and the run stays open for these.
 
-    Only a single run has the fields from `history` on. `arguments` are those that it was sent with, like
-    JSON. If they were not recorded, they are the job's, or null if that has changed since, and
-    `arguments_note` says so. `started_by` and `started_because` come from the audit log. `repeated` says what
-    became of its last repeat, if an operator has started one. `hanging` says why the run counts as hanging,
-    if it does. `result` is what the body returned, and `log` has its last log lines if it did not succeed.
-    Both are null for viewers, and without the setting `jobguard_record_output`. Secrets are masked, and long
-    texts are cut.
+    Only a single run has the fields from `history` on. Their secrets are masked, and long texts are cut.
+
+    - `hanging` says why the run counts as hanging, if it does.
+    - `arguments` are those that it was sent with, like JSON. If they were not recorded, they are the job's,
+      or null if that has changed since. `arguments_note` then says so.
+    - `started_by` and `started_because` come from the audit log.
+    - `repeated` says what became of its last repeat, if an operator has started one.
+    - `result` is what the body returned, and `log` has its last log lines if it did not succeed. Both are
+      null for viewers, and without the setting `jobguard_record_output`.
     """
 
     id: str

@@ -1,4 +1,8 @@
-"""Show the active schedules with their pauses and next times, and the deploy that has installed them."""
+"""Show the active schedules with their pauses and next times, and the deploy that has installed them.
+
+The store has a job's definition and its pause under two keys. A `Schedule` joins them for people: "every day
+at 02:00, paused by ann until Monday, next due on Tuesday".
+"""
 
 from collections.abc import Collection, Iterator
 from dataclasses import replace
@@ -41,14 +45,17 @@ _AUDIT_ENTRIES = 2000
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     """A job as the leading beat plans it.
 
-    `text` has the job's times as they were written, and `words` has them in English. `words` is empty if only
-    the beat knows the times. Then `due_next` is null, too. It is also null if no run will come, or if the job
-    is paused without an end. `source` is "code" or "run time", and `by` is whoever made or changed the
-    schedule last. Secrets in `args`, `kwargs` and `options` are masked. `pause_revision` is that of the
-    latest pause or its end, and 0 if there was none. `until` is the job's end date. The job has `ended` if no
-    more runs are due before it. While `spread` holds a run back, `due_next` is that run's planned time.
-    A job that is `disabled` in the project's own scheduler has also `ended`, but has no end date.
-    Only the answer to a resume has `skipped`: the runs that the job's latest pause has skipped, if any.
+    - `source` is "code" or "run time", and `by` is whoever made or changed the schedule last.
+    - `text` has the job's times as they were written.
+    - `words` has them in English. It is empty if only the beat knows the times.
+    - `due_next` is null in that case, too, and if no run will come or the job is paused without an end. While
+      `spread` holds a run back, it is that run's planned time.
+    - `until` is the job's end date. The job has `ended` if no more runs are due before it.
+    - `disabled` in the project's own scheduler: such a job has also ended, but has no end date.
+    - `args`, `kwargs` and `options` have their secrets masked.
+    - `pause_revision` is that of the latest pause or its end, and 0 if there was none.
+    - `skipped` has the runs that the job's latest pause has skipped, if any. Only the answer to a resume has
+      it.
     """
 
     id: str

@@ -1,5 +1,8 @@
 """Find the runs that a job's latest pause has skipped.
 
+An operator pauses the digest on Friday, and resumes it on Monday. The answer says that three runs were
+skipped, and how to start them.
+
 The verdicts say which runs those are. If no beat has led meanwhile, some have no verdict yet, and follow from
 the job's times.
 """
@@ -28,11 +31,14 @@ _CLOCKS = timedelta(seconds=1)
 
 
 class SkippedRuns(msgspec.Struct, frozen=True, kw_only=True):
-    """The `count` runs that a pause has skipped, which were due from `first` to `last`.
+    """The runs that a pause has skipped.
 
-    With `at_least`, there may be more. `run_id` names the last one, which can be started again. It is empty
-    until a beat has recorded that run. A backfill from `first` to `end` starts them. If `by_hosts`, only
-    the job's hosts can start them. `is_latest` says that the job has had no other run since.
+    - `count` is their number. With `at_least`, there may be more.
+    - `first` and `last` are when they were due.
+    - `end`: a backfill from `first` to this time starts them.
+    - `run_id` names the last one, which can be started again. It is empty until a beat has recorded that run.
+    - `by_hosts`: only the job's hosts can start them.
+    - `is_latest`: the job has had no other run since.
     """
 
     job: str

@@ -1,4 +1,8 @@
-"""Show how many of the tasks that a run has sent have succeeded, have failed, are lost or outstanding."""
+"""Show how many of the tasks that a run has sent have succeeded, have failed, are lost or outstanding.
+
+The store keeps a run's `Tally`, which is mostly bitmaps. `RunSubtasks` is what people see of it, such as "3
+of 412 subtasks failed", with the errors of those three.
+"""
 
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
@@ -12,22 +16,26 @@ from jobguard.observe.wording import retries_text
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Retries
-from jobguard.runs.records.subtasks import FailedDays, SubtaskError, Tally, Undone
+from jobguard.runs.records.subtasks import SubtaskError, SubtaskSummary, Tally, Undone
 from jobguard.runs.subtasks import counting, patience, problems
 
 
 class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
     """The tasks that a run has sent, and those that they have sent.
 
-    `outstanding` ones are waiting or running. When their patience has ended, they are `lost`, or else
-    `not_reported` if a worker may have done them that cannot report; `why_not_reported` then says more.
-    `too_many_failed` goes by the policy `subtasks_may_fail`, and counts lost subtasks, too. `errors` has the
-    first kinds of failure and loss. If `incomplete`, some subtasks could not be counted. `text` says it in a
-    few words. If not all have succeeded, `repeat_warning` says what would go wrong in a repeat of the run.
-    If some are `retrying`, that field describes the one that has done so longest, a call of `retrying_task`.
-
-    Of the `failed` ones, so many were `dropped`, because they got no place under their task's `limit`. The
-    `skipped` ones did not run because another call held their `lock`. They have neither succeeded nor failed.
+    - `outstanding` ones are waiting or running.
+    - `lost` ones were given up when their patience had ended.
+    - `not_reported` ones were given up, too, but a worker may have done them that cannot report.
+      `why_not_reported` says more.
+    - `dropped` ones are among the `failed`. They got no place under their task's `limit`.
+    - `skipped` ones did not run, because another call held their `lock`. They have neither succeeded nor
+      failed.
+    - `text` says all this in a few words.
+    - `too_many_failed` goes by the policy `subtasks_may_fail`, and counts lost subtasks, too.
+    - `incomplete`: some subtasks could not be counted.
+    - `errors` has the first kinds of failure and loss.
+    - `repeat_warning` says what would go wrong in a repeat of the run, if not all have succeeded.
+    - `retrying` describes the subtask that has been retrying longest, which is a call of `retrying_task`.
     """
 
     sent: int
@@ -79,9 +87,9 @@ def subtasks_of(reader: Reader, runs: Iterable[Occurrence]) -> dict[Occurrence, 
 def with_failed_subtasks(reader: Reader, job: str | None, since: datetime) -> set[Occurrence]:
     """Return the runs from `since` on of which too many subtasks have failed.
 
-    It reads only the jobs that `FailedDays` knows, so it may miss runs whose verdict is *failed*.
+    It reads only the jobs that `SubtaskSummary` knows, so it may miss runs whose verdict is *failed*.
     """
-    days = readable_by_name(reader.keys, reader.read_one(reader.part("subtask-days")), FailedDays)
+    days = readable_by_name(reader.keys, reader.read_one(reader.part("subtask-days")), SubtaskSummary)
     day = since.astimezone(UTC).date()
     jobs = [name for name, its in days.items() if job in (None, name) and its.runs and max(its.runs) >= day]
     # Start a second early, because keys are not in time order within a second: "00Z" follows "00.000001Z".

@@ -1,5 +1,8 @@
 """List the workers and what each is running, and find out which of them can start a run.
 
+The report's message went to the queue "reports", and the run is late. `route` compares that with the workers,
+and may find that none consumes this queue, that none knows the task, or that all are busy.
+
 The leading beat notes the queue when it publishes a run. Each worker lists its queues and tasks in its entry.
 Release 0.1.0 does neither, so each of these facts may be unknown.
 """
@@ -23,11 +26,13 @@ from jobguard.system.struct_types import build_decoders
 class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
     """A Celery worker that guards its tasks, and the runs and locks that its tasks hold.
 
-    `since` is when it last connected to the store. `concurrency` is how many tasks it runs at a time, or 0 if
-    that is not known. `escaping` names tasks that were seen to run past the guard there. `queues` is null
-    if the worker is too old to report which it consumes. A worker that is `shutting_down` takes no more
-    messages, and finishes its running tasks. If it is `full`, its pool has had no room for ten seconds. The
-    tasks that fill it may be unguarded, and then are not in `holds`.
+    - `since` is when it last connected to the store.
+    - `concurrency` is how many tasks it runs at a time, or 0 if that is not known.
+    - `escaping` names tasks that were seen to run past the guard there.
+    - `queues` is null if the worker is too old to report which it consumes.
+    - `shutting_down`: it takes no more messages, and finishes its running tasks.
+    - `full`: its pool has had no room for ten seconds. The tasks that fill it may be unguarded, and then are
+      not in `holds`.
     """
 
     worker: str
@@ -68,10 +73,14 @@ Obstacle = Literal["no worker", "no consumer", "unknown task", ""]
 class Route(msgspec.Struct, frozen=True, kw_only=True):
     """Where the message of a run went, and which workers can start it. Only workers with jobguard count.
 
-    `queue` is empty if it is not known. `consumers` take messages from it. `knowing` are all workers that
-    know the task, whatever their queues. Of these, the `busy` ones have had no room for ten seconds. `silent`
-    are older workers, which report neither queues nor tasks. The `finishing` workers have consumed the queue,
-    and are shutting down. `problem` is empty unless it is certain. `text` says all this in a sentence.
+    - `queue` is empty if it is not known.
+    - `consumers` take messages from that queue.
+    - `knowing` are all workers that know the task, whatever their queues.
+    - `busy` are those of them that have had no room for ten seconds.
+    - `silent` are older workers, which report neither queues nor tasks.
+    - `finishing` workers have consumed the queue, and are shutting down.
+    - `problem` is empty unless it is certain.
+    - `text` says all this in a sentence.
     """
 
     task: str

@@ -1,8 +1,10 @@
-"""Add up a job's runs of one day: so many did their work, and the others by cause. Pure.
+"""Add up a job's runs of one day, for the daily report.
 
-Three records know of the runs. The boundary is the last hour that has lost a verdict to trimming.
+The result is an `Account`, such as "1,437 runs did their work, two failed and one was missed". Verdicts would
+be enough for that, but the older ones of a frequent job are trimmed by then. For those hours, the counts come
+from the job's summary:
 
-                                     up to that hour             after it
+                                     trimmed hours               later hours
     runs that worked or overlapped   the summary's `hours`       verdicts
     runs with a setback              the summary's `setbacks`    verdicts
     runs with failed subtasks        the subtasks' `setbacks`, because their verdict says only "ran"

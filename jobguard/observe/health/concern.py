@@ -1,5 +1,9 @@
 """One thing that needs an operator's attention, and who has acknowledged it.
 
+A `Concern` is one card on the first page, one item of `jobguard status`, and at most one alarm. "Twelve jobs
+failed with an OperationalError" is one, and so is "No beat leads". An operator can acknowledge it, to tell
+the others that it is being worked on.
+
 Invariant: an acknowledgement ends with its problem. If the same cause comes back, it does not apply any more,
 even if no process was there to delete it.
 """
@@ -30,16 +34,18 @@ class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Concern(msgspec.Struct, frozen=True, kw_only=True):
-    """What is wrong, and with what. `headline` says it in a few words, and `text` explains it.
+    """What is wrong, and with what. Programs should go by `kind` or `state`, because sentences may change.
 
-    `job` is empty if the cause concerns several jobs, or none. `jobs` names all affected jobs. `error` is
-    what the tasks of these jobs or the verdicts of their runs say. `lock_id` releases the run that is in the
-    way. If `by_hosts`, hosts start these jobs themselves, so no beat can start them again. `started_by`,
-    `route` and `repeat_warning` are as in JobHealth. `fix` says what to do. The `paused_` fields are set if
-    all of its jobs are paused. If it `is_routine`, it is no reason for a daily report by itself.
-
-    `cause` identifies the concern for as long as its cause lasts, also while jobs join and leave it. Programs
-    should go by `kind`, or by the coarser `state`, because the sentences may change.
+    - `cause` identifies the concern for as long as its cause lasts, also while jobs join and leave it.
+    - `state` is coarser than `kind`.
+    - `headline` says it in a few words, `text` explains it, and `fix` says what to do.
+    - `job` is empty if the cause concerns several jobs, or none. `jobs` names all affected jobs.
+    - `lock_id` releases the run that is in the way.
+    - `error` is what the tasks of these jobs or the verdicts of their runs say.
+    - `by_hosts`: hosts start these jobs themselves, so no beat can start them again.
+    - `started_by`, `route` and `repeat_warning` are as in JobHealth.
+    - The `paused_` fields are set if all of its jobs are paused.
+    - `is_routine`: it is no reason for a daily report by itself.
     """
 
     cause: str = ""

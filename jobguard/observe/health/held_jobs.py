@@ -1,4 +1,8 @@
-"""Say that a deploy holds all jobs, or that its hold has run out."""
+"""Say that a deploy holds all jobs, or that its hold has run out.
+
+While `jobguard hold` is on, no run starts. Without this concern, an operator would see only that jobs are not
+running, and not who has stopped them.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,8 @@
-"""Say which workers look healthy, but cannot start a run because the database refuses new logins."""
+"""Say which workers look healthy, but cannot start a run because the database refuses new logins.
+
+Say that the database's password was changed. A worker keeps its lease over the connection that it has. But
+each new pool process must log in to claim a run, and fails. The worker reports that in the store.
+"""
 
 from collections.abc import Iterator, Sequence
 

@@ -1,5 +1,8 @@
 """Decide whether the store is healthy, how many of its members may still fail, and what to do if it is not.
 
+A store of three nodes is *well* if all answer. With one of them down, it is *degraded*: it works, but no
+other may fail. With two down, it is *down*.
+
 The store counts as down only if it serves no writes. Members that are slow or cut off from this host make it
 degraded. Notices warn of what does not stop it yet: certificates that expire, stopped backups, and lost data.
 """
@@ -65,12 +68,14 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Cluster(msgspec.Struct, frozen=True, kw_only=True):
-    """All members of the store, and its overall health. `summary` says that in a sentence.
+    """All members of the store, and its overall health.
 
-    If `health` is `degraded`, the store still serves reads and writes. If it is `down`, it serves no writes.
-    `advice` says what to do, the most urgent first. `strays` names the nodes that answer for another cluster.
-    If the store is a database, `postgresql` is its release, and it has no members and no leader. It
-    `has_tables` once a beat or a worker has used it.
+    - `health` is `degraded` if the store still serves reads and writes, and `down` if it serves no writes.
+    - `summary` says that in a sentence.
+    - `advice` says what to do, the most urgent first.
+    - `strays` names the nodes that answer for another cluster.
+    - `postgresql` is the release, if the store is a database. It then has no members and no leader.
+    - `has_tables` is true of a database once a beat or a worker has used it.
     """
 
     health: Health

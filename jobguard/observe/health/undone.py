@@ -1,4 +1,8 @@
-"""Say which runs have left their work undone, although their jobs may be healthy again."""
+"""Say which runs have left their work undone, although their jobs may be healthy again.
+
+The import failed at 10:00, and has succeeded since. The job is healthy, but "All is well" would hide that one
+run's work was never done. So `status` mentions it for a day, as something that can wait.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta

@@ -1,4 +1,8 @@
-"""Read the accounts of the jobs that have left work undone in a day, also of removed jobs."""
+"""Read the accounts of the jobs that have left work undone in a day, also of removed jobs.
+
+The daily report needs an `Account` for each such job. With many jobs, reading all their verdicts would take
+too long. So `accounts` first ranks the jobs by their summaries, and reads verdicts only for the worst.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,7 +16,7 @@ from jobguard.observe.records_by_job import JobSummaries, RecordsByJob, read_aga
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done
 from jobguard.runs.records.schedule import CLEAN_UP
-from jobguard.runs.records.subtasks import FailedDays, OpenAccount
+from jobguard.runs.records.subtasks import OpenAccount, SubtaskSummary
 from jobguard.runs.summary.job_summary import JobSummary
 
 _JOBS_READ = 50
@@ -39,7 +43,7 @@ def accounts(
 ) -> tuple[list[Account], int]:
     """Return the wanted accounts, the worst first, and the revision for the next period."""
     summaries = JobSummaries(reader.keys)
-    days = RecordsByJob(reader.keys, "subtask-days", FailedDays)
+    days = RecordsByJob(reader.keys, "subtask-days", SubtaskSummary)
     while True:
         snapshot = read_again(reader, [summaries.written, days], *summaries.asked(reader))
         if summaries.learn(snapshot.ranges[-1], snapshot.cluster, snapshot.revision):

@@ -1,4 +1,8 @@
-"""Show jobs with their schedule, their open and last runs, their last 90 days, and their next times."""
+"""Show jobs with their schedule, their open and last runs, their last 90 days, and their next times.
+
+`jobs` reads the rows of the list of jobs. `job` reads more for one job's page, such as its durations by day,
+from which a person can see that the report has become slower.
+"""
 
 import re
 from collections.abc import Collection, Iterable, Sequence
@@ -23,7 +27,7 @@ from jobguard.runs.periods import is_repeat
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
-from jobguard.runs.records.subtasks import FailedDays
+from jobguard.runs.records.subtasks import SubtaskSummary
 from jobguard.runs.summary.job_summary import DAYS, Day, JobDays, JobSummary, Pace, Today, pace
 
 LAST_RUNS = 30
@@ -180,7 +184,7 @@ def _last_days(reader: Reader, job: str) -> LastDays:
     days = (first_readable(ended, JobDays) or JobDays()).days
     own = first_readable(summary, JobSummary) or JobSummary()
     found = compared(days, own.today, datetime.now(UTC).date())
-    of_subtasks = first_readable(failed, FailedDays) or FailedDays()
+    of_subtasks = first_readable(failed, SubtaskSummary) or SubtaskSummary()
     if (totals := of_subtasks.totals) and totals.of(own):
         total = compared(totals.days, totals.today, found.today)
         found = msgspec.structs.replace(found, total_days=total.days, total_pace=total.pace)

@@ -1,4 +1,8 @@
-"""Read the timeline of the first page: how the last hours went, and what was changed meanwhile."""
+"""Read the timeline of the first page: how the last hours went, and what was changed meanwhile.
+
+In the morning, an operator wants to see the night at a glance. The timeline has a `Lane` for each problem,
+and for a few other jobs. A deploy at 01:50 then shows beside the failures that began at 02:00.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass

@@ -1,4 +1,8 @@
-"""Show one run with what it was sent with, who started it, whether it hangs, and what came of it."""
+"""Show one run with what it was sent with, who started it, whether it hangs, and what came of it.
+
+A list of runs reads only their verdicts. The page of one run asks more, such as "ann started this by hand" or
+"a repeat has succeeded since". Each of these facts costs a reading of its own, so only that page gets them.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress

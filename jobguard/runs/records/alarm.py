@@ -1,5 +1,9 @@
 """Define the records of alarms: what was reported, what waits to be sent, and who is working on a problem.
 
+When the digest fails, the sender stores an `Alarm`, and a `Message` for each service. A message is deleted
+when its service has accepted it. The alarm stays until the job has recovered, so that another sender does not
+report the same failure again.
+
 Invariant: no record holds the URL of a receiver, or anything that is derived from its secret parts. A
 service is known by the scheme of its URL, such as "slack".
 """
@@ -37,12 +41,13 @@ class Sighting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Alarm(Record, frozen=True, kw_only=True):
     """A cause that was reported and has not recovered, stored under alarms/<cause>.
 
-    It was first reported when it `began`, and last reported `at`. `runs` is a digest of the runs that it
-    concerned then. The alarm is over when its `jobs` have succeeded. Several values of `kind` share one
-    `state`, and releases up to 0.3.0 store only the state.
-
-    The alarm was sent to `receivers`, who know of the acknowledgement made at `acknowledged_at`. On-call
-    services know it by the name `incident`, which several alarms may share.
+    - `kind` names the problem. Several kinds share one `state`, and releases up to 0.3.0 store only that.
+    - `began` is when it was first reported, and `at` when it was last reported.
+    - `runs` is a digest of the runs that it concerned then.
+    - `jobs` must succeed before the alarm is over.
+    - `receivers` have got the alarm.
+    - `incident` is its name at on-call services. Several alarms may share one.
+    - `acknowledged_at` is the time of the acknowledgement that the receivers know of.
     """
 
     cause: str

@@ -1,4 +1,9 @@
-"""Define the records by which workers make up for the writes that a failover of PostgreSQL has lost."""
+"""Define the records by which workers make up for the writes that a failover of PostgreSQL has lost.
+
+A worker notes each of its claims as a `JournalEntry` on its own disk. After a failover, the leading beat
+stores a `Failover`, which says up to which revision the database has kept its writes. The workers then write
+their later claims again. runs/replay.py has the rules.
+"""
 
 from datetime import datetime
 

@@ -1,4 +1,9 @@
-"""Build and read the header by which a message names its run."""
+"""Build and read the header by which a message names its run.
+
+A guarded run is an ordinary Celery message with one more header. It says, for example, "attempt 1 of the
+digest that was due at 02:00". The worker claims exactly that attempt. A message without the header is an
+ordinary call, which needs no claim.
+"""
 
 from typing import Any
 
@@ -15,21 +20,25 @@ HEADER = "jobguard"
 class Header(Record, frozen=True, kw_only=True):
     """The message header `jobguard`, which names the run and the attempt that a message belongs to.
 
-    `overlap` says what to do if another run of the job is in progress: skip this run, let it wait, or allow
-    both. `own_call`, `published` and `deadline` are copied from `Open` before the message is sent. The
-    deadline is in seconds since 1970, and only a run's first message has it. `identity` is the id in the
-    namespace's `Identity`, and is empty from older code. `task_id` is the id of the run's message. Older code
-    does not set it, and drops it when it resends.
+    The sender sets these:
 
-    Workers count why they have sent the message again. `replaces` is the retry whose message a dying process
-    used up, and `deaths` is how many processes in a row died before they began that retry. `passed_on` counts
-    workers of another store or namespace. `handed_on` counts workers that could not claim the run, and holds
-    only for retry `handed_on_r`, because the next retry inherits the header. Older code drops these two
-    fields.
+    - `overlap` says what to do if another run of the job is in progress: skip this run, let it wait, or allow
+      both.
+    - `own_call` and `published` are copied from `Open`.
+    - `deadline` is copied from there, too, in seconds since 1970. Only a run's first message has it.
+    - `identity` is the id in the namespace's `Identity`. It is empty from older code.
+    - `task_id` is the id of the run's message. Older code does not set it, and drops it when it resends.
+    - `without_store`: the store was unreachable when the message was sent, so perhaps no beat will resend it.
+    - `asks`: if the worker's lease expires, the beat asks it whether the body still runs.
+    - `result_key` encrypts the result in the run's verdict, so it is never stored. It is in hexadecimal.
 
-    A message that was sent `without_store`, while the store was unreachable, may never be resent by a beat.
-    With `asks`, the beat asks a worker whose lease has expired whether the body still runs. `result_key` is a
-    key in hexadecimal that encrypts the result in the run's verdict, so it is never stored.
+    Workers count why they have sent the message again:
+
+    - `replaces` is the retry whose message a dying process has used up.
+    - `deaths` is how many processes in a row died before they began that retry.
+    - `passed_on` counts workers of another store or namespace.
+    - `handed_on` counts workers that could not claim the run. It holds only for retry `handed_on_r`, because
+      the next retry inherits the header. Older code drops these two fields.
     """
 
     job: str

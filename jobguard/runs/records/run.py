@@ -1,4 +1,9 @@
-"""Define the records of a run, from its planning to its verdict."""
+"""Define the records of a run, from its planning to its verdict.
+
+The 02:00 digest gets an `Open` record when it is planned. A worker's claim adds an `Active` and an `Attempt`.
+When the body has returned, a `Done` with the verdict takes the place of the `Open` record. runs/state.py says
+what each mix of these records means.
+"""
 
 import re
 from contextlib import suppress
@@ -41,26 +46,41 @@ class Retries(Struct, frozen=True, kw_only=True):
 class Open(Record, frozen=True, kw_only=True):
     """A run that has no verdict yet, stored under open/<job>/<nominal>.
 
-    The run is at attempt `n`, counted from 1, and at Celery's retry `r` within that attempt. Its `trigger` is
-    schedule, catch-up, manual or backfill, and `overlap` is explained in `Header`. `cluster` is where the run
-    was planned, or where an operator restarted it. An operator's request came at `requested_at`, which may be
-    long after `nominal`. The job's next planned time is `period_s` later, or 0 if unknown.
+    What it is:
 
-    Times: the first attempt must start by `deadline`. To slow down reruns, the beat does not publish attempt
-    `n` until `not_before`. The attempt that asked for retry `r` has set its `retry_at`. The message tells
-    workers to wait until `eta`. All messages of attempt `n` expire together, at `expires`.
+    - `n` is its attempt, counted from 1, and `r` is Celery's retry within that attempt.
+    - `trigger` is schedule, catch-up, manual or backfill.
+    - `overlap` is explained in `Header`.
+    - `cluster` is where the run was planned, or where an operator restarted it.
+    - `requested_at` is when an operator asked for it, which may be long after `nominal`.
+    - `period_s` is the time to the job's next planned run, or 0 if that is unknown.
 
-    Sending: `planner` is the nonce of the leading beat that publishes attempt `n`. That attempt was
-    `published` so many times, last at `published_at`, to `queue` if that is known. The count is also 0 if a
-    beat died while publishing. `send_error` says, with secrets masked, why the message could not be built or
-    sent. `task_id` is set if the project's own scheduler chose the id. With `own_call`, the task or arguments
-    differ from the plan and are only in the message, so only a worker can send it again.
+    When it may start:
 
-    History: `lost` attempts were lost so far, and up to `reruns` of them may be followed by a rerun. `killed`
-    says that jobguard killed an earlier attempt. `retries` are those of attempt `n`, and builds before 0.5.0
-    drop them. `unguarded` names workers without jobguard that may have run this attempt or retry. `waiting`
-    is set when the task has ended, but the work that it sent has not. `gave_way` says that a retry or rerun
-    has let other runs start (see `RunState.gave_way`).
+    - `deadline` is when the first attempt must have started.
+    - `not_before` slows down reruns. The beat does not publish attempt `n` before it.
+    - `retry_at` is when retry `r` is due.
+    - `eta` is the time until which the message tells workers to wait.
+    - `expires` is when all messages of attempt `n` expire.
+
+    How it is sent:
+
+    - `planner` is the nonce of the leading beat that publishes attempt `n`.
+    - `published` counts how often that attempt was published. It is also 0 if a beat died while publishing.
+    - `published_at` is the last such time, and `queue` is where the message went, if that is known.
+    - `send_error` says why the message could not be built or sent. Secrets are masked.
+    - `task_id` is set if the project's own scheduler chose the id.
+    - `own_call`: the task or its arguments differ from the plan, and are only in the message. So only a
+      worker can send it again.
+
+    What has happened to it:
+
+    - `lost` counts the lost attempts. Up to `reruns` of them may be followed by a rerun.
+    - `killed`: jobguard has killed an earlier attempt.
+    - `retries` are those of attempt `n`. Builds before 0.5.0 drop them.
+    - `unguarded` names workers without jobguard that may have run this attempt or retry.
+    - `waiting` is set when the task has ended, but the work that it sent has not.
+    - `gave_way`: a retry or rerun has let other runs start (see `RunState.gave_way`).
     """
 
     # `n` and `r` stay the first fields, because a claim compares only the bytes of `v`, `n` and `r`. So a
@@ -136,9 +156,11 @@ class Active(Record, frozen=True, kw_only=True):
     The key under active/ is attached to the worker's lease, and its create_revision is the fencing token. The
     key under running/ has no lease, so it stays while the run waits for a retry or a rerun.
 
-    `nonce` identifies the delivery, `worker` is Celery's node name, and `child` is the pool process's name
-    under children/<lease>/. The message's `arguments` are masked and cut, and are None in a retry and from
-    older code. Workers before 0.5.0 do not report the task's `time_limit_s`.
+    - `nonce` identifies the delivery.
+    - `worker` is Celery's node name.
+    - `child` is the pool process's name under children/<lease>/.
+    - `arguments` are the message's, masked and cut. They are None in a retry, and from older code.
+    - `time_limit_s` is the task's. Workers before 0.5.0 do not report it.
     """
 
     n: int
@@ -170,10 +192,12 @@ class Active(Record, frozen=True, kw_only=True):
 class Outcome(StrEnum):
     """How an attempt ended, if its task had not finished by then.
 
-    An attempt is LOST if its process died or its lease expired, and the leading beat then decides what
-    follows. It is RELEASED if an operator took the run from its worker. It is HANDED_OVER if it stopped at a
-    checkpoint because its worker was shutting down. Neither that nor a RETRY is a loss or a verdict. After
-    RETURNED the run waits for its subtasks, and after REPLACED for the workflow that replaced its task.
+    - LOST: its process died, or its lease expired. The leading beat decides what follows.
+    - RELEASED: an operator took the run from its worker.
+    - RETRY: the task asked for a retry. That is no loss and no verdict.
+    - HANDED_OVER: it stopped at a checkpoint, because its worker was shutting down. That is no loss either.
+    - RETURNED: the run now waits for its subtasks.
+    - REPLACED: the run now waits for the workflow that replaced its task.
     """
 
     LOST = "lost"
@@ -189,10 +213,12 @@ class Attempt(Active, frozen=True, kw_only=True):
 
     The key has no lease. So it proves that a worker has claimed the attempt, even if that worker is gone.
 
-    `outcome` is an `Outcome`. It is empty while the attempt runs, and if the run's verdict says how it ended.
-    `killed` says that jobguard killed the task, which so could not free its own locks. `traceback` belongs to
-    the error that failed the run. With the setting `record_output`, `returned` has the body's result, masked
-    and cut, or `log` has its last log lines if it did not succeed.
+    - `outcome` is an `Outcome`. It is empty while the attempt runs, and if the run's verdict says how it
+      ended.
+    - `killed`: jobguard has killed the task, so the task could not free its own locks.
+    - `traceback` belongs to the error that failed the run.
+    - `returned` has the body's result, masked and cut. It needs the setting `record_output`.
+    - `log` has the body's last log lines if it did not succeed. It needs the same setting.
     """
 
     outcome: str = ""
@@ -210,10 +236,11 @@ class Attempt(Active, frozen=True, kw_only=True):
 class Checkpoint(Record, frozen=True, kw_only=True):
     """How far a run has come, stored under checkpoints/<job>/<nominal>.
 
-    `value` is JSON, and `at` is when `value` or `done` last changed. The run is `resumable` if its body has
-    read `last_checkpoint`, so that another attempt would continue here. `lost` is how many attempts had been
-    lost when `value` last changed. `opened` is the revision at which the run was opened, from which its
-    arguments can be found.
+    - `value` is JSON.
+    - `at` is when `value` or `done` last changed.
+    - `resumable`: the body has read `last_checkpoint`, so another attempt would continue here.
+    - `lost` is how many attempts had been lost when `value` last changed.
+    - `opened` is the revision at which the run was opened, from which its arguments can be found.
     """
 
     value: str
@@ -272,16 +299,21 @@ BROADCAST = "it is a broadcast"
 class Ground(StrEnum):
     """Why a run has got its verdict, where the verdict alone does not say enough. The values are stored.
 
-    A late run had NO_WORKER to start it, or was NOT_PUBLISHED, with the send error as its detail. A missed
-    run had NO_BEAT that led, or may have run before the store was RESTORED. An unclaimed run may be a
-    BROADCAST to all workers. A run can fail by a command's EXIT_CODE, and can fail or be lost by the SUBTASKS
-    that it waited for, whose counts are the detail. If an OPERATOR released the run, the detail says who and
-    why. With OTHER, the detail of a lost attempt is its error, without the process.
-
-    A run is skipped if its job was PAUSED, or if a deploy HELD all jobs and the run was not caught up. It is
-    NOT_WANTED if the task's option `once` was met already, or if it has run in its crontab's former zone. It
-    is LOCKED if a library such as celery-singleton sent no message. If another run was IN_THE_WAY, the detail
-    says what that run was doing.
+    verdict      ground         meaning, and what the run's detail has
+    late         NO_WORKER      no worker started it
+                 NOT_PUBLISHED  it could not be sent; the detail is the error
+    missed       NO_BEAT        no beat led
+                 RESTORED       it may have run before the store was restored
+    unclaimed    BROADCAST      it was sent to all workers
+    failed       EXIT_CODE      its command has failed
+    failed, lost SUBTASKS       by the subtasks that it waited for; the detail has their counts
+    lost         OTHER          the detail is the attempt's error, without the process
+    released     OPERATOR       the detail says who released it, and why
+    skipped      PAUSED         its job was paused
+                 HELD           a deploy held all jobs, and the run was not caught up
+                 NOT_WANTED     the task's `once` was met, or it has run in its crontab's former zone
+                 LOCKED         a library such as celery-singleton sent no message
+                 IN_THE_WAY     another run was; the detail says what that run was doing
     """
 
     OTHER = "other"
@@ -310,19 +342,31 @@ _GROUNDS = {each.value: each for each in Ground}
 class Done(Record, frozen=True, kw_only=True):
     """A run that has ended, with its verdict, stored under done/<job>/<nominal>.
 
-    `nonce` identifies the process that wrote the record. `reason` is only for people. Code gets `ground` and
-    `detail` through `read_reason`, and they are plain text so that a later build can add a `Ground`.
-    `trigger` is copied from `Open`, or is "host" if the hosts start the job themselves. `killed` is copied
-    from there, too. `retried_s` is the time from the run's first retry to its last. `failed_in` names the
-    application's last line in the traceback of `error`.
+    For every run:
 
-    `result` is the return value as JSON, kept if another delivery may have to pass it on. If the message has
-    a `result_key`, `encrypted_result` is stored instead. A command leaves its last lines in `output`. A run
-    that failed on a host is `retryable` if a later start may use a remaining try. For `work`, see `OnceRun`.
+    - `nonce` identifies the process that wrote the record.
+    - `reason` is only for people.
+    - `ground` and `detail` are for code, which gets them through `read_reason`. They are plain text, so that
+      a later build can add a `Ground`.
+    - `trigger` is copied from `Open`, or is "host" if the hosts start the job themselves.
 
-    One record may stand for `count` missed runs, up to `until`. If the run was skipped for another run of its
-    job, `blocked_by` is that run's planned time. A late run keeps its `queue` and `deadline`, and `workers`
-    tells people what the workers were doing when the beat dropped it.
+    For a run that has started:
+
+    - `result` is the return value as JSON. It is kept if another delivery may have to pass it on.
+    - `encrypted_result` is stored instead if the message has a `result_key`.
+    - `output` has a command's last lines.
+    - `failed_in` names the application's last line in the traceback of `error`.
+    - `retryable`: the run has failed on a host, and a later start may use a remaining try.
+    - `work` is explained in `OnceRun`.
+    - `killed` is copied from `Open`.
+    - `retried_s` is the time from the run's first retry to its last.
+
+    For a run that has not:
+
+    - `count` missed runs may share one record. The last of them was due at `until`.
+    - `blocked_by` is the planned time of the run for which this one was skipped.
+    - `queue` and `deadline` are those of a late run.
+    - `workers` tells people what the workers were doing when the beat dropped a late run.
     """
 
     job: str
@@ -449,10 +493,11 @@ class Waiting(Record, frozen=True, kw_only=True):
 
     The leading beat writes the run's verdict when they have ended, too.
 
-    `done` is the verdict that the run would have got without waiting. The run waits for the `workflow` that
-    replaced its task, or for all its `subtasks`. Only in the second case does `overlap` count it as running.
-    `sent` counts the task's subtasks by sender, in case its worker dies before it reports them. The run is
-    lost if no subtask reports for `timeout_s`.
+    - `done` is the verdict that the run would have got without waiting.
+    - `workflow`: the run waits for the workflow that replaced its task.
+    - `subtasks`: the run waits for all its subtasks. Only then does `overlap` count it as running.
+    - `sent` counts the task's subtasks by sender, in case its worker dies before it reports them.
+    - `timeout_s`: the run is lost if no subtask reports for this long.
     """
 
     done: Done

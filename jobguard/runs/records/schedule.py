@@ -1,4 +1,9 @@
-"""Define the records of the active schedule: its jobs, their pauses, and how far they are planned."""
+"""Define the records of the active schedule: its jobs, their pauses, and how far they are planned.
+
+During a deploy, two beats may have different code. So the schedule that counts is the one in the store. The
+digest has a `StoredSchedule` with its times, and a `Cursor` that says "planned up to 02:00". If an operator
+pauses it, it also has a `Control`. Any beat that takes over continues from these records.
+"""
 
 import hashlib
 from collections.abc import Collection, Mapping
@@ -76,20 +81,19 @@ def digest_of(args: Any, kwargs: Any) -> str:
 class StoredSchedule(Record, frozen=True, kw_only=True):
     """The active schedule of a job, stored under schedules/<job>.
 
-    `text` describes the times for people, as in "every 5 s". Schedules with equal `fingerprint` have equal
-    planned times. No run is owed for the time before `since`. `version` is the version of the code that
-    installed the schedule. `by` is the operator, or the beat's host, that changed it last.
-
-    `policy` comes from `Policy.stored`. Two more policies have their own fields: `spread`, because released
-    builds would refuse it in `policy`, and `fail_chosen`, because an explicit `on_lost="fail"` looks like the
-    default there.
-
-    A schedule is `portable` if `args`, `kwargs` and `options` are the whole message, so that any beat can
-    send it. Otherwise `digest` is a checksum of the arguments, which is empty before 0.3.0.
-
-    `row` is the `id` of its `jobs.rows.Row`. A `finished` schedule stays for a while after its scheduler has
-    dropped it following its last run. If it is `disabled` in its scheduler, its times have an end, so that
-    older builds expect no run either.
+    - `text` describes the times for people, as in "every 5 s".
+    - `fingerprint` is equal for schedules with equal planned times.
+    - `version` is the version of the code that installed the schedule.
+    - `since`: no run is owed for the time before it.
+    - `policy` comes from `Policy.stored`.
+    - `fail_chosen` is not in `policy`, because an explicit `on_lost="fail"` looks like the default there.
+    - `spread` is not in `policy`, because released builds would refuse it there.
+    - `by` is the operator, or the beat's host, that changed the schedule last.
+    - `portable`: `args`, `kwargs` and `options` are the whole message, so any beat can send it.
+    - `digest` is a checksum of the arguments of a schedule that is not portable. It is empty before 0.3.0.
+    - `row` is the `id` of its `jobs.rows.Row`.
+    - `finished`: its scheduler has dropped it after its last run. It stays here for a while.
+    - `disabled` in its scheduler: its times then have an end, so that older builds expect no run either.
     """
 
     job: str
@@ -238,10 +242,10 @@ class Imported(Record, frozen=True, kw_only=True):
 class Unsent(Record, frozen=True, kw_only=True):
     """The entries that the leading beat does not send as they are written, stored under the key unsent.
 
-    `leader` is the fencing token of the beat that wrote the record, which means nothing under another leader.
-    `reasons` explains the first few of the `count` entries, by name. `stale_policies` has the first few names
-    in `jobguard_jobs` that match no entry. `unreadable` says why the entries cannot be read at present, which
-    since 0.4.0 is in `Unfit` instead.
+    - `leader` is the fencing token of the beat that wrote the record. Under another leader, it means nothing.
+    - `count` is the number of these entries, and `reasons` explains the first few, by name.
+    - `stale_policies` has the first few names in `jobguard_jobs` that match no entry.
+    - `unreadable` says why the entries cannot be read at present. Since 0.4.0, that is in `Unfit` instead.
     """
 
     leader: int = 0
@@ -356,13 +360,13 @@ class Deploy(Record, frozen=True, kw_only=True):
 class Identity(Record, frozen=True, kw_only=True):
     """The id of a namespace, and the app whose schedule is active there, stored under the key identity.
 
-    `id` is random and never changes, so it tells apart two stores that both have a namespace "default". `app`
-    is the Celery app's name, if it has one. `broker` is this app's address for its broker, which other apps
-    may reach under another address. If an operator has `handed_over` the namespace, the app's schedule
-    becomes active whatever its version.
-
-    `cluster` is where a beat led last, so in any other cluster this record comes from a backup. `former` is
-    the cluster that the store's backup came from, which was in use until `since`.
+    - `id` is random and never changes. So it tells apart two stores that both have a namespace "default".
+    - `app` is the Celery app's name, if it has one.
+    - `broker` is this app's address for its broker. Other apps may reach it under another address.
+    - `cluster` is where a beat led last. In any other cluster, this record comes from a backup.
+    - `handed_over`: an operator has given the namespace to this app, so its schedule becomes active whatever
+      its version.
+    - `former` is the cluster that the store's backup came from. It was in use until `since`.
     """
 
     # `id` must stay the first field, because a claim compares only the first bytes of this record.
@@ -412,9 +416,9 @@ class Cursor(Record, frozen=True, kw_only=True):
 
     It is never deleted, so that no run is planned again after its own records were deleted.
 
-    By the `nonce`, a beat recognises its own write after a lost answer. `cluster` is where the cursor was
-    written, so in any other cluster it comes from a backup. For a polled schedule, `not_due_at` says that no
-    run was due between `nominal` and that time.
+    - `nonce` lets a beat recognise its own write after a lost answer.
+    - `cluster` is where the cursor was written. In any other cluster, it comes from a backup.
+    - `not_due_at` is for a polled schedule. No run was due between `nominal` and that time.
     """
 
     nominal: datetime

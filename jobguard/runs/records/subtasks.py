@@ -1,5 +1,9 @@
 """Define the header of a subtask's message, and the records that account for a run's subtasks.
 
+A digest sends 412 mails as tasks. Each message gets a `Subtask` header with a number. The run has one
+`Tally`, in which a `Series` has a bit for each number, so a million subtasks need no million keys. If three
+mails fail, the job gets a `Failing` record until that is put right.
+
 A worker of 0.3.0 that changes one of these records drops the fields that it does not know. So the default of
 each later field must mean "unknown", and must never lead to an alarm.
 """
@@ -58,10 +62,12 @@ class Origin(Record, frozen=True, kw_only=True):
 class Subtask(Record, frozen=True, kw_only=True):
     """The header of a subtask's message. `sender` and `number` identify the subtask, also in its retries.
 
-    `sender` is the name of the subtask's series, and is empty if the subtask could not be numbered. Attempt
-    `n` of the run sent it, directly at `depth` 1, or through other subtasks. A message with another id than
-    `task_id` has only copied this header, and is no subtask. `workflow` is the run's task id if its task has
-    replaced itself with a workflow. For `behind_once`, see `Series`.
+    - `n` is the attempt of the run that sent it.
+    - `task_id` is its message's id. A message with another id has only copied this header, and is no subtask.
+    - `sender` is the name of the subtask's series. It is empty if the subtask could not be numbered.
+    - `depth` is 1 if the run's task has sent it directly, and more if other subtasks have.
+    - `workflow` is the run's task id, if its task has replaced itself with a workflow.
+    - `behind_once` is explained in `Series`.
     """
 
     origin: Origin
@@ -107,17 +113,18 @@ class Series(_Part, frozen=True, kw_only=True):
 
     The bytes are bitmaps, compressed with zlib. Subtask i has bit i % 8 of byte i // 8.
 
-    The `dropped` subtasks are among the `failed` ones. The `skipped` ones have `ended` without running,
-    because another call held their `lock`.
-
-    A bit in `ended` overrides the same bit in `lost` and `unreported`. `why` says why the first subtasks were
-    given up, and `cause` says it as a `Cause`. `task_ids` names the first lost subtasks that a worker was
-    running. `doubt` says why a worker that does report may have finished some subtasks unseen.
-
-    `queue` is empty if only the broker knows it. `began` is the time of the first send, and is None until the
-    sending worker reports it. `due` is the latest ETA, including retries. `expires` is the latest expiry, if
-    all the subtasks have one. Each subtask is followed by `steps_after` steps of its chain, counted up to
-    STEPS_MAX. With `behind_once`, a repeat of the run skips the task that sent them, or an earlier one.
+    - `ended` subtasks have reported. A bit here overrides the same bit in `lost` and `unreported`.
+    - `dropped` subtasks are among the `failed` ones.
+    - `skipped` subtasks have ended without running, because another call held their `lock`.
+    - `why` says why the first subtasks were given up, and `cause` says it as a `Cause`.
+    - `task_ids` names the first lost subtasks that a worker was running.
+    - `queue` is empty if only the broker knows it.
+    - `began` is the time of the first send. It is None until the sending worker reports it.
+    - `due` is the latest ETA, including retries.
+    - `expires` is the latest expiry, if all the subtasks have one.
+    - `steps_after` counts the steps of the chain that follow each subtask, up to STEPS_MAX.
+    - `behind_once`: a repeat of the run skips the task that sent them, or an earlier one.
+    - `doubt` says why a worker that does report may have finished some subtasks unseen.
     """
 
     sent: int = 0
@@ -191,27 +198,38 @@ class RetryingSubtask(_Part, frozen=True, kw_only=True):
 class Tally(Record, frozen=True, kw_only=True):
     """The account of one run's subtasks, stored under subtasks/<job>/<nominal>.
 
-    `sent` and `lost` include the `lost_steps`, which were never sent because they follow a lost step of a
-    chain. `cancelled` counts, by task, the steps after a failed step, which count as failed. If the tally is
-    `cut`, its counts are incomplete because some subtasks have no number. `unnumbered` counts their failures
-    by task.
+    The counts:
 
-    `failed` includes the `dropped` subtasks, and `succeeded` the `skipped` ones: see `Series`. So the counts
-    still add up in a release before 0.7.0, which knows neither.
+    - `failed` includes the `dropped` subtasks, and `succeeded` the `skipped` ones (see `Series`). So the
+      counts still add up in a release before 0.7.0, which knows neither.
+    - `lost_steps` were never sent, because they follow a lost step of a chain. `sent` and `lost` include
+      them.
+    - `cancelled` counts, by task, the steps after a failed step. They count as failed.
+    - `cut`: the counts are incomplete, because some subtasks have no number.
+    - `unnumbered` counts the failures of those subtasks, by task.
 
-    `tolerated` and `timeout_s` are copied from `Origin`. While the run is still `sending`, a percentage of
-    failures is not judged. `is_problem` says that the run is in the job's `Failing` record, and `failed_on`
-    is the day under which it counts in `FailedDays`.
+    How they are judged:
 
-    `reported_at` is the time of the last send, start, retry or end. A dead worker's messages are back in
-    their queues at `redelivered_by`. These two times and `last_sent` are by the store's clock.
+    - `tolerated` and `timeout_s` are copied from `Origin`.
+    - `sending`: the run may still send subtasks, so a percentage of failures is not judged yet.
+    - `is_problem`: the run is in the job's `Failing` record.
+    - `failed_on` is the day under which the run counts in `SubtaskSummary`.
 
-    The keys of `holders` are `Worker.incarnation`. `once` lists the tasks with the option `"window": "run"`.
-    `chords` maps a digest of each callback to its task, or to "" once it was sent. `unsent` lists the tasks
-    of callbacks that can no longer be sent.
+    Times by the store's clock:
 
-    `retrying` follows only a few subtasks (see subtasks/retries.py). `retried_s` is the longest that one of
-    them retried before it succeeded, and `retried_until` is the time of the latest such success.
+    - `last_sent` is the time of the last send.
+    - `reported_at` is the time of the last send, start, retry or end.
+    - `redelivered_by` is when a dead worker's messages are back in their queues.
+
+    What is still under way:
+
+    - `holders` is keyed by `Worker.incarnation`.
+    - `once` lists the tasks with the option `"window": "run"`.
+    - `chords` maps a digest of each callback to its task, or to "" once it was sent.
+    - `unsent` lists the tasks of callbacks that can no longer be sent.
+    - `retrying` follows only a few subtasks (see subtasks/retries.py).
+    - `retried_s` is the longest that one of them retried before it succeeded.
+    - `retried_until` is the time of the latest such success.
     """
 
     sent: int = 0
@@ -255,10 +273,11 @@ class OpenAccount(Record, frozen=True, kw_only=True):
 
     The leading beat and the health checks read these records, and so need not read tallies.
 
-    `look_at` is when the first subtask becomes overdue, or None if only the run itself has yet to end. Since
-    `quiet_since`, a subtask has been due and none has reported. `text` has the counts as a phrase. `holders`,
-    `retrying` and `retried_until` are copied from the `Tally`. While subtasks are retrying, `usually_retried`
-    is a copy of the job's `FailedDays.retried`.
+    - `look_at` is when the first subtask becomes overdue, or None if only the run itself has yet to end.
+    - `quiet_since`: since then, a subtask has been due and none has reported.
+    - `text` has the counts as a phrase.
+    - `holders`, `retrying` and `retried_until` are copied from the `Tally`.
+    - `usually_retried` is a copy of the job's `SubtaskSummary.retried`, while subtasks are retrying.
     """
 
     origin: Origin
@@ -299,13 +318,19 @@ class Lookout(Record, frozen=True, kw_only=True):
 class Undone(_Part, frozen=True, kw_only=True):
     """The subtasks of one run that have not succeeded.
 
-    The last of them was noticed `at`. Before `stays_until`, the success of another run does not end the
-    problem. `cause` is the `Cause` of `error`. Lost subtasks may be waiting for a worker in `dead_queue`.
-    `tasks` counts the undone subtasks by task, with "" for an unknown task. `failed` includes `dropped`.
+    - `at` is when the last of them was noticed.
+    - `stays_until`: before then, the success of another run does not end the problem.
+    - `failed` includes `dropped`.
+    - `cause` is the `Cause` of `error`.
+    - `dead_queue` is where lost subtasks may be waiting for a worker.
+    - `tasks` counts the undone subtasks by task, with "" for an unknown task.
 
-    A repeat of the run would do `done_twice` successful subtasks again, and would not send those counted in
-    `out_of_reach`. `interrupted` subtasks were running when their worker died, and may have done their work.
-    `may_still_run` counts those that are waiting, or were given up while queued or running.
+    The other fields count what would go wrong in a repeat of the run:
+
+    - `done_twice` subtasks have succeeded, and would run again.
+    - `out_of_reach` subtasks would not be sent.
+    - `interrupted` subtasks were running when their worker died, and may have done their work.
+    - `may_still_run` counts those that are waiting, or were given up while queued or running.
     """
 
     nominal: datetime
@@ -356,18 +381,21 @@ class AllSkipped(msgspec.Struct, frozen=True, kw_only=True):
     last: datetime
 
 
-class FailedDays(Record, frozen=True, kw_only=True):
-    """How many runs of a job had too many failed subtasks on each day, stored under subtask-days/<job>.
+class SubtaskSummary(Record, frozen=True, kw_only=True):
+    """What a job's summary would say if it knew of subtasks, stored under subtask-days/<job>.
 
-    The job's summary counts these runs as successes, and their tallies may be trimmed within hours.
+    The summary counts a run as a success whatever its subtasks did, and tallies may be trimmed within hours.
+
+    - `runs` counts, for each day, the runs with too many failed subtasks.
+    - `retried` and `recent` are like the summary's, but for the runs' subtasks.
+    - `totals` says how long runs took until their last subtask had ended.
+    - `all_skipped` is set while a lock skips all subtasks. Builds before 0.7.0 drop it.
     """
 
     runs: dict[date, int] = {}
-    # This is like `JobSummary.retried`, but for the runs' subtasks.
     retried: list[float] = []
     recent: Recent | None = None
     totals: Totals | None = None
-    # Builds before 0.7.0 drop this.
     all_skipped: AllSkipped | None = None
 
 

@@ -1,4 +1,8 @@
-"""Define the records that describe workers, and the messages that they have noticed."""
+"""Define the records that describe workers, and the messages that they have noticed.
+
+When a run is late, people want to know why. So each worker keeps a `Worker` record on its lease, with its
+queues and tasks. From these records, `status` can say that no worker consumes the queue "reports".
+"""
 
 import hashlib
 import zlib
@@ -29,18 +33,20 @@ class Worker(Record, frozen=True, kw_only=True):
 
     Several workers may share a node name. Then all but the last to write are under `Keys.namesake`.
 
-    `worker` is Celery's node name. `incarnation` is a random name of its process, which workers before 0.4.0
-    lack. `broker` is an address as in `Identity`, and is empty if the worker answers no questions there. It
-    consumes `queues`, which is None if its version does not report them. It knows the `tasks`, which are
-    packed by `task_digests`. The bodies of the tasks in `escaping` were seen to bypass the guard.
-
-    With `turns`, the worker heeds a task's option `jobguard`, and with `stacks` it answers a `StackRequest`.
-    `answers` lists the remote-control commands of jobguard that it knows. It stores `deliveries` only if it
-    cannot be asked for them by remote control.
-
-    It is `full` if its pool has had no room for some seconds, whether its tasks are guarded or not. If it
-    `remaps_sigterm`, it does not wait for its tasks when it is stopped. While it is `shutting_down`, it
-    consumes no queue, and has its former ones in `last_queues`. Workers before 0.7.0 do not report those.
+    - `worker` is Celery's node name.
+    - `incarnation` is a random name of its process. Workers before 0.4.0 have none.
+    - `turns`: it heeds a task's option `jobguard`.
+    - `stacks`: it answers a `StackRequest`.
+    - `answers` lists the remote-control commands of jobguard that it knows.
+    - `escaping` names the tasks whose bodies were seen to bypass the guard.
+    - `broker` is an address as in `Identity`. It is empty if the worker answers no questions there.
+    - `queues` are those that it consumes, or None if its version does not report them.
+    - `tasks` are those that it knows, packed by `task_digests`.
+    - `shutting_down`: it consumes no queue any more.
+    - `last_queues` are its former queues in that case. Workers before 0.7.0 do not report them.
+    - `full`: its pool has had no room for some seconds, whether its tasks are guarded or not.
+    - `remaps_sigterm`: it does not wait for its tasks when it is stopped.
+    - `deliveries` is stored only if the worker cannot be asked for them by remote control.
     """
 
     worker: str

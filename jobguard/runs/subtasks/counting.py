@@ -1,5 +1,8 @@
 """Add the workers' reports to a run's tally, and say what its counts mean.
 
+A digest sends 412 mails, each as a task of its own. Workers report them in any order, and some twice. The
+tally must still say "3 of 412 subtasks failed".
+
 A worker gives each subtask that it sends a number in a series, and puts both into the message. The tally has
 a bit for each number and each way to end. The worker that runs a subtask reports by setting these bits.
 
@@ -37,10 +40,11 @@ CANCELLED = "an earlier step of its chain has failed"
 class SubtaskEnd:
     """The final outcome of one delivery of a subtask.
 
-    `error` is empty after a success, and `cause` is its `Cause`. A failure `cancels` the tasks of the later
-    steps of its chain. `callback` has the digest and the task of its chord's callback. `is_once` says that
-    its task has the option `"window": "run"`. `is_skipped` says that it did not run, because another call
-    held its `lock`.
+    - `error` is empty after a success, and `cause` is its `Cause`.
+    - `cancels` has the tasks of the later steps of its chain, if it has failed.
+    - `callback` has the digest and the task of its chord's callback.
+    - `is_once`: its task has the option `"window": "run"`.
+    - `is_skipped`: it did not run, because another call held its `lock`.
     """
 
     subtask: Subtask
@@ -69,10 +73,13 @@ class SubtaskRetry:
 class SubtaskReport:
     """What a worker knows about the subtasks of one run, and has not stored yet.
 
-    The series in `sent` have no bitmaps. `retries` says when the latest retry of each series is due, and
-    `doubts` has each series' `doubt`. The keys of `retrying` are a series and a number. `workflow` is the
-    subtask that ended the run's workflow, and `callbacks` has the digests of the callbacks that were sent. A
-    value in `holders` is None if that worker holds no subtask any more.
+    - `sent` has the series that the worker has sent, without bitmaps.
+    - `workflow` is the subtask that has ended the run's workflow.
+    - `retries` says when the latest retry of each series is due.
+    - `retrying` is keyed by a series and a number.
+    - `doubts` has each series' `doubt`.
+    - `callbacks` has the digests of the callbacks that were sent.
+    - `holders` has None for a worker that holds no subtask any more.
     """
 
     sent: dict[str, Series] = field(default_factory=dict)

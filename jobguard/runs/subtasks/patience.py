@@ -1,5 +1,9 @@
 """Decide until when a subtask may be silent, and whether it is then lost or has only not reported.
 
+A digest has sent 412 mails, and an hour later three have still not reported. If every worker of their queue
+has jobguard, nothing can have run them unseen, and they are *lost*. If an older worker was there, too, it may
+have sent them in silence. Then they have only *not reported*.
+
 A lost subtask wakes a person. So the leading beat says "lost" only with evidence that no other worker has
 done the work: it has watched the workers since the send, and all that consumed the queue would have reported.
 """
@@ -34,9 +38,10 @@ _QUEUES_MAX = 200
 class Sight:
     """What the leading beat knows of the workers and the queues.
 
-    The `served` queues have a worker that reports subtasks, and `lengths` has the lengths of the other
-    queues. `dead` and `missing` name workers by `Worker.incarnation`. A missing worker has no lease and does
-    not answer, but does not count as dead yet.
+    - `served` has the queues with a worker that reports subtasks.
+    - `lengths` has the lengths of the other queues.
+    - `dead` names workers by `Worker.incarnation`.
+    - `missing` names those that have no lease and do not answer, but do not count as dead yet.
     """
 
     lookout: Lookout
@@ -47,7 +52,7 @@ class Sight:
 
 
 def looked(before: Lookout, present: Collection[str], now: datetime) -> Lookout:
-    """Return the lookout after a look that found workers which cannot report on the queues `present`."""
+    """Update the lookout. `present` has the queues that now have a worker which cannot report subtasks."""
     until = before.until | {queue: now for queue in before.present if queue not in present}
     if len(until) > _QUEUES_MAX:
         until = {ALL_QUEUES: now}

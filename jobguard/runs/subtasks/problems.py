@@ -1,7 +1,12 @@
 """Decide when the subtasks of a run become a problem of its job, and what ends that problem.
 
-It ends if the subtasks report after all, if a repeat of the run does their work, or if their task succeeds in
-a later run that has no problem itself. An operator can also close it.
+Monday's digest returns normally, but three of its `send_mail` subtasks fail. The job now has a problem, which
+is stored as a `Failing` record. Any of these ends it:
+
+- The three subtasks succeed after all.
+- A repeat of Monday's run does their work.
+- `send_mail` succeeds in Tuesday's run, and that run has no problem itself.
+- An operator closes the problem.
 
 Invariant: only a success of the same task cures a failure. So a run that sends nothing cures nothing.
 """

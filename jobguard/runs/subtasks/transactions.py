@@ -1,5 +1,8 @@
 """Bring a run's account up to date in the store, with all that follows from it for the run's job.
 
+Say that a worker reports the failure of a digest's last subtask. One transaction then updates the run's
+tally, settles its account, and makes the failure a problem of the job.
+
 Workers do this with their reports, and the leading beat with what it knows of workers and queues. Both call
 `look`, and then `store`, which fails if a record has changed in between.
 """
@@ -15,7 +18,7 @@ from jobguard.etcd.wire import Compare, RangeRequest, RequestOp, TxnResponse, in
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable, readable
 from jobguard.runs.records.run import Done, Open, Verdict
-from jobguard.runs.records.subtasks import FailedDays, Failing, OpenAccount, Origin, Tally
+from jobguard.runs.records.subtasks import Failing, OpenAccount, Origin, SubtaskSummary, Tally
 from jobguard.runs.subtasks import problems, retries
 from jobguard.runs.subtasks.counting import SubtaskReport, added, concluded, has_too_many_failed, text
 from jobguard.runs.subtasks.patience import Sight, deadlines, given_up
@@ -31,8 +34,9 @@ _LATEST = 60
 class Stored:
     """The records of a run and its job, as `look` has read them for `store`.
 
-    `has_failed` says that the run's own verdict is failed or lost. `succeeded_at` is the last success of an
-    earlier run, and is read only with `may_fail`.
+    - `has_task_ended`: the run has its verdict, or waits only for its subtasks.
+    - `has_failed`: the run's own verdict is failed or lost.
+    - `succeeded_at` is the last success of an earlier run. It is read only with `may_fail`.
     """
 
     is_open: bool
@@ -44,7 +48,7 @@ class Stored:
     account: Seen[OpenAccount] | None
     failing: Seen[Failing] | None
     unreported: Seen[Failing] | None
-    days: Seen[FailedDays] | None
+    days: Seen[SubtaskSummary] | None
     now: datetime
     verdict: Done | None = None
 
@@ -73,7 +77,7 @@ def look(keys: Keys, run: Occurrence, now: datetime, *, may_fail: bool = False) 
             account=see(account, OpenAccount),
             failing=see(failing, Failing),
             unreported=see(unreported, Failing),
-            days=see(days, FailedDays),
+            days=see(days, SubtaskSummary),
             now=now,
             verdict=verdict,
         )
@@ -182,15 +186,15 @@ def _recent(
     return recent
 
 
-def _with_recent(days: FailedDays | None, recent: Recent | None) -> FailedDays | None:
-    return replace(days or FailedDays(), recent=recent) if days or recent else None
+def _with_recent(days: SubtaskSummary | None, recent: Recent | None) -> SubtaskSummary | None:
+    return replace(days or SubtaskSummary(), recent=recent) if days or recent else None
 
 
 def _with_settled_run(
-    days: FailedDays | None, run: Occurrence, tally: Tally, verdict: Done | None
-) -> FailedDays | None:
+    days: SubtaskSummary | None, run: Occurrence, tally: Tally, verdict: Done | None
+) -> SubtaskSummary | None:
     """Add to the job's record how long a run has retried and taken, and whether its subtasks were skipped."""
-    before = days or FailedDays()
+    before = days or SubtaskSummary()
     after = replace(
         before,
         retried=with_retried(before.retried, tally.retried_s),
@@ -241,7 +245,7 @@ def _problems(
     )
 
 
-def _counted_by_day(seen: Stored, tally: Tally, *, fails_itself: bool) -> tuple[FailedDays | None, Tally]:
+def _counted_by_day(seen: Stored, tally: Tally, *, fails_itself: bool) -> tuple[SubtaskSummary | None, Tally]:
     """Count a run with too many failures once in its job's days, unless its verdict counts it there."""
     days = seen.days.record if seen.days else None
     if tally.is_problem and not (tally.failed_on or fails_itself):
@@ -251,11 +255,11 @@ def _counted_by_day(seen: Stored, tally: Tally, *, fails_itself: bool) -> tuple[
     return days, tally
 
 
-def _plus(days: FailedDays | None, day: date, count: int) -> FailedDays:
+def _plus(days: SubtaskSummary | None, day: date, count: int) -> SubtaskSummary:
     runs = dict(days.runs) if days else {}
     runs[day] = runs.get(day, 0) + count
     kept = {each: runs[each] for each in sorted(runs)[-DAYS:] if runs[each] > 0}
-    return replace(days or FailedDays(), runs=kept)
+    return replace(days or SubtaskSummary(), runs=kept)
 
 
 def _open_account(seen: Stored, origin: Origin, tally: Tally, usual: list[float]) -> OpenAccount | None:

@@ -1,6 +1,8 @@
-"""Count a job's runs that have no setback, for each hour of the last two days.
+"""Count a job's runs that went as they should, for each hour of the last two days.
 
-The history of a minutely job holds less than a day. With these counts, the daily report still adds up.
+The daily report says "1,437 of 1,440 runs succeeded". But the history of a minutely job holds less than a
+day, so most of those verdicts are gone by then. The three bad runs are in setbacks.py. The good ones are
+counted here, along with those that were skipped behind another run.
 """
 
 from collections.abc import Iterator

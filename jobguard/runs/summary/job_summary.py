@@ -1,5 +1,8 @@
 """Sum up how the runs of a job have ended, so that nothing that reads the summary needs the history.
 
+A minutely job has 1,440 verdicts a day. To say how it stands, `status` reads one `JobSummary` instead, such
+as "failed twice in a row, last succeeded at 10:03, usually takes 4 s". `add` puts each new verdict into it.
+
 The leading beat keeps one small summary per job. So a failed job is still known as failed after any number of
 runs of other jobs, and when its history is trimmed.
 """
@@ -88,15 +91,17 @@ class Blocked(msgspec.Struct, frozen=True, kw_only=True):
 class JobSummary(Record, frozen=True, kw_only=True):
     """The state of a job after its latest verdict, stored under summaries/<job>.
 
-    `last` is the latest verdict that speaks for the job (see periods.py), without its result. Up to it,
-    `bad` runs in a row have ended badly. The first of them ended at `bad_since`, or was due then if it was
-    late. `skipped` counts the runs that were skipped since a started run last ended. `ended` counts all the
-    job's runs by verdict. `today` is the day of the latest verdict, and `pace` covers the days before it.
-
-    The last success was at `succeeded_at`, and `succeeded_for` is the latest planned time that succeeded.
-    `took` has the seconds that the latest successful runs took, the oldest first. `retried` has the seconds
-    that they spent retrying, and is empty if none retried. `longest` has the longest duration of each recent
-    day, and a beat before 0.5.0 drops it.
+    - `last` is the latest verdict that speaks for the job (see periods.py), without its result.
+    - `succeeded_at` is the time of the last success.
+    - `succeeded_for` is the latest planned time that has succeeded.
+    - `bad` counts the runs in a row that have ended badly, up to `last`.
+    - `bad_since` is when the first of them ended, or when it was due if it was late.
+    - `skipped` counts the runs that were skipped since a started run last ended.
+    - `took` has the seconds that the latest successful runs took, the oldest first.
+    - `longest` has the longest duration of each recent day. A beat before 0.5.0 drops it.
+    - `retried` has the seconds that the runs in `took` spent retrying. It is empty if none retried.
+    - `today` is the day of the latest verdict, and `pace` covers the days before it.
+    - `ended` counts all the job's runs by their verdict.
     """
 
     last: Done | None = None

@@ -1,5 +1,7 @@
 """Decide whether two errors have the same cause, so that the jobs that failed with them share a concern.
 
+"Order 4711 not found" and "Order 4712 not found" have one cause. "HTTP 401" and "HTTP 503" have two.
+
 Ids, times, addresses, row numbers, the paths of URLs and tenants' names differ although the cause is one.
 Status codes and error codes are numbers too, but they tell causes apart. If in doubt, keep errors apart,
 because a shared concern shows only one.

@@ -1,11 +1,15 @@
-"""Keep a job's recent record: which of its runs have gone wrong lately, and how its failures are spread.
+"""Remember which of a job's runs have gone wrong lately, also after later runs have succeeded.
 
-A later success hides a bad verdict, but it does not do that run's work. So the record has two parts. The
-`setbacks` count what is undone, for `status`, and for the daily report if the verdicts were trimmed. The
-`failures` are the facts from which `health/episode` tells a broken job from one that fails now and then.
+An import fails at 10:00, and succeeds at 10:05. The job is healthy again, but the work of 10:00 is still
+undone. So a job's `Recent` record has two parts:
 
-A job's summary has the record of its verdicts, and `FailedDays` has the record of its subtasks. A build
-before 0.5.0 drops either when it writes. Then the next failure is a first one, and raises an alarm.
+- The `setbacks` count what is undone. `status` shows them, and the daily report needs them if the verdicts
+  were trimmed. A successful repeat of the 10:00 run removes its setback.
+- The `failures` say how the failures are spread. From them, health/jobs/episode.py tells a broken job from
+  one that fails now and then.
+
+A job's summary has this record for its verdicts, and `SubtaskSummary` has another one for its subtasks.
+A build before 0.5.0 drops either when it writes. Then the next failure is a first one, and raises an alarm.
 """
 
 import re
@@ -46,10 +50,13 @@ _CLASS = re.compile(r"(?:\w+\.)*[A-Z]\w{0,79}(?=[:(]|$)")
 class What(StrEnum):
     """How a run has gone wrong. Later releases may add to these.
 
-    A run is DROPPED if no worker started it in time, and MISSED if no beat led or no host started it. It is
-    HELD if a deploy's hold skipped it, and STOPPED if an operator ended it. UNKNOWN means that it may have
-    run. SUBTASKS means that some subtasks failed or were lost. RERUN means that an attempt was lost, and its
-    rerun did the work.
+    - DROPPED: no worker started it in time.
+    - MISSED: no beat led, or no host started it.
+    - HELD: a deploy's hold skipped it.
+    - STOPPED: an operator ended it.
+    - UNKNOWN: it may have run.
+    - SUBTASKS: some of its subtasks failed or were lost.
+    - RERUN: an attempt was lost, and its rerun did the work.
     """
 
     FAILED = "failed"
@@ -86,14 +93,15 @@ _BY_VERDICT = {
 
 
 class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Some `runs` of a job that have gone wrong in the same way, and that no repeat has made up for.
+    """Some runs of a job that have gone wrong in the same way, and that no repeat has made up for.
 
-    `what` is failed, lost, dropped, missed, paused, held, refused, stopped, unknown, subtasks or rerun. The
-    first run was `due` at that time, and the last one at `until`. `at` is when the last one went wrong.
-    `repeated` has the planned times in between that a repeat has made up for, which `runs` does not count.
-
-    With `is_more`, a beat has missed too many runs to count, so there are more than `runs`. Only a job's
-    latest setback of each kind keeps its `error`. Stopped runs are `interrupted` if one of them had started.
+    - `what` is failed, lost, dropped, missed, paused, held, refused, stopped, unknown, subtasks or rerun.
+    - `due` is the planned time of the first run, and `until` that of the last one.
+    - `at` is when the last one went wrong.
+    - `runs` counts them. With `is_more`, a beat has missed too many to count, so there are more.
+    - `error` is kept only in a job's latest setback of each kind.
+    - `repeated` has the planned times in between that a repeat has made up for. `runs` does not count those.
+    - `interrupted` says of stopped runs that one of them had started.
     """
 
     what: str
@@ -140,13 +148,15 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Failures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The failed and lost runs of one episode. A *streak* is some of them with no success in between.
 
-    The latest failure was `at`. `succeeded` counts the successes before it, and `succeeded_after` those
-    since. `streak` is the length of the latest streak, which `is_frequent` if a run succeeded shortly before
-    it. `longest` has the length and end of the two longest streaks in the day before that one.
-
-    `relapses` counts the frequent streaks that began with a known cause, and `usual_cause` is the cause of
-    the first. `causes` and `classes` say when each cause and each exception class was first and last seen,
-    with the latest one last.
+    - `at` is the time of the latest failure.
+    - `succeeded` counts the successes before it, and `succeeded_after` those since.
+    - `streak` is the length of the latest streak.
+    - `longest` has the length and the end of the two longest streaks in the day before that one.
+    - `is_frequent`: a run succeeded shortly before the latest streak.
+    - `relapses` counts the frequent streaks that began with a known cause.
+    - `usual_cause` is the cause of the first relapse.
+    - `causes` and `classes` say when each cause and each class of exception was first and last seen. The
+      latest one comes last.
     """
 
     since: datetime

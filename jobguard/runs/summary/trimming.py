@@ -1,5 +1,9 @@
 """Decide how much history a namespace keeps, and build the transactions that summarise and trim it.
 
+Each run leaves a few keys behind, so a minutely job would fill any store in the end. The leading beat
+therefore adds old verdicts to their job's summary, and deletes them. It keeps those that are still `Needed`,
+such as a verdict without which its run would start again.
+
 The budget is a quarter of the store's quota, or a third of what all other data leaves if that is less. So any
 number of namespaces can share a store without knowing of each other, and some space always stays free.
 """
@@ -43,9 +47,10 @@ _FASTEST_GROWTH = 8 << 20
 class HistoryUse(Record, frozen=True, kw_only=True):
     """What the last look at the history found, stored under the key history.
 
-    `revision` was the store's revision at that look. With `weighing`, the process that looked is measuring
-    the history, and perhaps shrinking it. At `weighed_at`, so many `jobs` had a history, and it took
-    `verdict_bytes` for each verdict.
+    - `revision` was the store's revision at that look.
+    - `weighing`: the process that looked is measuring the history, and perhaps shrinking it.
+    - `weighed_at` is when the history was last measured.
+    - `jobs` had a history then, and it took `verdict_bytes` for each verdict.
     """
 
     at: datetime = LONG_AGO

@@ -7,7 +7,7 @@ from typing import Any
 from jobguard.celery.beat.recover.lost_messages import LostMessages
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.runs.records.run import Open
-from jobguard.runs.recovery import Workers
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import job
 from tests.harness.workers import until
 

@@ -11,7 +11,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.observe import NotFound
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.recovery import Workers
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import START, Stage, finish, job, operators
 
 ANN = Actor(by="ann", via="test", reason="the import was wrong")

@@ -17,7 +17,7 @@ from jobguard.operate.audited import Actor
 from jobguard.runs.keys import task_id
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.worker import Deliveries, Worker, task_digests
-from jobguard.runs.recovery import Workers
+from jobguard.runs.whereabouts import Workers
 from tests.celery.beat.questions import answered, run
 from tests.celery.stage import Stage, operators
 from tests.harness.workers import Bench, until

@@ -14,7 +14,7 @@ from jobguard.operate.audited import Actor
 from jobguard.operate.release_holders import release
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.recovery import Workers
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import START, Stage, job, operators
 
 

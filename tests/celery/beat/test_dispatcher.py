@@ -16,8 +16,8 @@ from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send.sending import SendResult, Sent
 from jobguard.jobs.times import At
 from jobguard.runs.records.run import Open
-from jobguard.runs.recovery import Workers
 from jobguard.runs.transaction_parts import TOGETHER
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import (
     START,
     Stage,

@@ -12,7 +12,7 @@ from jobguard.celery.beat.schedule.job import PlainMessage, ScheduledJob
 from jobguard.jobs.message_times import timing_of
 from jobguard.runs import claims
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.recovery import Workers
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import START, Stage, finish, job, operators
 from tests.harness.beats import beats
 from tests.harness.workers import Bench, until

@@ -17,7 +17,7 @@ from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Ground, Open, Verdict
 from jobguard.runs.records.worker import Worker
-from jobguard.runs.recovery import Workers
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import START, Stage, job
 from tests.harness.beats import beats
 from tests.harness.forked import JOBGUARD, popen

@@ -5,10 +5,11 @@ from typing import Any
 import pytest
 
 from jobguard import observe
+from jobguard.runs.late_workers import what_workers_did
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Ground, Open
 from jobguard.runs.records.worker import Worker, task_digests
-from jobguard.runs.recovery import Workers, what_workers_did
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import START, Stage, job, operators, status_of
 
 RUN = Open(n=1, r=0, job="work", nominal=START, task="t", queue="celery", published=1)

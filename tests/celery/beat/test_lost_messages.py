@@ -34,8 +34,8 @@ from jobguard.celery.worker.request import guarded_request
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.worker import Deliveries
-from jobguard.runs.recovery import Workers
 from jobguard.runs.transaction_parts import Fence
+from jobguard.runs.whereabouts import Workers
 from tests.celery.beat.questions import DUE, WORK, answered, planned, run
 from tests.harness.ports import refusing_port
 from tests.harness.workers import WORLDS, Bench, until

@@ -11,9 +11,9 @@ from jobguard.runs import claims
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Open, Verdict
-from jobguard.runs.recovery import Workers
 from jobguard.runs.state import RunState
 from jobguard.runs.transaction_parts import Seen
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import (
     START,
     Stage,

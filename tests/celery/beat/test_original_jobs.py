@@ -32,7 +32,7 @@ from jobguard.runs import claim_endings, claims
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Attempt, Open, Verdict
 from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX, Unsent
-from jobguard.runs.recovery import Workers
+from jobguard.runs.whereabouts import Workers
 from jobguard.schedules import Actor, Definition
 from tests.celery.stage import START, Stage, operators
 

@@ -18,7 +18,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
-from jobguard.runs.recovery import Workers
+from jobguard.runs.whereabouts import Workers
 from jobguard.settings import Settings
 from tests.celery.stage import START, Stage, job, operators
 from tests.harness.beats import campaigning

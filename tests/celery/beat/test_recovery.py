@@ -14,10 +14,11 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import Header
 from jobguard.runs.records.run import Attempt, Open, Verdict, Waiting
 from jobguard.runs.records.subtasks import Lookout, Origin, Series
-from jobguard.runs.recovery import LEASE_EXPIRED, Workers
+from jobguard.runs.recovery import LEASE_EXPIRED
 from jobguard.runs.subtasks import transactions
 from jobguard.runs.subtasks.counting import SubtaskReport
 from jobguard.runs.subtasks.patience import Sight
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import (
     START,
     Stage,

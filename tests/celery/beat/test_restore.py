@@ -14,8 +14,8 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import Identity
-from jobguard.runs.recovery import Workers
 from jobguard.runs.restore import RESTORED
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import (
     ANN,
     START,

@@ -15,6 +15,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.runs import recovery, state
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.transaction_parts import notify_callers
+from jobguard.runs.whereabouts import Workers
 from tests.celery.kept_scheduler.conftest import Project
 from tests.harness.workers import until
 
@@ -105,7 +106,7 @@ def test_a_run_is_not_sent_twice_because_that_would_write_a_second_ticket(projec
             from_backup=False,
             busy=False,
             maybe_sent=True,
-            workers=recovery.Workers.GUARDED,  # none has the message
+            workers=Workers.GUARDED,  # none has the message
             now=record.nominal + timedelta(minutes=20),
         ),
     )

@@ -70,7 +70,7 @@ _REGRESSIONS = [
             "resends_what_only_waits",
             "A message waits behind other work, and the beat sends copies of it.",
             "9baaea4c Send a message again only if it is lost, on any broker",
-            "jobguard.runs.recovery",
+            "jobguard.runs.whereabouts",
             "whereabouts",
             r"""
 -        return Workers.QUEUED if look.length or look.sees_all else Workers.NONE

@@ -65,7 +65,7 @@ class CutOffWorkers:
         self._wanted: dict[str, _Lapsed] = {}
 
     def keep_asking(self, run: Occurrence | None, claim: Active, *, has_rerun: bool = False) -> bool:
-        """Have `ask` ask about a lapsed attempt. Return False once it may be given up."""
+        """List a lapsed attempt for the next round of questions. Return False once it may be given up."""
         # This beat has long been in the election without a promise. So the worker knew of it when it lost the
         # store, and has stopped a body that may be rerun.
         if has_rerun and self._quiet_s() > 2 * claim.spared_s and claim.nonce not in self._asked:

@@ -21,8 +21,8 @@ from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Open
-from jobguard.runs.recovery import Workers, whereabouts
 from jobguard.runs.transaction_parts import Fence
+from jobguard.runs.whereabouts import Workers, whereabouts
 
 _FRESH_S = 10.0
 # This is the shortest time between two questions.

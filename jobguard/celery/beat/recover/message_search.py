@@ -46,8 +46,8 @@ from jobguard.runs.records.worker import (
     has_digest,
     task_digests,
 )
-from jobguard.runs.recovery import MessageSearchResult, Trail, Workers, follow
 from jobguard.runs.transaction_parts import Fence
+from jobguard.runs.whereabouts import MessageSearchResult, Trail, Workers, follow
 
 logger = get_logger("jobguard.beat")
 

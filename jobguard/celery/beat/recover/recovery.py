@@ -32,6 +32,7 @@ from jobguard.observe.facts.workers import route
 from jobguard.runs import beat_transactions, checkpoints
 from jobguard.runs.backlog import is_lined_up
 from jobguard.runs.keys import Occurrence
+from jobguard.runs.late_workers import what_workers_did
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Attempt, Checkpoint, Open, Outcome, Verdict
 from jobguard.runs.records.subtasks import Tally
@@ -49,15 +50,14 @@ from jobguard.runs.recovery import (
     Rerun,
     ResendPace,
     RunFacts,
-    Workers,
     attempt_text,
     decide,
     is_last,
-    what_workers_did,
 )
 from jobguard.runs.restore import is_from_backup
 from jobguard.runs.state import RunState, states_of
 from jobguard.runs.transaction_parts import Seen, Written, first, kvs, see
+from jobguard.runs.whereabouts import Workers
 
 logger = get_logger("jobguard.beat")
 

@@ -1,5 +1,7 @@
 """Read the facts about all jobs at one revision, and let `judge` decide on each job.
 
+`HealthCheck.look` returns a `JobHealth` for each job, such as "digest: failed" or "import: well".
+
 Pages and alarms do this every few seconds, with up to 100,000 jobs. So a reading asks only for the records
 that have changed, and a job at rest is judged again only if its facts have changed.
 """
@@ -36,7 +38,7 @@ from jobguard.runs.records.alarm import Acknowledgement, Silence
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, Gone, StoredSchedule
-from jobguard.runs.records.subtasks import FailedDays, Failing, OpenAccount
+from jobguard.runs.records.subtasks import Failing, OpenAccount, SubtaskSummary
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.subtasks.problems import RETIRED_FOR
 from jobguard.runs.summary.job_summary import JobSummary
@@ -47,20 +49,21 @@ _NO_SUMMARY = JobSummary()
 _NO_CONTROL = Control()
 _OfJob = TypeVar("_OfJob", Run, Late, OpenAccount)
 # The health of a job at rest follows from these. The time is when the job is due next.
-_Basis = tuple[JobSummary, datetime | None, StoredSchedule | None, FailedDays | None]
+_Basis = tuple[JobSummary, datetime | None, StoredSchedule | None, SubtaskSummary | None]
 
 
 @dataclass(frozen=True, slots=True)
 class LooseEnds:
     """What a check has found that is no planned job's own problem.
 
-    `unguarded` are overdue runs that a worker without jobguard may have taken, and `without_job` are overdue
-    runs whose job is gone. `retired` are the recent bad runs of jobs that are gone or disabled.
-
-    The jobs in `unreadable` have a schedule, pause or open run that cannot be read. `unknown_times` and
-    `shared_names` name jobs that hosts start: the first have times that cannot be read here, and the second
-    have a name that a beat also uses. `gone` has the withdrawn jobs that have not come back. With
-    `is_emptied`, jobs are gone and the beats' own schedule has none left.
+    - `unguarded` has overdue runs that a worker without jobguard may have taken.
+    - `without_job` has overdue runs whose job is gone.
+    - `retired` has the recent bad runs of jobs that are gone or disabled.
+    - `unreadable` names the jobs whose schedule, pause or open run cannot be read.
+    - `unknown_times` names the jobs of hosts whose times cannot be read here.
+    - `shared_names` names the jobs of hosts whose name a beat also uses.
+    - `gone` has the withdrawn jobs that have not come back.
+    - `is_emptied`: jobs are gone, and the beats' own schedule has none left.
     """
 
     unguarded: Sequence[Open] = ()
@@ -104,7 +107,7 @@ class HealthCheck:
         self._failing = RecordsByJob(keys, "failed-subtasks", Failing)
         self._unreported = RecordsByJob(keys, "unreported-subtasks", Failing)
         self._closed = RecordsByJob(keys, "closed-subtasks", Acknowledgement)
-        self._days = RecordsByJob(keys, "subtask-days", FailedDays)
+        self._days = RecordsByJob(keys, "subtask-days", SubtaskSummary)
         self._accounts = RecordsByRun(keys, "open-accounts", OpenAccount)
         self._silences = RecordsByJob(keys, "silenced", Silence)
         self._gone = RecordsByJob(keys, "gone", Gone)

@@ -1,4 +1,9 @@
-"""Find the problem of a job whose last runs have ended badly, were skipped, or have left subtasks undone."""
+"""Find the problem of a job whose last runs have ended badly, were skipped, or have left subtasks undone.
+
+If the digest's last run has failed, that is its problem until a later run succeeds. If the run itself has
+succeeded, but three of its mails have failed, the subtasks are the problem. A skipped run is none by itself.
+But a job whose runs keep being skipped, with none of them running, is *blocked*.
+"""
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta

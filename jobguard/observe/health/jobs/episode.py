@@ -1,10 +1,13 @@
-"""Judge a job's trouble as an episode, and decide whether the job's next run is likely to end it.
+"""Tell a job that is broken from one that only fails now and then.
 
-An episode begins with a failed or lost run, and ends when the job has had none for a day. Its first failure
-is news. So is a later one with a new cause, or a streak that the job's usual failures do not explain. The
-other failures are *routine* if the job is frequent, which means that it had succeeded in the three hours
-before the streak. Routine failures raise no alarm, and the daily report counts them. The same rules hold for
-runs whose subtasks have failed.
+An import runs every five minutes, and times out a few times a day. People hear of the first timeout. The
+later ones are *routine*, because the next run is likely to succeed. They raise no alarm, and the daily report
+counts them.
+
+An *episode* begins with a failed or lost run, and ends when the job has had none for a day. A failure in it
+is routine only if the job had succeeded in the three hours before the streak. A new cause is never routine,
+and neither is a streak that the job's usual failures do not explain. The same rules hold for runs whose
+subtasks have failed.
 """
 
 from datetime import datetime
@@ -20,11 +23,13 @@ _BY_CHANCE = 1e-5
 
 
 class Episode(msgspec.Struct, frozen=True, kw_only=True):
-    """A job's recent failures: of its `runs` from `since` to the latest failure, so many have `failed`.
+    """A job's recent failures.
 
-    If `is_routine`, the latest failure is like earlier ones after which the job recovered by itself. `error`
-    is the one with which the job `fails_often`, and `cause` is the same for jobs with a like error. The
-    latest failure's cause was first seen at `new_since`. If errors vary, its class of exception counts.
+    - `runs` counts its runs from `since` to the latest failure, and `failed` those that failed.
+    - `is_routine`: the latest failure is like earlier ones, after which the job recovered by itself.
+    - `error` is the one with which the job `fails_often`.
+    - `cause` is the same for jobs with a like error.
+    - `new_since` is when the latest failure's cause was first seen. If errors vary, their class counts.
     """
 
     since: datetime

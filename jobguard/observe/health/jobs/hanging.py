@@ -1,4 +1,9 @@
-"""Decide from when on a running run counts as hanging. Pure."""
+"""Decide from when on a running run counts as hanging.
+
+No fixed time suits all jobs, so each is compared with its own past. If the import's longest recent run took
+two minutes, a run hangs after six. A checkpoint starts that time again. The job's `alert_if_running` replaces
+this rule, and a run does not hang before its task's own time limit.
+"""
 
 from datetime import UTC, datetime, timedelta
 
@@ -46,7 +51,7 @@ def far_longer(summary: JobSummary) -> timedelta:
 
 
 def far_longer_than_most_days(summary: JobSummary) -> timedelta:
-    """The same without the job's slowest day, on which a run may have hung and then succeeded."""
+    """Return a time like `far_longer`, but ignore the slowest day. A run may have hung and then succeeded."""
     recent = (took for day, took in summary.longest.items() if max(summary.longest) - day <= EACH_DAY_KEPT)
     *other_days, _ = sorted((0.0, *recent))
     return max(timedelta(seconds=FAR_LONGER * max((usual(summary.took) or 0.0, *other_days))), SHORTEST_HANG)

@@ -1,4 +1,9 @@
-"""The facts about a job, and its health, which `judge` makes of them."""
+"""Define what goes into the judgement of a job, and what comes out.
+
+check.py collects the `JobFacts` from the store, such as the digest's summary and its open runs. judge.py
+makes a `JobHealth` of them, such as "failed since 02:00, with a KeyError". Pages, `status`, metrics and
+alarms all read that.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -31,21 +36,33 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     """How a job stands.
 
     `state` is "well", "new" until a run has succeeded, "paused" or "disabled". Or it says what is wrong:
-    "hanging" if a run takes far longer than usual, "retrying" or "keeps retrying" if a task does, the state
-    of a late run, the latest verdict, "fails often", or "slower" if runs take far longer than last month.
-    `why` explains it in a sentence, and `since` is when it began. `episode` sums up its recent failures, and
-    `setbacks` has the work that is undone. `run_id` names the run that is the cause, which was due at
-    `nominal_time`. `lock_id` releases it if it is running. `host` has it, or had it. `error` is what its task
-    or its verdict says. If `by_hosts`, hosts start the job themselves, so no beat can start or repeat it.
-    `started_by` is then "command", "function" or "apscheduler", if it is known. `route` explains why no
-    worker starts a run, or has started it. `kind` names the problem more exactly than `state`. `detail` is
-    the part of the error that other jobs can share. `failed_in` is as in a run.
 
-    The state is "stopped" if the job was due three times without a success, and no other problem says so. If
-    that has lasted for three hours, it `must_alarm`, whatever its problem is.
+    - "hanging" if a run takes far longer than usual.
+    - "retrying" or "keeps retrying" if a task does.
+    - The state of a late run, or the latest verdict.
+    - "fails often", or "slower" if runs take far longer than last month.
+    - "stopped" if the job was due three times without a success, and no other problem says so.
 
-    `usual_total_seconds` is how long a run usually takes until its last subtask has ended. `usual_seconds`
-    counts only until the run's verdict.
+    About its problem:
+
+    - `kind` names it more exactly than `state`.
+    - `why` explains it in a sentence, and `since` is when it began.
+    - `run_id` names the run that is the cause, which was due at `nominal_time`.
+    - `lock_id` releases that run if it is running.
+    - `host` has that run, or had it.
+    - `error` is what its task or its verdict says, and `failed_in` is as in a run.
+    - `detail` is the part of the error that other jobs can share.
+    - `route` explains why no worker starts a run, or has started it.
+    - `must_alarm`: the job has been stopped for three hours. It then raises an alarm, whatever its problem
+      is.
+
+    About the job:
+
+    - `by_hosts`: hosts start it themselves, so no beat can start or repeat it.
+    - `started_by` is then "command", "function" or "apscheduler", if it is known.
+    - `episode` sums up its recent failures, and `setbacks` has the work that is undone.
+    - `usual_seconds` is how long a run usually takes until its verdict.
+    - `usual_total_seconds` counts until its last subtask has ended.
     """
 
     job: str
@@ -167,11 +184,13 @@ class BadEnd(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class JobFacts:
-    """What the store says about one job. Its `definition` is None if that cannot be read.
+    """What the store says about one job.
 
-    `runs` are its open runs, and `late` has those furthest behind first. `left_by_hosts` is the planned time
-    of a run that no host had started when a beat took the job over. `usual_zone` is the zone that most jobs
-    have.
+    - `definition` is None if it cannot be read.
+    - `left_by_hosts` is the planned time of a run that no host had started when a beat took the job over.
+    - `runs` are the job's open runs.
+    - `late` has its late runs, those furthest behind first.
+    - `usual_zone` is the zone that most jobs have.
     """
 
     job: str

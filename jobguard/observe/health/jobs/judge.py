@@ -1,6 +1,8 @@
-"""Decide whether a job is healthy, from the facts that `check` has read.
+"""Decide whether a job is healthy, from the facts that check.py has read.
 
-A job may have several problems, and shows one. `_problems` lists them, and `_weight` chooses.
+A job may have several problems, and shows one. Say that the import's last run has failed, as it does now and
+then, and that its present run hangs. The failure would raise no alarm, so it must not hide the hang.
+`_problems` lists all problems of a job, and the one with the highest `_Weight` is shown.
 """
 
 from collections.abc import Iterator, Sequence

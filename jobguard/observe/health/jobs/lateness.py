@@ -1,5 +1,9 @@
 """Find runs that should have been planned, published or started by now.
 
+The digest is due at 02:00. If it has no record a little later, no beat has planned it. If it has a record and
+no message, the beat could not publish it. If it was published and has no claim, no worker has started it.
+Each of these is another kind of `Late`, and needs another fix.
+
 This reads the store and asks no beat, so it also finds runs that the leading beat has not noticed. The beats
 that stand by check this all the time, so a reading costs only what has changed since the last one.
 """
@@ -38,11 +42,15 @@ _NextTimes = dict[str, tuple[object, datetime | None]]
 
 
 class Late(msgspec.Struct, frozen=True, kw_only=True):
-    """A run that is late. Its `state` is one of LATE. `seconds` count from its planned time.
+    """A run that is late.
 
-    `task` and `queue` are those of its message, if it was published and they are known. `error` says why it
-    could not be sent. It has been waiting for `waited_seconds`, of which its job allows `allowed_seconds`, if
-    the job has a `start_deadline` or its message `expires`. An operator has started it at `requested_at`.
+    - `state` is one of LATE.
+    - `seconds` count from its planned time.
+    - `task` and `queue` are those of its message, if it was published and they are known.
+    - `error` says why it could not be sent.
+    - `waited_seconds` is how long it has been waiting.
+    - `allowed_seconds` is how long it may wait, if the job has a `start_deadline` or its message `expires`.
+    - `requested_at` is when an operator started it.
     """
 
     job: str

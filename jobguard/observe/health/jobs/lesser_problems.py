@@ -1,4 +1,8 @@
-"""Find a job's problem that is not urgent: a run waits, subtasks are silent, or runs often go wrong."""
+"""Find a job's problem that is not urgent: a run waits, subtasks are silent, or runs often go wrong.
+
+Say that a report took a minute last month, and takes three this week. `status` and the pages mention that,
+but it wakes no one.
+"""
 
 from datetime import UTC, datetime, timedelta
 

@@ -1,4 +1,9 @@
-"""Find the problem of a job whose run has not ended: it is abandoned, hangs, is late or keeps crashing."""
+"""Find the problem of a job whose run has not ended: it is abandoned, hangs, is late or keeps crashing.
+
+The digest was sent at 02:00, and no worker has started it. With no worker for its queue, that is a problem
+after 90 seconds. If the workers are only busy, it is one after an hour. A job's own settings replace these
+times.
+"""
 
 from collections.abc import Sequence
 from datetime import datetime

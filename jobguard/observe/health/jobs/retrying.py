@@ -1,5 +1,8 @@
 """Decide whether a job is retrying, and whether it has done so for far longer than usual.
 
+A task that retries for five minutes each night is only *retrying*, which is no reason for an alarm. If it is
+still retrying far beyond that, it *keeps retrying*, and people should know.
+
 Retries are measured from the first to the latest one. So an alarm comes only when a try has just failed. A
 single retry takes no time, however long its delay is, and neither does the try that succeeds.
 """

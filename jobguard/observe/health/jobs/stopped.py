@@ -1,7 +1,11 @@
-"""Decide whether a job has stopped doing its work. This is the rule beneath all others. Pure.
+"""Decide whether a job has stopped doing its work. This is the rule beneath all others.
 
-A job has stopped if it was due three times since its last success, and the third run has had far more time
-than its runs take. Other rules say why a job has a problem, and usually sooner. This one does not ask why.
+Other rules say why a job has a problem, and usually sooner. But each of them can be wrong. Say that every run
+of an import is skipped, each time for a harmless reason. No single run is a problem, and yet nothing is
+imported.
+
+So this rule does not ask why. A job has stopped if it was due three times since its last success, and the
+third run has had far more time than its runs take.
 
 Invariant: only a pause, a hold, or what a person has set for this job delays the rule. No verdict does, and
 no episode, other alarm or setting of the whole app.

@@ -65,6 +65,7 @@ from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.subtasks import counting
 from jobguard.runs.subtasks import transactions as accounts
 from jobguard.runs.transaction_parts import Fence, Seen
+from jobguard.runs.whereabouts import Workers
 from jobguard.settings import Settings
 from jobguard_store.machine.commands import DeleteRange, Put, Txn
 from tests.simulation.fleet import standard_library, store
@@ -380,7 +381,7 @@ class Model:
             begin_term=lambda _: None,
             ask_about=lambda *_: None,
             a_worker_stops=False,
-            state_for=lambda *_: recovery.Workers.QUEUED,
+            state_for=lambda *_: Workers.QUEUED,
             is_held_up=lambda record: record.queue in self._filled,
         )
         lasting = term.Lasting(_Code(app), self._publish, broker)
