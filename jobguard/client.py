@@ -92,17 +92,17 @@ class Client(EtcdClient):
         and warns if the environment says otherwise. `EtcdClient` explains the arguments.
         """
         if endpoints is _LOCAL_NODE and variable(config_dir.VARIABLE):
-            found = Settings.from_environment()
-            endpoints = found.endpoints
-            cacert = cacert or found.cacert
-            cert = cert or found.cert
-            key = key or found.key
-            username = username or found.username
+            settings = Settings.from_environment()
+            endpoints = settings.endpoints
+            cacert = cacert or settings.cacert
+            cert = cert or settings.cert
+            key = key or settings.key
+            username = username or settings.username
             if namespace is _DEFAULT_NAMESPACE:
-                namespace = found.namespace
+                namespace = settings.namespace
             if password is None and password_file is None:
-                password = found.password
-                password_file = found.password_file
+                password = settings.password
+                password_file = settings.password_file
         elif endpoints is _LOCAL_NODE:
             # To obey these variables would move the locks of programs that were written for 0.4.0 or earlier.
             _warn_if_ignored("JOBGUARD_ENDPOINTS", _LOCAL_NODE)

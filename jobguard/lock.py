@@ -162,8 +162,8 @@ def holders(client: EtcdClient, prefix: str = "", *, kind: Kind = "lock") -> lis
 
 def _queues(client: EtcdClient, prefix: str, kind: Kind) -> Iterator[Queue]:
     above = root(client, kind, "")
-    found = client.prefix(above + segment(prefix)).kvs
-    for name, group in groupby(found, key=lambda kv: kv.key[len(above) :].split(b"/")[0]):
+    kvs = client.prefix(above + segment(prefix)).kvs
+    for name, group in groupby(kvs, key=lambda kv: kv.key[len(above) :].split(b"/")[0]):
         seats = sorted((Seat.read(kv) for kv in group), key=lambda seat: seat.token)
         # A task with a `limit` may have several holders.
         most = max(seats[0].contender.most, 1)

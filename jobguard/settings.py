@@ -63,10 +63,10 @@ def _task_names(value: Any) -> tuple[str, ...]:
     if isinstance(value, str):
         value = json.loads(value) if value.lstrip().startswith("[") else value.split(",")
     if not isinstance(value, list | tuple | set | frozenset) or not all(
-        isinstance(each, str) for each in value
+        isinstance(name, str) for name in value
     ):
         raise ValueError('a list with the names of tasks is needed, such as ["shop.remind", "reports.*"]')
-    return tuple(name for each in value if (name := each.strip(AROUND)))
+    return tuple(name for spelled in value if (name := spelled.strip(AROUND)))
 
 
 def _text(value: Any) -> str:
@@ -143,7 +143,7 @@ def _jobs(value: Any) -> Mapping[str, Mapping[str, Any]]:
             raise ValueError(f"JSON is needed: {error}") from None
     if is_too_deep(value):
         raise TooDeep
-    if not isinstance(value, Mapping) or not all(isinstance(each, Mapping) for each in value.values()):
+    if not isinstance(value, Mapping) or not all(isinstance(policy, Mapping) for policy in value.values()):
         raise ValueError('a mapping is needed: {"<beat entry>": {"<policy>": value}, "*": {…}}')
     return value
 
@@ -171,7 +171,7 @@ def _notify_urls(value: Any) -> tuple[str, ...]:
     if text.startswith("[") and text.endswith("]"):
         text = text[1:-1].strip(AROUND)
     # A comma may also be a part of a URL, as between the addresses of an e-mail. So look for each beginning.
-    starts = [found.start() for found in re.finditer(rf"""(?<![^\s,;"']){_SCHEME}""", text)]
+    starts = [match.start() for match in re.finditer(rf"""(?<![^\s,;"']){_SCHEME}""", text)]
     cuts = sorted({0, *starts, len(text)})
     urls = tuple(text[start:end].strip(f"{AROUND},;") for start, end in pairwise(cuts))
     if len(urls) > _NOTIFY_MAX or not all(re.match(_SCHEME, url) for url in urls):
@@ -183,9 +183,9 @@ def _time_of_day(value: Any) -> time | None:
     text = str(value).strip(AROUND).lower()
     if text in ("off", "false", "no", "never"):
         return None
-    if not (found := re.fullmatch(r"([01]?\d|2[0-3]):([0-5]\d)(?::00)?", text)):
+    if not (match := re.fullmatch(r"([01]?\d|2[0-3]):([0-5]\d)(?::00)?", text)):
         raise ValueError('a time of day is needed, such as "08:30", or "off"')
-    return time(int(found[1]), int(found[2]))
+    return time(int(match[1]), int(match[2]))
 
 
 def _signing_secret(value: Any) -> str:
@@ -351,22 +351,24 @@ class Settings:
         if "config_dir" in given:
             folder = _checked(*given["config_dir"], _folder, secret=False)
             given = _from_folder(folder, [*given, *_set_by_urls(given)]) | given
-        found = cls._of(given)
+        settings = cls._of(given)
         # As with Django's test database, tests get a namespace of their own, so that none reaches a real job.
         if in_django_tests():
-            return replace(found, namespace=f"test_{found.namespace}")
-        return found if configured("namespace") else with_namespace_in_use(found)
+            return replace(settings, namespace=f"test_{settings.namespace}")
+        return settings if configured("namespace") else with_namespace_in_use(settings)
 
     @classmethod
     def _of(cls, given: Mapping[str, tuple[str, Any]]) -> "Settings":
-        found = {
-            each.name: _checked(*given[each.name], each.metadata["read"], secret="secret" in each.metadata)
-            for each in fields(cls)
-            if each.name in given
+        values = {
+            setting.name: _checked(
+                *given[setting.name], setting.metadata["read"], secret="secret" in setting.metadata
+            )
+            for setting in fields(cls)
+            if setting.name in given
         }
-        if "session_ttl" in found:
-            found.setdefault("beat_ttl", found["session_ttl"])
-        return cls(**found)
+        if "session_ttl" in values:
+            values.setdefault("beat_ttl", values["session_ttl"])
+        return cls(**values)
 
 
 def is_enabled(app: Any) -> bool:
@@ -514,8 +516,8 @@ def _checked(source: str, value: Any, read: Callable[[Any], Any], *, secret: boo
 def _from_conf(conf: Any, name: str) -> Any:
     """Many Django projects give their app no namespace, and still begin their settings with CELERY_."""
     key = f"{_PREFIX}{name}"
-    values = (conf.get(each) for each in (key, key.upper(), f"CELERY_{key.upper()}"))
-    return next((each for each in values if each is not None), None)
+    values = (conf.get(spelling) for spelling in (key, key.upper(), f"CELERY_{key.upper()}"))
+    return next((value for value in values if value is not None), None)
 
 
 def _refuse_unknown(conf: Any) -> None:
@@ -536,7 +538,7 @@ def _misspelt_key(conf: Any) -> str:
 
 
 def _names() -> list[str]:
-    return [each.name for each in fields(Settings)]
+    return [setting.name for setting in fields(Settings)]
 
 
 def current_app() -> Any:

@@ -78,12 +78,12 @@ def node() -> Iterator[str]:
 def _free_urls(count: int) -> list[str]:
     sockets = [socket.socket() for _ in range(count)]
     try:
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [f"http://127.0.0.1:{each.getsockname()[1]}" for each in sockets]
+        for listener in sockets:
+            listener.bind(("127.0.0.1", 0))
+        return [f"http://127.0.0.1:{bound.getsockname()[1]}" for bound in sockets]
     finally:
-        for each in sockets:
-            each.close()
+        for listener in sockets:
+            listener.close()
 
 
 def _wait_until_it_serves(url: str, process: "subprocess.Popen[bytes]", log: Path) -> None:
@@ -120,7 +120,7 @@ class _FakeProgress:
             self._store([position])
 
     def _store(self, positions: list[Position], _may_leave: bool = True) -> None:
-        self.stored += (json.loads(each.value) for each in positions)
+        self.stored += (json.loads(position.value) for position in positions)
 
     def last_checkpoint(self) -> Any:
         return json.loads(self.earlier)

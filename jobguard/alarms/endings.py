@@ -35,10 +35,14 @@ def endings(
     settled: bool,
 ) -> list[AlarmChange]:
     """Return the changes that end `alarms`. `alarming` has the concerns that are worth one, by cause."""
-    system = [each for each in alarming.values() if not each.is_about_jobs and each.kind not in DISMISSIBLE]
+    system = [
+        concern
+        for concern in alarming.values()
+        if not concern.is_about_jobs and concern.kind not in DISMISSIBLE
+    ]
     over = []
     in_part = []
-    for alarm in (each for each in alarms if not _is_hidden(each, system, settled)):
+    for alarm in (candidate for candidate in alarms if not _is_hidden(candidate, system, settled)):
         if _is_over(alarm, alarming, jobs, unended):
             over.append(alarm)
         elif change := _partial_recovery(alarm, jobs, unended):
@@ -66,12 +70,17 @@ def _is_hidden(alarm: Alarm, system: Sequence[Concern], settled: bool) -> bool:
     """Whether a problem may last although it is not listed any more."""
     # If a deploy has removed all jobs, it is likely to be rolled back, so their alarms stay open.
     if alarm.jobs:
-        return any(each.kind is Kind.ALL_GONE for each in system)
-    if any(each.subject == alarm.subject and (each.urgent or each.state == alarm.state) for each in system):
+        return any(concern.kind is Kind.ALL_GONE for concern in system)
+    if any(
+        concern.subject == alarm.subject and (concern.urgent or concern.state == alarm.state)
+        for concern in system
+    ):
         # The problem has only changed, perhaps for the worse.
         return True
     # Only a beat that has led for a moment knows what is wrong with the schedule.
-    return alarm.subject != STORE and (not settled or any(each.kind is Kind.NO_LEADER for each in system))
+    return alarm.subject != STORE and (
+        not settled or any(concern.kind is Kind.NO_LEADER for concern in system)
+    )
 
 
 def _is_over(alarm: Alarm, alarming: Container[str], jobs: Jobs, unended: Container[str]) -> bool:
@@ -84,7 +93,7 @@ def _is_over(alarm: Alarm, alarming: Container[str], jobs: Jobs, unended: Contai
 def _recoveries(over: Sequence[Alarm]) -> Iterator[AlarmChange]:
     """Close the alarms that are over. If a job has two, as after a hang and a failure, send one message."""
     covered: set[str] = set()
-    for alarm in sorted(over, key=lambda each: (len(each.jobs), each.at), reverse=True):
+    for alarm in sorted(over, key=lambda ended: (len(ended.jobs), ended.at), reverse=True):
         # A dismissed warning gets no all-clear, because it ends whether or not anything was fixed.
         is_news = alarm.state not in DISMISSIBLE and not (len(alarm.jobs) == 1 and covered >= {*alarm.jobs})
         covered |= {*alarm.jobs}
@@ -108,7 +117,7 @@ def _partial_recovery(alarm: Alarm, jobs: Jobs, unended: Container[str]) -> Alar
 
 def _about(alarm: Alarm, named: dict[str, Sighting]) -> Alarm:
     """Return an alarm as it was sent for the first of these jobs."""
-    first = min(named.values(), key=lambda each: each.at, default=None)
+    first = min(named.values(), key=lambda entry: entry.at, default=None)
     if first is None or not first.headline:
         return replace(alarm, jobs=named)
     subject = f"{len(named)} jobs" if len(named) > 1 else min(named)

@@ -19,11 +19,11 @@ def explain(client: Client, view: Overview, job: str, *, stale: bool = False) ->
     """Return one sentence, or an empty text if the job has no problem."""
     if job not in view.troubled or (concern := view.problem_of(job)) is None:
         return ""
-    if all(each.name == WEBHOOK for each in view.alarms.receivers):
+    if all(receiver.name == WEBHOOK for receiver in view.alarms.receivers):
         return NO_SENDER
-    alarms = {each.cause: each for each in Reader(client, stale).records("alarms", Alarm)}
+    alarms = {alarm.cause: alarm for alarm in Reader(client, stale).records("alarms", Alarm)}
     causes = Causes()
-    jobs = {each.job: each for each in view.health}
+    jobs = {health.job: health for health in view.health}
     held = view.may_restart
     # Only the sender knows how long it has seen a problem. So play two rounds, as if that were a minute.
     for now in (view.at - UNSERVED, view.at):

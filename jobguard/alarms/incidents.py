@@ -44,21 +44,21 @@ class Causes:
         unended: Container[str] = (),
     ) -> list[AlarmChange]:
         """Return what to do, given the `alarms` that are open. `unended` has the ids of the open runs."""
-        cases = {each.cause: weigh(each, jobs, held=held) for each in concerns}
+        cases = {concern.cause: weigh(concern, jobs, held=held) for concern in concerns}
         alarming = {cause: case.concern for cause, case in cases.items() if not case.outcome}
 
-        opened = [_only_named(each) for each in alarms.values()]
+        opened = [_only_named(alarm) for alarm in alarms.values()]
         ended = endings(opened, alarming, jobs, unended, settled=settled)
-        closed = {cause for each in ended for cause in each.close}
-        staying = {each.cause: each for each in opened if each.cause not in closed}
+        closed = {cause for change in ended for cause in change.close}
+        staying = {alarm.cause: alarm for alarm in opened if alarm.cause not in closed}
 
         facts = AlarmFacts(
             jobs=jobs,
             now=now,
             settled=settled,
             alarms=staying,
-            changing={each.keep.cause for each in ended if each.keep},
-            lingering=[each for each in staying.values() if each.cause not in alarming],
+            changing={change.keep.cause for change in ended if change.keep},
+            lingering=[alarm for alarm in staying.values() if alarm.cause not in alarming],
             memory=self._memory.seeing(concerns, now),
         )
         self.cases = cases | {cause: decide(cases[cause], facts) for cause in alarming}

@@ -150,7 +150,7 @@ class Outbox(Generic[Item]):
                 return
 
     def _forget(self, fence: Fence, items: Sequence[Item], *also: RequestOp) -> None:
-        deletes = [delete_op(self._keys.key(self._prefix, each.id)) for each in items]
+        deletes = [delete_op(self._keys.key(self._prefix, item.id)) for item in items]
         for start in range(0, len(deletes), TOGETHER):
             write(self._client, fence, *deletes[start : start + TOGETHER], *also)
 
@@ -159,16 +159,19 @@ class Outbox(Generic[Item]):
         for item in due:
             now = time.monotonic()
             window_s = BURST_WINDOW.total_seconds()
-            if self._combine is None or sum(now - each < window_s for each in self._accepted_at) < BURST:
+            if (
+                self._combine is None
+                or sum(now - accepted_at < window_s for accepted_at in self._accepted_at) < BURST
+            ):
                 yield item, [item]
                 continue
             if now - self._combined_at >= _COMBINED_EVERY_S:
                 items = list(chain([item], due))
                 self._combined_at = now
-                listed = [each for each in items if not _is_report(each)]
+                listed = [item for item in items if not _is_report(item)]
                 if listed:
                     yield self._combine(listed) if listed[1:] else listed[0], listed
-                yield from ((each, [each]) for each in items if _is_report(each))
+                yield from ((item, [item]) for item in items if _is_report(item))
             return
 
     def _due(self) -> Iterator[Item]:

@@ -73,7 +73,7 @@ def pasteable(fix: str) -> str:
     # Never cut a long command, because it could then select other runs.
     if sum(map(len, lines)) > LONG_LINE_MAX:
         return "see the steps:\n  jobguard status"
-    return "\n".join("  " * each.startswith(" ") + plain(each, LONG_LINE_MAX) for each in lines)
+    return "\n".join("  " * line.startswith(" ") + plain(line, LONG_LINE_MAX) for line in lines)
 
 
 def fitted(text: str, room: int) -> str:

@@ -39,19 +39,23 @@ class Report:
     @property
     def jobs(self) -> set[str]:
         """The jobs that it is about. The name "" stands for whatever concerns no job."""
-        return {each.job for each in self.accounts}.union(*(each.jobs or [""] for each in self.concerns))
+        return {account.job for account in self.accounts}.union(
+            *(concern.jobs or [""] for concern in self.concerns)
+        )
 
     @property
     def is_worth_sending(self) -> bool:
-        return bool(self.accounts) or not all(each.is_routine for each in self.concerns)
+        return bool(self.accounts) or not all(concern.is_routine for concern in self.concerns)
 
     def about(self, jobs: set[str]) -> "Report":
-        concerns = [each for each in self.concerns if not jobs.isdisjoint(each.jobs or [""])]
-        return replace(self, accounts=[each for each in self.accounts if each.job in jobs], concerns=concerns)
+        concerns = [concern for concern in self.concerns if not jobs.isdisjoint(concern.jobs or [""])]
+        return replace(
+            self, accounts=[account for account in self.accounts if account.job in jobs], concerns=concerns
+        )
 
 
 def usual_zone(jobs: Jobs) -> str:
-    return mode([each.zone for each in jobs.values()] or ["UTC"])
+    return mode([job.zone for job in jobs.values()] or ["UTC"])
 
 
 def last_due(at: time, jobs: Jobs, now: datetime) -> datetime:
@@ -68,7 +72,9 @@ def is_reported(jobs: Jobs, account: Account) -> bool:
 
 
 def daily(period: Period, accounts: Sequence[Account], concerns: Sequence[Concern]) -> Report:
-    return Report(accounts, [each for each in concerns if each.acknowledged or _is_listed(each)], period)
+    return Report(
+        accounts, [concern for concern in concerns if concern.acknowledged or _is_listed(concern)], period
+    )
 
 
 def _is_listed(concern: Concern) -> bool:
@@ -82,12 +88,14 @@ def after_outage(jobs: Jobs, since: datetime, now: datetime) -> Report | None:
         Account(job.job, 0, 0, missed)
         for job in jobs.values()
         if job.setbacks and not (job.silenced_until or job.by_hosts)
-        if (missed := [each for each in of_latest_outage(job.setbacks) if each.at > since])
+        if (missed := [setback for setback in of_latest_outage(job.setbacks) if setback.at > since])
         # If a beat led, but could not plan the job, that has had its own alarm.
         if not missed[-1].error
     ]
-    every = [each for account in accounts for each in account.setbacks]
-    if any(each.at - each.due >= OUTAGE for each in every) and all(now - e.at >= SETTLED for e in every):
-        accounts.sort(key=lambda each: (each.undone, each.job))
-        return Report([replace(each, setbacks=by_kind(each.setbacks)) for each in accounts])
+    every = [setback for account in accounts for setback in account.setbacks]
+    if any(setback.at - setback.due >= OUTAGE for setback in every) and all(
+        now - setback.at >= SETTLED for setback in every
+    ):
+        accounts.sort(key=lambda account: (account.undone, account.job))
+        return Report([replace(account, setbacks=by_kind(account.setbacks)) for account in accounts])
     return None

@@ -142,12 +142,12 @@ class Sender:
             # A standby's wait may never end. So first campaign without waiting, to find out whether another
             # process is elected, or whether an outage is over.
             wait = timeout if self._is_standby and self._failing_since is None else 0.0
-            names = " ".join(each.name for each in self.channel.outboxes)
+            names = " ".join(outbox.name for outbox in self.channel.outboxes)
             self._is_standby = not self._election.campaign(f"{self._role} {names}", wait)
             if self._is_standby:
                 return False
         gives_way = self._role == WEB and any(
-            each.value.split()[:1] == [BEAT] for each in self._candidates(self.channel.election)
+            candidate.value.split()[:1] == [BEAT] for candidate in self._candidates(self.channel.election)
         )
         if gives_way or self._closed:
             self._resign()
@@ -194,12 +194,12 @@ def senders(
     settings: Settings, role: str, client: Client | None = None, may_send: Callable[[], bool] = lambda: True
 ) -> list[Sender]:
     """Return a sender for each channel that is set up, not started yet. Raises ConfigurationError."""
-    found = []
+    configured = []
     for channel, is_set in ((Webhook, settings.webhook), (Notify, settings.notify)):
         if is_set:
             own = client or Client.from_settings(settings)
-            found.append(Sender(own, channel(settings, own), role, settings.session_ttl, may_send))
-    return found
+            configured.append(Sender(own, channel(settings, own), role, settings.session_ttl, may_send))
+    return configured
 
 
 class EmptiedWatch:

@@ -120,19 +120,19 @@ def services(urls: Sequence[str]) -> list[Service]:
     A service keeps its name if its token is replaced. So it then gets the messages that waited for it.
     """
     seen: Counter[str] = Counter()
-    found = []
+    receivers = []
     for text in urls:
         start, separator, rest = text.partition("://")
         tags, _, scheme = start.lower().rpartition("=")
         seen[scheme] += 1
         name = scheme if seen[scheme] == 1 else f"{scheme}-{seen[scheme]}"
-        found += Service(name, scheme + separator + rest, tags.split(",") if tags else ()).by_recipient()
-    return found
+        receivers += Service(name, scheme + separator + rest, tags.split(",") if tags else ()).by_recipient()
+    return receivers
 
 
 def _reason(logged: Iterable[logging.LogRecord]) -> str:
     """Pick what is safe to repeat from Apprise's log, which is its only report of a failure."""
-    text = " ".join(each.getMessage() for each in logged if each.levelno >= logging.WARNING)
+    text = " ".join(record.getMessage() for record in logged if record.levelno >= logging.WARNING)
     if status := _STATUS.search(text):
         return f"it answered {status[1]}"
     if "connection error" in text.lower():
@@ -159,7 +159,7 @@ def _pagerduty(plugin: Any, message: Message, _: ThroughApprise) -> None:
         optional = {"component": plugin.component, "group": plugin.group, "class": plugin.class_id}
         first_line = message.body.partition("\n")[0]
         event["client"] = "jobguard"
-        event["links"] = [{"href": each} for each in (message.link, plugin.click) if each]
+        event["links"] = [{"href": link} for link in (message.link, plugin.click) if link]
         event["payload"] = {
             "summary": fitted(f"{message.title}. {first_line}", _SUMMARY_MAX),
             "severity": plugin.severity or "critical",
@@ -218,7 +218,7 @@ def _key(message: Message) -> str:
 def _address(plugin: Any, *tables: str) -> str:
     """Look up the API of the plugin's region, in whichever of these tables its module has."""
     names = vars(sys.modules[type(plugin).__module__])
-    return str(next(names[each] for each in tables if each in names)[plugin.region_name])
+    return str(next(names[table] for table in tables if table in names)[plugin.region_name])
 
 
 def _post(plugin: Any, url: str, body: Mapping[str, Any], authorization: str) -> None:

@@ -61,10 +61,10 @@ def account_lines(report: Report, jobs: Jobs, zone: str) -> Iterator[str]:
             parts.append(f"{account.outstanding:,} with subtasks outstanding")
         yield f"{_title(account, jobs)}: {'; '.join(parts)}."
     if others := report.accounts[_COUNTED:]:
-        counts = [f"{plain(each.job, NAME_MAX)} ({each.undone:,})" for each in others[:_NAMED]]
+        counts = [f"{plain(account.job, NAME_MAX)} ({account.undone:,})" for account in others[:_NAMED]]
         yield f"Also undone: {some_of(counts, len(others))}."
     if report.period and report.accounts:
-        since, until = (_short(each, local) for each in (report.period.since, report.period.until))
+        since, until = (_short(moment, local) for moment in (report.period.since, report.period.until))
         yield f"These runs ended between {since} and {until} {report.period.until.astimezone(local):%Z}."
     elif report.accounts:
         yield f"Times are in {zone}."
@@ -143,27 +143,37 @@ def _overlapped(job: JobHealth, seen: Sighting, setbacks: Sequence[Setback]) -> 
     """Count the runs that were skipped during a problem, and not yet counted as paused, held or refused."""
     if seen.skipped is None:
         return 0
-    counted = sum(each.runs for each in setbacks if each.what in (What.PAUSED, What.HELD, What.REFUSED))
+    counted = sum(
+        setback.runs for setback in setbacks if setback.what in (What.PAUSED, What.HELD, What.REFUSED)
+    )
     skipped = job.ended.get(Verdict.SKIPPED, 0) - seen.skipped
     # Setbacks are added up by the hour, so they may also have runs that were skipped before the problem.
     return skipped - counted if skipped > counted else 0
 
 
 def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:
-    left = [(job, each) for job in undone if job in jobs for each in undone[job] if each.what != What.RERUN]
-    repeating = [(job, each) for job, each in left if each.is_one and jobs[job].is_repeating(each.due)]
+    left = [
+        (job, setback)
+        for job in undone
+        if job in jobs
+        for setback in undone[job]
+        if setback.what != What.RERUN
+    ]
+    repeating = [
+        (job, setback) for job, setback in left if setback.is_one and jobs[job].is_repeating(setback.due)
+    ]
     if repeating:
         yield "A repeat has been requested, and has not ended yet."
-    if not (left := [each for each in left if each not in repeating]):
+    if not (left := [pair for pair in left if pair not in repeating]):
         return
     (job, first), *others = left
     name = as_argument(job)
     due = stamp(first.due)
-    if all(jobs[each].needs_a_call for each, _ in left):
+    if all(jobs[name].needs_a_call for name, _ in left):
         steps = "start the work again on a host, a command with --again"
     elif others or not first.is_one:
         name = name if len(undone) == 1 else "JOB"
-        which = " that did not take place" * any(each.what == What.UNKNOWN for _, each in left)
+        which = " that did not take place" * any(setback.what == What.UNKNOWN for _, setback in left)
         steps = (
             f"find the runs, and repeat each{which}:\n  jobguard runs list --job {name.removeprefix('-- ')}\n"
         )

@@ -143,16 +143,20 @@ def last_success(client: EtcdClient, keys: Keys, run: Occurrence) -> datetime | 
     end = keys.done(Occurrence(run.job, before.replace(microsecond=0))) + b"\0"
     prefix = keys.prefix("done", run.job)
     limit = _PAGE_FIRST
-    found: list[datetime] = []
+    successes: list[datetime] = []
     while page := client.range(prefix, end, limit=limit, sort_order="DESCEND", uncounted=True).kvs:
         verdicts = readable(page, Done)
-        found += (done.nominal for done in verdicts if done.verdict is Verdict.RAN and done.nominal < before)
+        successes += (
+            done.nominal for done in verdicts if done.verdict is Verdict.RAN and done.nominal < before
+        )
         end = page[-1].key
-        if len(page) < limit or (found and keys.occurrence(end).nominal < max(found).replace(microsecond=0)):
+        if len(page) < limit or (
+            successes and keys.occurrence(end).nominal < max(successes).replace(microsecond=0)
+        ):
             break
         limit = _PAGE
-    if found:
-        return max(found)
+    if successes:
+        return max(successes)
     # The verdict may have been trimmed, if the job has been failing for long.
     kv = client.get(keys.summary(run.job))
     summary = first_readable([kv], JobSummary) or JobSummary()

@@ -68,7 +68,9 @@ class Commits:
     def hold_back(self, position: Position, session: object) -> bool:
         """Return False if there is no open transaction to wait for, so the caller stores the checkpoint."""
         watchers: list[_Watcher] = [
-            partial(_watch_django, each) for each in _django_connections() if _is_atomic(each)
+            partial(_watch_django, connection)
+            for connection in _django_connections()
+            if _is_atomic(connection)
         ]
         if session is not None:
             watchers += _session_watchers(_own_session(session))
@@ -82,12 +84,12 @@ class Commits:
         return bool(watchers)
 
     def flush(self, *, may_leave: bool) -> None:
-        ready = [each for each in self.ready if each.number > self._stored]
+        ready = [waiting for waiting in self.ready if waiting.number > self._stored]
         self.ready = []
         if ready and self._store:
-            ready.sort(key=lambda each: each.number)
+            ready.sort(key=lambda waiting: waiting.number)
             self._stored = ready[-1].number
-            self._store([each.position for each in ready], may_leave)
+            self._store([waiting.position for waiting in ready], may_leave)
 
 
 def _count(committed: list[_Waiting]) -> list[_Waiting]:
@@ -98,7 +100,7 @@ def _count(committed: list[_Waiting]) -> list[_Waiting]:
 
 
 def _flush(committed: list[_Waiting], *, may_leave: bool = True) -> None:
-    for commits in dict.fromkeys(each.commits for each in committed):
+    for commits in dict.fromkeys(waiting.commits for waiting in committed):
         commits.flush(may_leave=may_leave)
 
 
@@ -128,8 +130,8 @@ def _watch_django(connection: Any, waiting: _Waiting) -> None:
 
 def _take_hooks(connection: Any) -> list[_Waiting]:
     hooks = connection.run_on_commit
-    connection.run_on_commit = [each for each in hooks if not isinstance(each[1], _Waiting)]
-    return [each[1] for each in hooks if isinstance(each[1], _Waiting)]
+    connection.run_on_commit = [hook for hook in hooks if not isinstance(hook[1], _Waiting)]
+    return [hook[1] for hook in hooks if isinstance(hook[1], _Waiting)]
 
 
 def _after_commit(connection: Any) -> None:

@@ -35,16 +35,16 @@ def _awaits_of(future: Any) -> Iterator[FrameType]:
     while frame := getattr(coroutine, "cr_frame", None):
         yield (last := frame)
         coroutine = coroutine.cr_await
-    for each in _awaited(future, last):
-        if (hasattr(each, "get_coro") or hasattr(each, "_children")) and not each.done():
-            yield from _awaits_of(each)
+    for awaited in _awaited(future, last):
+        if (hasattr(awaited, "get_coro") or hasattr(awaited, "_children")) and not awaited.done():
+            yield from _awaits_of(awaited)
             return
 
 
 def _awaited(future: Any, last: FrameType | None) -> list[Any]:
     """Return what a task awaits directly or through `gather`, `wait_for`, `wait` or a TaskGroup."""
-    found = [getattr(future, "_fut_waiter", None), *getattr(future, "_children", ())]
+    futures = [getattr(future, "_fut_waiter", None), *getattr(future, "_children", ())]
     if last and last.f_globals.get("__name__") in ("asyncio.tasks", "asyncio.taskgroups"):
         names = last.f_locals
-        found += [names.get("fut"), *names.get("fs", ()), *getattr(names.get("self"), "_tasks", ())]
-    return found
+        futures += [names.get("fut"), *names.get("fs", ()), *getattr(names.get("self"), "_tasks", ())]
+    return futures

@@ -163,7 +163,7 @@ def held() -> Held:
 
     Raises NotGuarded if it holds none, as in a plain or eager call.
     """
-    found = HELD.get(None)
-    if found is None:
+    key = HELD.get(None)
+    if key is None:
         raise NotGuarded("this code is not the body of a task with a jobguard option, run by a worker")
-    return found
+    return key

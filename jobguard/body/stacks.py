@@ -167,7 +167,7 @@ def stack_on_request(client: EtcdClient, nonce: str, first: FrameType) -> Iterat
 
 def _with_code(call: Call) -> StackFrame:
     code = linecache.getline(call.file, call.line).strip()
-    file, function, code = (kept_text(each, _TEXT_MAX) for each in (call.file, call.function, code))
+    file, function, code = (kept_text(text, _TEXT_MAX) for text in (call.file, call.function, code))
     return StackFrame(file, call.line, function, code)
 
 

@@ -138,7 +138,7 @@ def why_no_remote_control(app: Celery, failure: Exception | None = None) -> str:
         cause = failure.__cause__ if isinstance(failure, OperationalError) else failure
         # RabbitMQ may also refuse by closing the connection, but that error is not recoverable.
         kinds = connection.connection_errors, connection.recoverable_connection_errors
-        was_cut = isinstance(cause, OSError) or all(isinstance(cause, each) for each in kinds)
+        was_cut = isinstance(cause, OSError) or all(isinstance(cause, kind) for kind in kinds)
     if not app.conf.worker_enable_remote_control:
         return "worker_enable_remote_control is off"
     if isinstance(failure, ContentDisallowed):
@@ -163,7 +163,10 @@ def find_workers(app: Celery, listed: Collection[str], routes: Collection[TaskRo
     queues = {route.queue for route in routes}
     answers = ask(app, "active_queues")
     taken = {node: queue_names(reply) for node, reply in answers.items()}
-    guarding = {*listed, *(node for node, reply in answers.items() if any(GUARDED in each for each in reply))}
+    guarding = {
+        *listed,
+        *(node for node, reply in answers.items() if any(GUARDED in command for command in reply)),
+    }
     # Workers without an entry may guard their tasks, too, because entries expire while the store is
     # unreachable. So ask each of them that may take one of our messages.
     unlisted = [node for node in sorted(taken.keys() - set(listed)) if None in queues or taken[node] & queues]
@@ -197,7 +200,7 @@ def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **argumen
     )
     by_node: dict[str, Any] = {}
     # Workers that share a node name count as one, with the queues and the tasks of all.
-    for node, answer in (item for each in answers or () for item in each.items()):
+    for node, answer in (item for reply in answers or () for item in reply.items()):
         before = by_node.get(node)
         by_node[node] = before + answer if isinstance(before, list) and isinstance(answer, list) else answer
     return {node: answer for node, answer in by_node.items() if not _is_error(answer)}

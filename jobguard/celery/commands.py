@@ -59,7 +59,7 @@ def jobguard(ctx: click.Context) -> None:
         zone=lambda: _zone(app),
         knows=lambda task: _knows(app, task),
         old_schedules=lambda scheduler: _old_schedules(app, scheduler),
-        old_beat=lambda client, scheduler, found: _old_beat(app, client, scheduler, found),
+        old_beat=lambda client, scheduler, schedules: _old_beat(app, client, scheduler, schedules),
         another_environment=lambda client: _another_environment(app, client),
     )
 

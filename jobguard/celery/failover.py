@@ -34,12 +34,12 @@ def read_failover(client: Client) -> Failover | None:
         if not (status.first_revision and status.kept_revision):
             return None
         try:
-            found = _as_it_began(client, status, known)
+            failover = _as_it_began(client, status, known)
         except Compacted:
             return None
         unchanged = compare_mod(key, stored.mod_revision if stored else 0)
-        if client.txn_until_known((unchanged,), (put_op(key, encode(found)),)).succeeded:
-            return found
+        if client.txn_until_known((unchanged,), (put_op(key, encode(failover)),)).succeeded:
+            return failover
 
 
 def _as_it_began(client: Client, status: DatabaseStatus, before: Failover | None) -> Failover:
@@ -47,7 +47,7 @@ def _as_it_began(client: Client, status: DatabaseStatus, before: Failover | None
     read = partial(client.range, revision=status.first_revision)
     # Before 0.6.0, two workers with one name have only one key under workers/.
     prefixes = map(keys.prefix, ("workers", "consumers", "children"))
-    leases = {kv.lease for each in prefixes for kv in read(each, prefix_end(each), keys_only=True).kvs}
+    leases = {kv.lease for prefix in prefixes for kv in read(prefix, prefix_end(prefix), keys_only=True).kvs}
     unguarded = first_readable(read(keys.unguarded()).kvs, UnguardedWorkers)
     loss = Loss(
         cluster=cluster_name(status.former_id),

@@ -36,7 +36,7 @@ def ensure_output() -> None:
 
 
 def _has_output(logger: logging.Logger) -> bool:
-    if any(not isinstance(each, logging.NullHandler) for each in logger.handlers):
+    if any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers):
         return True
     return logger.propagate and logger.parent is not None and _has_output(logger.parent)
 

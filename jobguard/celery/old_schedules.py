@@ -47,9 +47,9 @@ def old_schedules(app: Celery, scheduler: str) -> list[OldSchedule]:
     app.loader.import_default_modules()
     app.finalize()
     # Celery's clean-up entry is left out, because the new beats have their own.
-    found = [each for each in _READERS[scheduler](app) if each.job != CLEAN_UP]
+    schedules = [old for old in _READERS[scheduler](app) if old.job != CLEAN_UP]
     ours = {name: OldSchedule(job=name, problem=IN_BEAT_SCHEDULE) for name in app.conf.beat_schedule}
-    return sorted((ours.get(each.job, each) for each in found), key=lambda each: each.job)
+    return sorted((ours.get(old.job, old) for old in schedules), key=lambda old: old.job)
 
 
 def old_beat(app: Celery, client: Client, scheduler: str, found: Iterable[OldSchedule]) -> str:
@@ -60,24 +60,24 @@ def old_beat(app: Celery, client: Client, scheduler: str, found: Iterable[OldSch
     now = datetime.now(UTC)
     sent = [
         StoredSchedule(
-            job=each.job,
-            task=each.definition.task,
+            job=old.job,
+            task=old.definition.task,
             text="",
-            fingerprint=each.definition.times().fingerprint,
+            fingerprint=old.definition.times().fingerprint,
             since=now,
-            args=each.definition.args,
-            kwargs=each.definition.kwargs,
+            args=old.definition.args,
+            kwargs=old.definition.kwargs,
             portable=True,
         )
-        for each in found
-        if each.definition
+        for old in found
+        if old.definition
     ]
-    beats = [each for each in other_beats(client, schedules=sent) if not _has_ended(each)]
-    return ", ".join(f"{each.where} sent {named(each.jobs)} at {each.last_at:%H:%M:%S} UTC" for each in beats)
+    beats = [beat for beat in other_beats(client, schedules=sent) if not _has_ended(beat)]
+    return ", ".join(f"{beat.where} sent {named(beat.jobs)} at {beat.last_at:%H:%M:%S} UTC" for beat in beats)
 
 
 def _has_ended(beat: OtherBeat) -> bool:
-    return beat.host == gethostname() and all(each.pid != beat.pid for each in processes())
+    return beat.host == gethostname() and all(process.pid != beat.pid for process in processes())
 
 
 # --- django-celery-beat ---

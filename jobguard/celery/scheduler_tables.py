@@ -45,7 +45,9 @@ def entries_of(scheduler: Any) -> tuple[dict[str, str], bool]:
         return {row.name: row.task for row in enabled_django_rows(scheduler.Model)}, True
     is_celerys = getattr(kind, "schedule", None) in (Scheduler.schedule, PersistentScheduler.schedule)
     entries = scheduler.schedule if is_celerys else scheduler.app.conf.beat_schedule
-    tasks = {name: each["task"] if isinstance(each, Mapping) else each.task for name, each in entries.items()}
+    tasks = {
+        name: entry["task"] if isinstance(entry, Mapping) else entry.task for name, entry in entries.items()
+    }
     return tasks, is_celerys
 
 

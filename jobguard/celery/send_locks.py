@@ -100,9 +100,9 @@ def _logging_errors(task: Any) -> Iterator[None]:
 
 
 def _among(kind: type, known: Mapping[str, str]) -> type | None:
-    for each in kind.__mro__:
-        if each.__name__ in known and known[each.__name__] == _package(each):
-            return each
+    for base in kind.__mro__:
+        if base.__name__ in known and known[base.__name__] == _package(base):
+            return base
     return None
 
 

@@ -141,13 +141,13 @@ class StockBeat:
         return Client.from_settings(self._settings, timeout=_FIRST_LOOK_S)
 
     def _look(self) -> None:
-        found = None
+        schedule = None
         try:
             leading = leading_schedule(self._client)
             if leading is not None and self._reaches_our_workers(self._client, leading):
-                found = leading
+                schedule = leading
         finally:
-            self._leading = found
+            self._leading = schedule
             self._looked.set()
 
     def _reaches_our_workers(self, client: Client, leading: LeadingSchedule) -> bool:
@@ -177,6 +177,6 @@ def leading_schedule(client: Client) -> LeadingSchedule | None:
     leader = leading_beat(election_leaders(reader.keys, elections))
     if leader is None:
         return None
-    tasks = {each.job: each.task for each in readable(schedules, StoredSchedule)}
+    tasks = {schedule.job: schedule.task for schedule in readable(schedules, StoredSchedule)}
     broker = decode(identity[0].value, Identity).broker if identity else ""
     return LeadingSchedule(leader.where, tasks, broker)

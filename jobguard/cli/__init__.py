@@ -127,8 +127,8 @@ def _from_extra(name: str) -> object:
     from importlib.metadata import entry_points
 
     try:
-        (found,) = entry_points(group="jobguard.commands", name=name)
-        return found.load()
+        (entry_point,) = entry_points(group="jobguard.commands", name=name)
+        return entry_point.load()
     except ModuleNotFoundError as missing:
         if (missing.name or "").startswith("jobguard"):
             raise

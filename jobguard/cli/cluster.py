@@ -61,25 +61,25 @@ def _print_cluster(seen: observe.Cluster) -> None:
     click.echo(f"{seen.health}: {seen.summary}")
     if not seen.postgresql:
         _print_nodes(seen)
-    for each in seen.notices:
-        click.echo(f"warning: {each.text}")
-        print_fix(each.fix, indent=0)
+    for notice in seen.notices:
+        click.echo(f"warning: {notice.text}")
+        print_fix(notice.fix, indent=0)
 
 
 def _print_nodes(seen: observe.Cluster) -> None:
     rows = [
         (
-            each.name or "(not started)",
-            each.state,
-            ",".join(each.client_urls),
-            each.build,
-            each.term,
-            each.applied_index,
-            each.lag,
-            "" if each.db_size_bytes is None else f"{each.db_size_bytes / (1 << 20):.1f} MiB",
-            each.trouble,
+            node.name or "(not started)",
+            node.state,
+            ",".join(node.client_urls),
+            node.build,
+            node.term,
+            node.applied_index,
+            node.lag,
+            "" if node.db_size_bytes is None else f"{node.db_size_bytes / (1 << 20):.1f} MiB",
+            node.trouble,
         )
-        for each in seen.members
+        for node in seen.members
     ]
     heads = ("MEMBER", "STATE", "ADDRESS", "VERSION", "TERM", "APPLIED", "LAG", "FILE", "PROBLEM")
     print_table(heads, rows, "No members.")
@@ -145,8 +145,8 @@ def member() -> None:
 @node_command(member, name="list", epilog="Example: jobguard cluster member list -o json")
 def list_members(call: Invocation) -> None:
     """List the members that a majority of the store knows. A member that has never started has no name."""
-    found = call.client.members()
-    call.answer({"members": list(map(_as_json, found))}, lambda: _print_members(found))
+    listed = call.client.members()
+    call.answer({"members": list(map(_as_json, listed))}, lambda: _print_members(listed))
 
 
 def _as_json(each: wire.Member) -> dict[str, object]:
@@ -162,13 +162,13 @@ def _as_json(each: wire.Member) -> dict[str, object]:
 def _print_members(found: tuple[wire.Member, ...]) -> None:
     rows = [
         (
-            f"{int(each.ID):x}",
-            each.name or "(not started)",
-            "learner" if each.isLearner else "voter",
-            ",".join(each.peerURLs),
-            ",".join(each.clientURLs),
+            f"{int(node.ID):x}",
+            node.name or "(not started)",
+            "learner" if node.isLearner else "voter",
+            ",".join(node.peerURLs),
+            ",".join(node.clientURLs),
         )
-        for each in found
+        for node in found
     ]
     print_table(("ID", "NAME", "VOTE", "PEER URLS", "CLIENT URLS"), rows, "No members.")
 
@@ -210,9 +210,9 @@ def print_start_command(added: wire.Member, words: list[str]) -> None:
 @WHICH
 def promote(call: Invocation, which: str) -> None:
     """Let a learner vote, if it has caught up. MEMBER is a name or an id."""
-    found = members.find(call.client, which)
-    members.promote(call.client, found)
-    _answer_with_members(call, f"{_called(found)} votes from now on.")
+    node = members.find(call.client, which)
+    members.promote(call.client, node)
+    _answer_with_members(call, f"{_called(node)} votes from now on.")
 
 
 @node_command(member, epilog="Example: jobguard cluster member remove s3")
@@ -220,13 +220,13 @@ def promote(call: Invocation, which: str) -> None:
 @YES
 def remove(call: Invocation, which: str, yes: bool) -> None:
     """Remove a member permanently. Its node stops, and can come back only as a new member."""
-    found = members.find(call.client, which)
-    if warning := _cost_of_removing(call, found):
+    node = members.find(call.client, which)
+    if warning := _cost_of_removing(call, node):
         click.echo(f"Warning: {warning}.", err=True)
     if not yes:
-        confirm(f"Remove {_called(found)} for good?")
-    members.remove(call.client, found)
-    _answer_with_members(call, f"{_called(found)} was removed.")
+        confirm(f"Remove {_called(node)} for good?")
+    members.remove(call.client, node)
+    _answer_with_members(call, f"{_called(node)} was removed.")
 
 
 @node_command(member, epilog="Example: jobguard cluster member replace s1")
@@ -237,21 +237,21 @@ def replace(call: Invocation, which: str, yes: bool) -> None:
 
     Then start the node with its usual flags. It copies the data from the others.
     """
-    found = members.find(call.client, which)
+    node = members.find(call.client, which)
     seen = observe.cluster(call.client)
     if not yes and any(
-        each.id == f"{int(found.ID):x}" and each.state in ("leader", "follower", "learner", "unknown")
-        for each in seen.members
+        other.id == f"{int(node.ID):x}" and other.state in ("leader", "follower", "learner", "unknown")
+        for other in seen.members
     ):
-        click.echo(f"Warning: {found.name} is running, and has its data. Replacing it stops it.", err=True)
-        confirm(f"Replace {_called(found)}?")
-    added = members.replace(call.client, found).member or wire.Member(peerURLs=found.peerURLs)
+        click.echo(f"Warning: {node.name} is running, and has its data. Replacing it stops it.", err=True)
+        confirm(f"Replace {_called(node)}?")
+    added = members.replace(call.client, node).member or wire.Member(peerURLs=node.peerURLs)
     how = (
         "an empty data directory and --initial-cluster-state existing"
         if seen.etcd
         else "its usual flags; its --initial-cluster must name another member, too"
     )
-    sentence = f"{_called(found)} was replaced by member {int(added.ID):x}. Start it with {how}."
+    sentence = f"{_called(node)} was replaced by member {int(added.ID):x}. Start it with {how}."
     call.answer({"member": _as_json(added)}, sentence)
 
 
@@ -267,9 +267,9 @@ def _cost_of_removing(call: Invocation, found: wire.Member) -> str:
 @PEER_URLS
 def update(call: Invocation, which: str, peer_urls: str) -> None:
     """Change the peer address of MEMBER. A member that moves keeps its data and its id."""
-    found = members.find(call.client, which)
-    members.update(call.client, found, _split(peer_urls))
-    _answer_with_members(call, f"{_called(found)} is reached at {peer_urls} from now on.")
+    node = members.find(call.client, which)
+    members.update(call.client, node, _split(peer_urls))
+    _answer_with_members(call, f"{_called(node)} is reached at {peer_urls} from now on.")
 
 
 def _answer_with_members(call: Invocation, sentence: str) -> None:
@@ -295,9 +295,9 @@ def user() -> None:
 @node_command(user, name="list", epilog="Example: jobguard cluster user list")
 def list_users(call: Invocation) -> None:
     """List the store's users, and the keys that each may use."""
-    found = users.list_users(call.client)
-    rows = [(each.name, ", ".join(each.may_use) or "nothing") for each in found]
-    call.answer({"users": found}, lambda: print_table(("NAME", "MAY USE"), rows, "The store has no users."))
+    listed = users.list_users(call.client)
+    rows = [(store_user.name, ", ".join(store_user.may_use) or "nothing") for store_user in listed]
+    call.answer({"users": listed}, lambda: print_table(("NAME", "MAY USE"), rows, "The store has no users."))
 
 
 @node_command(
@@ -358,9 +358,9 @@ def _password_in(file: Path) -> str:
             create_file(file, f"{secrets.token_urlsafe(32)}\n".encode())
         content = file.read_bytes()
     try:
-        found = content.decode().rstrip("\r\n")
+        password = content.decode().rstrip("\r\n")
     except UnicodeDecodeError:
-        found = ""
-    if not found.strip():
+        password = ""
+    if not password.strip():
         raise ConfigurationError(f"{file} holds no password: write one into it as UTF-8, or name a new file")
-    return found
+    return password

@@ -218,7 +218,7 @@ def print_table(
         click.echo(if_empty, err=True)
     cells = [["" if cell is None else one_line(str(cell)) for cell in row] for row in (heads, *rows)]
     lengths = [[len(row[column]) for row in cells] for column in range(len(heads) - 1)]
-    widths = [max(each for each in column if each <= _COLUMN_MAX) for column in lengths]
+    widths = [max(length for length in column if length <= _COLUMN_MAX) for column in lengths]
     for row in cells if rows else ():
         padded = [cell.ljust(width) for cell, width in zip(row[:-1], widths, strict=True)]
         click.echo("  ".join((*padded, row[-1])).rstrip())
@@ -228,7 +228,7 @@ def print_table(
 
 def one_line(text: str) -> str:
     """Replace line ends and control characters, which may come with a job's name or an error."""
-    return "".join(each if each.isprintable() else " " for each in text)
+    return "".join(character if character.isprintable() else " " for character in text)
 
 
 def print_fix(fix: str, *, indent: int) -> None:

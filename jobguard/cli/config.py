@@ -37,7 +37,9 @@ def get(call: Invocation, key: str | None) -> None:
         text = entries[0].text
         call.answer(entries[0], lambda: click.echo(text if sys.stdout.isatty() else text.encode()))
     for refusal in {
-        (each.host, each.pid, each.prefix): each for e in entries for each in e.refused_by
+        (refused.host, refused.pid, refused.prefix): refused
+        for entry in entries
+        for refused in entry.refused_by
     }.values():
         click.echo(
             f"Warning: {refusal.host} pid {refusal.pid} does not use the current values of {refusal.prefix} "
@@ -84,10 +86,10 @@ def history(call: Invocation, key: str, limit: int, cursor: str | None) -> None:
     page = observe.config_history(call.client, key, limit=limit, cursor=cursor, stale=call.stale)
     rows = [
         (
-            *(each.revision, utc(each.at), each.key),
-            *(each.before or "not set", each.after or "deleted", each.by, each.reason),
+            *(change.revision, utc(change.at), change.key),
+            *(change.before or "not set", change.after or "deleted", change.by, change.reason),
         )
-        for each in page.items
+        for change in page.items
     ]
     heads = ("REVISION", "AT", "KEY", "BEFORE", "AFTER", "BY", "WHY")
     call.answer(page, lambda: print_table(heads, rows, "No changes are recorded.", page.next_cursor))
@@ -116,8 +118,11 @@ def rollback(call: Invocation, key: str, revision: int | None, reason: str) -> N
 
     Without REVISION, undo the latest change. `jobguard config diff` previews what this undoes.
     """
-    found = roll_back_config(call.client, key, actor=by_cli(reason), revision=revision)
-    back = [Difference(key=each.key, then=each.now, now=each.then, revision=0) for each in found]
+    differences = roll_back_config(call.client, key, actor=by_cli(reason), revision=revision)
+    back = [
+        Difference(key=difference.key, then=difference.now, now=difference.then, revision=0)
+        for difference in differences
+    ]
     _answer_with(call, back)
 
 
@@ -125,18 +130,18 @@ def _answer_with(call: Invocation, found: list[Difference]) -> None:
     """Print what differs, with secrets masked, as a diff of the lines that `config get` could print."""
     changes = [
         {
-            "key": each.key,
-            "before": shown_value(each.key, each.then),
-            "after": shown_value(each.key, each.now),
+            "key": difference.key,
+            "before": shown_value(difference.key, difference.then),
+            "after": shown_value(difference.key, difference.now),
         }
-        for each in found
+        for difference in found
     ]
 
     def print_text() -> None:
-        for each in changes:
-            for sign, value in (("-", each["before"]), ("+", each["after"])):
+        for change in changes:
+            for sign, value in (("-", change["before"]), ("+", change["after"])):
                 if value:
-                    click.echo(f"{sign} {each['key']} = {value}")
+                    click.echo(f"{sign} {change['key']} = {value}")
         if not changes:
             click.echo("Nothing differs.", err=True)
 

@@ -47,25 +47,25 @@ def health(call: Invocation) -> None:
     does not fix: the store, the broker, its scheduler's database or this host's clock. It is 1 if the beat or
     its scheduler hangs, if it does not run, or if another project has its namespace.
     """
-    found = _health_of_local_beats(call.client)
-    call.answer(found, found.summary)
-    sys.exit(found.exit_code)
+    local_health = _health_of_local_beats(call.client)
+    call.answer(local_health, local_health.summary)
+    sys.exit(local_health.exit_code)
 
 
 def _health_of_local_beats(client: Client) -> Health:
     store_error = _why_no_store(client)
     outage: BeatState = "no quorum" if client.endpoints.kind.has_nodes else "no store"
     beats = [
-        _beat_health(each, outage if store_error else None)
-        for each in beat_pulse.beats(client.namespace)
-        if not each.has_other_store(client.known_cluster_id, client.urls)
+        _beat_health(pulse, outage if store_error else None)
+        for pulse in beat_pulse.beats(client.namespace)
+        if not pulse.has_other_store(client.known_cluster_id, client.urls)
     ]
     if not beats:
         summary = f"no jobguard beat of namespace {client.namespace!r} runs on this host with this store"
         if users := beat_pulse.hidden_from_us():
             summary += f", as far as this user can see: run this again as {' or '.join(users)}"
         return Health(state="no beat", summary=summary, beats=[])
-    worst = min(beats, key=lambda each: get_args(BeatState).index(each.state))
+    worst = min(beats, key=lambda beat: get_args(BeatState).index(beat.state))
     trouble = f": {store_error or worst.trouble}" if store_error or worst.trouble else ""
     return Health(
         state=worst.state,

@@ -26,11 +26,11 @@ _SETBACK = ("what", "due", "at", "until", "runs", "is_more", "subtasks", "error"
 
 
 def health_json(job: JobHealth) -> dict[str, Any]:
-    found = _only(_JOB, job)
-    found["episode"] = job.episode and _only(_EPISODE, job.episode)
-    found["setbacks"] = [_only(_SETBACK, each) for each in job.setbacks]
-    return found
+    fields = _only(_JOB, job)
+    fields["episode"] = job.episode and _only(_EPISODE, job.episode)
+    fields["setbacks"] = [_only(_SETBACK, setback) for setback in job.setbacks]
+    return fields
 
 
 def _only(fields: tuple[str, ...], value: msgspec.Struct) -> dict[str, Any]:
-    return {name: each for name, each in msgspec.to_builtins(value).items() if name in fields}
+    return {name: item for name, item in msgspec.to_builtins(value).items() if name in fields}

@@ -36,8 +36,8 @@ class HeldCommand:
 
     def __enter__(self) -> "HeldCommand":
         # A signal that is ignored stays so. `nohup` ignores SIGHUP, for this process and the command.
-        heeded = [each for each in ENDING if signal.getsignal(each) is not signal.SIG_IGN]
-        self._handlers = {each: signal.signal(each, self._on_signal) for each in heeded}
+        heeded = [number for number in ENDING if signal.getsignal(number) is not signal.SIG_IGN]
+        self._handlers = {number: signal.signal(number, self._on_signal) for number in heeded}
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -101,9 +101,9 @@ class HeldCommand:
 
     def _pass_on(self, number: int) -> None:
         adopt_orphans()
-        for each in (number, signal.SIGCONT):
+        for sent in (number, signal.SIGCONT):
             # Only Linux lists the command's processes.
             if self._shares_group and not descendants():
-                self._process.send_signal(each)
+                self._process.send_signal(sent)
             else:
-                self._group.signal_all(each)
+                self._group.signal_all(sent)

@@ -234,21 +234,21 @@ class _Deploy:
         say_at = 0.0
         said = list[str]()
         while True:
-            found = None
+            standstill = None
             try:
                 if time.monotonic() >= renew_at:
                     kept.renew()
                     renew_at = time.monotonic() + kept.ttl.total_seconds() / 6
-                found = kept.standstill()
-                lines = _by_job(found.awaited)
+                standstill = kept.standstill()
+                lines = _by_job(standstill.awaited)
             except (Unavailable, OutcomeUnknown) as error:
                 lines = [f"the store, which does not answer: {error}"]
             child.check_signals()
-            if found and found.is_reached:
-                return found
+            if standstill and standstill.is_reached:
+                return standstill
             if time.monotonic() >= deadline:
                 _list("still waiting for:", lines or ["the leading beat, to confirm the hold"])
-                raise GaveUp.waiting_for(self.timeout, found.awaited if found else [])
+                raise GaveUp.waiting_for(self.timeout, standstill.awaited if standstill else [])
             if lines and lines != said and time.monotonic() >= say_at:
                 _list("no new run starts. Waiting for:", lines)
                 said = lines
@@ -306,8 +306,8 @@ class _Deploy:
 def _by_job(work: Sequence[UnfinishedWork]) -> list[str]:
     """Describe the first run of each job, so that the backlog of a frequent job does not hide the others."""
     jobs: dict[str, list[UnfinishedWork]] = {}
-    for each in work:
-        jobs.setdefault(each.run.job, []).append(each)
+    for unfinished in work:
+        jobs.setdefault(unfinished.run.job, []).append(unfinished)
     return [f"{first} ({len(others):,} more)" if others else str(first) for first, *others in jobs.values()]
 
 
@@ -335,7 +335,7 @@ def _breach(kept: KeptHold) -> str:
     """Renew the hold, and say why it may not protect the command; empty if it does."""
     try:
         kept.renew()
-        jobs = sorted({each.run.job for each in kept.standstill().awaited})
+        jobs = sorted({unfinished.run.job for unfinished in kept.standstill().awaited})
         return f"work of {named(jobs)} has started despite the hold" if jobs else ""
     except NotHeld as error:
         return str(error)

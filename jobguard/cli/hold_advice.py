@@ -32,7 +32,7 @@ class GaveUp(NotHeld):
     @classmethod
     def waiting_for(cls, timeout: timedelta, awaited: Sequence[UnfinishedWork]) -> Self:
         words = "--yes", "--reason", "a deploy must go out", "--"
-        runs = [each.run for each in awaited if not each.is_of_subtasks]
+        runs = [work.run for work in awaited if not work.is_of_subtasks]
         stopping = [as_pasted("runs", "stop", *words, run.job, run.stamp) for run in runs]
         of_subtasks = ". To get past subtasks, first stop their workers: the rest then waits in its queue"
         advice = "Or first stop these runs, which leaves their work undone:"

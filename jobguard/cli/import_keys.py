@@ -42,19 +42,19 @@ def import_keys(
             f"{same.pop()} is the store to copy from and the one to copy to: --endpoints names "
             f"the {'latter' if to is None else 'former'}"
         )
-    found = compare_stores(source, target, prefix)
+    comparison = compare_stores(source, target, prefix)
     if yes:
-        if found.differ and not overwrite:
+        if comparison.differ and not overwrite:
             raise ConfigurationError(
-                f"nothing was written, because {found.differing} would be replaced: --overwrite does it"
+                f"nothing was written, because {comparison.differing} would be replaced: --overwrite does it"
             )
-        count = found.missing + len(found.differ)
+        count = comparison.missing + len(comparison.differ)
         with click.progressbar(length=count, label=f"Copying {prefix}", file=sys.stderr) as bar:
             for written in copy_keys(source, target, prefix, overwrite=overwrite):
                 bar.update(written)
-    call.answer(found, lambda: _print(found, yes))
-    if not yes and (found.missing or found.differ):
-        replacing = ", and --overwrite also those that differ" if found.differ and not overwrite else ""
+    call.answer(comparison, lambda: _print(comparison, yes))
+    if not yes and (comparison.missing or comparison.differ):
+        replacing = ", and --overwrite also those that differ" if comparison.differ and not overwrite else ""
         click.echo(
             "Leases and revisions are not copied. So fencing tokens start over, and fenced databases "
             f"reject them until you call `move`.\nNothing was written: --yes copies the keys{replacing}.",

@@ -36,10 +36,10 @@ def jobs(call: Invocation, job: str | None, limit: int, cursor: str | None) -> N
         page = observe.schedules(call.client, limit=limit, cursor=cursor, stale=call.stale)
         call.answer(page, lambda: _print_jobs(call, page))
         return
-    found = observe.job(call.client, job, stale=call.stale)
+    details = observe.job(call.client, job, stale=call.stale)
     health = observe.health_of(call.client, job, stale=call.stale)
-    answer = {"schedule": found.schedule, "health": health_json(health), "runs": found.runs}
-    call.answer(answer, lambda: _print_job(found, health, _about_alarm(call, health)))
+    answer = {"schedule": details.schedule, "health": health_json(health), "runs": details.runs}
+    call.answer(answer, lambda: _print_job(details, health, _about_alarm(call, health)))
 
 
 def pause_text(schedule: observe.Schedule) -> str:
@@ -62,22 +62,22 @@ def delay_text(schedule: observe.Schedule) -> str:
 
 
 def _print_jobs(call: Invocation, page: observe.Page[observe.Schedule]) -> None:
-    health = {each.job: each for each in job_health(call.client, stale=call.stale).items}
-    last_runs = _last_runs(call, [health[each.job] for each in page.items if each.job in health])
+    health = {job.job: job for job in job_health(call.client, stale=call.stale).items}
+    last_runs = _last_runs(call, [health[schedule.job] for schedule in page.items if schedule.job in health])
     rows = [
         (
-            *(each.job, _state(health[each.job]), last_runs.get(each.job, "")),
-            *(_due_next(each), _times(each), each.task, _origin(each), pause_text(each)),
+            *(schedule.job, _state(health[schedule.job]), last_runs.get(schedule.job, "")),
+            *(_due_next(schedule), _times(schedule), schedule.task, _origin(schedule), pause_text(schedule)),
         )
-        for each in page.items
+        for schedule in page.items
         # A job is missing here if it was removed between the two readings.
-        if each.job in health
+        if schedule.job in health
     ]
     heads = ("JOB", "STATE", "LAST RUN", "DUE NEXT", "TIMES", "TASK", "FROM", "PAUSED")
     print_table(heads, rows, "No jobs are planned.", page.next_cursor)
-    for each in page.items:
-        if each.job in health and (silence := _silence_text(health[each.job])):
-            click.echo(one_line(f"{each.job} is silenced {silence}"), err=True)
+    for listed in page.items:
+        if listed.job in health and (silence := _silence_text(health[listed.job])):
+            click.echo(one_line(f"{listed.job} is silenced {silence}"), err=True)
     if not page.next_cursor and (unsent := schedulers(call.client, stale=call.stale).unsent).disabled:
         click.echo(
             one_line(f"Disabled in the scheduler: {some_of(unsent.disabled, unsent.disabled_count)}"),
@@ -116,7 +116,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth, about_alarm: str) ->
             click.echo(f"  {name + ':':15}{one_line(value)}")
     click.echo()
     last = job.runs[-_LAST_RUNS:]
-    latest = [*(run for run in job.in_progress if run.id not in {each.id for each in last}), *last]
+    latest = [*(run for run in job.in_progress if run.id not in {ended.id for ended in last}), *last]
     rows = [(stamp(run.nominal_time), run.shown_as, duration(run.total_seconds), run.why) for run in latest]
     print_table(("DUE", "VERDICT", "TOOK", "WHY"), rows[::-1], "No runs yet.")
     if health.run_id:
@@ -132,7 +132,9 @@ def _state(job: JobHealth) -> str:
 def _last_runs(call: Invocation, jobs: list[JobHealth]) -> dict[str, str]:
     verdicts = {Occurrence(job.job, job.last_run): job.last_verdict for job in jobs if job.last_run}
     subtasks = subtasks_of(Reader(call.client, call.stale), verdicts)
-    return {run.job: f"{run.stamp} {shown_as(each, subtasks.get(run))}" for run, each in verdicts.items()}
+    return {
+        run.job: f"{run.stamp} {shown_as(verdict, subtasks.get(run))}" for run, verdict in verdicts.items()
+    }
 
 
 def _policy(schedule: observe.Schedule) -> str:

@@ -69,7 +69,7 @@ def _print_locks(page: observe.Page[observe.Lock]) -> None:
 @ASKED_REASON
 @click.option(
     "--then",
-    type=click.Choice([each.value for each in release_holders.Then]),
+    type=click.Choice([choice.value for choice in release_holders.Then]),
     default="end",
     show_default=True,
     help="For a run: end it with the verdict released, or run it again.",
@@ -115,10 +115,10 @@ def _lock_named(call: Invocation, name: str, token: int | None) -> observe.Lock:
     held = observe.locks(call.client, name=name, limit=_MOST_HOLDERS).items
     if not held:
         raise observe.NotFound(f"no lock named {name!r} is held; `jobguard locks list` shows the names")
-    chosen = [each for each in held if each.fencing_token == token] or held
+    chosen = [lock for lock in held if lock.fencing_token == token] or held
     if len(chosen) > 1:
-        chosen.sort(key=lambda each: each.fencing_token)
-        holders = ", ".join(f"{each.fencing_token} ({each.where})" for each in chosen)
+        chosen.sort(key=lambda lock: lock.fencing_token)
+        holders = ", ".join(f"{lock.fencing_token} ({lock.where})" for lock in chosen)
         raise click.UsageError(f"{name} has {len(chosen)} holders, so choose one with --token: {holders}")
     return chosen[0]
 

@@ -53,16 +53,16 @@ def test(call: Invocation) -> None:
     The exit code is 1 if a receiver does not accept it.
     """
     trials = send_test(call.settings, call.client, by_cli("").by)
-    rows = [(each.receiver, f"failed: {each.error}" if each.error else "accepted") for each in trials]
+    rows = [(trial.receiver, f"failed: {trial.error}" if trial.error else "accepted") for trial in trials]
     call.answer({"items": trials}, lambda: print_table(("RECEIVER", "TEST MESSAGE"), rows, ""))
     try:
-        served = {each.name for each in alarms(call.client).receivers}
+        served = {receiver.name for receiver in alarms(call.client).receivers}
     except JobguardError as error:
         click.echo(f"It is not known whether a process sends real alarms: {error}", err=True)
     else:
-        if missing := ", ".join(each.receiver for each in trials if each.receiver not in served):
+        if missing := ", ".join(trial.receiver for trial in trials if trial.receiver not in served):
             click.echo(f"No real alarms go to {missing} yet. {_STARTING_OR_NOT_SET}", err=True)
-    sys.exit(any(each.error for each in trials))
+    sys.exit(any(trial.error for trial in trials))
 
 
 def send_test(settings: Settings, client: Client, by: str) -> list[Trial]:
@@ -73,7 +73,7 @@ def send_test(settings: Settings, client: Client, by: str) -> list[Trial]:
     now = datetime.now(UTC)
     message = Writer(settings.namespace, settings.ui_url).test(by, now)
     sends: dict[str, Callable[[], None]] = {
-        each.name: partial(each.deliver, message) for each in services(settings.notify)
+        service.name: partial(service.deliver, message) for service in services(settings.notify)
     }
     if settings.webhook:
         event = JobEvent(id=secrets.token_hex(16), at=now, event="test", job="", why=f"A test by {by}.")
@@ -85,7 +85,9 @@ def send_test(settings: Settings, client: Client, by: str) -> list[Trial]:
     keys = Keys(client.namespace)
     # The time of the delivery is only shown in the web UI, so the store may be down.
     with suppress(JobguardError):
-        client.txn(success=[op for each in trials if not each.error for op in delivered(keys, each.receiver)])
+        client.txn(
+            success=[op for trial in trials if not trial.error for op in delivered(keys, trial.receiver)]
+        )
     return trials
 
 
@@ -100,14 +102,20 @@ def _try(receiver: str, send: Callable[[], None]) -> Trial:
 @command(notify, epilog="Example: jobguard notify status")
 def status(call: Invocation) -> None:
     """Show which process sends alarms to which receiver, and when one last got through."""
-    found = alarms(call.client, stale=call.stale)
+    delivery = alarms(call.client, stale=call.stale)
     rows = [
-        (each.name, each.sender, utc(each.delivered_at), utc(each.failing_since), each.error)
-        for each in found.receivers
+        (
+            receiver.name,
+            receiver.sender,
+            utc(receiver.delivered_at),
+            utc(receiver.failing_since),
+            receiver.error,
+        )
+        for receiver in delivery.receivers
     ]
     heads = ("RECEIVER", "SENDER", "LAST ACCEPTED", "FAILING SINCE", "ERROR")
-    call.answer(found, lambda: print_table(heads, rows, "" if found.older_beat else _NO_SENDER))
-    if found.older_beat:
+    call.answer(delivery, lambda: print_table(heads, rows, "" if delivery.older_beat else _NO_SENDER))
+    if delivery.older_beat:
         click.echo("The leading beat has an older release. If it has a webhook, it sends to that.", err=True)
 
 

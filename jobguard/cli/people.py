@@ -22,8 +22,8 @@ def list_people(call: Invocation) -> None:
     """List people and programs with their roles."""
     page = directory.list_people(call.client, stale=call.stale)
     rows = [
-        (each.name, each.role, "token" if each.has_token else "proxy", utc(each.since), each.by)
-        for each in page.items
+        (person.name, person.role, "token" if person.has_token else "proxy", utc(person.since), person.by)
+        for person in page.items
     ]
     heads = ("NAME", "ROLE", "SIGNS IN BY", "SINCE", "ADDED BY")
     call.answer(page, lambda: print_table(heads, rows, "There are no personal tokens."))

@@ -85,8 +85,8 @@ def add_host(word: str, out: Path) -> None:
         app = out / folders.APP
         folders.load_authority(out)
         with Client.from_settings(Settings.from_folder(str(out / folders.ADMIN))) as client:
-            found = client.members()
-            running = [(each.name, url) for each in found if each.name for url in each.peerURLs]
+            listed = client.members()
+            running = [(member.name, url) for member in listed if member.name for url in member.peerURLs]
             if (host.name, host.peer_url) in running:
                 folders.add_endpoint(out, host.client_url)
                 click.echo(f"{host.name} is a member already, and {app} names it.")
@@ -95,7 +95,7 @@ def add_host(word: str, out: Path) -> None:
                 if name == host.name or url == host.peer_url:
                     raise ConfigurationError(f"the member {name} at {url} has this name or this address")
             folders.create_for_added(out, host, [f"{name}={url}" for name, url in running])
-            if not any(host.peer_url in each.peerURLs for each in found):
+            if not any(host.peer_url in member.peerURLs for member in listed):
                 members.add(client, [host.peer_url])
         folders.add_endpoint(out, host.client_url)
         first = running[0][0] if len(running) == 1 else ""

@@ -96,17 +96,19 @@ def show(call: Invocation, job: str, due: datetime | None) -> None:
 
 def _run_that_matters(call: Invocation, job: str) -> str:
     """Return the id of the run behind the job's problem, or else of its latest run that was not skipped."""
-    health = next((each for each in job_health(call.client, stale=call.stale).items if each.job == job), None)
-    found = observe.runs(call.client, job=job, stale=call.stale).items
+    health = next(
+        (other for other in job_health(call.client, stale=call.stale).items if other.job == job), None
+    )
+    latest = observe.runs(call.client, job=job, stale=call.stale).items
     if health and health.run_id:
         # The run may have been trimmed from the history.
         with suppress(observe.NotFound):
             return observe.run(call.client, health.run_id, stale=call.stale).id
-    if not found:
+    if not latest:
         # This raises NotFound if the name is misspelt.
         observe.schedule(call.client, job, stale=call.stale)
         raise observe.NotFound(f"{job} has no runs yet")
-    return max(found, key=lambda run: (run.verdict != "skipped", run.nominal_time)).id
+    return max(latest, key=lambda run: (run.verdict != "skipped", run.nominal_time)).id
 
 
 @command(runs, reads=False, epilog="Example: jobguard runs stack digest")
@@ -118,13 +120,14 @@ def stack(call: Invocation, job: str, due: datetime | None) -> None:
     DUE is the planned time of the run. Without it, show the run of JOB that has been running longest.
     """
     due = due or _longest_running(call, job)
-    found = stacks.stack(call.client, run_id(Occurrence(job, due)))
-    if not found.frames and call.output != "json":
-        raise click.ClickException(one_line(found.why_none))
+    call_stack = stacks.stack(call.client, run_id(Occurrence(job, due)))
+    if not call_stack.frames and call.output != "json":
+        raise click.ClickException(one_line(call_stack.why_none))
     call.answer(
-        found, lambda: _print_block(f"Stack of {job} {stamp(due)}, most recent call last", found.text)
+        call_stack,
+        lambda: _print_block(f"Stack of {job} {stamp(due)}, most recent call last", call_stack.text),
     )
-    if not found.frames:
+    if not call_stack.frames:
         raise SystemExit(1)
 
 
@@ -158,7 +161,7 @@ def refusals(call: Invocation, job: str | None, run: str | None, limit: int, cur
 @ASKED_REASON
 @click.option(
     "--then",
-    type=click.Choice([each.value for each in Then]),
+    type=click.Choice([choice.value for choice in Then]),
     default="end",
     show_default=True,
     help="End the run, or start it again as its next attempt.",
@@ -262,8 +265,8 @@ def again(
                 "checkpoints: in that case, add --start-over"
             )
     else:
-        found = bad_runs(call.client, wanted)
-        call.answer(found, lambda: _print_bad_runs(found))
+        repeatable = bad_runs(call.client, wanted)
+        call.answer(repeatable, lambda: _print_bad_runs(repeatable))
         if wanted.since or wanted.until:
             click.echo(
                 "Runs that are not their job's latest are left out: jobguard runs again JOB DUE", err=True
@@ -283,14 +286,14 @@ def _latest_bad_run(call: Invocation, job: str) -> str:
     # For an unknown job, this raises NotFound and suggests another name.
     if not is_attended(call.client, job):
         defined(call.client, job)
-    found = bad_runs(call.client, Wanted(job=job))
-    if found.runs:
-        return found.runs[0].run_id
-    skipped = None if found.busy else skipped_by_pause(call.client, job)
+    repeatable = bad_runs(call.client, Wanted(job=job))
+    if repeatable.runs:
+        return repeatable.runs[0].run_id
+    skipped = None if repeatable.busy else skipped_by_pause(call.client, job)
     if skipped and skipped.is_latest and skipped.run_id:
         return skipped.run_id
     why = f"the latest run of {job} did not end badly"
-    if found.busy:
+    if repeatable.busy:
         why = f"another run of {job} is running or about to start"
     raise observe.NotFound(f"{why}; to start a run again anyway, say when it was due")
 
@@ -333,12 +336,12 @@ def _print_run(run: observe.Run) -> None:
     errors = [*("" for _ in attempts[1:]), run.error]
     rows = [
         (
-            f"{each.attempt}.{each.retry}" if each.retry else each.attempt,
-            each.outcome or outcome,
-            *(each.where, each.fencing_token, each.task_id),
-            *(utc(each.started_at), utc(each.ended_at or end), first_line(each.error or error)),
+            f"{attempt.attempt}.{attempt.retry}" if attempt.retry else attempt.attempt,
+            attempt.outcome or outcome,
+            *(attempt.where, attempt.fencing_token, attempt.task_id),
+            *(utc(attempt.started_at), utc(attempt.ended_at or end), first_line(attempt.error or error)),
         )
-        for each, outcome, end, error in zip(attempts, outcomes, ends, errors, strict=False)
+        for attempt, outcome, end, error in zip(attempts, outcomes, ends, errors, strict=False)
     ]
     heads = ("ATTEMPT", "OUTCOME", "ON", "TOKEN", "TASK ID", "CLAIMED", "ENDED", "ERROR")
     print_table(heads, rows, "No worker has claimed it.")
@@ -346,7 +349,7 @@ def _print_run(run: observe.Run) -> None:
         click.echo(f"{utc(refusal.refused_at)}  {refusal.why}")
     click.echo()
     _print_details(run)
-    if traceback := next((each.traceback for each in reversed(attempts) if each.traceback), ""):
+    if traceback := next((attempt.traceback for attempt in reversed(attempts) if attempt.traceback), ""):
         click.echo("\n".join(map(one_line, traceback.splitlines())))
 
 
@@ -369,7 +372,7 @@ def _print_details(run: observe.Run) -> None:
         "Hanging": run.hanging and f"{run.hanging}{where}",
         "Started by": run.started_by and f"{run.started_by}{because}",
         "Repeated": run.repeated,
-        "Arguments": " ".join(each for each in (run.arguments, run.arguments_note) if each),
+        "Arguments": " ".join(text for text in (run.arguments, run.arguments_note) if text),
         "Result": run.result,
         "Log lines": "Not recorded. To record them, start the workers with JOBGUARD_RECORD_OUTPUT=1."
         if run.lacks_log
@@ -392,10 +395,12 @@ def _print_subtasks(found: RunSubtasks) -> None:
         lines.append(f"  {found.about_retries}")
     if found.why_not_reported:
         lines.append(f"  {found.not_reported:,} not reported: {found.why_not_reported}")
-    for each in found.errors:
+    for error in found.errors:
         lines += (
-            *f"  {each.count:,} {each.how} in {each.task}: {each.error}".replace("\n", "\n    ").splitlines(),
-            *(f"    {id}" for id in each.task_ids),
+            *f"  {error.count:,} {error.how} in {error.task}: {error.error}".replace(
+                "\n", "\n    "
+            ).splitlines(),
+            *(f"    {id}" for id in error.task_ids),
         )
     if found.other_failures:
         lines.append(f"  {found.other_failures:,} with other errors")
@@ -408,7 +413,7 @@ def _print_block(title: str, text: str) -> None:
 
 
 def _print_bad_runs(found: BadRuns) -> None:
-    rows = [(each.job, stamp(each.nominal_time), each.verdict, each.why) for each in found.runs]
+    rows = [(run.job, stamp(run.nominal_time), run.verdict, run.why) for run in found.runs]
     nothing = "No runs to start again. Only a job's latest run counts: jobguard runs list shows earlier ones."
     print_table(("JOB", "DUE", "VERDICT", "WHY"), rows, nothing)
     if found.busy:
@@ -423,7 +428,10 @@ def _print_bad_runs(found: BadRuns) -> None:
 
 
 def _print_rejected(page: observe.Page[observe.Refusal]) -> None:
-    rows = [(each.job, utc(each.nominal_time), utc(each.refused_at), each.why) for each in page.items]
+    rows = [
+        (refusal.job, utc(refusal.nominal_time), utc(refusal.refused_at), refusal.why)
+        for refusal in page.items
+    ]
     print_table(
         ("JOB", "DUE", "REJECTED AT", "WHY"), rows, "No deliveries were rejected recently.", page.next_cursor
     )

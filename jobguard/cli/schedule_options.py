@@ -86,20 +86,20 @@ def _read_time(ctx: click.Context, parameter: click.Parameter, text: str | None)
         return None
     option = parameter.opts[0]
     try:
-        found = datetime.fromisoformat(text)
+        moment = datetime.fromisoformat(text)
     except ValueError:
         raise click.UsageError(f"{option} {text} is not a time such as 2026-12-01T06:00Z") from None
     if len(text) == len("2026-12-01"):
         raise click.UsageError(f"{option} {text} needs a time and an offset: {text}T00:00Z in UTC")
-    return found
+    return moment
 
 
 def read_moment(ctx: click.Context, parameter: click.Parameter, text: str | None) -> datetime | None:
     """Parse a time with its UTC offset. Raises UsageError without one, because hosts differ in time zone."""
-    found = _read_time(ctx, parameter, text)
-    if found and found.tzinfo is None:
+    moment = _read_time(ctx, parameter, text)
+    if moment and moment.tzinfo is None:
         raise click.UsageError(f"{parameter.opts[0]} {text} needs an offset: {text}Z for UTC")
-    return found and found.astimezone(UTC)
+    return moment and moment.astimezone(UTC)
 
 
 def read_end(ctx: click.Context, parameter: click.Parameter, text: str | None) -> datetime | None:

@@ -85,7 +85,7 @@ def late(call: Invocation) -> None:
 
 def _print_late(page: observe.Page[observe.Late]) -> None:
     rows = [
-        (each.job, utc(each.nominal_time), each.state, f"{each.seconds} s", each.why) for each in page.items
+        (late.job, utc(late.nominal_time), late.state, f"{late.seconds} s", late.why) for late in page.items
     ]
     print_table(("JOB", "DUE", "STATE", "OVERDUE", "WHY"), rows, "No runs are overdue.")
 
@@ -100,7 +100,10 @@ def changes(call: Invocation, job: str | None, limit: int, cursor: str | None) -
 
 
 def _print_changes(page: observe.Page[observe.Change]) -> None:
-    rows = [(utc(each.at), each.job, each.action, each.by, each.reason, each.what) for each in page.items]
+    rows = [
+        (utc(change.at), change.job, change.action, change.by, change.reason, change.what)
+        for change in page.items
+    ]
     heads = ("AT", "JOB", "ACTION", "BY", "WHY", "WHAT")
     print_table(heads, rows, "No changes.", page.next_cursor)
 
@@ -272,9 +275,9 @@ def pause(call: Invocation, job: str, reason: str, until: datetime | None) -> No
 def resume(call: Invocation, job: str, reason: str) -> None:
     """Resume a paused job with its next planned time, and name the runs that its pause has skipped."""
     operations.resume(call.client, job, actor=by_cli(reason))
-    found = resumed_schedule(call.client, job)
-    call.answer(found, f"{job} is planned again.")
-    for line in _about_skipped(found.skipped) if found.skipped and call.output != "json" else ():
+    resumed = resumed_schedule(call.client, job)
+    call.answer(resumed, f"{job} is planned again.")
+    for line in _about_skipped(resumed.skipped) if resumed.skipped and call.output != "json" else ():
         click.echo(line, err=True)
 
 
@@ -364,7 +367,7 @@ def backfill(
         return
     planned = operations.backfill(call.client, job, start, end, count=confirm, actor=by_cli(reason))
     call.answer(
-        {"job": job, "planned": [each.nominal for each in planned]},
+        {"job": job, "planned": [run.nominal for run in planned]},
         f"{len(planned)} runs of {job} are planned.",
     )
 
@@ -414,10 +417,10 @@ def import_(
     project = current_project()
     if project is None:
         raise click.UsageError("this needs your project: celery -A proj jobguard schedules import …")
-    found = project.old_schedules(scheduler)
-    moves = import_schedules(call.client, scheduler, found, actor=by_cli(reason), write=yes)
+    old_schedules = project.old_schedules(scheduler)
+    moves = import_schedules(call.client, scheduler, old_schedules, actor=by_cli(reason), write=yes)
     call.answer(moves, lambda: _print_moves(moves, yes))
-    if running := project.old_beat(call.client, scheduler, found):
+    if running := project.old_beat(call.client, scheduler, old_schedules):
         click.echo(f"Warning: the old beat may still run: {running}. Stop it, and repeat this.", err=True)
 
 
@@ -428,16 +431,16 @@ def _print_moves(moves: Sequence[Move], written: bool) -> None:
         "there": "is there",
         "cannot": "cannot be added",
     }
-    rows = [(each.job, words.get(each.step, each.step), each.text) for each in moves]
+    rows = [(move.job, words.get(move.step, move.step), move.text) for move in moves]
     print_table(("JOB", "", "TIMES"), rows, "There are no schedules to import.")
-    if not written and any(each.step in ("add", "change") for each in moves):
+    if not written and any(move.step in ("add", "change") for move in moves):
         click.echo("Nothing was written. Stop the old beat, and repeat this with --yes.", err=True)
 
 
 def _print_converted(file: BinaryIO, users: bool | None) -> None:
     crontab = _read(file)
     if users is None:
-        known = {each.pw_name for each in pwd.getpwall()}
+        known = {user.pw_name for user in pwd.getpwall()}
         # A crontab that is read from `-` has no path.
         place = os.path.abspath(file.name) if os.path.exists(file.name) else ""
         users = names_users(crontab, place, known, cache(shutil.which))

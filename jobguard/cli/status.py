@@ -21,9 +21,9 @@ def status(call: Invocation) -> None:
     answer or accepts no writes. Paused jobs are listed. They make it 1 only if all jobs have been paused for
     a day, without an end. A namespace that has only locks, elections or configuration needs no beat.
     """
-    found = observe.status(call.client, stale=call.stale)
-    call.answer(found, lambda: _print_status(found))
-    sys.exit(_EXIT_CODES[found.state])
+    overall = observe.status(call.client, stale=call.stale)
+    call.answer(overall, lambda: _print_status(overall))
+    sys.exit(_EXIT_CODES[overall.state])
 
 
 def _print_status(found: observe.Status) -> None:
@@ -33,16 +33,18 @@ def _print_status(found: observe.Status) -> None:
     for news in found.attention:
         if news.is_good_news:
             click.echo(one_line(news.text))
-    for each in (concern for concern in found.attention if not concern.is_good_news):
-        since = f" since {utc(each.since)}" if each.since else ""
-        click.echo(f"\n{one_line(each.subject)}: {word_for(each.state)}{since}\n  {one_line(each.text)}")
-        if len(each.jobs) > 1 or (each.jobs and each.kind in (Kind.PAUSED, Kind.SILENCED)):
-            click.echo(f"  jobs: {one_line(named(each.jobs, 10))}")
-        if seen := each.acknowledged:
+    for problem in (concern for concern in found.attention if not concern.is_good_news):
+        since = f" since {utc(problem.since)}" if problem.since else ""
+        click.echo(
+            f"\n{one_line(problem.subject)}: {word_for(problem.state)}{since}\n  {one_line(problem.text)}"
+        )
+        if len(problem.jobs) > 1 or (problem.jobs and problem.kind in (Kind.PAUSED, Kind.SILENCED)):
+            click.echo(f"  jobs: {one_line(named(problem.jobs, 10))}")
+        if seen := problem.acknowledged:
             note = f": {seen.note}" if seen.note else ""
             click.echo(one_line(f"  acknowledged by {seen.by} at {utc(seen.at)}{note}"))
-        if each.fix:
-            print_fix(each.fix, indent=2)
+        if problem.fix:
+            print_fix(problem.fix, indent=2)
 
 
 @command(epilog="Example: jobguard workers -o json")
@@ -54,14 +56,14 @@ def workers(call: Invocation) -> None:
     page = observe.workers(call.client, stale=call.stale)
     rows = [
         (
-            each.worker,
-            f"{each.host} pid {each.pid}",
-            utc(each.since),
-            "none, shutting down" if each.shutting_down else _queues(each.queues),
-            f"{each.concurrency or 'any'}{', all busy' * each.full}",
-            ", ".join(lock.name for lock in each.holds) or "none",
+            worker.worker,
+            f"{worker.host} pid {worker.pid}",
+            utc(worker.since),
+            "none, shutting down" if worker.shutting_down else _queues(worker.queues),
+            f"{worker.concurrency or 'any'}{', all busy' * worker.full}",
+            ", ".join(lock.name for lock in worker.holds) or "none",
         )
-        for each in page.items
+        for worker in page.items
     ]
     heads = ("WORKER", "PROCESS", "CONNECTED SINCE", "QUEUES", "CAPACITY", "GUARDED TASKS")
     call.answer(page, lambda: print_table(heads, rows, "No worker with jobguard is connected."))

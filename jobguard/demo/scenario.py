@@ -110,7 +110,7 @@ class Scenario:
 
         def rejected() -> observe.Refusal | None:
             refusals = observe.refusals(self.client, job=JOB).items
-            return next((each for each in refusals if each.task_id == active.task_id), None)
+            return next((refusal for refusal in refusals if refusal.task_id == active.task_id), None)
 
         second = self.until(rejected, "the second delivery to be rejected")
         self.rejected.add(second)
@@ -130,7 +130,9 @@ class Scenario:
             lambda: self.verdict(occurrence), f"{title(occurrence)} to be run by another worker"
         )
         with outbox.reading(self.system.folder / "outbox.sqlite") as tx:
-            rest = [each.recipient for each in outbox.sent(tx, title(occurrence)) if each.attempt == done.n]
+            rest = [
+                email.recipient for email in outbox.sent(tx, title(occurrence)) if email.attempt == done.n
+            ]
         self.say(f"        {done.worker} resumed it as attempt {done.n}, and sent only to {', '.join(rest)}")
         self.restart_killed_process()
 
@@ -139,7 +141,7 @@ class Scenario:
         leader = self.until(self.leading_beat, "a beat to lead")
         killed_at = self.kill(leader, "it led the election")
         follower = self.until(
-            lambda: found if (found := self.leading_beat()) not in (None, leader) else None,
+            lambda: beat if (beat := self.leading_beat()) not in (None, leader) else None,
             "the other beat to lead",
         )
         self.say(f"        {follower} leads {(datetime.now(UTC) - killed_at).total_seconds():.1f} s later")
@@ -180,15 +182,15 @@ class Scenario:
         while time.monotonic() < deadline:
             self.system.require_all((*absent, *([self.killed] if self.killed else [])))
             with suppress(JobguardError):
-                if (found := condition()) is not None:
-                    return found
+                if (value := condition()) is not None:
+                    return value
             time.sleep(0.1)
         raise DemoError(f"waited {STEP_TIMEOUT_S:.0f} s for {what}")
 
     def digest_after(self, moment: datetime) -> Done:
         """Wait until a digest that was due after `moment` has ended, and return its record."""
         done = self.until(
-            lambda: next((each for each in self.verdicts() if each.nominal > moment), None),
+            lambda: next((done for done in self.verdicts() if done.nominal > moment), None),
             "a digest to go out",
         )
         self.say(f"        the digest continues: {title(done.occurrence)} {done.verdict}")
@@ -263,16 +265,16 @@ class Scenario:
                     decode(kv.value, Attempt) for kv in self.client.prefix(self.keys.attempts(occurrence)).kvs
                 ],
                 emails=[email for email in emails if email.occurrence == title(occurrence)],
-                rejected=[each for each in rejected if each.nominal_time == occurrence.nominal],
+                rejected=[refusal for refusal in rejected if refusal.nominal_time == occurrence.nominal],
             )
             for occurrence in occurrences
         ]
         faults = [f"{title(run.occurrence)}: {run.fault}" for run in runs if run.fault]
         known = {title(occurrence) for occurrence in occurrences}
         faults += [
-            f"an e-mail of {e.occurrence}, which was never planned"
-            for e in emails
-            if e.occurrence not in known
+            f"an e-mail of {email.occurrence}, which was never planned"
+            for email in emails
+            if email.occurrence not in known
         ]
         if not any(len(run.attempts) > 1 for run in runs):
             faults.append("no run needed a second attempt, so the demonstration did not test what it should")

@@ -34,10 +34,10 @@ def extend_admins() -> None:
         _extended.extend(all_sites)
         for site in _extended:
             site.get_app_list = _with_our_pages(site.get_app_list)
-        admins = [each for site in _extended for each in admins_of_rows(site)]
-        for each in admins:
+        admins = [row_admin for site in _extended for row_admin in admins_of_rows(site)]
+        for of_rows in admins:
             # Bind the function as a method, because Django's checks expect one.
-            each.get_list_display = MethodType(_with_columns(each.get_list_display), each)
+            of_rows.get_list_display = MethodType(_with_columns(of_rows.get_list_display), of_rows)
         if admins and (library := sys.modules.get("django_celery_beat.admin")):
             library.PeriodicTaskAdmin.run_tasks = _guarded(library.PeriodicTaskAdmin.run_tasks)
 

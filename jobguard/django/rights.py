@@ -22,7 +22,10 @@ _OF_ROWS = "django_celery_beat.{}_periodictask"
 
 NEEDS: dict[str, str] = {
     **{str(role): f"the permission {name}" for name, role in _ROLES.items()},
-    **{each: f"the permission jobguard.administer or {_OF_ROWS.format(each)}" for each in ("add", "change")},
+    **{
+        action: f"the permission jobguard.administer or {_OF_ROWS.format(action)}"
+        for action in ("add", "change")
+    },
 }
 
 
@@ -52,8 +55,9 @@ def may_with_all_rows(request: HttpRequest, action: Literal["view", "add", "chan
     if not (admins := admins_of_rows(admin_site())):
         return bool(request.user.has_perm(_OF_ROWS.format(action)))
     return any(
-        getattr(each, f"has_{action}_permission")(request) and not each.get_queryset(request).query.where
-        for each in admins
+        getattr(row_admin, f"has_{action}_permission")(request)
+        and not row_admin.get_queryset(request).query.where
+        for row_admin in admins
     )
 
 
@@ -85,7 +89,7 @@ def admins_of_rows(site: Any) -> list[Any]:
     if site is None or not apps.is_installed("django_celery_beat"):
         return []
     rows = apps.get_model("django_celery_beat", "PeriodicTask")
-    return [each for model, each in site._registry.items() if issubclass(model, rows)]
+    return [model_admin for model, model_admin in site._registry.items() if issubclass(model, rows)]
 
 
 def url_of(name: str, *args: object) -> str:

@@ -68,7 +68,7 @@ def run_selected(model_admin: Any, request: HttpRequest, queryset: Any) -> Any:
         # Stop here, because each further row would wait for the same error.
         except JobguardError as error:
             model_admin.message_user(
-                request, _failure(error, [each.name for each in rows[number:]]), messages.ERROR
+                request, _failure(error, [row.name for row in rows[number:]]), messages.ERROR
             )
             break
         if start is StartOutcome.ORDINARY:

@@ -59,7 +59,7 @@ class WebUI:
         self, request: HttpRequest, path: str, role: Role, edit_url: Callable[[str], str]
     ) -> HttpResponse:
         choices = [
-            each for each in _CHOICES if role == "operator" and rights.may_with_all_rows(request, each)
+            action for action in _CHOICES if role == "operator" and rights.may_with_all_rows(request, action)
         ]
         visitor = Visitor(str(request.user.get_username()), role)
         user = SiteUser(visitor, frozenset(choices), rights.NEEDS, rights.admin_url("index"), edit_url)
@@ -70,7 +70,7 @@ class WebUI:
         environ = EnvironBuilder(
             method=request.method,
             base_url=f"{request.scheme}://localhost",
-            headers=[each for each in request.headers.items() if each[0] not in _NOT_PASSED_ON],
+            headers=[header for header in request.headers.items() if header[0] not in _NOT_PASSED_ON],
             data=request.body,
             errors_stream=sys.stderr,
         ).get_environ()
@@ -122,7 +122,7 @@ class WebUI:
                 raise Unavailable("the store does not answer in time") from None
 
     def _read_health(self, client: Client) -> tuple[dict[str, JobHealth], bool]:
-        return {each.job: each for each in self._health.look().items}, bool(schedulers(client).leading)
+        return {health.job: health for health in self._health.look().items}, bool(schedulers(client).leading)
 
     @staticmethod
     def state_of(job: JobHealth) -> str:

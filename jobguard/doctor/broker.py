@@ -76,7 +76,7 @@ def redelivered_after(app: Celery, transport: str) -> tuple[float, str]:
     if "amqp" in transport:
         # The queue with the shortest timeout counts. A queue without one has the server's default.
         arguments = (queue.queue_arguments or {} for queue in app.amqp.queues.values())
-        times_ms = [each.get("x-consumer-timeout", _CONSUMER_TIMEOUT_S * 1000) for each in arguments]
+        times_ms = [of_queue.get("x-consumer-timeout", _CONSUMER_TIMEOUT_S * 1000) for of_queue in arguments]
         return min(times_ms, default=_CONSUMER_TIMEOUT_S * 1000) / 1000, "RabbitMQ's consumer_timeout"
     return redelivery_s(app, transport), "visibility_timeout"
 
@@ -207,8 +207,8 @@ def unconsumed_queues(app: Celery, queues: Mapping[str, str | None], consumed: s
 
     Celery adds its clean-up job even where it has nothing to do, so that job alone is at most a warning.
     """
-    for queue in sorted({each for each in queues.values() if each} - consumed):
-        jobs = [name for name, each in queues.items() if each == queue]
+    for queue in sorted({name for name in queues.values() if name} - consumed):
+        jobs = [name for name, its_queue in queues.items() if its_queue == queue]
         text = f"no worker that answers consumes queue {queue}, which gets the runs of {named(jobs)}"
         if jobs != [CLEAN_UP]:
             yield failed("queues", text, f"start a worker with -Q {queue}")

@@ -48,13 +48,13 @@ def check_database(client: Client, timeout_s: float) -> Iterator[Finding]:
     yield passed("endpoints", "the database answers")
     if text := ignored_schema(client.urls[0], client.namespace):
         yield warned("endpoints", text, _FIX_SCHEMA)
-    found = list(_obstacles(server)) or list(
+    findings = list(_obstacles(server)) or list(
         run_check("database", lambda: [passed("database", observe.cluster(client).summary)])
     )
-    yield from found
+    yield from findings
     yield from _check_durability(server)
     yield from _check_alembic(server)
-    if all(each.status == "pass" for each in found):
+    if all(finding.status == "pass" for finding in findings):
         yield from run_check("connections", lambda: [_check_connections(client, server)])
 
 
@@ -79,7 +79,7 @@ def _obstacles(server: Server) -> Iterator[Finding]:
         yield failed("rights", text, f"to pass on all that this login owns, {_AS_ADMIN} {fix}")
     elif not server.has_rights and server.has_schema:
         objects = ("SCHEMA", "ALL TABLES IN SCHEMA", "ALL FUNCTIONS IN SCHEMA")
-        fix = "; ".join(f"GRANT ALL ON {each} jobguard TO {role}" for each in objects)
+        fix = "; ".join(f"GRANT ALL ON {kind} jobguard TO {role}" for kind in objects)
         yield failed("rights", f"the role {role} lacks rights on the schema jobguard", f"{_AS_ADMIN} {fix}")
     elif not server.has_rights:
         fix = f"CREATE SCHEMA jobguard AUTHORIZATION {role}"
@@ -105,10 +105,10 @@ def _check_durability(server: Server) -> Iterator[Finding]:
 def _check_alembic(server: Server) -> Iterator[Finding]:
     """Warn if Alembic would drop our tables. Go by the project's env.py, or else by the database."""
     scripts = list(_alembic_scripts())
-    unfiltered = [each for each in scripts if not re.search("jobguard|['\"]schema['\"]", each)]
+    unfiltered = [script for script in scripts if not re.search("jobguard|['\"]schema['\"]", script)]
     # Flask-Migrate's env.py passes on options that are set elsewhere.
-    is_unknown = not scripts or any("**" in each for each in unfiltered)
-    if any(re.search(r"include_schemas\W+True", each) for each in unfiltered) or (
+    is_unknown = not scripts or any("**" in script for script in unfiltered)
+    if any(re.search(r"include_schemas\W+True", script) for script in unfiltered) or (
         server.has_alembic_and_schemas and is_unknown
     ):
         text = (
@@ -138,7 +138,7 @@ def _check_connections(client: Client, server: Server) -> Finding:
     """Compare what the database has left with one connection for each process that may use it."""
     beat = leading_beat(observe.leaders(client).items)
     workers = Reader(client).records("workers", Worker)
-    pools = [each.concurrency * (each.pool == "prefork") for each in workers]
+    pools = [worker.concurrency * (worker.pool == "prefork") for worker in workers]
     at_rest = (beat.candidates if beat else 0) + len(pools) + 1
     schedulers = _scheduler_connections(client, server, at_rest)
     needed = at_rest + sum(pools) + schedulers

@@ -31,10 +31,10 @@ Check = Callable[[], Iterable[Finding]]
 
 
 def diagnosis(findings: Iterable[Finding]) -> Diagnosis:
-    found = list(findings)
-    seen = {each.status for each in found}
+    listed = list(findings)
+    seen = {finding.status for finding in listed}
     worst: Status = "fail" if "fail" in seen else "warn" if "warn" in seen else "pass"
-    return Diagnosis(worst=worst, findings=found)
+    return Diagnosis(worst=worst, findings=listed)
 
 
 def passed(check: str, text: str) -> Finding:

@@ -98,7 +98,7 @@ def active_schedule(client: Client, planned: Mapping[str, ScheduledJob], version
     if deploy is None:
         # No beat has led yet, and another check says so.
         return
-    stored = {each.job: each for each in Reader(client).records("schedules", StoredSchedule)}
+    stored = {schedule.job: schedule for schedule in Reader(client).records("schedules", StoredSchedule)}
     yield compared(planned, stored, deploy, version)
 
 
@@ -151,9 +151,11 @@ def _difference(record: StoredSchedule, job: ScheduledJob) -> str:
 def jobs_of_scheduler(client: Client, scheduler: str) -> dict[str, ScheduledJob]:
     """Return the stored jobs of one source, such as a project's own scheduler, without their times."""
     return {
-        each.job: ScheduledJob(each.job, each.task, At(each.since), Policy(), reruns=0, options=each.options)
-        for each in Reader(client).records("schedules", StoredSchedule)
-        if each.source == scheduler
+        schedule.job: ScheduledJob(
+            schedule.job, schedule.task, At(schedule.since), Policy(), reruns=0, options=schedule.options
+        )
+        for schedule in Reader(client).records("schedules", StoredSchedule)
+        if schedule.source == scheduler
     }
 
 
@@ -185,7 +187,7 @@ def often_skipped(latest_first: Iterable[Done]) -> Iterator[Finding]:
         if done.verdict in (Verdict.RAN, Verdict.FAILED, Verdict.SKIPPED) and len(latest[done.job]) < _LATEST:
             latest[done.job].append(done)
     for job, runs in sorted(latest.items()):
-        count = sum(each.run_in_the_way is not None for each in runs)
+        count = sum(run.run_in_the_way is not None for run in runs)
         if count >= max(_SKIPPED_MIN, _OFTEN * len(runs)):
             yield warned(
                 "overlap",
@@ -203,9 +205,9 @@ def other_schedulers(app: Celery, facts: Facts, *, one_was_found: bool) -> Itera
     checks = [_another_is_set, _another_is_set_elsewhere, _stock_beat_wrote, _django_has_another]
     if facts.broker_answers or _redbeat_url(app):
         checks.append(_redbeat_leads)
-    found = [finding for check in checks for finding in check(app, facts)]
-    yield from found
-    if not found and not one_was_found:
+    findings = [finding for check in checks for finding in check(app, facts)]
+    yield from findings
+    if not findings and not one_was_found:
         yield passed("schedulers", "no other scheduler is set or seen")
 
 
@@ -244,7 +246,7 @@ def _stock_beat_wrote(app: Celery, facts: Facts) -> Iterator[Finding]:
     if facts.kept:
         return
     path = Path(app.conf.beat_schedule_filename)
-    times = [each.stat().st_mtime for each in path.parent.glob(f"{path.name}*") if not _is_from_reading(each)]
+    times = [file.stat().st_mtime for file in path.parent.glob(f"{path.name}*") if not _is_from_reading(file)]
     if times and (age := time.time() - max(times)) < _FRESH_S:
         yield _trace(
             f"a stock beat wrote {path} {age:.0f} s ago",
@@ -339,7 +341,7 @@ def _django_has_another(_: Celery, facts: Facts) -> Iterator[Finding]:
     if facts.kept or not has_django_table():
         return
     try:
-        found = enabled_django_rows()
+        rows = enabled_django_rows()
     except Exception as error:  # noqa: BLE001 - each database has errors of its own
         yield warned(
             "schedulers",
@@ -347,7 +349,7 @@ def _django_has_another(_: Celery, facts: Facts) -> Iterator[Finding]:
             "let this command reach Django's database, or remove django_celery_beat from INSTALLED_APPS",
         )
         return
-    yield from compare_rows(found, facts.tasks, datetime.now(UTC), facts.guarded_since)
+    yield from compare_rows(rows, facts.tasks, datetime.now(UTC), facts.guarded_since)
 
 
 def compare_rows(

@@ -42,16 +42,16 @@ class Announcement:
         cluster, *urls = self._read().decode("latin-1").split(" ")
         has_tls = any(url.startswith("https:") for url in self._own)
         is_local = any(map(is_loopback, self._own))
-        found = []
+        announced = []
         for url in urls:
             with suppress(ConfigurationError):
-                found.append(Endpoint.parse(url))
+                announced.append(Endpoint.parse(url))
         return [
-            (cluster, each)
-            for each in found
-            if each.url not in self._own
-            and (each.tls or not has_tls)
-            and (is_local or not is_loopback(each.url))
+            (cluster, endpoint)
+            for endpoint in announced
+            if endpoint.url not in self._own
+            and (endpoint.tls or not has_tls)
+            and (is_local or not is_loopback(endpoint.url))
         ]
 
 

@@ -168,12 +168,12 @@ def _clocks_of_nodes(endpoints: Endpoints) -> tuple[list[tuple[str, Clock]], int
             silent.add(endpoint)
             continue
         answer, clock = heard
-        members.update((int(each.ID), each) for each in answer.members)
+        members.update((int(member.ID), member) for member in answer.members)
         clocks[answer.member_id] = clock
-        agreeing = sum(clock.agrees_with(each) for each in clocks.values())
+        agreeing = sum(clock.agrees_with(other) for other in clocks.values())
         if 2 * agreeing > len(members) or len(clocks) >= len(members):
             break
-    names = {id: each.name for id, each in members.items()}
+    names = {id: member.name for id, member in members.items()}
     return [(names.get(id) or f"{id:x}", clock) for id, clock in clocks.items()], len(members)
 
 

@@ -42,8 +42,8 @@ def read_space(client: EtcdClient) -> Space | None:
     page = client.endpoints.page("/metrics", client.timeout / 3).body.decode(errors="replace")
 
     def gauge(*names: str) -> int | None:
-        found = (re.search(rf"^{name} (-?[\d.e+]+)$", page, re.MULTILINE) for name in names)
-        return next((max(int(float(each[1])), 0) for each in found if each), None)
+        matches = (re.search(rf"^{name} (-?[\d.e+]+)$", page, re.MULTILINE) for name in names)
+        return next((max(int(float(match[1])), 0) for match in matches if match), None)
 
     used = gauge("jobguard_quota_used_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes")
     quota = gauge("etcd_server_quota_backend_bytes")
@@ -73,7 +73,7 @@ def defragment(node: EtcdClient) -> None:
 def space_alarms(client: EtcdClient) -> list[wire.AlarmMember]:
     """Return the alarms that make the store reject writes for lack of space."""
     answer = _ask(client, _ALARM, wire.AlarmRequest(), client.timeout)
-    return [each for each in wire.decode(answer, wire.AlarmResponse).alarms if each.alarm == "NOSPACE"]
+    return [alarm for alarm in wire.decode(answer, wire.AlarmResponse).alarms if alarm.alarm == "NOSPACE"]
 
 
 def disarm(client: EtcdClient) -> None:

@@ -722,10 +722,10 @@ class Failure(NamedTuple):
 
 def read_error(body: bytes) -> Failure:
     """Read the body of an HTTP error. Raises msgspec.DecodeError if it is not from an etcd gateway."""
-    found = decode(body, ErrorBody)
-    if isinstance(found.error, StreamError):
-        return Failure(found.error.number, found.error.message)
-    return Failure(found.code, found.message or found.error)
+    parsed = decode(body, ErrorBody)
+    if isinstance(parsed.error, StreamError):
+        return Failure(parsed.error.number, parsed.error.message)
+    return Failure(parsed.code, parsed.message or parsed.error)
 
 
 # No field has a longer name. Without that bound, the search would read through values in base64.
@@ -804,7 +804,7 @@ def _camel(name: str) -> str:
 
 
 def _kinds(kind: type[Message]) -> list[type[Message]]:
-    return [kind, *(found for child in kind.__subclasses__() for found in _kinds(child))]
+    return [kind, *(descendant for child in kind.__subclasses__() for descendant in _kinds(child))]
 
 
 _PROTO_NAME = {

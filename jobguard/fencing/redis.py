@@ -81,7 +81,7 @@ def guarded(redis: Redis, resource: str, holder: Holder, *commands: Sequence[Wor
     )
     passed, *replies = answer
     if not passed:
-        token, cluster = (_text(each) for each in replies)
+        token, cluster = (_text(reply) for reply in replies)
         raise Fenced(_reason(resource, holder, token, cluster))
     return replies
 

@@ -69,15 +69,15 @@ class JobHistory:
 
 def _weigh_jobs(client: EtcdClient) -> list[JobHistory]:
     keys = Keys(client.namespace)
-    found: dict[str, JobHistory] = defaultdict(JobHistory)
+    histories: dict[str, JobHistory] = defaultdict(JobHistory)
     for part in (*RUN_RECORDS, SUBTASKS_ONCE):
         for job, count, sample in _by_job(client, keys.prefix(part)):
-            history = found[job]
+            history = histories[job]
             history.job = job
             history.verdicts += count if part == "done" else 0
             history.bytes += count * _mean_weight(sample)
             history.revision = max(history.revision, *(kv.mod_revision for kv in sample))
-    return [each for each in found.values() if each.verdicts]
+    return [of_job for of_job in histories.values() if of_job.verdicts]
 
 
 def _weigh_audit(client: EtcdClient) -> tuple[int, float]:
@@ -193,20 +193,20 @@ class Shrink:
             for kv in self.client.prefix(self._keys.prefix(part), keys_only=True).kvs
         }
         spared = dict.fromkeys(existing, stage.spared)
-        left = sorted(self.jobs, key=lambda each: each.revision)
-        while left := [each for each in left if each.verdicts > spared.get(each.job, 0)]:
+        left = sorted(self.jobs, key=lambda of_job: of_job.revision)
+        while left := [of_job for of_job in left if of_job.verdicts > spared.get(of_job.job, 0)]:
             if self.size <= target:
                 return
-            level = min(_LOWERED, target / self.size) * max(each.bytes for each in left)
+            level = min(_LOWERED, target / self.size) * max(of_job.bytes for of_job in left)
             exhausted = set()
-            for history in [each for each in left if each.bytes >= level]:
+            for history in [of_job for of_job in left if of_job.bytes >= level]:
                 if self.size <= target:
                     return
                 keep = int(history.verdicts * level / history.bytes)
                 self._cut(history, keep, spared.get(history.job, 0), stage.routine_only)
                 if history.verdicts > keep:
                     exhausted.add(history.job)
-            left = [each for each in left if each.job not in exhausted]
+            left = [of_job for of_job in left if of_job.job not in exhausted]
 
     def _cut(self, history: JobHistory, keep: int, spared: int, routine_only: bool) -> None:
         """Delete the oldest verdicts of a job that may go, until `keep` are left."""
@@ -265,7 +265,7 @@ class Shrink:
 def weighed(client: EtcdClient) -> Shrink:
     """Weigh the namespace's whole history, and prepare to shrink it."""
     jobs = _weigh_jobs(client)
-    return Shrink(client, jobs, sum(each.bytes for each in jobs) + _weigh_audit(client)[1])
+    return Shrink(client, jobs, sum(history.bytes for history in jobs) + _weigh_audit(client)[1])
 
 
 # --- when to weigh and to delete ----------------------------------------------------------------------------

@@ -18,10 +18,10 @@ def forget_old_notes(client: EtcdClient, now: datetime) -> None:
     """Delete old notes. Those of gone jobs stay while the schedule is empty, because they raise its alarm."""
     keys = Keys(client.namespace)
     silences, gone = (client.prefix(keys.prefix(part)).kvs for part in ("silenced", "gone"))
-    _delete(client, (kv for kv in silences for each in readable([kv], Silence) if each.until <= now))
-    old = [kv for kv in gone for each in readable([kv], Gone) if now - each.at >= GONE_FOR]
+    _delete(client, (kv for kv in silences for silence in readable([kv], Silence) if silence.until <= now))
+    old = [kv for kv in gone for record in readable([kv], Gone) if now - record.at >= GONE_FOR]
     schedules = stored_schedules(client, keys.prefix("schedules"), StoredSchedule)
-    if old and any(each.record.fills_the_schedule for each in schedules):
+    if old and any(schedule.record.fills_the_schedule for schedule in schedules):
         _delete(client, old)
 
 

@@ -71,12 +71,12 @@ def overridden(folder: str) -> str:
 
 
 def _spelt_alike(urls: Collection[object]) -> set[str]:
-    return {str(each).strip().rstrip("/") for each in urls}
+    return {str(url).strip().rstrip("/") for url in urls}
 
 
 def _how_to_get_access(path: Path) -> str:
     """Advise chown only for a folder of root, because any other owner is a service that still needs it."""
-    owner = next(each.stat().st_uid for each in (path, *path.parents) if os.path.exists(each))
+    owner = next(ancestor.stat().st_uid for ancestor in (path, *path.parents) if os.path.exists(ancestor))
     if owner in (0, os.geteuid()):
         return "run this as root. If a service needs the folder, give it to that service's user with chown -R"
     try:

@@ -29,13 +29,13 @@ _OUR_LOGGER = re.compile(r"jobguard(_webui)?(\.|$)")
 
 def escaped(text: str) -> str:
     r"""Write each control character as JSON would, such as \u001b. So a JSON text keeps its meaning."""
-    return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def without_controls(text: str) -> str:
     """Drop control characters and a terminal's colour codes. Those that end a line become a newline."""
     text = _COLOUR.sub("", text).replace("\r\n", "\n")
-    return _CONTROL.sub(lambda found: "\n" if found[0].isspace() else "", text)
+    return _CONTROL.sub(lambda match: "\n" if match[0].isspace() else "", text)
 
 
 class _EscapingStream:
@@ -59,7 +59,7 @@ class _EscapingStream:
 def escaped_output() -> Iterator[None]:
     """Escape the text that is written to stdout and stderr meanwhile. Bytes pass unchanged."""
     # A closed stream is None.
-    out, err = (each and _EscapingStream(each) for each in (sys.stdout, sys.stderr))
+    out, err = (stream and _EscapingStream(stream) for stream in (sys.stdout, sys.stderr))
     with redirect_stdout(out), redirect_stderr(err):
         yield
 
@@ -106,13 +106,13 @@ def is_too_deep(value: object) -> bool:
     level = [value]
     for _ in range(DEPTH_MAX + 1):
         # Collect by identity, because a Python value may contain itself.
-        containers = {id(each): each for each in level if isinstance(each, Mapping | list | tuple)}
+        containers = {id(member): member for member in level if isinstance(member, Mapping | list | tuple)}
         if not containers:
             return False
         level = [
             item
-            for each in containers.values()
-            for item in (each.values() if isinstance(each, Mapping) else each)
+            for container in containers.values()
+            for item in (container.values() if isinstance(container, Mapping) else container)
         ]
     return True
 

@@ -94,9 +94,9 @@ def masked(value: Any) -> Any:
                 text = _PASSWORD_HASH.sub(MASK, text)
             return _BEARER.sub(rf"\1{MASK}", text)
         case dict():
-            return {name: _masked_item(name, each) for name, each in value.items()}
+            return {name: _masked_item(name, item) for name, item in value.items()}
         case list():
-            return [masked(each) for each in value]
+            return [masked(item) for item in value]
     return value
 
 
@@ -132,13 +132,13 @@ def restored(edited: Any, stored: Any) -> Any:
         case dict(), dict():
             return {
                 name: stored[name]
-                if name in stored and each == _masked_item(name, stored[name])
-                else restored(each, stored.get(name))
-                for name, each in edited.items()
+                if name in stored and item == _masked_item(name, stored[name])
+                else restored(item, stored.get(name))
+                for name, item in edited.items()
             }
         case list(), list():
             before = [*stored, *[None] * len(edited)]
-            return [restored(each, before[position]) for position, each in enumerate(edited)]
+            return [restored(item, before[position]) for position, item in enumerate(edited)]
     return edited
 
 
@@ -147,9 +147,9 @@ def is_masked(value: Any) -> bool:
         case str():
             return MASK in value
         case dict():
-            return any(is_masked(each) for each in value.values())
+            return any(is_masked(item) for item in value.values())
         case list():
-            return any(is_masked(each) for each in value)
+            return any(is_masked(item) for item in value)
     return False
 
 
@@ -169,7 +169,10 @@ def kept_text(text: str, longest: int = ERROR_TEXT_MAX) -> str:
 
 def arguments_text(args: Any, kwargs: Any) -> str:
     """Return the arguments of a call as they are stored and shown. Empty if there are none."""
-    return cut(" ".join(value_text(each, ARGUMENTS_MAX) for each in (args, kwargs) if each), ARGUMENTS_MAX)
+    return cut(
+        " ".join(value_text(arguments, ARGUMENTS_MAX) for arguments in (args, kwargs) if arguments),
+        ARGUMENTS_MAX,
+    )
 
 
 def value_text(value: object, longest: int) -> str:
@@ -188,22 +191,22 @@ def value_text(value: object, longest: int) -> str:
 def _pieces(value: Any, longest: int, depth: int) -> Iterator[str]:
     # `isinstance` would evaluate a lazy object.
     kind = type(value)
-    container: Any = next((each for each in (dict, list, tuple, set) if issubclass(kind, each)), None)
+    container: Any = next((base for base in (dict, list, tuple, set) if issubclass(kind, base)), None)
     if container and not depth:
         yield "…"
     elif container is dict:
         yield "{"
-        for at, (key, each) in enumerate(list(islice(dict.items(value), longest))):
+        for at, (key, item) in enumerate(list(islice(dict.items(value), longest))):
             name = next(_pieces(key, longest, 0))
             yield f"{',' if at else ''}{name}:"
-            secret = each is not None and is_secret(name.strip('"'))
-            yield from _pieces(MASK if secret else each, longest, depth - 1)
+            secret = item is not None and is_secret(name.strip('"'))
+            yield from _pieces(MASK if secret else item, longest, depth - 1)
         yield "}"
     elif container:
         yield "["
-        for at, each in enumerate(list(islice(container.__iter__(value), longest))):
+        for at, item in enumerate(list(islice(container.__iter__(value), longest))):
             yield "," if at else ""
-            yield from _pieces(each, longest, depth - 1)
+            yield from _pieces(item, longest, depth - 1)
         yield "]"
     elif issubclass(kind, str):
         yield json.dumps(kept_text(str.__str__(value), longest), ensure_ascii=False)

@@ -63,9 +63,9 @@ def described(error: BaseException, *app: str) -> tuple[str, str]:
     while calls and calls.tb_next and _is_around_task(calls):
         calls = calls.tb_next
     # Python returns a text for each frame and message, so a message that quotes frames stays a message.
-    texts = (kept_text(each, _MASKED_MAX) for each in traceback.format_exception(type(error), error, calls))
+    texts = (kept_text(line, _MASKED_MAX) for line in traceback.format_exception(type(error), error, calls))
     parts = [
-        _frame(found, app) if (found := _FRAME.fullmatch(each)) else TracebackPart(each) for each in texts
+        _frame(match, app) if (match := _FRAME.fullmatch(text)) else TracebackPart(text) for text in texts
     ]
     return _fitted(parts), last_place(parts)
 
@@ -77,15 +77,15 @@ def parsed(text: str, *app: str) -> list[TracebackPart]:
         text = f"…{text}"
     parts: list[TracebackPart] = []
     end = 0
-    for found in _FRAME.finditer(text):
-        parts += TracebackPart(text[end : found.start()]), _frame(found, app)
-        end = found.end()
-    return [each for each in (*parts, TracebackPart(text[end:])) if each.text]
+    for match in _FRAME.finditer(text):
+        parts += TracebackPart(text[end : match.start()]), _frame(match, app)
+        end = match.end()
+    return [part for part in (*parts, TracebackPart(text[end:])) if part.text]
 
 
 def last_place(parts: Sequence[TracebackPart]) -> str:
     """Name the application's last line by file, number and function. Empty if there is none."""
-    return next((each.place for each in reversed(parts) if each.place), "")[:_PLACE_MAX]
+    return next((part.place for part in reversed(parts) if part.place), "")[:_PLACE_MAX]
 
 
 def _is_around_task(calls: TracebackType) -> bool:
@@ -94,14 +94,14 @@ def _is_around_task(calls: TracebackType) -> bool:
 
 def _frame(found: re.Match[str], app: Sequence[str]) -> TracebackPart:
     file = found["file"] or ""
-    packages = {re.split(r"[./]", each)[0] for each in app if each}
+    packages = {re.split(r"[./]", module)[0] for module in app if module}
     if installed := _INSTALLED.match(file):
         path = installed[1]
         library = installed[2]
         is_own = installed[2] in packages
     else:
         names = file.split("/")
-        starts = (at for at, each in enumerate(names) if each.removesuffix(".py") in packages)
+        starts = (at for at, name in enumerate(names) if name.removesuffix(".py") in packages)
         path = "/".join(names[max(starts, default=-2) :])
         library = ""
         is_own = bool(file) and not _NO_APPLICATION.search(file) and not file.startswith(_JOBGUARD)
@@ -116,9 +116,9 @@ def _fitted(parts: Sequence[TracebackPart]) -> str:
     """Shorten the messages if necessary, and then leave out as few parts as possible."""
     if len(whole := _joined(parts, ())) <= TRACEBACK_MAX:
         return whole
-    long = sum(len(each.text) > _MESSAGE_MIN and not each.is_frame for each in parts)
+    long = sum(len(part.text) > _MESSAGE_MIN and not part.is_frame for part in parts)
     room = max(_MESSAGES_MAX // max(long, 1), _MESSAGE_MIN)
-    parts = [_shortened(each, _FRAME_MAX if each.is_frame else room) for each in parts]
+    parts = [_shortened(part, _FRAME_MAX if part.is_frame else room) for part in parts]
     order = _least_useful_first(parts)
     count = bisect_left(
         range(len(order)), True, key=lambda n: len(_joined(parts, {*order[:n]})) <= TRACEBACK_MAX
@@ -139,9 +139,9 @@ def _least_useful_first(parts: Sequence[TracebackPart]) -> list[int]:
 
     Within each kind, the middle goes first.
     """
-    libraries = [at for at, each in enumerate(parts) if each.is_library]
-    own = [at for at, each in enumerate(parts) if each.place]
-    messages = [at for at, each in enumerate(parts) if not each.is_frame]
+    libraries = [at for at, part in enumerate(parts) if part.is_library]
+    own = [at for at, part in enumerate(parts) if part.place]
+    messages = [at for at, part in enumerate(parts) if not part.is_frame]
     kinds = libraries, own[:-1], messages, own[-1:]
     return [
         at
@@ -154,12 +154,12 @@ def _joined(parts: Sequence[TracebackPart], left_out: Collection[int]) -> str:
     texts = []
     for is_gap, positions in groupby(range(len(parts)), left_out.__contains__):
         group = [parts[at] for at in positions]
-        texts += [_gap(group)] if is_gap else [each.text for each in group]
+        texts += [_gap(group)] if is_gap else [part.text for part in group]
     return "".join(texts)
 
 
 def _gap(parts: Sequence[TracebackPart]) -> str:
-    if not all(each.is_frame for each in parts):
+    if not all(part.is_frame for part in parts):
         return "[frames and messages left out]\n"
-    kind = "library frame" if all(each.is_library for each in parts) else "frame"
+    kind = "library frame" if all(part.is_library for part in parts) else "frame"
     return f"{parts[0].margin}[{len(parts)} {kind}{'s' * (len(parts) > 1)} left out]\n"

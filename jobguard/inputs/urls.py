@@ -112,7 +112,7 @@ def _split_database_login(url: str) -> UrlLogin:
     address, *query = _PARAMETERS.split(url.partition("://")[2], maxsplit=1)
     login, _, place = address.rpartition("@")
     place, *other_query = place.split("?", 1)
-    parameters = _for_libpq(each for text in (*other_query, *query) for each in text.split("&") if each)
+    parameters = _for_libpq(pair for text in (*other_query, *query) for pair in text.split("&") if pair)
     if login and (socket := _SOCKET_AND_NAME.fullmatch(place)):
         place = quote(socket[1], safe="") + socket[2]
     if not _HOSTS_AND_NAME.fullmatch(place):
@@ -132,9 +132,9 @@ def _split_database_login(url: str) -> UrlLogin:
 
 def _for_libpq(pairs: Iterable[str]) -> dict[str, str]:
     """Read the parameters of a URL, also in the spellings of other libraries. They stay percent-encoded."""
-    found: dict[str, str] = {}
+    parameters: dict[str, str] = {}
     hosts = []
-    for name, equals, value in (each.partition("=") for each in pairs):
+    for name, equals, value in (pair.partition("=") for pair in pairs):
         if _OF_OTHER_LIBRARIES.fullmatch(name):
             continue
         # The error does not quote the parameter, because it may be the rest of a password.
@@ -148,26 +148,26 @@ def _for_libpq(pairs: Iterable[str]) -> dict[str, str]:
             value = re.sub(r"(?<=-c)\+|\+(?=-[c-])| ", "%20", value).replace("=", "%3D")
         elif name == "host":
             hosts.append(re.fullmatch(r"([\w.-]+):(\d+)", unquote(value)) or (None, value, ""))
-        found[name] = value
+        parameters[name] = value
     # SQLAlchemy writes several hosts as host=a:5432&host=b:5433.
     if hosts:
-        found["host"] = ",".join(each[1] for each in hosts)
-        if any(each[2] for each in hosts):
-            found["port"] = ",".join(each[2] or found.get("port", "") for each in hosts)
-    return found
+        parameters["host"] = ",".join(host[1] for host in hosts)
+        if any(host[2] for host in hosts):
+            parameters["port"] = ",".join(host[2] or parameters.get("port", "") for host in hosts)
+    return parameters
 
 
 def without_schema(url: str) -> str:
     """Return a database's URL without the parameters that name a schema. libpq does not know them."""
     address, _, query = url.partition("?")
-    kept = "&".join(each for each in query.split("&") if not _SCHEMA.fullmatch(each))
+    kept = "&".join(pair for pair in query.split("&") if not _SCHEMA.fullmatch(pair))
     return f"{address}?{kept}" if kept else address
 
 
 def ignored_schema(url: str, namespace: str) -> str:
     """Return a warning if a URL names a schema, as if that kept environments apart. Otherwise empty."""
     pairs = map(unquote, url.partition("?")[2].split("&"))
-    names = (found[1] for each in pairs if (found := _SCHEMA.fullmatch(each) or _SEARCH_PATH.search(each)))
+    names = (match[1] for pair in pairs if (match := _SCHEMA.fullmatch(pair) or _SEARCH_PATH.search(pair)))
     schema = next(names, "").partition(",")[0]
     if namespace != "default" or schema in ("", "public"):
         return ""
@@ -202,10 +202,10 @@ def endpoint_urls(value: str | Iterable[object]) -> tuple[str, ...]:
     # A database's URL is not split, because it may have commas between hosts or in its password.
     if is_database(whole := text.strip(AROUND)):
         return (whole,)
-    found = tuple(url for each in _BETWEEN.split(text) if (url := each.strip(AROUND)))
-    if not found:
+    urls = tuple(url for piece in _BETWEEN.split(text) if (url := piece.strip(AROUND)))
+    if not urls:
         raise ConfigurationError("at least one endpoint is needed, such as http://127.0.0.1:2379")
-    return found
+    return urls
 
 
 def configured_urls(value: str | Iterable[object]) -> tuple[str, ...]:

@@ -83,13 +83,13 @@ class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def checked(self) -> "About":
         """Return a copy with cleaned values. Raises ConfigurationError if a value cannot be used."""
-        found = {}
+        values = {}
         for name, row in ABOUT.items():
             try:
-                found[name] = row.read(getattr(self, name))
+                values[name] = row.read(getattr(self, name))
             except ValueError as error:
                 raise ConfigurationError(f"{name} cannot be used: {error}") from None
-        return About(**found)
+        return About(**values)
 
     def for_webhook(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name, row in ABOUT.items() if row.in_webhook}
@@ -385,7 +385,7 @@ def chosen(said: Mapping[str, Any], common: Policy, where: str) -> Policy:
     """
     if not said:
         return common
-    known = {each.name: each for each in fields(Policy)}
+    known = {policy_field.name: policy_field for policy_field in fields(Policy)}
     read = {}
     for key, value in said.items():
         if key not in known:

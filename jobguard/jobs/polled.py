@@ -111,38 +111,38 @@ class Polled:
     def until(self, moment: datetime, now: datetime) -> list[datetime]:
         """Return the nominal times later than `moment`, up to `now`."""
         moment = self._not_before_start(moment)
-        found = self._since(moment)
-        if found.not_due_at and now - found.next >= found.next - found.not_due_at:
+        answers = self._since(moment)
+        if answers.not_due_at and now - answers.next >= answers.next - answers.not_due_at:
             # Several questions are overdue, so first see whether the last answer still holds.
-            found.next = found.not_due_at
+            answers.next = answers.not_due_at
         looks = fruitless = 0
-        known = found.times[-1]
-        denied = found.denied
-        while found.next <= now and not self.window.has_ended(found.next):
+        known = answers.times[-1]
+        denied = answers.denied
+        while answers.next <= now and not self.window.has_ended(answers.next):
             looks = looks + 1
             fruitless = fruitless + 1
             too_many = fruitless > _LOOKS or looks > _LOOKS_IN_ALL
-            if self._look(now.replace(microsecond=0) if too_many else found.next, now):
+            if self._look(now.replace(microsecond=0) if too_many else answers.next, now):
                 fruitless = 0
         # If an old answer has changed, today's data says nothing about the past. Only the latest time counts.
-        overdue = slice(bisect_right(found.times, known), -1)
-        if found.times[overdue] and denied and self.ask(*denied).due:
-            del found.times[overdue]
-        times = found.times[bisect_right(found.times, moment) : bisect_right(found.times, now)]
-        return [each for each in times if each in self.window]
+        overdue = slice(bisect_right(answers.times, known), -1)
+        if answers.times[overdue] and denied and self.ask(*denied).due:
+            del answers.times[overdue]
+        times = answers.times[bisect_right(answers.times, moment) : bisect_right(answers.times, now)]
+        return [due for due in times if due in self.window]
 
     def look(self, last: datetime) -> datetime | None:
         """Return the nominal time after `last` if it is known, or else when to ask again. None at the end."""
         last = self._not_before_start(last)
-        found = self._since(last)
-        known = found.times[bisect_right(found.times, last) :]
-        following = known[0] if known else found.next
+        answers = self._since(last)
+        known = answers.times[bisect_right(answers.times, last) :]
+        following = known[0] if known else answers.next
         return None if self.window.has_ended(following) else following
 
     def not_due_at(self, last: datetime) -> datetime | None:
         """Return up to which moment the schedule has said that it was not due after its run at `last`."""
-        found = self._answers
-        return found.not_due_at if found.times[-1:] == [self._not_before_start(last)] else None
+        answers = self._answers
+        return answers.not_due_at if answers.times[-1:] == [self._not_before_start(last)] else None
 
     @property
     def denied(self) -> tuple[datetime, datetime] | None:
@@ -153,22 +153,22 @@ class Polled:
         self, last: datetime, not_due_at: datetime | None, denied: tuple[datetime, datetime] | None = None
     ) -> None:
         """Continue from another beat's `not_due_at`, unless this beat has got further."""
-        found = self._since(self._not_before_start(last))
-        found.denied = found.denied or denied
-        if not_due_at and not_due_at >= found.next:
-            found.next = found.not_due_at = not_due_at
+        answers = self._since(self._not_before_start(last))
+        answers.denied = answers.denied or denied
+        if not_due_at and not_due_at >= answers.next:
+            answers.next = answers.not_due_at = not_due_at
 
     def period(self, nominal: datetime) -> timedelta | None:
         """Return the time from `nominal` to the next nominal time, or to the next question if timeless."""
-        found = self._answers
-        position = bisect_right(found.times, nominal)
-        if position < len(found.times):
-            return found.times[position] - nominal
-        if found.timeless and found.times[-1:] == [nominal]:
-            return found.next - nominal
-        if nominal not in found.following:
-            found.following = {nominal: next(self.after(nominal, _LOOKS_AHEAD), None)}
-        following = found.following[nominal]
+        answers = self._answers
+        position = bisect_right(answers.times, nominal)
+        if position < len(answers.times):
+            return answers.times[position] - nominal
+        if answers.timeless and answers.times[-1:] == [nominal]:
+            return answers.next - nominal
+        if nominal not in answers.following:
+            answers.following = {nominal: next(self.after(nominal, _LOOKS_AHEAD), None)}
+        following = answers.following[nominal]
         return following - nominal if following else None
 
     def _not_before_start(self, last: datetime) -> datetime:
@@ -177,35 +177,35 @@ class Polled:
         return (start - _MICROSECOND).replace(microsecond=0) if start and start > last else last
 
     def _since(self, nominal: datetime) -> _Answers:
-        found = self._answers
-        position = bisect_left(found.times, nominal)
-        if found.times[position : position + 1] != [nominal]:
+        answers = self._answers
+        position = bisect_left(answers.times, nominal)
+        if answers.times[position : position + 1] != [nominal]:
             # Another beat found this nominal time, so the search continues from there.
-            found.times = [nominal]
-            found.next = nominal
-            found.timeless = False
-            found.not_due_at = None
-        return found
+            answers.times = [nominal]
+            answers.next = nominal
+            answers.timeless = False
+            answers.not_due_at = None
+        return answers
 
     def _look(self, at: datetime, now: datetime) -> bool:
         """Ask whether the schedule was due at `at`. Return True if that is a new nominal time."""
-        found = self._answers
-        last = found.times[-1]
+        answers = self._answers
+        last = answers.times[-1]
         answer = self.ask(last, at)
-        timeless = answer.timeless or (answer.due and at == found.not_due_at)
+        timeless = answer.timeless or (answer.due and at == answers.not_due_at)
         if timeless:
             at = max(at, now.replace(microsecond=0))
         due = answer.due and at > last
         if due:
-            found.times.append(at)
-            if len(found.times) > 2 * _REMEMBERED:
-                del found.times[:-_REMEMBERED]
+            answers.times.append(at)
+            if len(answers.times) > 2 * _REMEMBERED:
+                del answers.times[:-_REMEMBERED]
         # If it is due again within the second of the last run, ask again in the next second.
-        found.next = at + _SECOND if timeless and answer.due and not due else _following(at, answer)
-        found.timeless = timeless
-        found.not_due_at = None if timeless or answer.due else at
-        if found.not_due_at and at > last:
-            found.denied = last, at
+        answers.next = at + _SECOND if timeless and answer.due and not due else _following(at, answer)
+        answers.timeless = timeless
+        answers.not_due_at = None if timeless or answer.due else at
+        if answers.not_due_at and at > last:
+            answers.denied = last, at
         return due
 
 

@@ -83,7 +83,7 @@ def in_words(times: Times, text: str) -> str:
     match times:
         case Every(period=period, offset=offset):
             seconds = period.total_seconds()
-            unit, size = next((each for each in _UNITS.items() if seconds % each[1] == 0), ("second", 1))
+            unit, size = next((pair for pair in _UNITS.items() if seconds % pair[1] == 0), ("second", 1))
             count = seconds / size
             moved = f", {_phase(period, offset)}" if offset else ""
             return (f"Every {unit}" if count == 1 else f"Every {count:.12g} {unit}s") + moved
@@ -116,7 +116,7 @@ def by_the_clock(text: str) -> str:
     """Put each shifted interval in a stored text into words. "every 60 s, 2 s later" says too little."""
 
     def reworded(found: re.Match[str]) -> str:
-        period, offset = (timedelta(seconds=float(each)) for each in found.groups())
+        period, offset = (timedelta(seconds=float(seconds)) for seconds in found.groups())
         return in_words(Every(period, offset), "").replace("Every", "every")
 
     return _SHIFTED.sub(reworded, text)

@@ -38,9 +38,9 @@ def zone_name(zone: tzinfo) -> str:
 
 
 def _spelled_otherwise(name: str, error: Exception) -> ZoneInfo:
-    known = {each.lower(): each for each in available_timezones()}
-    if found := known.get(name.strip().lower().replace(" ", "_")):
-        return ZoneInfo(found)
+    known = {zone.lower(): zone for zone in available_timezones()}
+    if spelling := known.get(name.strip().lower().replace(" ", "_")):
+        return ZoneInfo(spelling)
     meant = _meant(name.strip().lower().replace(" ", "_"), known)
     hint = f"did you mean {meant!r}?" if meant else f"a name such as Europe/Berlin is needed ({error})"
     raise ValueError(f"no such time zone here: {name!r}; {hint}") from None
@@ -51,8 +51,8 @@ def _meant(name: str, known: Mapping[str, str]) -> str:
     if offset := _LOOSE_OFFSET.fullmatch(name):
         return f"UTC{offset[1]}{offset[2]:0>2}:{offset[3] or '00'}"
     cities = {
-        short.rpartition("/")[2]: each
-        for short, each in sorted(known.items())
+        short.rpartition("/")[2]: zone
+        for short, zone in sorted(known.items())
         if "/" in short and not short.startswith("etc/")
     }
     close = get_close_matches(name.rpartition("/")[2], cities, n=1, cutoff=0.8)

@@ -129,8 +129,8 @@ class FromMidnight:
             end = moment + self.period
             # There are two offsets if the clocks change in between.
             offsets = {self._offset(moment), self._offset(end)}
-            found = ((end - (end - _ANCHOR + offset) % self.period, offset) for offset in offsets)
-            yield from sorted(each for each, offset in found if self._offset(each) == offset)
+            candidates = ((end - (end - _ANCHOR + offset) % self.period, offset) for offset in offsets)
+            yield from sorted(due for due, offset in candidates if self._offset(due) == offset)
             moment = end
 
     def _offset(self, moment: datetime) -> timedelta:
@@ -177,7 +177,7 @@ class Cron:
     @property
     def has_days_by_position(self) -> bool:
         """Whether it names a day such as the last of the month, which Celery's `crontab` cannot."""
-        return any(isinstance(each, str) for each in self.days | self.weekdays)
+        return any(isinstance(day, str) for day in self.days | self.weekdays)
 
     @property
     def _by_wall_clock(self) -> bool:
@@ -189,17 +189,17 @@ class Cron:
 
     def _after(self, moment: datetime) -> Iterator[datetime]:
         last = moment
-        for each in self._times(moment):
+        for due in self._times(moment):
             # All local times that one change of the clocks skips give the same instant. Yield it only once.
-            if each > last:
-                yield each
-                last = each
+            if due > last:
+                yield due
+                last = due
 
     def missing(self, after: datetime, upto: datetime) -> list[datetime]:
         """Return the matching local times that the clocks skipped between `after` and `upto`."""
         if not self._by_wall_clock:
             return []
-        found = []
+        skipped = []
         end = self._on_the_wall(upto) + _DST_SHIFT_MAX
         for wall in self._matches(self._on_the_wall(after) - _DST_SHIFT_MAX):
             if wall > end:
@@ -207,11 +207,11 @@ class Cron:
             first, second = _readings(wall, self.zone)
             instead = _after_gap(wall, self.zone) if first > second else None
             if instead and after < instead <= upto and instead in self.window:
-                found.append(wall)
-        return found
+                skipped.append(wall)
+        return skipped
 
     def _times(self, moment: datetime) -> Iterator[datetime]:
-        now, later = (self._on_the_wall(each) for each in (moment, moment + _DST_SHIFT_MAX))
+        now, later = (self._on_the_wall(instant) for instant in (moment, moment + _DST_SHIFT_MAX))
         waiting: list[datetime] = []
         # If the clocks are about to go back, they will show again what they have shown before `moment`.
         for wall in self._matches(min(now, later - _DST_SHIFT_MAX)):
@@ -240,9 +240,9 @@ class Cron:
         return (first, second) if runs_twice else (first,)
 
     def _matches(self, start: datetime) -> CronSim:
-        found = CronSim(self._expression(), start)
-        found.day_and = not self.either_day
-        return found
+        matches = CronSim(self._expression(), start)
+        matches.day_and = not self.either_day
+        return matches
 
     @property
     def fields(self) -> tuple[str, str, str, str, str]:
@@ -300,7 +300,7 @@ def _first_after(times: Every | FromMidnight | Cron | At, moment: datetime) -> d
 
 @lru_cache(maxsize=_SHARED)
 def _between(times: Every | FromMidnight | Cron | At, start: datetime, end: datetime) -> tuple[datetime, ...]:
-    return tuple(takewhile(lambda each: each <= end, times.after(start)))
+    return tuple(takewhile(lambda due: due <= end, times.after(start)))
 
 
 # --- reading cron fields and fingerprints ---
@@ -320,8 +320,8 @@ def cron(fields: str, zone: str = "UTC", dst: str = "once", *, either_day: bool 
     if len(spelled) != 5:
         raise ValueError(f"five fields are needed, as in 30 2 * * *, and {fields!r} has {len(spelled)}")
     spelled = [
-        ",".join(_unwrapped(term, whole, names) for term in _shortened(each, names).split(","))
-        for each, (whole, names) in zip(spelled, _FIELDS, strict=True)
+        ",".join(_unwrapped(term, whole, names) for term in _shortened(field, names).split(","))
+        for field, (whole, names) in zip(spelled, _FIELDS, strict=True)
     ]
     try:
         read = CronSim(" ".join(spelled), _ANCHOR)
@@ -335,7 +335,7 @@ def cron(fields: str, zone: str = "UTC", dst: str = "once", *, either_day: bool 
     times = Cron(
         minutes=frozenset(minutes),
         hours=frozenset(hours),
-        days=frozenset({CronSim.LAST: "L", CronSim.LAST_WEEKDAY: "LW"}.get(each, each) for each in read.days),
+        days=frozenset({CronSim.LAST: "L", CronSim.LAST_WEEKDAY: "LW"}.get(day, day) for day in read.days),
         months=frozenset(read.months),
         weekdays=frozenset(map(_weekday, read.weekdays)),
         zone=zone_called(zone),
@@ -353,28 +353,28 @@ def _shortened(field: str, names: Sequence[str]) -> str:
     """Shorten Monday and Tues to the three letters that cronsim reads."""
 
     def short(word: re.Match[str]) -> str:
-        return word[0][:3] if any(each.startswith(word[0].lower()) for each in names) else word[0]
+        return word[0][:3] if any(name.startswith(word[0].lower()) for name in names) else word[0]
 
     return re.sub("[A-Za-z]+", short, field)
 
 
 def _unwrapped(term: str, whole: range, names: Sequence[str]) -> str:
     """Rewrite a range that wraps around, such as 22-2 or SAT-SUN. Celery reads it, but cronsim cannot."""
-    if not (found := re.fullmatch(r"(\w+)-(\w+)(/[1-9][0-9]?)?", term)):
+    if not (match := re.fullmatch(r"(\w+)-(\w+)(/[1-9][0-9]?)?", term)):
         return term
-    numbers = {spelling: each for each in whole for spelling in (str(each), f"{each:02}")}
-    numbers |= {name[:3]: each for name, each in zip(names, whole, strict=False)}
-    start = numbers.get(found[1].lower())
-    end = numbers.get(found[2].lower())
-    step = found[3] or ""
+    numbers = {spelling: number for number in whole for spelling in (str(number), f"{number:02}")}
+    numbers |= {name[:3]: number for name, number in zip(names, whole, strict=False)}
+    start = numbers.get(match[1].lower())
+    end = numbers.get(match[2].lower())
+    step = match[3] or ""
     if start is None or end is None or start <= end:
         return term
     if names is _WEEKDAYS and end == 0:
-        return f"{found[1]}-7{step}"
+        return f"{match[1]}-7{step}"
     parts = range(start, whole.stop), range(whole.start, end + 1)
     if step:
         return ",".join(map(str, [*parts[0], *parts[1]][:: int(step[1:])]))
-    return ",".join(f"{each[0]}-{each[-1]}" if each[1:] else str(each[0]) for each in parts)
+    return ",".join(f"{part[0]}-{part[-1]}" if part[1:] else str(part[0]) for part in parts)
 
 
 def _weekday(read: int | tuple[int, int]) -> int | str:
@@ -422,17 +422,17 @@ def times_of(fingerprint: str) -> Times:
 
 
 def _values(field: str, whole: range) -> frozenset[int]:
-    return frozenset(whole if field == "*" else (int(each) for each in field.split(",")))
+    return frozenset(whole if field == "*" else (int(number) for number in field.split(",")))
 
 
 def _days(field: str, whole: range) -> frozenset[int | str]:
     days = whole if field == "*" else field.split(",")
-    return frozenset(each if _BY_POSITION.fullmatch(str(each)) else int(each) for each in days)
+    return frozenset(day if _BY_POSITION.fullmatch(str(day)) else int(day) for day in days)
 
 
 @lru_cache(maxsize=_SHARED)
 def _field(values: frozenset[int | str], whole: range) -> str:
-    in_order = sorted(values, key=lambda each: (isinstance(each, str), each))
+    in_order = sorted(values, key=lambda value: (isinstance(value, str), value))
     return "*" if values >= frozenset(whole) else ",".join(map(str, in_order))
 
 
@@ -483,17 +483,19 @@ class Due:
 
     @property
     def upto(self) -> datetime | None:
-        ends = [*self.starts[-1:], *(each.until for each in self.missed[-1:])]
+        ends = [*self.starts[-1:], *(missed.until for missed in self.missed[-1:])]
         return max(ends, default=None)
 
     def not_started(self, reason: str, until: datetime) -> "Due":
         """Return a copy in which all times up to `until` are `missed`, for this `reason`."""
-        late = (Missed(each, each, 1, reason, is_ruled_out=True) for each in self.starts if each <= until)
+        late = (Missed(start, start, 1, reason, is_ruled_out=True) for start in self.starts if start <= until)
         before = (
-            replace(each, reason=reason, detail=None, is_ruled_out=True) if each.until <= until else each
-            for each in self.missed
+            replace(missed, reason=reason, detail=None, is_ruled_out=True)
+            if missed.until <= until
+            else missed
+            for missed in self.missed
         )
-        return Due(tuple(each for each in self.starts if each > until), (*before, *late))
+        return Due(tuple(start for start in self.starts if start > until), (*before, *late))
 
 
 def due(times: Times, cursor: datetime, now: datetime, *, catch_up: int = 1, within: timedelta = DAY) -> Due:
@@ -504,15 +506,15 @@ def due(times: Times, cursor: datetime, now: datetime, *, catch_up: int = 1, wit
     The newest also starts if it was due at most `GRACE` ago, even with `catch_up` 0. A new leader needs a
     moment to take over, and that must not cost a run.
     """
-    found, complete = _newest(times, cursor, now, max(catch_up, 1) + _KEEP)
-    owed = len(found) - catch_up
+    passed, complete = _newest(times, cursor, now, max(catch_up, 1) + _KEEP)
+    owed = len(passed) - catch_up
     starts = tuple(
-        each
-        for position, each in enumerate(found)
-        if (position >= owed and (catch_up > 1 or now - each < within))
-        or (position == len(found) - 1 and now - each <= GRACE)
+        start
+        for position, start in enumerate(passed)
+        if (position >= owed and (catch_up > 1 or now - start < within))
+        or (position == len(passed) - 1 and now - start <= GRACE)
     )
-    rest = found[: len(found) - len(starts)]
+    rest = passed[: len(passed) - len(starts)]
     longest = "a day" if within == DAY else f"{within.total_seconds():g} s"
     late = "" if starts or catch_up == 0 else f"no beat led for more than {longest} after it was due"
     return Due(starts, tuple(_missed(times, cursor, rest, complete, catch_up, late)))
@@ -531,18 +533,18 @@ def _missed(
         yield Missed(
             first, merged[-1], len(merged) if complete else _count(times, cursor, merged[-1]), reason, detail
         )
-    for each in single:
+    for nominal in single:
         yield (
-            Missed(each, each, 1, late)
-            if each is rest[-1] and late
-            else Missed(each, each, 1, reason, detail)
+            Missed(nominal, nominal, 1, late)
+            if nominal is rest[-1] and late
+            else Missed(nominal, nominal, 1, reason, detail)
         )
 
 
 @lru_cache(maxsize=_SHARED)
 def _count(times: Times, after: datetime, until: datetime) -> int:
     """Count the nominal times in between. Return 0 if there are too many."""
-    count = sum(1 for _ in islice(takewhile(lambda each: each <= until, times.after(after)), COUNTED + 1))
+    count = sum(1 for _ in islice(takewhile(lambda moment: moment <= until, times.after(after)), COUNTED + 1))
     return count if count <= COUNTED else 0
 
 
@@ -559,9 +561,9 @@ def _newest(times: Times, cursor: datetime, now: datetime, want: int) -> tuple[l
     step = timedelta(minutes=1)
     while True:
         start = max(cursor, now - step)
-        found = list(_between(times, start, now))
-        if start == cursor or len(found) > want:
-            return found, start == cursor
+        passed = list(_between(times, start, now))
+        if start == cursor or len(passed) > want:
+            return passed, start == cursor
         step *= 4
 
 
@@ -604,8 +606,8 @@ def start_deadline(times: Times, nominal: datetime, now: datetime, seconds: floa
 
 def latest(times: Cron | Every | FromMidnight, now: datetime) -> datetime | None:
     """Return the latest nominal time up to `now`, or None if there was none for a lifetime."""
-    found, _ = _newest(times, now - _PERIOD_MAX, now, 0)
-    return found[-1] if found else None
+    passed, _ = _newest(times, now - _PERIOD_MAX, now, 0)
+    return passed[-1] if passed else None
 
 
 def upcoming(times: Times, moment: datetime, count: int) -> list[datetime]:
@@ -635,7 +637,7 @@ def owed_run(
     # Verdicts may have been deleted, but the cursor stays. Once it has moved past `since`, it is the time of
     # a run.
     runs = {*planned, cursor} if cursor > since else set(planned)
-    if any(each >= passed for each in runs):
+    if any(run >= passed for run in runs):
         return None
     # The job has never run, so more likely a mistake in a new job was corrected.
     if not runs and passed <= since and now - passed > DAY:
@@ -647,8 +649,8 @@ def owed_run(
     promised = _in_period(old, periods, old_start)
     wanted = _in_period(new, new, start)
     # The old times up to the cursor count as runs. Another scheduler has sent those from before `since`.
-    had = max(sum(each <= cursor for each in promised), sum(each >= old_start for each in runs))
-    to_come = sum(each > passed for each in wanted)
+    had = max(sum(moment <= cursor for moment in promised), sum(run >= old_start for run in runs))
+    to_come = sum(moment > passed for moment in wanted)
     return passed if had + to_come < min(len(promised), len(wanted)) else None
 
 
@@ -672,7 +674,7 @@ def _same_local_time(moment: datetime, here: tzinfo, there: tzinfo) -> datetime:
 def _in_period(times: Cron, periods: Cron, start: datetime) -> list[datetime]:
     """Return the first of the `times` within the period of `periods` that begins at `start`."""
     following = islice(times.after(start - _MICROSECOND), RUNS_COMPARED)
-    return list(takewhile(lambda each: start_of_period(periods, each) == start, following))
+    return list(takewhile(lambda moment: start_of_period(periods, moment) == start, following))
 
 
 def start_of_period(times: Cron, moment: datetime) -> datetime:

@@ -114,7 +114,7 @@ def check_arguments(what: str, name: object, ttl: object = 1, timeout: object = 
         raise ConfigurationError(f"{what} {name!r}: a name is needed")
     if not isinstance(name, str | bytes):
         raise ConfigurationError(f"{what} {name!r}: its name must be a string, not {type(name).__name__}")
-    if isinstance(name, str) and any("\ud800" <= each <= "\udfff" for each in name):
+    if isinstance(name, str) and any("\ud800" <= character <= "\udfff" for character in name):
         raise ConfigurationError(f"{what} {name!r}: its name must be valid UTF-8")
     for option, value in (("ttl", ttl), ("timeout", 0 if timeout is None else timeout)):
         if (

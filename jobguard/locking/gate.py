@@ -53,7 +53,9 @@ class Gate:
         """Share an admitted waiter's first answer or error with those that have not asked the store yet."""
         with self._changed:
             if error or not self._store_answers:
-                for wait in [each for each in self._line if not (each.is_patient or each.admitted.done())]:
+                for wait in [
+                    waiter for waiter in self._line if not (waiter.is_patient or waiter.admitted.done())
+                ]:
                     wait.is_patient = not error
                     if error:
                         wait.admitted.set_result(error)
@@ -71,7 +73,7 @@ class Gate:
             return False
         if error := wait.admitted.result():
             raise Unavailable(str(error)) from error
-        self.holders -= {each for each in self.holders.copy() if each.is_lost}
+        self.holders -= {holder for holder in self.holders.copy() if holder.is_lost}
         with self._changed:
             self._changed.wait_for(lambda: wait.cancelled or self._has_room(wait), wait.left_s(_HAND_OVER_S))
         return True

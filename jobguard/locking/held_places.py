@@ -29,7 +29,7 @@ class HeldPlace:
 
     def give_to_caller(self) -> None:
         self.task = _running_task()
-        _taken.set((self, *(each for each in _taken.get() if not each.has_ended)))
+        _taken.set((self, *(held for held in _taken.get() if not held.has_ended)))
 
     def end(self) -> None:
         # The context may keep this object for long, and must not keep the frame's variables.

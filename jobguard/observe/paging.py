@@ -48,5 +48,5 @@ def cut(
     The items must be sorted by `position`.
     """
     after = cursor_text(cursor or "")
-    rest = [each for each in items if position(each) > after]
+    rest = [item for item in items if position(item) > after]
     return rest[:limit], opaque(position(rest[limit - 1])) if len(rest) > limit else None

@@ -54,14 +54,17 @@ class Reader:
 
     def read(self, *wanted: KeyOrRange) -> ConsistentRead:
         """Read keys and ranges in one transaction."""
-        asked = (RangeRequest(key=each) if isinstance(each, bytes) else each for each in wanted)
-        ops = tuple(RequestOp(request_range=replace(each, serializable=self.stale)) for each in asked)
+        asked = (
+            RangeRequest(key=key_or_range) if isinstance(key_or_range, bytes) else key_or_range
+            for key_or_range in wanted
+        )
+        ops = tuple(RequestOp(request_range=replace(request, serializable=self.stale)) for request in asked)
         answer = self.client.txn((), ops)
-        found = [op.response_range for op in answer.responses]
+        responses = [op.response_range for op in answer.responses]
         return ConsistentRead(
-            ranges=tuple(each.kvs if each else () for each in found),
+            ranges=tuple(response.kvs if response else () for response in responses),
             revision=int(answer.revision),
-            counts=tuple(int(each.count) if each else 0 for each in found),
+            counts=tuple(int(response.count) if response else 0 for response in responses),
             cluster=int(answer.cluster_id),
         )
 
@@ -94,7 +97,7 @@ def confirm(client: Client) -> None:
 
 def readable_by_name(keys: Keys, kvs: Iterable[KeyValue], kind: type[R]) -> dict[str, R]:
     """Return the readable records of keys such as schedules/<name>."""
-    return {keys.parts(kv.key)[1]: each for kv in kvs for each in readable([kv], kind)}
+    return {keys.parts(kv.key)[1]: record for kv in kvs for record in readable([kv], kind)}
 
 
 # --- ranges to ask for ----------------------------------------------------------------------------

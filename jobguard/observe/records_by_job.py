@@ -95,9 +95,9 @@ class RecordsByJob(Generic[R]):
         counts = reader.read(*(_spanning(part, count_only=True) for part in parts)).counts
         gone: set[bytes] = set()
         for part in (part for part, count in zip(parts, counts, strict=True) if count != len(part)):
-            found = reader.read(_spanning(part, keys_only=True))
-            if found.cluster == self._known[0] and found.revision >= self._known[1]:
-                gone |= {*part} - {kv.key for kv in found.ranges[0]}
+            reading = reader.read(_spanning(part, keys_only=True))
+            if reading.cluster == self._known[0] and reading.revision >= self._known[1]:
+                gone |= {*part} - {kv.key for kv in reading.ranges[0]}
         for key in gone:
             del self.revisions[jobs[key]]
             self.records.pop(jobs[key], None)
@@ -109,7 +109,7 @@ class RecordsByJob(Generic[R]):
         job = self._name(kv.key)
         self.revisions[job] = int(kv.mod_revision)
         self.records.pop(job, None)
-        self.records.update((job, each) for each in readable([kv], self._kind))
+        self.records.update((job, record) for record in readable([kv], self._kind))
 
     def _name(self, key: bytes) -> str:
         return self._keys.parts(key)[1]
@@ -135,12 +135,14 @@ def _spanning(keys: Sequence[bytes], *, count_only: bool = False, keys_only: boo
 def read_again(reader: Reader, known: Sequence[RecordsByJob[Any]], *wanted: KeyOrRange) -> ConsistentRead:
     """Bring `known` up to date, and read what is `wanted` at the same revision."""
     while True:
-        found = reader.read(*(each.asked() for each in known), *wanted)
-        answers = zip(known, found.ranges, found.counts, strict=False)
-        if all(each.learn(kvs, count, found.cluster, found.revision) for each, kvs, count in answers):
-            return ConsistentRead(found.ranges[len(known) :], found.revision, cluster=found.cluster)
-        for each in known:
-            each.drop_deleted(reader)
+        reading = reader.read(*(records.asked() for records in known), *wanted)
+        answers = zip(known, reading.ranges, reading.counts, strict=False)
+        if all(
+            records.learn(kvs, count, reading.cluster, reading.revision) for records, kvs, count in answers
+        ):
+            return ConsistentRead(reading.ranges[len(known) :], reading.revision, cluster=reading.cluster)
+        for kind in known:
+            kind.drop_deleted(reader)
 
 
 class JobSummaries:
@@ -182,12 +184,12 @@ class JobSummaries:
         later = [kv for kv in self._later.values() if kv.mod_revision > counted]
         later = sorted(later, key=lambda kv: kv.mod_revision)[-NEWER_MAX:]
         self._later = {kv.key: kv for kv in later}
-        found = dict(self.written.records)
+        summaries = dict(self.written.records)
         for done in readable(later, Done):
-            found[done.job] = add(found.get(done.job, JobSummary()), done)
-        return found
+            summaries[done.job] = add(summaries.get(done.job, JobSummary()), done)
+        return summaries
 
 
 def _revision(mark: KeyValues) -> int:
-    found = first_readable(mark, Summarised)
-    return found.until(mark[0].mod_revision) if found else 0
+    record = first_readable(mark, Summarised)
+    return record.until(mark[0].mod_revision) if record else 0

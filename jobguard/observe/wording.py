@@ -66,7 +66,7 @@ def in_zone(text: str, zone: str, written_in: Iterable[str] = (), *, keep: str =
     """
     if keep not in text:
         keep = first_line(keep).removesuffix(".")
-    sources = [zone_or_utc(each) for each in ("UTC", *written_in)]
+    sources = [zone_or_utc(name) for name in ("UTC", *written_in)]
     target = zone_or_utc(zone)
 
     def moved(found: re.Match[str]) -> str:
@@ -75,7 +75,9 @@ def in_zone(text: str, zone: str, written_in: Iterable[str] = (), *, keep: str =
             with suppress(ValueError, OverflowError):
                 wall = datetime.fromisoformat(day + found["time"]).replace(tzinfo=source)
                 for moment in (
-                    each for each in (wall, wall.replace(fold=1)) if each.tzname() == found["zone"]
+                    candidate
+                    for candidate in (wall, wall.replace(fold=1))
+                    if candidate.tzname() == found["zone"]
                 ):
                     local = moment.astimezone(target)
                     has_day = found["day"] or local.date() != datetime.now(target).date()
@@ -119,7 +121,7 @@ def what_outage_did(outage: Outage) -> str:
 
 def as_lines(sentences: Iterable[str]) -> str:
     """Give each sentence one line, even if it quotes a name or an error that has several."""
-    return "\n".join(" ".join(each.splitlines()) for each in sentences)
+    return "\n".join(" ".join(sentence.splitlines()) for sentence in sentences)
 
 
 def some_of(first: list[str], count: int) -> str:

@@ -101,9 +101,9 @@ def _close(client: Client, concern: observe.Concern, problem: str, actor: Actor)
 
 def _silence(client: Client, problem: str, until: datetime, actor: Actor) -> observe.Concern:
     view = observe.overview(client)
-    if jobs := [each for each in view.health if each.job == problem]:
+    if jobs := [job for job in view.health if job.job == problem]:
         return silence(client, jobs, until, actor=actor)
-    concern = next((each for each in view.attention if problem in (each.cause, each.kind)), None)
+    concern = next((other for other in view.attention if problem in (other.cause, other.kind)), None)
     if concern is None:
         raise no_such_job(Reader(client), problem)
     if not concern.is_about_jobs or problem != concern.cause:
@@ -117,11 +117,11 @@ def unacknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Conc
     Raises NotFound if there is no such problem now.
     """
     view = observe.overview(client)
-    causes = (each for each in view.attention if each.cause == problem and not each.acknowledged)
-    names = {problem, *(job for each in causes if each.is_about_jobs for job in each.jobs)}
-    if silent := [each for each in view.health if each.job in names and each.silenced_until]:
-        for each in silent:
-            end_silence(client, each, actor=actor)
+    causes = (concern for concern in view.attention if concern.cause == problem and not concern.acknowledged)
+    names = {problem, *(job for concern in causes if concern.is_about_jobs for job in concern.jobs)}
+    if silent := [health for health in view.health if health.job in names and health.silenced_until]:
+        for silenced_job in silent:
+            end_silence(client, silenced_job, actor=actor)
         return silenced(silent)
     concern = _find(view.attention, problem)
     if concern.acknowledged:
@@ -131,22 +131,22 @@ def unacknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Conc
 
 
 def _find(concerns: Sequence[observe.Concern], problem: str) -> observe.Concern:
-    found = [
-        each
-        for each in concerns
-        if problem == each.cause
-        or (problem in each.jobs and each.kind not in ABSENT)
-        or (problem == each.kind and each.kind in (*DISMISSIBLE, *WITHDRAWN))
+    matching = [
+        concern
+        for concern in concerns
+        if problem == concern.cause
+        or (problem in concern.jobs and concern.kind not in ABSENT)
+        or (problem == concern.kind and concern.kind in (*DISMISSIBLE, *WITHDRAWN))
     ]
-    if not found:
+    if not matching:
         raise observe.NotFound(f"{problem!r} names no current problem, and no job that has one")
-    return min(found, key=lambda each: each.job != problem)
+    return min(matching, key=lambda concern: concern.job != problem)
 
 
 def _sweep(client: Client, concerns: Sequence[observe.Concern], now: datetime) -> list[RequestOp]:
     """Return operations that delete old acknowledgements of problems that are gone."""
     keys = Keys(client.namespace)
-    current = {keys.acknowledged(name) for each in concerns for name in (each.cause, each.kind)}
+    current = {keys.acknowledged(name) for concern in concerns for name in (concern.cause, concern.kind)}
     return [
         nested((compare_mod(kv.key, kv.mod_revision),), (delete_op(kv.key),))
         for kv in client.prefix(keys.prefix("acknowledged")).kvs

@@ -122,10 +122,10 @@ class IdempotentRequest:
     def same_runs(self, find: Callable[[], list[str]]) -> list[str]:
         """Return the runs of the first request with this key. If this is the first, `find` returns them."""
         while (known := self.runs()) is None:
-            found = find()
-            seen, writes = self.remember(found)
+            run_ids = find()
+            seen, writes = self.remember(run_ids)
             if not self.key or self.client.txn(seen, writes).succeeded:
-                return found
+                return run_ids
         return known
 
     def is_first(self) -> bool:

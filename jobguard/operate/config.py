@@ -76,19 +76,21 @@ def roll_back_config(
     differed. Raises NotFound if no change is recorded, and ValueChanged if a value has just changed.
     """
     keys = Keys(client.namespace)
-    found = observe.config_since(client, key, revision)
-    if found:
-        audits = [actor.audit("config", each.key, before=each.now, after=each.then) for each in found]
-        seen = [compare_mod(config_key(keys, each.key), each.revision) for each in found]
-        earlier = {config_key(keys, each.key): each.then for each in found}
+    differences = observe.config_since(client, key, revision)
+    if differences:
+        audits = [
+            actor.audit("config", change.key, before=change.now, after=change.then) for change in differences
+        ]
+        seen = [compare_mod(config_key(keys, change.key), change.revision) for change in differences]
+        earlier = {config_key(keys, change.key): change.then for change in differences}
         writes = [put_op(full, value) if value else delete_op(full) for full, value in earlier.items()]
         if not commit_all(client, audits, seen, writes):
-            raise _first_changed(client, found)
-    return found
+            raise _first_changed(client, differences)
+    return differences
 
 
 def _first_changed(client: Client, seen: list[observe.Difference]) -> JobguardError:
-    revisions = {each.key: each.revision for each in seen}
+    revisions = {change.key: change.revision for change in seen}
     for entry in observe.config(client).items:
         if revisions.get(entry.key, entry.revision) != entry.revision:
             return ValueChanged(entry)

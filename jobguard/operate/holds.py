@@ -57,7 +57,7 @@ class Standstill:
 
     @property
     def awaited(self) -> list[UnfinishedWork]:
-        return [each for each in self.work if each.is_awaited]
+        return [work for work in self.work if work.is_awaited]
 
     @property
     def is_reached(self) -> bool:
@@ -110,8 +110,8 @@ class KeptHold:
         Raises NotHeld if the hold is over, or if a beat has joined that would not obey.
         """
         reader = Reader(self._client)
-        found = reader.read(reader.part("elections", "beat"), *map(reader.part, (HOLD, *PARTS)))
-        beats, hold, *parts = found.ranges
+        reading = reader.read(reader.part("elections", "beat"), *map(reader.part, (HOLD, *PARTS)))
+        beats, hold, *parts = reading.ranges
         state = HoldState.of(self._keys, hold)
         now = self._client.store_time()
         self._check_ours(state, now)

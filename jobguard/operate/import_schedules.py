@@ -57,14 +57,14 @@ def import_schedules(
 
     A job that was changed here stays as it is.
     """
-    return [_move(client, scheduler, each, actor, write) for each in found]
+    return [_move(client, scheduler, old, actor, write) for old in found]
 
 
 def imported(client: Client, scheduler: str) -> dict[str, str]:
     """Return the digest of each job that the other scheduler had at the last import."""
     keys = Keys(client.namespace)
-    found = client.prefix(keys.prefix("imported", scheduler)).kvs
-    return {keys.parts(kv.key)[2]: decode(kv.value, Imported).digest for kv in found}
+    stored = client.prefix(keys.prefix("imported", scheduler)).kvs
+    return {keys.parts(kv.key)[2]: decode(kv.value, Imported).digest for kv in stored}
 
 
 @dataclass(frozen=True, slots=True)

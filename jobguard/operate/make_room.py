@@ -93,7 +93,7 @@ def _alarm_goes(client: Client) -> bool:
 def _free_etcd(client: Client) -> bool:
     """Compact and defragment a real etcd, and clear its alarm if that made room. Return whether it did."""
     # A member may announce a port for gRPC alone, so its address counts only if the caller named too few.
-    members = [each.clientURLs[0] for each in client.members() if each.clientURLs]
+    members = [member.clientURLs[0] for member in client.members() if member.clientURLs]
     try:
         compact(client, client.range(client.key(""), count_only=True).revision, wait=True)
         for url in client.urls if len(client.urls) >= len(members) else members:

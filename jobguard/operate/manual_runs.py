@@ -206,16 +206,16 @@ def _check_same_call(client: Client, run: Occurrence, last: Checkpoint, present:
 
 def resumable(client: Client, run_ids: Sequence[str], *, stale: bool = False) -> dict[str, RunProgress]:
     """Return where those of these runs would continue that can be resumed, by their ids."""
-    found = _checkpoints(Reader(client, stale), [occurrence_of(each) for each in run_ids])
-    return {id: RunProgress.of(last) for id, last in zip(run_ids, found, strict=True) if last}
+    checkpoints = _checkpoints(Reader(client, stale), [occurrence_of(id) for id in run_ids])
+    return {id: RunProgress.of(last) for id, last in zip(run_ids, checkpoints, strict=True) if last}
 
 
 def _checkpoints(reader: Reader, runs: Sequence[Occurrence]) -> Iterator[Checkpoint | None]:
     """Yield for each run its checkpoint, if it is resumable and has not succeeded."""
-    found = list(
+    answers = list(
         reader.read_each(of(run) for run in runs for of in (reader.keys.done, reader.keys.checkpoint))
     )
-    for verdicts, checkpoints in zip(found[::2], found[1::2], strict=True):
+    for verdicts, checkpoints in zip(answers[::2], answers[1::2], strict=True):
         done = first_readable(verdicts, Done)
         last = first_readable(checkpoints, Checkpoint)
         yield last if not (done and done.verdict is Verdict.RAN) and last and last.resumable else None
@@ -292,27 +292,27 @@ def bad_runs(client: Client, wanted: Wanted, *, stale: bool = False) -> BadRuns:
     Jobs that only a call on a host can start are left out.
     """
     report = job_health(client, stale=stale)
-    found = [each for each in report.items if not each.needs_a_call and wanted.has(each)]
-    found.sort(key=lambda each: each.job)
+    failed_jobs = [job for job in report.items if not job.needs_a_call and wanted.has(job)]
+    failed_jobs.sort(key=lambda job: job.job)
     unended = {run.job for run in report.runs if not run.abandoned}
-    ready = [each for each in found if each.job not in unended]
+    ready = [job for job in failed_jobs if job.job not in unended]
     runs = [
         BadRun(
-            run_id=each.run_id or id_of(Occurrence(each.job, each.nominal_time)),
-            job=each.job,
-            nominal_time=each.nominal_time,
-            verdict=each.state,
-            why=each.why,
-            usual_seconds=each.usual_seconds,
+            run_id=job.run_id or id_of(Occurrence(job.job, job.nominal_time)),
+            job=job.job,
+            nominal_time=job.nominal_time,
+            verdict=job.state,
+            why=job.why,
+            usual_seconds=job.usual_seconds,
         )
-        for each in ready[:AT_ONCE]
-        if each.nominal_time
+        for job in ready[:AT_ONCE]
+        if job.nominal_time
     ]
     return BadRuns(
         count=len(runs),
         runs=runs,
         more=len(ready[AT_ONCE:]),
-        busy=[each.job for each in found if each.job in unended],
+        busy=[job.job for job in failed_jobs if job.job in unended],
     )
 
 
@@ -327,10 +327,10 @@ def run_all_again(
     """
 
     def find() -> list[str]:
-        found = bad_runs(client, wanted)
-        if found.count != count:
-            raise NotConfirmed(f"{found.count} runs can start again now, and {count} were confirmed")
-        return [each.run_id for each in found.runs]
+        repeatable = bad_runs(client, wanted)
+        if repeatable.count != count:
+            raise NotConfirmed(f"{repeatable.count} runs can start again now, and {count} were confirmed")
+        return [run.run_id for run in repeatable.runs]
 
     request = IdempotentRequest(
         client, key, f"run again {wanted} {actor.reason}{' from scratch' * start_over}"
@@ -393,7 +393,7 @@ def backfill(
     for position in range(0, len(opens), _BACKFILL_STEP):
         part = opens[position : position + _BACKFILL_STEP]
         _plan(client, schedule, part, actor, f"{position + 1} to {position + len(part)} of {count}")
-    return [each.occurrence for each in opens]
+    return [record.occurrence for record in opens]
 
 
 def _planned_times(
@@ -404,7 +404,7 @@ def _planned_times(
     seen = defined(client, job)
     try:
         after = times_of(seen.record.fingerprint).after(start - _MICROSECOND)
-        nominals = list(islice(takewhile(lambda each: each < end, after), BACKFILL_MAX + 1))
+        nominals = list(islice(takewhile(lambda nominal: nominal < end, after), BACKFILL_MAX + 1))
     except ValueError as error:
         raise ConfigurationError(f"{job} cannot be backfilled: {error}") from None
     except OverflowError:
@@ -428,7 +428,7 @@ def _shift(client: Client, job: str, nominals: Sequence[datetime]) -> timedelta:
         RangeRequest(key=of(first)[:-1], range_end=prefix_end(of(last)[:-1]), keys_only=True)
         for of in (keys.open, keys.done)
     ]
-    there = {keys.occurrence(kv.key).nominal for each in Reader(client).read(*asked).ranges for kv in each}
+    there = {keys.occurrence(kv.key).nominal for kvs in Reader(client).read(*asked).ranges for kv in kvs}
     while any(nominal + shift in there for nominal in nominals):
         shift += _MICROSECOND
     return shift
@@ -459,9 +459,11 @@ def _plan(
     job = schedule.record.job
     window = f"{part}: {opens[0].occurrence.stamp} to {opens[-1].occurrence.stamp}"
     audit = actor.audit("backfill", f"schedule {job}", after=window)
-    absent = [compare_absent(of(each.occurrence)) for each in opens for of in (keys.open, keys.done)]
+    absent = [compare_absent(of(record.occurrence)) for record in opens for of in (keys.open, keys.done)]
     seen = [compare_mod(keys.schedule(job), schedule.mod_revision), *absent]
-    if not commit(client, audit, seen, [put_op(keys.open(each.occurrence), encode(each)) for each in opens]):
+    if not commit(
+        client, audit, seen, [put_op(keys.open(record.occurrence), encode(record)) for record in opens]
+    ):
         raise NotConfirmed(
             f"{job} was changed or backfilled meanwhile: {part} and those after them are not planned"
         )

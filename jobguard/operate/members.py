@@ -72,13 +72,13 @@ def find(client: Client, which: str) -> wire.Member:
     Raises NotFound, or ConfigurationError if two members have the name.
     """
     members = client.members()
-    found = [member for member in members if member.name == which]
-    found = found or [member for member in members if f"{int(member.ID):x}" == which.lower()]
-    if not found:
+    matching = [member for member in members if member.name == which]
+    matching = matching or [member for member in members if f"{int(member.ID):x}" == which.lower()]
+    if not matching:
         raise observe.NotFound(f"No member has the name or id {which!r}: see {LIST}")
-    if len(found) > 1:
-        raise ConfigurationError(f"{len(found)} members are called {which!r}: name one by its id")
-    return found[0]
+    if len(matching) > 1:
+        raise ConfigurationError(f"{len(matching)} members are called {which!r}: name one by its id")
+    return matching[0]
 
 
 def add(client: Client, peer_urls: Sequence[str], *, learner: bool = False) -> wire.MemberAddResponse:
@@ -157,13 +157,13 @@ def cost_of_removing(seen: observe.Cluster, member_id: int) -> str:
 
     Without it, the voters that are left may be too few for a quorum, or so few that none of them may fail.
     """
-    rest = [each for each in seen.members if not each.learner and each.id != f"{member_id:x}"]
-    if len(rest) == len([each for each in seen.members if not each.learner]):
+    rest = [member for member in seen.members if not member.learner and member.id != f"{member_id:x}"]
+    if len(rest) == len([member for member in seen.members if not member.learner]):
         # The member is a learner, which does not count for the quorum.
         return ""
     if not rest:
         return "This is the only member that votes: without it there is no store"
-    alive = sum(each.state != "unreachable" for each in rest)
+    alive = sum(member.state != "unreachable" for member in rest)
     needed = len(rest) // 2 + 1
     if alive < needed:
         return (
@@ -184,11 +184,13 @@ def start_command(
     """Return the command that starts a member after `add`. Its data directory must be empty."""
     peers = ",".join(added.peerURLs)
     scheme = (
-        "https" if any(url.startswith("https:") for each in members for url in each.clientURLs) else "http"
+        "https"
+        if any(url.startswith("https:") for member in members for url in member.clientURLs)
+        else "http"
     )
     clients = ",".join(client_urls) or f"{scheme}://{_host(added.peerURLs[0])}:2379"
     # The new member asks these for its own id. Members without a name have not started, and cannot answer.
-    known = [(each.name, url) for each in members if each.name for url in each.peerURLs]
+    known = [(member.name, url) for member in members if member.name for url in member.peerURLs]
     together = [*known, *((name, url) for url in added.peerURLs)]
     flags = {
         "name": name,

@@ -42,7 +42,9 @@ def left_behind(old: StoredSchedule, new: StoredSchedule, planned: datetime, now
     times = new.times
     first = next(times.after(new.since), None) if times else None
     is_later = due and first and isinstance(times, Cron) and start_of_period(times, first) > due[-1]
-    return missed(old, [each for each in (due if is_later else due[:-1]) if each != first], _LEFT_BEHIND, now)
+    return missed(
+        old, [nominal for nominal in (due if is_later else due[:-1]) if nominal != first], _LEFT_BEHIND, now
+    )
 
 
 def unless_kept_back(missed: Done, delay: timedelta, pause: Control, hold: HoldState) -> Done:
@@ -61,7 +63,11 @@ def unless_kept_back(missed: Done, delay: timedelta, pause: Control, hold: HoldS
 
 
 def due_between(times: Times | None, after: datetime, until: datetime) -> list[datetime]:
-    return list(islice(takewhile(lambda each: each <= until, times.after(after)), COUNTED)) if times else []
+    return (
+        list(islice(takewhile(lambda nominal: nominal <= until, times.after(after)), COUNTED))
+        if times
+        else []
+    )
 
 
 def missed(job: StoredSchedule, due: list[datetime], reason: str, now: datetime) -> Done | None:

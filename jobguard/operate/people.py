@@ -40,10 +40,16 @@ def digest(token: str) -> str:
 def list_people(client: Client, *, stale: bool = False) -> Page[KnownPerson]:
     reader = Reader(client, stale)
     snapshot = reader.read_parts("people")
-    found = readable(snapshot.ranges[0], Person)
+    people = readable(snapshot.ranges[0], Person)
     items = [
-        KnownPerson(name=each.name, role=each.role, has_token=bool(each.digest), since=each.since, by=each.by)
-        for each in found
+        KnownPerson(
+            name=person.name,
+            role=person.role,
+            has_token=bool(person.digest),
+            since=person.since,
+            by=person.by,
+        )
+        for person in people
     ]
     return reader.page(items, snapshot.revision)
 

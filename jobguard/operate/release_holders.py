@@ -145,7 +145,7 @@ def _run_holding(client: Client, place: bytes) -> observe.Lock | None:
     keys = Keys(client.namespace)
     nonce = place.rpartition(b"/")[2].decode(errors="replace")
     claims = client.prefix(keys.prefix("active")).kvs if nonce.endswith(KEY_OF_RUN) else ()
-    own = [kv for kv in claims for each in readable([kv], Active) if each.nonce + KEY_OF_RUN == nonce]
+    own = [kv for kv in claims for claim in readable([kv], Active) if claim.nonce + KEY_OF_RUN == nonce]
     return next(iter(held_locks(keys, active=own)), None)
 
 
@@ -204,7 +204,7 @@ def _free_key(client: Client, keys: Keys, nonce: str) -> list[RequestOp]:
     """
     end = f"/{nonce}{KEY_OF_RUN}".encode()
     places = client.prefix(keys.prefix("locks"), keys_only=True).kvs
-    return [delete_op(each.key) for each in places if each.key.endswith(end)]
+    return [delete_op(place.key) for place in places if place.key.endswith(end)]
 
 
 def _verdict(record: Open, lock: observe.Lock, audit: Audit, nonce: str) -> Done:
@@ -235,7 +235,7 @@ def run_to_stop(client: Client, job: str, planned: datetime | None = None) -> ob
     If no run has started, return the one that has waited the longest. Raises NotFound if there is none.
     """
     runs, _ = unended(Reader(client), job)
-    runs = [each for each in runs if planned in (None, each.nominal_time)]
+    runs = [run for run in runs if planned in (None, run.nominal_time)]
     if not runs:
         # This raises NotFound if the job's name is misspelt.
         observe.schedule(client, job)

@@ -225,7 +225,7 @@ def _forget(
         for run in record.runs
     ]
     writes = [delete_op(keys.once(job))] + ([] if keep_pause else [delete_op(keys.control(job))])
-    writes += [put_op(keys.done(each.occurrence), encode(each)) for each in left]
+    writes += [put_op(keys.done(done.occurrence), encode(done)) for done in left]
     unchanged = [compare_mod(keys.once(job), seen.mod_revision), compare_none(hosts, prefix_end(hosts))]
     # The action is not called "remove", because no beat could bring the job back.
     if not commit(client, actor.audit("forget", f"schedule {job}"), unchanged, writes):
@@ -319,8 +319,8 @@ def _missed(client: Client, old: StoredSchedule, new: StoredSchedule) -> Iterato
     cursors, pauses, held = reader.read(keys.cursor(old.job), keys.control(old.job), reader.part(HOLD)).ranges
     cursor = first_readable(cursors, Cursor)
     pause = first_readable(pauses, Control) or Control()
-    if found := left_behind(old, new, cursor.nominal if cursor else old.since, store_time(client)):
-        yield put_new_run(keys, unless_kept_back(found, old.delay, pause, HoldState.of(keys, held)))
+    if verdict := left_behind(old, new, cursor.nominal if cursor else old.since, store_time(client)):
+        yield put_new_run(keys, unless_kept_back(verdict, old.delay, pause, HoldState.of(keys, held)))
 
 
 def _made_at_run_time(client: Client, job: str, revision: int | None) -> Seen[StoredSchedule]:
@@ -355,7 +355,7 @@ def _must_fit(new: StoredSchedule, old: StoredSchedule | None = None) -> None:
     """Raise ConfigurationError if a new task's name is too long, or if the store would reject the change."""
     if len(new.task.encode()) > NAME_BYTES_MAX and not (old and old.task == new.task):
         raise ConfigurationError(f"a task's name may have {NAME_BYTES_MAX} bytes at most")
-    audited = [_text(each) for each in (old, new) if each]
+    audited = [_text(definition) for definition in (old, new) if definition]
     kept = len(encode(old)) if old and old.message_bytes <= MESSAGE_BYTES_MAX else 0
     if len(encode(new)) + kept + len(msgspec.json.encode(audited)) > _REQUEST_BYTES_MAX:
         raise ConfigurationError(
@@ -398,12 +398,12 @@ def record_at(client: Client, keys: Keys, job: str, revision: int) -> StoredSche
     reader = Reader(client)
     copies = under(keys.prefix("former", job))
     present, former, removed = reader.read(keys.schedule(job), copies, keys.removed(job)).ranges
-    found = [kv.value for kv in present if kv.mod_revision <= revision]
-    found += [kv.value for kv in former if int(revision) in keys.when_active(kv)[1]]
+    values = [kv.value for kv in present if kv.mod_revision <= revision]
+    values += [kv.value for kv in former if int(revision) in keys.when_active(kv)[1]]
     # No copy is kept for runs that have ended, or by releases before 0.3.0.
-    found = found or _before_next_change(reader, keys, job, revision)
-    found = found or [kv.value for kv in removed if kv.mod_revision > revision]
-    return next(filter(None, (decode_if_readable(each, StoredSchedule) for each in found)), None)
+    values = values or _before_next_change(reader, keys, job, revision)
+    values = values or [kv.value for kv in removed if kv.mod_revision > revision]
+    return next(filter(None, (decode_if_readable(value, StoredSchedule) for value in values)), None)
 
 
 def _before_next_change(reader: Reader, keys: Keys, job: str, revision: int) -> list[bytes]:

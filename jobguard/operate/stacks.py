@@ -38,15 +38,15 @@ class Stack(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def own_frame(self) -> StackFrame:
         """The most recent call that is not in a library, if there is one."""
-        own = [each for each in self.frames if not re.search(r"/lib(64)?/python[\d.]+t?/|^<", each.file)]
+        own = [frame for frame in self.frames if not re.search(r"/lib(64)?/python[\d.]+t?/|^<", frame.file)]
         return (own or self.frames)[-1]
 
     @property
     def text(self) -> str:
         """The frames as Python prints them in a traceback."""
         return "\n".join(
-            f'File "{each.file}", line {each.line}, in {each.function}\n  {each.code}'.rstrip()
-            for each in self.frames
+            f'File "{frame.file}", line {frame.line}, in {frame.function}\n  {frame.code}'.rstrip()
+            for frame in self.frames
         )
 
 

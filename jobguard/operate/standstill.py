@@ -54,14 +54,14 @@ def unfinished_work(reader: Reader, parts: Collection[KeyValues], now: datetime)
     workers = list(readable(listed, Worker))
     states = states_of(keys, opened, running, active, unreadable=lambda *_: None)
     waiting = {
-        run: each.open.record.waiting.done
-        for run, each in states.items()
-        if each.open and each.open.record.waiting
+        run: state.open.record.waiting.done
+        for run, state in states.items()
+        if state.open and state.open.record.waiting
     }
     senders = sorted({*waiting, *(keys.occurrence(kv.key) for kv in accounts)})
     tallies = reader.read_each(map(keys.subtasks, senders))
     verdicts = reader.read_each(map(keys.done, senders))
-    found = [
+    with_subtasks = [
         of_subtasks(
             run, first_readable(tally, Tally), waiting.get(run) or first_readable(done, Done), workers, now
         )
@@ -69,7 +69,7 @@ def unfinished_work(reader: Reader, parts: Collection[KeyValues], now: datetime)
     ]
     claimed = {keys.occurrence(kv.key) for kv in active}
     unended = {run: state for run, state in states.items() if run not in waiting or run in claimed}
-    return [*filter(None, found), *of_runs(unended, claimed, workers), *_of_hosts(reader, hosts)]
+    return [*filter(None, with_subtasks), *of_runs(unended, claimed, workers), *_of_hosts(reader, hosts)]
 
 
 def of_subtasks(
@@ -80,13 +80,13 @@ def of_subtasks(
     if not (tally.waiting or task_end):
         return None
     counts = counting.text(tally) if tally.waiting else "its subtasks have not been counted yet"
-    connected = {each.incarnation for each in workers}
-    is_running = any(each.running for name, each in tally.holders.items() if name in connected)
+    connected = {worker.incarnation for worker in workers}
+    is_running = any(holding.running for name, holding in tally.holders.items() if name in connected)
     spread_until = _spread_until(tally, now)
     steps = [task_end.finished if task_end else None]
     if not spread_until:
         steps += tally.last_sent, tally.last_ended
-    is_advancing = any(now - each < PROGRESS for each in steps if each)
+    is_advancing = any(now - step_at < PROGRESS for step_at in steps if step_at)
     if is_running or (workers and is_advancing):
         return UnfinishedWork(run, f"{counts}.", is_awaited=True, is_of_subtasks=True)
     if not workers:
@@ -103,7 +103,7 @@ def _spread_until(tally: Tally, now: datetime) -> datetime | None:
 
     A retry also postpones its series, but says nothing about the other subtasks in it.
     """
-    due = [each.due or now for each in tally.senders.values() if counting.waiting_bits(each)]
+    due = [series.due or now for series in tally.senders.values() if counting.waiting_bits(series)]
     if tally.retrying or not due or min(due) - now <= PROGRESS:
         return None
     return max(due)
@@ -113,14 +113,14 @@ def of_runs(
     states: dict[Occurrence, RunState], claimed: Collection[Occurrence], workers: Collection[Worker]
 ) -> Iterator[UnfinishedWork]:
     """Judge the open runs. Those that are `claimed` are running, even if their records cannot be read."""
-    older = [each for each in workers if not each.obeys_holds]
+    older = [worker for worker in workers if not worker.obeys_holds]
 
     @cache
     def by_workers(task: str, queue: str) -> tuple[bool, str]:
         if not route(task, queue, older).problem:
             return True, "A worker with a jobguard before 0.6.0 may start it despite the hold."
-        found = route(task, queue, workers)
-        return False, found.text if found.problem else _AFTERWARDS
+        way = route(task, queue, workers)
+        return False, way.text if way.problem else _AFTERWARDS
 
     for run, state in states.items():
         if state.open is None:

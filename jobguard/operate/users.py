@@ -40,7 +40,10 @@ class StoreUser:
 def list_users(client: Client) -> list[StoreUser]:
     names = _ask(client, "user/list", wire.Message(), wire.UserListResponse).users
     return [
-        StoreUser(name, tuple(each for role in _roles(client, name) for each in _permissions(client, role)))
+        StoreUser(
+            name,
+            tuple(permission for role in _roles(client, name) for permission in _permissions(client, role)),
+        )
         for name in names
     ]
 
@@ -65,7 +68,7 @@ def add(client: Client, name: str, password: str, namespace: str | None = None) 
     if name != ROOT:
         prefix = ALL_NAMESPACES if namespace is None else f"{txn.namespaced_key(namespace)}/"
         keys = wire.Permission(permType="READWRITE", key=prefix.encode(), range_end=txn.prefix_end(prefix))
-        if any(each != keys for each in _role(client, name)):
+        if any(permitted != keys for permitted in _role(client, name)):
             raise ConfigurationError(f"a role {name} exists with other permissions: choose another name")
         _ask(client, "role/grant", wire.RoleGrantPermissionRequest(name=name, perm=keys), wire.Response)
     _ask(client, "user/grant", wire.UserGrantRoleRequest(user=name, role=name), wire.Response)
@@ -117,7 +120,7 @@ def _permissions(client: Client, role: str) -> list[str]:
 
 
 def _described(permission: wire.Permission) -> str:
-    keys, end = (each.decode(errors="backslashreplace") for each in (permission.key, permission.range_end))
+    keys, end = (bound.decode(errors="backslashreplace") for bound in (permission.key, permission.range_end))
     if end:
         keys += "*" if permission.range_end == txn.prefix_end(permission.key) else f" to {end}"
     return keys if permission.permType == "READWRITE" else f"{keys} ({str(permission.permType).lower()} only)"

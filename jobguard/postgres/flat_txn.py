@@ -126,7 +126,7 @@ class FlatTxn:
     def _add_txn(self, txn: wire.TxnRequest, parent: int) -> _Outline:
         self._lists.parents.append(parent)
         number = len(self._lists.parents)
-        self._lists.compares += [_compare(number, each) for each in txn.compare]
+        self._lists.compares += [_compare(number, compare) for compare in txn.compare]
         success = [self._add(op, number) for op in txn.success]
         return _Outline(number, success, [self._add(op, -number) for op in txn.failure])
 
@@ -194,8 +194,8 @@ class _Responder:
         elif op is _Op.GET:
             kind = b"range"
             has_written = False
-            found = next(self._got)
-            fields = b"" if found == _NO_KEY else b',"count":1,"kvs":[%s]' % found
+            row = next(self._got)
+            fields = b"" if row == _NO_KEY else b',"count":1,"kvs":[%s]' % row
         else:
             step = bytes(next(self._answers))
             kind = b"range" if op is _Op.RANGE else b"delete_range"

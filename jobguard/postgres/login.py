@@ -125,7 +125,7 @@ def _addresses(parameters: Parameters) -> list[Parameters]:
     )
     if len(ports) == 1:
         ports *= max(len(hosts), len(numeric))
-    found: list[Parameters] = []
+    addresses: list[Parameters] = []
     reason = ""
     for host, address, port in zip_longest(hosts, numeric, ports, fillvalue=""):
         try:
@@ -134,19 +134,21 @@ def _addresses(parameters: Parameters) -> list[Parameters]:
             reason = f"failed to resolve host {host!r}: {error}"
             continue
         others = {name: value for name, value in parameters.items() if name not in _PLACE}
-        for each in resolved:
+        for host_address in resolved:
             # An empty value would replace that of a service file.
-            place = {name: value for name, value in zip(_PLACE, (host, each, port), strict=True) if value}
-            found.append({**others, **place})
-    if not found:
+            place = {
+                name: value for name, value in zip(_PLACE, (host, host_address, port), strict=True) if value
+            }
+            addresses.append({**others, **place})
+    if not addresses:
         raise NotConnected(reason)
     if (parameters.get("load_balance_hosts") or os.environ.get("PGLOADBALANCEHOSTS")) == "random":
-        SystemRandom().shuffle(found)
-    return found
+        SystemRandom().shuffle(addresses)
+    return addresses
 
 
 def _look_up(host: str) -> list[str]:
     with suppress(ValueError):
         return [str(ip_address(host))]
     with no_fork():
-        return [str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+        return [str(address[4][0]) for address in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]

@@ -114,11 +114,13 @@ def _check_overlaps(branch: Sequence[wire.RequestOp]) -> None:
         if op.request_txn is not None:
             _check_overlaps(op.request_txn.success)
             _check_overlaps(op.request_txn.failure)
-        for key in {each.request_put.key for each in _leaves([op]) if each.request_put}:
-            is_deleted = any(each.key <= key < (each.range_end or each.key + b"\0") for each in deleted)
+        for key in {leaf.request_put.key for leaf in _leaves([op]) if leaf.request_put}:
+            is_deleted = any(
+                deletion.key <= key < (deletion.range_end or deletion.key + b"\0") for deletion in deleted
+            )
             _require(key not in written and not is_deleted, "etcdserver: duplicate key given in txn request")
             written.add(key)
-        deleted += [each.request_delete_range for each in _leaves([op]) if each.request_delete_range]
+        deleted += [leaf.request_delete_range for leaf in _leaves([op]) if leaf.request_delete_range]
 
 
 def _leaves(ops: Iterable[wire.RequestOp]) -> Iterator[wire.RequestOp]:

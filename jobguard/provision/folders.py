@@ -96,9 +96,9 @@ def parse_hosts(words: Sequence[str]) -> list[Host]:
 
 def parse_host(word: str) -> Host:
     name, named, where = word.rpartition("=")
-    found = _HOST_AND_PORT.fullmatch(where)
-    address = _address(found["v6"] or found["host"] if found else where)
-    port = int(found["port"]) if found and found["port"] else CLIENT_PORT
+    match = _HOST_AND_PORT.fullmatch(where)
+    address = _address(match["v6"] or match["host"] if match else where)
+    port = int(match["port"]) if match and match["port"] else CLIENT_PORT
     if address is None or not 0 < port < 65535:
         raise ConfigurationError(
             f"{word!r} is not of the form [NAME=]HOST[:PORT], such as db1, 10.0.0.1 or s1=10.0.0.1:2379"
@@ -212,10 +212,10 @@ def add_endpoint(out: Path, url: str) -> None:
         if isinstance(written, str | list) and url not in (known := endpoint_urls(written)):
             path = folder / config_dir.CLIENT_FILE
             text = path.read_text()
-            if not (found := _ENDPOINTS.search(text)):
+            if not (match := _ENDPOINTS.search(text)):
                 raise ConfigurationError(f"the host was added, but not to {path}: add {url} to its endpoints")
             line = f"endpoints = {json.dumps([*known, url])}"
-            replace_file(path, (text[: found.start()] + line + text[found.end() :]).encode())
+            replace_file(path, (text[: match.start()] + line + text[match.end() :]).encode())
 
 
 def end_founding(folder: Path) -> None:
@@ -274,7 +274,7 @@ def _read(folder: Path, file: str) -> dict[str, object]:
 def _toml(heading: str, values: Mapping[str, object]) -> bytes:
     # TOML spells ASCII strings, booleans and lists as JSON does.
     return _line(
-        "\n".join([f"# {heading}", *(f"{key} = {json.dumps(each)}" for key, each in values.items())])
+        "\n".join([f"# {heading}", *(f"{key} = {json.dumps(value)}" for key, value in values.items())])
     )
 
 

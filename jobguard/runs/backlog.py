@@ -47,8 +47,8 @@ class _Ahead:
         self._usual_s = usual_s
         self._now = now
         self.head, self.started = runs[0]
-        self.waiting = [each for each, since in runs if not since and kind_of(each) is not RunKind.REPEAT]
-        self.is_backlog = any(each.takes_turns for each in (self.head, *self.waiting))
+        self.waiting = [run for run, since in runs if not since and kind_of(run) is not RunKind.REPEAT]
+        self.is_backlog = any(run.takes_turns for run in (self.head, *self.waiting))
         self.has_room = len(runs) < OPEN_MAX
 
     def has_place_for_queue_one(self) -> bool:
@@ -153,12 +153,12 @@ def backlog_of(keys: Keys, job: str) -> Transaction[Backlog]:
         schedule = first_readable(kvs(answer, 2), StoredSchedule)
         summary = first_readable(kvs(answer, 3), JobSummary) or JobSummary()
         runs = (
-            (e.open.record, e.running.record.since if e.running else None)
-            for e in states
-            if e.open and not e.gave_way
+            (state.open.record, state.running.record.since if state.running else None)
+            for state in states
+            if state.open and not state.gave_way
         )
         return Backlog(
-            runs=sorted(runs, key=lambda each: (each[1] is None, each[0].nominal)),
+            runs=sorted(runs, key=lambda pair: (pair[1] is None, pair[0].nominal)),
             usual_s=usual(summary.took) or 0.0,
             start_deadline_s=schedule.policy.get("start_deadline") if schedule else None,
             succeeded_for=summary.succeeded_for,

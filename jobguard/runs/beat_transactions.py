@@ -69,7 +69,7 @@ def plan(
             compare_mod(keys.control(job), control_mod),
             hold.unchanged(keys),
         ],
-        [put_new_run(keys, each) for each in records],
+        [put_new_run(keys, record) for record in records],
     )
 
 

@@ -231,10 +231,10 @@ def complete(
 
 
 def _read_queue(answer: TxnResponse, place: bytes) -> TurnQueue:
-    found = sorted(kvs(answer, -2), key=lambda kv: kv.create_revision)
+    queued = sorted(kvs(answer, -2), key=lambda kv: kv.create_revision)
     turns = tuple(
         QueuedTurn(kv.key, int(kv.create_revision), first_readable([kv], QueuedCall), kv.lease)
-        for kv in found
+        for kv in queued
     )
-    ours = next((each for each in turns if each.key == place), None)
+    ours = next((call for call in turns if call.key == place), None)
     return TurnQueue(int(answer.revision), turns, ours, see(first(answer, -1), Completed))

@@ -109,13 +109,13 @@ class HoldState:
     @classmethod
     def of(cls, keys: Keys, kvs: Iterable[KeyValue]) -> "HoldState":
         """Read the keys under deploy-hold/."""
-        found = {keys.parts(kv.key)[1]: kv for kv in kvs}
-        record = found.get("record")
-        obeyed = found.get("obeyed")
+        by_part = {keys.parts(kv.key)[1]: kv for kv in kvs}
+        record = by_part.get("record")
+        obeyed = by_part.get("obeyed")
         return cls(
             latest=first_readable([record], Hold),
             mod_revision=record.mod_revision if record else 0,
-            has_process="process" in found,
+            has_process="process" in by_part,
             obeyed=obeyed.value.decode(errors="replace") if obeyed else "",
         )
 
@@ -151,7 +151,7 @@ class HoldState:
 
     def covers(self, *moments: datetime) -> bool:
         hold = self.latest
-        return hold is not None and all(hold.covers_from <= each <= self.end for each in moments)
+        return hold is not None and all(hold.covers_from <= moment <= self.end for moment in moments)
 
     def time_held(self, start: datetime, now: datetime) -> timedelta:
         """Return how much of the time since `start` the hold explains."""
@@ -183,7 +183,7 @@ NO_HOLD = HoldState()
 
 def staying(connected: Iterable[Worker]) -> dict[str, Worker]:
     """Return the workers that can still take a run, by the names that `old_workers` has."""
-    return {each.process_name: each for each in connected if not each.shutting_down}
+    return {worker.process_name: worker for worker in connected if not worker.shutting_down}
 
 
 def is_parked(run: Open) -> bool:

@@ -66,10 +66,10 @@ def stamp(moment: datetime) -> str:
 @lru_cache(maxsize=4096)
 def moment(text: str) -> datetime:
     """Parse a time that `stamp` has formatted. Raises ValueError for any other text."""
-    found = datetime.fromisoformat(text)
-    if stamp(found) != text:
+    parsed = datetime.fromisoformat(text)
+    if stamp(parsed) != text:
         raise ValueError(f"{text!r} is not a time as jobguard writes it")
-    return found
+    return parsed
 
 
 def task_id(namespace: str, occurrence: Occurrence, n: int) -> str:

@@ -25,9 +25,9 @@ def what_workers_did(
     """Describe the workers that should have started a run. `jobs` are those that each worker is running."""
     # A worker that is shutting down has given up its queues, and an old worker does not report them.
     ours = [
-        _what_it_did(each, record.task, jobs.get(each.worker, ()))
-        for each in listed
-        if not record.queue or each.queues is None or record.queue in each.queues or each.shutting_down
+        _what_it_did(worker, record.task, jobs.get(worker.worker, ()))
+        for worker in listed
+        if not record.queue or worker.queues is None or record.queue in worker.queues or worker.shutting_down
     ]
     more = [f"{len(ours) - _NAMED_MAX} more were connected"] if len(ours) > _NAMED_MAX else []
     none = f"no worker consumed queue {record.queue!r}" if listed else "no worker with jobguard was connected"

@@ -72,7 +72,7 @@ def is_of_same_backfill(one: datetime, other: datetime) -> bool:
 def is_other_work(one: datetime, other: datetime) -> bool:
     """Whether two planned times belong to different periods, and at least one of them is a repeat's."""
     # An interval such as 1/3 s gives times with microseconds, too. So only repeats of whole seconds count.
-    has_repeat = any(each.microsecond and not period_of(each).microsecond for each in (one, other))
+    has_repeat = any(nominal.microsecond and not period_of(nominal).microsecond for nominal in (one, other))
     return has_repeat and period_of(one) != period_of(other)
 
 

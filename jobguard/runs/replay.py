@@ -43,7 +43,7 @@ def can_be_replayed(failover: Failover) -> bool:
 
 def is_replayed(failover: Failover, replayed: Collection[Coverage]) -> bool:
     """Whether these journals have all lost claims, also those of workers that the store has forgotten."""
-    if not can_be_replayed(failover) or any(_has_worked_elsewhere(failover, each) for each in replayed):
+    if not can_be_replayed(failover) or any(_has_worked_elsewhere(failover, report) for report in replayed):
         return False
     return all(_is_covered(loss, replayed) for loss in failover.losses)
 
@@ -56,10 +56,10 @@ def _has_worked_elsewhere(failover: Failover, journal: Coverage) -> bool:
 
 
 def _is_covered(loss: Loss, replayed: Collection[Coverage]) -> bool:
-    whole = (each for each in replayed if each.forgotten <= loss.kept)
-    joins = [join for each in whole for join in each.joins]
+    whole = (report for report in replayed if report.forgotten <= loss.kept)
+    joins = [join for report in whole for join in report.joins]
     numbers = {join.number for join in joins if join.cluster == loss.cluster}
-    latest = max((each.latest_joins.get(loss.cluster, 0) for each in replayed), default=0)
+    latest = max((report.latest_joins.get(loss.cluster, 0) for report in replayed), default=0)
     has_listed = {*loss.leases} <= {join.lease for join in joins}
     return has_listed and {*range(loss.joins + 1, latest + 1)} <= numbers
 

@@ -143,13 +143,13 @@ def states_of(
     If a key or record cannot be read, `unreadable` gets the error, and the run's state has no `open`.
     Without that function, the error is raised.
     """
-    found: dict[Occurrence, dict[str, Any]] = {}
+    by_run: dict[Occurrence, dict[str, Any]] = {}
     # The open record comes first, so that a later error removes it.
     for name, kind, kvs in (("open", Open, opened), ("running", Active, running), ("active", Active, active)):
         for kv in kvs:
             fields: dict[str, Any] = {}
             try:
-                fields = found.setdefault(keys.occurrence(kv.key), fields)
+                fields = by_run.setdefault(keys.occurrence(kv.key), fields)
                 if name == "running":
                     fields["begun"] = True
                 fields[name] = see(kv, kind)
@@ -158,4 +158,4 @@ def states_of(
                     raise
                 unreadable(kv, error)
                 fields["open"] = None
-    return {run: RunState(**fields) for run, fields in found.items()}
+    return {run: RunState(**fields) for run, fields in by_run.items()}

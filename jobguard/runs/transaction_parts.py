@@ -68,12 +68,12 @@ def together(steps: Sequence[Transaction[T]]) -> Transaction[list[T]]:
     """Combine up to `TOGETHER` transactions in one. Each still succeeds or fails by itself."""
 
     def read(answer: TxnResponse) -> list[T]:
-        inner = (each.response_txn for each in answer.responses)
+        inner = (response.response_txn for response in answer.responses)
         # The header of a nested answer is empty; what it wrote has the revision of the whole.
-        whole = (msgspec.structs.replace(each, header=answer.header) for each in inner if each)
-        return [step.read(each) for step, each in zip(steps, whole, strict=True)]
+        whole = (msgspec.structs.replace(response, header=answer.header) for response in inner if response)
+        return [step.read(response) for step, response in zip(steps, whole, strict=True)]
 
-    ops = tuple(nested(each.compare, each.success, each.failure) for each in steps)
+    ops = tuple(nested(step.compare, step.success, step.failure) for step in steps)
     return Transaction(compare=(), success=ops, failure=(), read=read)
 
 
@@ -178,8 +178,8 @@ def audited_change(
 
 
 def kvs(answer: TxnResponse, position: int) -> tuple[KeyValue, ...]:
-    found = answer.responses[position].response_range
-    return found.kvs if found else ()
+    response = answer.responses[position].response_range
+    return response.kvs if response else ()
 
 
 def first(answer: TxnResponse, position: int) -> KeyValue | None:

@@ -127,7 +127,7 @@ def beats(namespace: str) -> list[Beat]:
 
     Files that this user may not read are left out, and `hidden_from_us` lists their owners.
     """
-    found = []
+    pulses = []
     for path in sorted(Path(tempfile.gettempdir()).glob(f"{_PREFIX}*")):
         try:
             beat = _read(path)
@@ -135,8 +135,8 @@ def beats(namespace: str) -> list[Beat]:
             # The file is not readable, or is just being made or removed.
             continue
         if beat is not None and beat.namespace == namespace[:_TEXT_MAX]:
-            found.append(beat)
-    return found
+            pulses.append(beat)
+    return pulses
 
 
 def hidden_from_us() -> list[str]:

@@ -51,8 +51,8 @@ class MemoryFiles:
 
     def names(self, prefix: str = "") -> list[str]:
         """Return the rest of each name that begins with `prefix`."""
-        found = re.findall(b"/" + re.escape(prefix.encode()) + rb"([^ \0]*) ", self._read_index())
-        return [each.decode() for each in found]
+        encoded = re.findall(b"/" + re.escape(prefix.encode()) + rb"([^ \0]*) ", self._read_index())
+        return [name.decode() for name in encoded]
 
     def has(self, name: str) -> bool:
         return self._find(_entry(name)) is not None

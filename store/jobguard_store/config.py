@@ -262,13 +262,13 @@ def parse_cluster(text: str) -> tuple[Voter, ...]:
             raise StartupError(f"--initial-cluster {part!r} is not of the form name=http://host:port.")
         check_url("--initial-cluster", url)
         urls.setdefault(name, []).append(url.rstrip("/"))
-    taken = [url for each in urls.values() for url in each]
+    taken = [url for of_member in urls.values() for url in of_member]
     twice = next((url for url in taken if taken.count(url) > 1), None)
     if twice is not None:
         raise StartupError(
             f"--initial-cluster names {twice} twice; every member needs a peer URL of its own."
         )
-    return tuple(Voter(name, tuple(sorted(each))) for name, each in sorted(urls.items()))
+    return tuple(Voter(name, tuple(sorted(of_member))) for name, of_member in sorted(urls.items()))
 
 
 def _read_users(file: str) -> dict[str, bytes]:
@@ -301,10 +301,10 @@ def _metrics_urls(text: str | None) -> tuple[str, ...]:
 
 
 def _origins(text: str) -> frozenset[str]:
-    origins = [each.strip().rstrip("/").lower() for each in text.split(",") if each.strip()]
-    for each in origins:
-        if not re.fullmatch(r"\*|[a-z][a-z0-9+.-]*://[^/*\s]+", each):
-            raise StartupError(f"--cors {each!r} is not an origin such as https://ops.example.org, or *.")
+    origins = [origin.strip().rstrip("/").lower() for origin in text.split(",") if origin.strip()]
+    for given in origins:
+        if not re.fullmatch(r"\*|[a-z][a-z0-9+.-]*://[^/*\s]+", given):
+            raise StartupError(f"--cors {given!r} is not an origin such as https://ops.example.org, or *.")
     return frozenset(origins)
 
 
@@ -392,7 +392,7 @@ def node_folder(*, all_flags: bool) -> Callable[[F], F]:
     """Read a node's folder. If the command has `all_flags` of a node, an unknown name is an error."""
 
     def defaults(context: click.Context, folder: str) -> dict[str, Any]:
-        known = [each.name for each in context.command.params if each.name and each.expose_value]
+        known = [option.name for option in context.command.params if option.name and option.expose_value]
         return config_dir.read(folder, config_dir.NODE_FILE, known if all_flags else None)
 
     return _option("JOBGUARD_STORE_CONFIG_DIR", "This host's folder from `jobguard cluster init`.", defaults)

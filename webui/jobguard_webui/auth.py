@@ -159,9 +159,9 @@ class People:
     def with_token(self, token: str) -> Person | None:
         wanted = digest(token)
         for age in (KEPT_S, NEW_S):
-            found = next((each for each in self._look(age).values() if each.digest == wanted), None)
-            if found:
-                return found
+            person = next((known for known in self._look(age).values() if known.digest == wanted), None)
+            if person:
+                return person
         return None
 
     def _look(self, age: float) -> dict[str, Person]:
@@ -177,8 +177,8 @@ class People:
         return self._known or {}
 
     def _read(self) -> dict[str, Person]:
-        found = self.store.read(lambda client, stale=False: Reader(client, stale).records("people", Person))
-        return {each.name: each for each in found}
+        people = self.store.read(lambda client, stale=False: Reader(client, stale).records("people", Person))
+        return {person.name: person for person in people}
 
 
 @dataclass(frozen=True, slots=True)
@@ -347,13 +347,13 @@ def _by_bearer_token() -> Visitor:
 
 
 def site_user() -> SiteUser | None:
-    found: SiteUser | None = g.get("site_user")
-    return found
+    user: SiteUser | None = g.get("site_user")
+    return user
 
 
 def _site_login() -> SiteLogin | None:
-    found: SiteLogin | None = current_app.extensions["jobguard_site_login"]
-    return found
+    login: SiteLogin | None = current_app.extensions["jobguard_site_login"]
+    return login
 
 
 def _by_proxy() -> Visitor | None:
@@ -399,8 +399,8 @@ def _mark(person: Person) -> str:
 
 
 def _people() -> People:
-    found: People = current_app.extensions["jobguard_people"]
-    return found
+    people: People = current_app.extensions["jobguard_people"]
+    return people
 
 
 def _is_right_token(offered: str) -> bool:

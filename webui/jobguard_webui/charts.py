@@ -28,13 +28,13 @@ It is more than half, so a wait that is cut still looks longer than the work.
 
 
 def install(app: Flask) -> None:
-    for each in (top, tick, day, days_shown):
-        app.add_template_filter(each)
+    for function in (top, tick, day, days_shown):
+        app.add_template_filter(function)
 
 
 def top(longest: float | None) -> float:
     """Return a round number of seconds for the top of a scale. Its half is round, too."""
-    return next((each for each in _TOPS if each >= (longest or 0.0)), longest or 1.0)
+    return next((limit for limit in _TOPS if limit >= (longest or 0.0)), longest or 1.0)
 
 
 def tick(seconds: float) -> str:
@@ -94,14 +94,14 @@ class Steps:
     @property
     def workers(self) -> dict[str, list[Span]]:
         """The attempts of each worker."""
-        found: dict[str, list[Span]] = {}
+        by_worker: dict[str, list[Span]] = {}
         for attempt, step in self.attempts:
-            found.setdefault(attempt.worker or attempt.host, []).append(step)
-        return found
+            by_worker.setdefault(attempt.worker or attempt.host, []).append(step)
+        return by_worker
 
     @property
     def waited(self) -> float:
-        return sum(each.seconds for each in self.waits)
+        return sum(wait.seconds for wait in self.waits)
 
     def x(self, moment: datetime) -> float:
         """Return where a time is in the picture, from 0 to 1000."""

@@ -18,8 +18,8 @@ THREADS = 8
 
 
 def _check_address(_context: click.Context, _option: click.Parameter, address: str) -> str:
-    found = re.fullmatch(r"(?:[\w.-]+|\[[\da-fA-F:]+\]):(\d{1,5})", address)
-    if found is None or int(found[1]) > 65535:
+    match = re.fullmatch(r"(?:[\w.-]+|\[[\da-fA-F:]+\]):(\d{1,5})", address)
+    if match is None or int(match[1]) > 65535:
         raise click.BadParameter(f"{address!r} is not of the form HOST:PORT, such as 0.0.0.0:8000")
     return address
 

@@ -99,7 +99,7 @@ def _http_error(error: HTTPException) -> ResponseReturnValue:
         answer = _problem(kind, detail)
     else:
         answer = make_response(_page(error.code, error.name, detail))
-    answer.headers.extend(each for each in error.get_headers() if each[0].lower() != "content-type")
+    answer.headers.extend(header for header in error.get_headers() if header[0].lower() != "content-type")
     return answer
 
 

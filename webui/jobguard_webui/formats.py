@@ -34,7 +34,7 @@ _MARKUP = re.compile(r"(<textarea.*?</textarea>|<[^>]*>)", re.DOTALL)
 
 
 def install(app: Flask) -> None:
-    for each in (
+    for function in (
         iso,
         here,
         clock,
@@ -67,7 +67,7 @@ def install(app: Flask) -> None:
         exactly,
         unless_secret,
     ):
-        app.add_template_filter(each)
+        app.add_template_filter(function)
     app.add_template_test(hanging)
     app.jinja_env.globals.update(now=now, MASK=MASK, form_key=form_key, ABOUT=ABOUT, about_facts=about_facts)
 
@@ -94,8 +94,8 @@ def viewer_zone() -> tzinfo:
             g.viewer_zone = zone_called(request.cookies.get(COOKIE, "UTC"))
         except ValueError:
             g.viewer_zone = UTC
-    found: tzinfo = g.viewer_zone
-    return found
+    zone: tzinfo = g.viewer_zone
+    return zone
 
 
 def remember_zone(response: Response, zone: tzinfo | None) -> None:
@@ -149,14 +149,14 @@ def local(text: str, error: str = "", written_in: Iterable[str] = ()) -> str:
 
 def in_viewer_zone(view: Overview) -> Overview:
     """Return the first page with the times of its problems in the viewer's zone."""
-    zones = {each.zone for each in view.health} if view.attention else set()
+    zones = {job.zone for job in view.health} if view.attention else set()
 
     def moved(concern: Concern) -> Concern:
         # Two zones may share an abbreviation, so the zones of the concern's own jobs come first.
-        written_in = [*{each.zone for each in view.jobs_of(concern)}, *zones]
+        written_in = [*{job.zone for job in view.jobs_of(concern)}, *zones]
         return replace(concern, text=local(concern.text, concern.error, written_in))
 
-    return replace(view, attention=[moved(each) for each in view.attention])
+    return replace(view, attention=[moved(problem) for problem in view.attention])
 
 
 def own_zone(schedule: Schedule) -> str:

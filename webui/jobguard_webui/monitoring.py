@@ -64,11 +64,11 @@ def _lines(view: observe.Overview) -> Iterator[str]:
 
 
 def _problems(view: observe.Overview) -> Iterator[str]:
-    beat_leads = all(each.kind is not Kind.NO_LEADER for each in view.attention)
+    beat_leads = all(concern.kind is not Kind.NO_LEADER for concern in view.attention)
     yield from _family(
         "jobguard_beat_has_leader", "gauge", "1 if a beat leads, or if none is needed.", [({}, beat_leads)]
     )
-    counts = Counter((each.kind, each.is_trouble) for each in view.attention)
+    counts = Counter((concern.kind, concern.is_trouble) for concern in view.attention)
     yield from _family(
         "jobguard_problems",
         "gauge",
@@ -82,15 +82,15 @@ def _states(jobs: Sequence[observe.JobHealth]) -> Iterator[str]:
         "jobguard_jobs",
         "gauge",
         "How many jobs are in each state. A job is new, and not well, until a run has succeeded.",
-        [({"state": state}, count) for state, count in Counter(each.state for each in jobs).items()],
+        [({"state": state}, count) for state, count in Counter(job.state for job in jobs).items()],
     )
     # Retrying is routine, so it does not count as trouble.
-    troubled = [each for each in jobs if each.troubled and each.kind is not Kind.RETRYING]
+    troubled = [job for job in jobs if job.troubled and job.kind is not Kind.RETRYING]
     yield from _family(
         "jobguard_schedule_trouble",
         "gauge",
         "1 for each job that needs attention. The state says why, as on the first page.",
-        [({"schedule": each.job, "state": each.state}, 1) for each in troubled],
+        [({"schedule": job.job, "state": job.state}, 1) for job in troubled],
     )
 
 
@@ -98,30 +98,30 @@ def _times(jobs: Sequence[observe.JobHealth], now: datetime) -> Iterator[str]:
     yield from _by_job(
         "jobguard_schedule_last_success_timestamp_seconds",
         "When a run of the job last succeeded.",
-        {each.job: each.succeeded_at.timestamp() for each in jobs if each.succeeded_at},
+        {job.job: job.succeeded_at.timestamp() for job in jobs if job.succeeded_at},
     )
     yield from _by_job(
         "jobguard_schedule_next_fire_timestamp_seconds",
         "When the job is due next. Missing while it is paused, and if only the beat knows its times.",
-        {each.job: each.starts_next.timestamp() for each in jobs if each.starts_next},
+        {job.job: job.starts_next.timestamp() for job in jobs if job.starts_next},
     )
     yield from _by_job(
-        "jobguard_schedule_paused", "1 if the job is paused.", {each.job: each.paused for each in jobs}
+        "jobguard_schedule_paused", "1 if the job is paused.", {job.job: job.paused for job in jobs}
     )
     yield from _by_job(
         "jobguard_schedule_running_seconds",
         "How long the job's oldest running run has been running; 0 if none is.",
-        {each.job: _seconds_since(each.running_since, now) for each in jobs},
+        {job.job: _seconds_since(job.running_since, now) for job in jobs},
     )
     yield from _by_job(
         "jobguard_fire_lag_seconds",
         "How late a run is that should have been planned, published or started by now; 0 if none is.",
-        {each.job: each.late_seconds for each in jobs},
+        {job.job: job.late_seconds for job in jobs},
     )
 
 
 def _past_runs(jobs: Sequence[observe.JobHealth]) -> Iterator[str]:
-    took = [(each.job, each.usual_seconds) for each in jobs if each.usual_seconds is not None]
+    took = [(job.job, job.usual_seconds) for job in jobs if job.usual_seconds is not None]
     yield from _family(
         "jobguard_run_duration_seconds",
         "summary",
@@ -131,16 +131,16 @@ def _past_runs(jobs: Sequence[observe.JobHealth]) -> Iterator[str]:
     yield from _by_job(
         "jobguard_run_total_duration_seconds",
         "How long the job's runs usually take, until their last subtask has ended.",
-        {each.job: each.usual_total_seconds for each in jobs if each.usual_total_seconds is not None},
+        {job.job: job.usual_total_seconds for job in jobs if job.usual_total_seconds is not None},
     )
     yield from _family(
         "jobguard_runs_total",
         "counter",
         "How many runs of the job have ended with each verdict.",
         [
-            ({"schedule": each.job, "outcome": verdict}, count)
-            for each in jobs
-            for verdict, count in each.ended.items()
+            ({"schedule": job.job, "outcome": verdict}, count)
+            for job in jobs
+            for verdict, count in job.ended.items()
         ],
     )
 

@@ -52,9 +52,9 @@ class Store:
         self._closed = Event()
 
     def outage(self) -> StoreOutage | None:
-        self._asked_at, found = time.monotonic(), self._outage
-        is_recent = found and self._asked_at - found.seen_at < 2 * self.client.timeout + _GRACE_S
-        return found if is_recent else None
+        self._asked_at, last_seen = time.monotonic(), self._outage
+        is_recent = last_seen and self._asked_at - last_seen.seen_at < 2 * self.client.timeout + _GRACE_S
+        return last_seen if is_recent else None
 
     def refuse_if_down(self) -> None:
         """Raise Unavailable if not even a single node has answered lately."""

@@ -28,8 +28,8 @@ STILL_SHOWN_S = 2.0
 
 
 def store() -> Store:
-    found: Store = current_app.extensions["jobguard_store"]
-    return found
+    shared: Store = current_app.extensions["jobguard_store"]
+    return shared
 
 
 def read(reading: Callable[..., T], *args: Any, **how: Any) -> T:
@@ -106,8 +106,8 @@ def _shared(name: str, make: Callable[[], Callable[..., T]]) -> SharedReading[T]
     known = current_app.extensions.setdefault("jobguard_readings", {})
     if name not in known:
         known[name] = SharedReading(make())
-    found: SharedReading[T] = known[name]
-    return found
+    reading: SharedReading[T] = known[name]
+    return reading
 
 
 def expire_all(app: Flask) -> None:

@@ -146,7 +146,7 @@ def _when(definition: Definition) -> Fields:
                 and day == month == "*"
                 and not times.has_days_by_position
             ):
-                weekdays = [each for each in WEEKDAYS if int(each) in times.weekdays]
+                weekdays = [day for day in WEEKDAYS if int(day) in times.weekdays]
                 return shared | {"kind": "day", "time": f"{hour:0>2}:{minute:0>2}", "weekday": weekdays}
             return shared
     raise AssertionError(definition)
@@ -174,12 +174,12 @@ def _times(form: MultiDict[str, str]) -> dict[str, Any]:
 
 
 def _about(form: Mapping[str, str]) -> dict[str, Any]:
-    found = {}
+    values = {}
     for name, row in ABOUT.items():
         if text := form.get(name, "").strip():
             with _reading(name):
-                found[name] = row.read(int(text) if row.kind == "N" and text.isdecimal() else text)
-    return found
+                values[name] = row.read(int(text) if row.kind == "N" and text.isdecimal() else text)
+    return values
 
 
 def _until(form: Mapping[str, str]) -> datetime | None:
@@ -297,8 +297,8 @@ def end_of_pause(form: Mapping[str, str]) -> datetime | None:
     if text in ("", "resumed"):
         return None
     try:
-        zone, found = zone_called(form.get("zone", "") or "UTC"), datetime.fromisoformat(text)
-        return (found if found.tzinfo else found.replace(tzinfo=zone)).astimezone(UTC)
+        zone, moment = zone_called(form.get("zone", "") or "UTC"), datetime.fromisoformat(text)
+        return (moment if moment.tzinfo else moment.replace(tzinfo=zone)).astimezone(UTC)
     except (ValueError, OverflowError):
         raise ConfigurationError(f"{text} is not a time such as 2026-12-01T06:00") from None
 

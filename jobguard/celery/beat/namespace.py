@@ -89,7 +89,9 @@ def replaces_all(job_names: Collection[str], schedules: Iterable[KeyValue]) -> b
 
     Jobs that operators made at run time do not count.
     """
-    theirs = {each.job for each in readable(schedules, StoredSchedule) if not each.made_at_run_time}
+    theirs = {
+        schedule.job for schedule in readable(schedules, StoredSchedule) if not schedule.made_at_run_time
+    }
     theirs.discard(CLEAN_UP)
     return bool(theirs) and theirs.isdisjoint(job_names)
 
@@ -135,23 +137,23 @@ class Registration:
         """
         keys = self.store.keys
         answer = self.store.client.txn(success=[get_op(keys.deploy()), get_op(keys.identity())])
-        self.deploy = found = see(first(answer, 0), Deploy)
+        self.deploy = deploy = see(first(answer, 0), Deploy)
         owner = see(first(answer, 1), Identity)
         if owner and self.project.would_replace(owner.record, job_names, schedules):
             raise NamespaceTaken(f"the namespace belongs to the app {owner.record.app!r}")
         self.owner = owner.record if owner else None
-        if found and found.record.is_of(self.version, self.registered):
+        if deploy and deploy.record.is_of(self.version, self.registered):
             self._identify(owner)
             return True
         handed_over = owner is not None and owner.record.handed_over and owner.record.app == self.project.app
-        if found and not handed_over and not found.record.gives_way_to(self.version, self.registered):
+        if deploy and not handed_over and not deploy.record.gives_way_to(self.version, self.registered):
             if self.source == CODE:
-                self._log_active_schedule(found.record)
+                self._log_active_schedule(deploy.record)
             return False
-        over = found.record.over if found and found.record.version == self.version else 0
+        over = deploy.record.over if deploy and deploy.record.version == self.version else 0
         ours = Deploy(version=self.version, registered=self.registered, by=self.host, over=over)
         identity = self._our_identity(owner)
-        deploy_mod, owner_mod = (each.mod_revision if each else 0 for each in (found, owner))
+        deploy_mod, owner_mod = (seen.mod_revision if seen else 0 for seen in (deploy, owner))
         step = beat_transactions.register(keys, self.store.fence, ours, deploy_mod, identity, owner_mod)
         if not isinstance(outcome := self.store.send(step), Written):
             raise Stale("deploy")
@@ -289,8 +291,8 @@ class NamespaceOwner:
         return self._of_another_identity(owner, cluster, others, bool(listed))
 
     def _keys_under(self, client: Client, part: str) -> list[tuple[str, ...]]:
-        found = client.prefix(self._keys.prefix(part), keys_only=True).kvs
-        return [self._keys.parts(kv.key) for kv in found]
+        stored = client.prefix(self._keys.prefix(part), keys_only=True).kvs
+        return [self._keys.parts(kv.key) for kv in stored]
 
     # --- another project ---
 
@@ -350,7 +352,7 @@ class NamespaceOwner:
         The older one stays in use. But a namespace that no worker uses always gives way.
         """
         ours = self._settings.namespace
-        has_workers = lists_workers or any(each.namespace == ours for each in others.values())
+        has_workers = lists_workers or any(identity.namespace == ours for identity in others.values())
         for node, serves in others.items():
             theirs = serves.identity
             self._met_new_store |= theirs is None

@@ -94,10 +94,10 @@ def services(app: Celery, settings: Settings, status: Callable[[], BeatStatus]) 
     store_work.every(1.0, as_leader(lambda store: trimmer.round(store.fence, status().job_count)))
     alarms = senders(settings, BEAT, may_send=lambda: status().role.state != "stands back")
     clash = ClashReport(
-        LeasedRecord(client, "clashes", settings.session_ttl), [each.channel for each in alarms]
+        LeasedRecord(client, "clashes", settings.session_ttl), [sender.channel for sender in alarms]
     )
     store_work.every(1.0, lambda: clash.look(status().clash))
-    found: list[BeatService] = [
+    running: list[BeatService] = [
         store_work,
         BackgroundWork("callers").every(CALLERS_S, as_leader(callers.round)),
         BackgroundWork("subtasks").every(1.0, as_leader(subtasks.round)),
@@ -105,8 +105,8 @@ def services(app: Celery, settings: Settings, status: Callable[[], BeatStatus]) 
     ]
     if settings.heartbeat:
         calls = heartbeat.Heartbeat(settings.heartbeat, lambda: status().ticks_led, client)
-        found.append(BackgroundWork("heartbeat").every(heartbeat.HEARTBEAT_CHECK_S, calls.look))
-    return found
+        running.append(BackgroundWork("heartbeat").every(heartbeat.HEARTBEAT_CHECK_S, calls.look))
+    return running
 
 
 def watchdog(election: BeatElection, status: Callable[[], BeatStatus]) -> BackgroundWork:

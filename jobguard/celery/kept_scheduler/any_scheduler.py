@@ -90,17 +90,17 @@ class AnyScheduler:
         if schedule is not self._hidden[0]:
             self._hidden = schedule, disabled_sqlalchemy_rows(self.scheduler)
         self._entries = {str(key): entry for key, entry in schedule.items()}
-        found = Reading()
+        reading = Reading()
         disabled = set(self._hidden[1])
         for name, entry in self._entries.items():
-            with self._one_entry(name, found):
+            with self._one_entry(name, reading):
                 if _is_enabled(self.scheduler, entry):
                     job = self._job(name, entry, _row_of(entry))
                     before = self._last.jobs.get(name)
-                    found.jobs[name] = before if before and _is_same(before, job) else job
+                    reading.jobs[name] = before if before and _is_same(before, job) else job
                 else:
                     disabled.add(name)
-        self._last = replace(found, disabled=frozenset(disabled))
+        self._last = replace(reading, disabled=frozenset(disabled))
         return self._last
 
     def entry_to_send(self, job: ScheduledJob) -> Any:
@@ -192,7 +192,7 @@ def _is_enabled(scheduler: Any, entry: Any) -> bool:
     The `is_due` of an entry or a scheduler may also hold a switch, a start date, or a limit of runs.
     """
     stock = ((entry, celery.beat.ScheduleEntry), (scheduler, celery.beat.Scheduler))
-    if not any(overrides(type(each), base, "is_due") for each, base in stock):
+    if not any(overrides(type(instance), base, "is_due") for instance, base in stock):
         return True
     probe = copy_of(entry)
     probe.schedule = _AlwaysDue(app=entry.app)

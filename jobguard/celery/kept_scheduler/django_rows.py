@@ -107,7 +107,7 @@ class DjangoRows(AnyScheduler):
         columns = self._read_columns()
         now = datetime.now(UTC)
         last = self._last
-        found = Reading(disabled=self._disabled_names(), stale_policies=self._stale(columns))
+        reading = Reading(disabled=self._disabled_names(), stale_policies=self._stale(columns))
         stale = set()
         rewritten = set()
         for name, (values, runs) in columns.items():
@@ -120,21 +120,21 @@ class DjangoRows(AnyScheduler):
             if values != old_values or name in rewritten or (job and job.row and _has_expired(job.row, now)):
                 stale.add(name)
             elif job:
-                found.jobs[name] = job
+                reading.jobs[name] = job
             elif name in last.unsent:
-                found.unsent[name] = last.unsent[name]
+                reading.unsent[name] = last.unsent[name]
         for model in self._models(stale):
-            with self._one_entry(model.name, found):
+            with self._one_entry(model.name, reading):
                 if job := self._job_of_row(model, now, is_rewritten=model.name in rewritten):
-                    found.jobs[model.name] = job
+                    reading.jobs[model.name] = job
         # A row that gave neither a job nor a reason was disabled just now. It may be enabled again unchanged.
-        self._columns = {name: columns[name] for name in (*found.jobs, *found.unsent)}
-        ids = {name: job.row.id for name, job in found.jobs.items() if job.row}
+        self._columns = {name: columns[name] for name in (*reading.jobs, *reading.unsent)}
+        ids = {name: job.row.id for name, job in reading.jobs.items() if job.row}
         planned = set(ids.values())
         self._ids = {name: id for name, id in self._ids.items() if id in planned} | ids
         self._stamp = stamp
-        self._last = found
-        return found
+        self._last = reading
+        return reading
 
     def _read_columns(self, **only: str) -> dict[str, _Columns]:
         """Return the columns of each enabled row, by name, as the database driver gives it."""
@@ -236,13 +236,15 @@ class DjangoRows(AnyScheduler):
     def _is_unchanged_one_off(self, name: str, planned: datetime) -> bool:
         """Return False if the row is disabled already, or if its task has given it a later time meanwhile."""
         times = (getattr(model.schedule, "clocked_time", planned) for model in self._models([name]))
-        return any(each <= planned for each in times)
+        return any(moment <= planned for moment in times)
 
 
 def _column_names(model: Any) -> Iterator[str]:
     for column in model._meta.concrete_fields:
         if column.name in _SCHEDULE_TABLES and column.is_relation:
-            yield from (f"{column.name}__{each.name}" for each in column.related_model._meta.concrete_fields)
+            yield from (
+                f"{column.name}__{field.name}" for field in column.related_model._meta.concrete_fields
+            )
         elif column.name not in (*_CHANGED_BY_RUNS, "name"):
             yield column.attname
 

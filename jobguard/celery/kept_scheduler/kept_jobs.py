@@ -60,7 +60,7 @@ class KeptJobs(JobSource):
 
     def added_to(self, beat: Condition) -> Condition:
         vitals = self._main.vitals
-        is_sending = any(each.running() for _, each in self._slow.values())
+        is_sending = any(future.running() for _, future in self._slow.values())
         return replace(
             beat,
             reading=vitals.setback(),
@@ -114,7 +114,7 @@ class KeptJobs(JobSource):
         """Have the scheduler send a run. If that takes long, a later call for the run gets the outcome."""
         record = message.record
         key = (record.occurrence, record.n, record.r)
-        is_behind = not all(each.done() for _, each in self._slow.values())
+        is_behind = not all(future.done() for _, future in self._slow.values())
         if key not in self._slow:
             self._slow[key] = record, self._main.call(partial(_send, self._main.source, message))
         if not wait([self._slow[key][1]], 0.0 if is_behind else _SENDING_S).done:

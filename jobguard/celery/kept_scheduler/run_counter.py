@@ -73,7 +73,7 @@ class RunCounter:
         """Have the runs counted that have ended. `open_runs` was read after the last message was sent."""
         now = time.monotonic()
         if self._source.reads_table and not self._knows_earlier_runs:
-            for run in [run for each in planned.values() for run in _uncounted(store, each)]:
+            for run in [run for schedule in planned.values() for run in _uncounted(store, schedule)]:
                 self._due.setdefault(run, now + _HOLD_S)
             self._knows_earlier_runs = True
         for run, due in self._due.copy().items():
@@ -139,10 +139,10 @@ def _uncounted(store: LeaderStore, planned: Planned) -> Iterator[Occurrence]:
     dones, opens, claims = Reader(client).read(*asked).ranges
     claimed = {keys.occurrence(kv.key) for kv in claims}
     sent: list[Open | Done] = [*filter(_was_sent, readable(dones, Done))]
-    for each in readable(opens, Open):
-        if each.published or each.occurrence in claimed:
-            sent.append(each)
-    yield from (each.occurrence for each in sent if each.trigger in _SCHEDULED and each.nominal > counted)
+    for record in readable(opens, Open):
+        if record.published or record.occurrence in claimed:
+            sent.append(record)
+    yield from (done.occurrence for done in sent if done.trigger in _SCHEDULED and done.nominal > counted)
 
 
 def _second_of(moment: datetime) -> str:

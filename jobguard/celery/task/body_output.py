@@ -104,7 +104,7 @@ def _listen_to_handlers() -> None:
             filters = getattr(handler, "filters", None)
             if isinstance(filters, list) and not (filters and filters[-1] is _collect):
                 # A new list, because another thread may be going through the old one.
-                handler.filters = [*(each for each in filters if each is not _collect), _collect]
+                handler.filters = [*(other for other in filters if other is not _collect), _collect]
 
 
 def _collect(record: logging.LogRecord) -> bool:

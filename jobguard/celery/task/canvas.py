@@ -24,17 +24,18 @@ def _signatures(*following: object, with_options: bool = False) -> Iterator[dict
 
 
 def _tasks(*following: object) -> Iterator[dict[str, Any]]:
-    return (each for each in _signatures(*following) if not each.get("subtask_type"))
+    return (signature for signature in _signatures(*following) if not signature.get("subtask_type"))
 
 
 def task_names(*following: object) -> tuple[str, ...]:
-    return tuple(each["task"] for each in _tasks(*following))
+    return tuple(signature["task"] for signature in _tasks(*following))
 
 
 def leads_to(task_id: str, *following: object) -> bool:
     """Whether the task with this id is among the signatures that follow a task, as its chain or its chord."""
     return any(
-        each["options"].get("task_id") == task_id for each in _signatures(*following, with_options=True)
+        signature["options"].get("task_id") == task_id
+        for signature in _signatures(*following, with_options=True)
     )
 
 
@@ -45,12 +46,12 @@ def callback_of(task: str, args: Any, chord: object) -> object:
 
 def cancelled_callback(chain: object) -> object:
     """Return the callback of the chord that waits for the last step of this chain."""
-    return next((found for each in _signatures(chain) if (found := each["options"].get("chord"))), None)
+    return next((callback for step in _signatures(chain) if (callback := step["options"].get("chord"))), None)
 
 
 def identity(callback: object) -> tuple[str, str] | None:
     """Return a digest that all parts of a chord derive from its callback, and the callback's task."""
-    for each in _tasks(callback):
-        if task_id := each["options"].get("task_id"):
-            return hashlib.sha256(str(task_id).encode()).hexdigest()[:10], each["task"]
+    for signature in _tasks(callback):
+        if task_id := signature["options"].get("task_id"):
+            return hashlib.sha256(str(task_id).encode()).hexdigest()[:10], signature["task"]
     return None

@@ -133,7 +133,7 @@ def held_tokens(process: PoolProcess, claims: Sequence[Claim], prefix: bytes) ->
     During the freeze, an operator may have released a run, and it may have run elsewhere. Returns None if the
     process was not frozen, or if the store does not answer. The caller then goes by the lease.
     """
-    if all(boottime() - each.sent_at < _SOON_S for each in claims):
+    if all(boottime() - claim.sent_at < _SOON_S for claim in claims):
         return None
     try:
         answer = process.client.txn(success=(get_prefix_op(prefix),), timeout=_ASK_S)

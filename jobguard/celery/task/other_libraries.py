@@ -81,7 +81,7 @@ def run_batch(task: Task, previous: Callable[..., Any], /, requests: Any, *args:
         held = held_tokens(process, [run.claim for run in claimed.values()], process.keys.prefix("active"))
         gone = {at: (run, why) for at, run in claimed.items() if (why := run.why_gone(held))}
         runs |= dict.fromkeys(gone)
-        accepted = [each for position, each in enumerate(requests) if runs.get(position, True)]
+        accepted = [request for position, request in enumerate(requests) if runs.get(position, True)]
         started = [run for run in runs.values() if run]
         call = partial(_call_batch, body, accepted)
         # The body is called under the first run's claim.
@@ -149,8 +149,8 @@ def request_left_by_pool(task: Task) -> Context | None:
 
 
 def _delivery_noted(request: Context) -> object:
-    found = noted(request)
-    return found and found.aio_delivery
+    notes = noted(request)
+    return notes and notes.aio_delivery
 
 
 def call_with_request(task: Task, request: Context, call: Callable[[], Any]) -> Any:

@@ -197,8 +197,8 @@ def _mark(headers: dict[str, Any], **message: Any) -> None:
 def _note_callback(directory: WorkerDirectory, origin: Origin, request: Context, task: str) -> bool:
     """Tell the main process if the `task` that is being sent is the callback of the current task's chord."""
     callback = canvas.callback_of(getattr(request, "task", ""), request.args, request.chord)
-    if callback and task in canvas.task_names(callback) and (found := canvas.identity(callback)):
-        directory.leave_subtask_news(encode(News(origin=origin, callback=found[0])))
+    if callback and task in canvas.task_names(callback) and (identity := canvas.identity(callback)):
+        directory.leave_subtask_news(encode(News(origin=origin, callback=identity[0])))
         return True
     return False
 

@@ -21,7 +21,8 @@ def own_time_limit_s(task: Task, request: Context) -> float:
     """
     limits = zip(_limits(task, request), ("task_time_limit", "task_soft_time_limit"), strict=True)
     return (
-        _seconds(next((each for each, name in limits if each and each != _setting(task.app, name)), 0)) or 0.0
+        _seconds(next((limit for limit, name in limits if limit and limit != _setting(task.app, name)), 0))
+        or 0.0
     )
 
 

@@ -196,8 +196,10 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def stop(self, worker: Any) -> None:
         """Requeue the runs that will not start here. Celery would keep them until the last task has ended."""
-        unpooled = [each for each in self._held if each.leave_pool()]
-        unstarted = [each for each in unpooled if each.time_start is None and not each.acknowledged]
+        unpooled = [request for request in self._held if request.leave_pool()]
+        unstarted = [
+            request for request in unpooled if request.time_start is None and not request.acknowledged
+        ]
         if not unstarted or not worker_state.active_requests:
             return
         transport = worker.consumer.connection and worker.consumer.connection.transport

@@ -58,7 +58,7 @@ class HeldSubtasks:
             if request := weak():
                 self._add(request, weak, subtask.origin)
         self._running = [
-            each for each in (*self._running, *taken(self._just_started)) if _is_running(each[0])
+            entry for entry in (*self._running, *taken(self._just_started)) if _is_running(entry[0])
         ]
         running: dict[Origin, list[Subtask]] = defaultdict(list)
         for _, subtask in self._running:
@@ -73,8 +73,8 @@ class HeldSubtasks:
         return {
             origin: Holding(
                 worker=self._worker,
-                running=tuple((each.sender, each.number) for each in running.get(origin, ())),
-                task_ids=tuple(each.task_id for each in running.get(origin, ())),
+                running=tuple((subtask.sender, subtask.number) for subtask in running.get(origin, ())),
+                task_ids=tuple(subtask.task_id for subtask in running.get(origin, ())),
                 acks_late=tuple(sorted(self._acks_late.get(origin, ()))),
                 redelivery_s=self._redelivery_s or 0.0,
             )

@@ -107,7 +107,7 @@ class MainProcess:
         shared = self.shared
         shared.clock_offset = shared.client.clock_offset()
         candidates = shared.client.prefix(shared.keys.prefix("elections", "beat")).kvs
-        names = frozenset(f"{each.host} pid {each.pid}" for each in readable(candidates, Contender))
+        names = frozenset(f"{beat.host} pid {beat.pid}" for beat in readable(candidates, Contender))
         beats = Beats(names) if len(names) == len(candidates) else Beats()
         self.lock_lease.keep(lease, beats.names)
         shared.events.append(beats)

@@ -31,7 +31,7 @@ _KEPT_MAX = 50
 def guarded_since(client: Client, keys: Keys) -> datetime | None:
     """Return since when one of the running jobguard beats has led or stood by; None if none is running."""
     beats = readable(client.prefix(keys.prefix("elections", "beat")).kvs, Contender)
-    return min((datetime.fromisoformat(each.since) for each in beats if each.since), default=None)
+    return min((datetime.fromisoformat(beat.since) for beat in beats if beat.since), default=None)
 
 
 class OtherBeatMessages:
@@ -73,8 +73,9 @@ class OtherBeatMessages:
         if lease and messages and now != self._written:
             since = guarded_since(shared.client, shared.keys)
             self._marked = {
-                each: self._marked.get(each) or replace(each, alone=since is None or each.at < since)
-                for each in messages
+                message: self._marked.get(message)
+                or replace(message, alone=since is None or message.at < since)
+                for message in messages
             }
             entry = OtherBeats(worker=shared.name, messages=tuple(self._marked.values()))
             shared.client.txn(success=[put_op(shared.keys.other_beats(shared.name), encode(entry), lease)])

@@ -65,7 +65,9 @@ class WorkerOutbox:
         left = self._shared.directory.take_rejected()
         lease = self._shared.lease.id
         if left and lease:
-            writes = [put_op(key, each, lease) for each, key in zip(left, self._slots, strict=False)]
+            writes = [
+                put_op(key, rejection, lease) for rejection, key in zip(left, self._slots, strict=False)
+            ]
             try:
                 self._shared.client.txn(success=writes)
             except JobguardError as error:

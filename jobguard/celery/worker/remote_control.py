@@ -74,7 +74,9 @@ def received(state: Any, ids: list[str], tasks: list[str], **_: object) -> dict[
     asked = [request for request in held_requests() if request.id in wanted]
     limits = {} if state.consumer.disable_rate_limits else state.consumer.task_buckets
     return {
-        "received": sorted({each.id for each in asked if not each.hangs_before_claim(lambda _: True)}),
+        "received": sorted(
+            {request.id for request in asked if not request.hangs_before_claim(lambda _: True)}
+        ),
         "taken": counts(),
         "limited": [task for task in tasks if limits.get(task)],
         "unknown": [task for task in tasks if task not in state.app.tasks],
@@ -97,7 +99,7 @@ def _is_listed(request: Request) -> bool:
     # Search the lists in the order in which a request passes through them, because another thread may move it
     # meanwhile.
     lists = scheduled, worker_state.reserved_requests, worker_state.active_requests
-    return any(request in each for each in lists)
+    return any(request in requests for requests in lists)
 
 
 # --- which store this worker uses ---
@@ -152,8 +154,8 @@ def report_serves(app: Celery, serves: Callable[[], Serves | None]) -> None:
 def read_serves(tasks: Iterable[str]) -> Serves | None:
     """Read which store a worker uses from its answer to Celery's `registered`. None if it does not say."""
     for task in tasks:
-        _, found, text = task.partition(f" [{SERVES}=")
-        if found and text != "]":
+        _, marker, text = task.partition(f" [{SERVES}=")
+        if marker and text != "]":
             try:
                 return msgspec.json.decode(text.removesuffix("]"), type=Serves)
             except msgspec.DecodeError:

@@ -336,7 +336,7 @@ def on_revoked(
     verdict = Verdict.EXPIRED
     reason = f"{why} before a worker started it"
     # The body may have begun without the store, and so without a claim.
-    if terminated and any(each.runs_without_store for each in shared.reports()):
+    if terminated and any(report.runs_without_store for report in shared.reports()):
         verdict = Verdict.FAILED
         reason = "terminated by a revoke"
     done = delivery.done_without_claim(verdict, reason, nonce=f"{request.id}-expired")

@@ -140,7 +140,7 @@ class SubtaskReports:
         self.held.give_back()
         self.report(timeout_s)
         if self._unsent:
-            jobs = ", ".join(sorted({each.job for each in self._unsent}))
+            jobs = ", ".join(sorted({origin.job for origin in self._unsent}))
             logger.warning("jobguard: some subtasks of %s could not be reported", jobs)
 
     def _report_of(self, origin: Origin) -> SubtaskReport:
@@ -154,7 +154,7 @@ class SubtaskReports:
         # least one of the two.
         for origin, holding in self.held.changes():
             self._report_of(origin).holders[self._incarnation] = holding
-        room = _WAITING_MAX - sum(len(each.ended) for each in self._unsent.values())
+        room = _WAITING_MAX - sum(len(report.ended) for report in self._unsent.values())
         noted = taken(self._noted)
         for subtask in taken(self._in_batches):
             self._report_of(subtask.origin).doubts[subtask.sender] = "tasks of celery-batches cannot report"
@@ -165,7 +165,7 @@ class SubtaskReports:
             if len(report.retrying) < _RETRIES_MAX:
                 report.retrying[sender, retry.subtask.number] = retry
         # Read the news after the outcomes, because a pool process leaves its news before its task ends.
-        for news in (decode(each, News) for each in directory.take_subtask_news()):
+        for news in (decode(encoded, News) for encoded in directory.take_subtask_news()):
             if news.origin.ns == namespace and news.ended:
                 noted.append((news.ended, False))
             elif news.origin.ns == namespace:
@@ -203,7 +203,7 @@ class SubtaskReports:
         shared = self._shared
         keys = self._shared.keys
         now = shared.client.store_time()
-        has_failures = any(each.error for each in report.ended)
+        has_failures = any(end.error for end in report.ended)
         seen = shared.send(transactions.look(keys, origin.occurrence, now, may_fail=has_failures))
         if not seen.is_known:
             # The run's history was trimmed. Or it ran without the store, and its verdict is still on its way.

@@ -133,7 +133,7 @@ class WorkerEntry:
                 self._taken_at, taken = now, remote_control.counts()
             requests = remote_control.held_requests()
             is_unclaimed = self._unclaimed_runs.awaits_claim
-            held = (each.id for each in requests if not each.hangs_before_claim(is_unclaimed))
+            held = (request.id for request in requests if not request.hangs_before_claim(is_unclaimed))
             self._deliveries = Deliveries(held=task_digests(held), taken=taken)
         return self._deliveries
 
@@ -170,12 +170,12 @@ class WorkerEntry:
 
     def _read_identity(self) -> None:
         try:
-            found = see(self._shared.client.get(self._shared.keys.identity()), Identity)
+            seen = see(self._shared.client.get(self._shared.keys.identity()), Identity)
         except JobguardError:
             # The worker may be talking to another store by now.
             self._identity = None
             raise
-        self._identity = found.record if found else None
+        self._identity = seen.record if seen else None
 
     def serves(self) -> remote_control.Serves | None:
         """Return which store and namespace this worker uses, for a beat that asks.

@@ -269,7 +269,7 @@ def _as_delivered(task: Task, request: Context) -> Context:
     # The guard reads its notes from the original request. Celery makes a copy if a body calls its own task.
     # It also does so for every body in a worker that `celery worker` has not started, as in its test
     # fixtures. With celery-aio-pool, the stack of requests is empty.
-    return next((each for each in task.request_stack.stack if each.id == request.id), request)
+    return next((stacked for stacked in task.request_stack.stack if stacked.id == request.id), request)
 
 
 def _guarded(request: Context) -> Notes | None:

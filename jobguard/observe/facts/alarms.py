@@ -44,9 +44,9 @@ class Alarms(msgspec.Struct, frozen=True, kw_only=True):
 def alarms(client: Client, *, stale: bool = False) -> Alarms:
     reader = Reader(client, stale)
     elections = (reader.part("elections", name) for name in ("beat", NOTIFY, WEBHOOK))
-    found = reader.read(reader.part("delivered"), reader.part("undelivered"), *elections).ranges
-    delivered, failing = (readable_by_name(reader.keys, kvs, Receipt) for kvs in found[:2])
-    beat, notify, webhook = (min(kvs, key=lambda kv: kv.create_revision, default=None) for kvs in found[2:])
+    ranges = reader.read(reader.part("delivered"), reader.part("undelivered"), *elections).ranges
+    delivered, failing = (readable_by_name(reader.keys, kvs, Receipt) for kvs in ranges[:2])
+    beat, notify, webhook = (min(kvs, key=lambda kv: kv.create_revision, default=None) for kvs in ranges[2:])
     older_beat = beat is not None and not contender(beat).level
     receivers = [
         AlarmReceiver(
@@ -60,5 +60,5 @@ def alarms(client: Client, *, stale: bool = False) -> Alarms:
         if sender
         for name in contender(sender).value.split()[1:]
     ]
-    last = max((each.at for each in delivered.values()), default=None)
+    last = max((receipt.at for receipt in delivered.values()), default=None)
     return Alarms(receivers=receivers, delivered_at=last, older_beat=older_beat, stale=stale)

@@ -80,7 +80,7 @@ def latest_entries(
     """
     keys = reader.keys
     end = keys.key("audit", cursor_text(cursor)) if cursor else b""
-    found: list[T] = []
+    entries: list[T] = []
     revision = 0
     for _ in range(_STEPS_MAX):
         snapshot = reader.read(last_keys(keys.prefix("audit"), _STEP, end=end))
@@ -88,13 +88,13 @@ def latest_entries(
         for kv in snapshot.ranges[0]:
             record = first_readable([kv], Audit)
             if record and (made := read_as(record, int(kv.mod_revision))) is not None:
-                found.append(made)
+                entries.append(made)
             end = kv.key
-            if len(found) == limit:
-                return reader.page(found, revision, opaque(keys.parts(end)[1]))
+            if len(entries) == limit:
+                return reader.page(entries, revision, opaque(keys.parts(end)[1]))
         if len(snapshot.ranges[0]) < _STEP:
-            return reader.page(found, revision)
-    return reader.page(found, revision, opaque(keys.parts(end)[1]))
+            return reader.page(entries, revision)
+    return reader.page(entries, revision, opaque(keys.parts(end)[1]))
 
 
 def _entry(record: Audit, revision: int) -> Entry:
@@ -120,7 +120,7 @@ def _what(record: Audit) -> str:
     """Say in a few words what an action has changed."""
     match record.action:
         case "config":
-            before, after = (shown_value(record.target, each) for each in (record.before, record.after))
+            before, after = (shown_value(record.target, value) for value in (record.before, record.after))
             if not after:
                 return f"deleted, was {before}"
             return f"from {before} to {after}" if before else f"to {after}"
@@ -145,7 +145,7 @@ def _what(record: Audit) -> str:
 def _difference(audit: Audit) -> str:
     """Say how a schedule was changed; empty if that cannot be read."""
     before, after = (
-        decode_if_readable(each.encode(), StoredSchedule) for each in (audit.before, audit.after)
+        decode_if_readable(text.encode(), StoredSchedule) for text in (audit.before, audit.after)
     )
     if audit.before and audit.after:
         return after.changes_from(before) if before and after else ""

@@ -54,7 +54,7 @@ class Schedulers:
     def difference(self) -> str:
         """Say which sources the beats have, if they differ."""
         leading, *others = (
-            "beat_schedule" if each == CODE else each for each in (self.leading, *self.others)
+            "beat_schedule" if source == CODE else source for source in (self.leading, *self.others)
         )
         return (
             f"the leading beat has its jobs from {leading}, and a standby from {' or '.join(others)}: "
@@ -74,12 +74,14 @@ def schedulers(client: Client, *, stale: bool = False) -> Schedulers:
     leading, *others = (contender(kv).value or CODE for kv in queue)
     # Reports of an earlier leader do not count.
     term = queue[0].create_revision
-    report = next((each for each in readable(unsent, Unsent) if each.leader == term), Unsent())
-    fault = next((each for each in readable(unfit, Unfit) if each.leader == term), None)
+    report = next((record for record in readable(unsent, Unsent) if record.leader == term), Unsent())
+    fault = next((record for record in readable(unfit, Unfit) if record.leader == term), None)
     # A leader before 0.4.0 reports an unreadable scheduler in this field.
     if report.unreadable:
         fault = fault or Unfit(leader=term, obstacle=Obstacle.SCHEDULER, error=report.unreadable)
-    named = tuple((reader.keys.parts(kv.key)[1], each) for kv in standbys for each in readable([kv], Unfit))
+    named = tuple(
+        (reader.keys.parts(kv.key)[1], record) for kv in standbys for record in readable([kv], Unfit)
+    )
     own = tuple(readable(differing, OwnEntries))
     return Schedulers(leading, tuple(sorted(set(others) - {leading})), report, fault, named, clashes, own)
 
@@ -114,7 +116,7 @@ def other_beats(
 ) -> list[OtherBeat]:
     """Return the beats that send jobs of the active schedule twice, or jobs of `schedules` at all."""
     reader = Reader(client, stale)
-    noted = [sent for each in reader.records("other-beats", OtherBeats) for sent in each.messages]
+    noted = [sent for record in reader.records("other-beats", OtherBeats) for sent in record.messages]
     if schedules is None:
         noted = [sent for sent in noted if not sent.alone]
     if not noted:
@@ -134,12 +136,12 @@ def still_sending(
             if _same_call(message, schedule) and now <= _next_message(schedule, message.at) + _MARGIN:
                 sent = message.origin, schedule.job
                 latest[sent] = max(latest.get(sent, message.at), message.at)
-    found = []
+    beats = []
     for origin in sorted({origin for origin, _ in latest}):
         jobs = {job: at for (by, job), at in latest.items() if by == origin}
         host, pid = _process(origin)
-        found.append(OtherBeat(host=host, pid=pid, jobs=sorted(jobs), last_at=max(jobs.values())))
-    return found
+        beats.append(OtherBeat(host=host, pid=pid, jobs=sorted(jobs), last_at=max(jobs.values())))
+    return beats
 
 
 def _same_call(message: BeatMessage, schedule: StoredSchedule) -> bool:

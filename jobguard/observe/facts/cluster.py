@@ -125,7 +125,7 @@ def survey(client: Client) -> Survey:
     answered = list(zip(listed, answers, strict=True))
     heard = [answer for answer in answers if isinstance(answer, StatusResponse)]
     release = _etcd_release(client)
-    leader_id = _agreed_leader([answer for each, answer in answered if not each.isLearner])
+    leader_id = _agreed_leader([answer for member, answer in answered if not member.isLearner])
     serves = False
     led = [answer for answer in heard if answer.leader]
     # Too few members may name a leader only because they are slow, or because of the user's rights or their
@@ -140,9 +140,9 @@ def survey(client: Client) -> Survey:
         applied_index=max((int(answer.raftAppliedIndex) for answer in heard), default=0),
         clock_offset=majority_offset(offsets or [0.0]),
     )
-    members = [_member(each, answer, majority, release) for each, answer in answered]
+    members = [_member(member, answer, majority, release) for member, answer in answered]
     return Survey(
-        members=sorted(members, key=lambda each: (each.name, each.id)),
+        members=sorted(members, key=lambda member: (member.name, member.id)),
         strays=strays,
         serves=serves,
         etcd=release,
@@ -170,7 +170,7 @@ def ask_all(client: Client, members: Sequence[WireMember]) -> tuple[list[Answer]
     """Return the status of each member, or why there is none; and by URL the status of other endpoints."""
     # Keep the timeout short, because a process cannot exit before these threads have ended.
     client = client.at(client.urls, timeout=MEMBER_ANSWER_S)
-    announced = [each.clientURLs[0] if each.clientURLs else "" for each in members]
+    announced = [member.clientURLs[0] if member.clientURLs else "" for member in members]
     # A real etcd may announce an address that speaks only gRPC, which this client does not use. So ask the
     # client's own endpoints, too. Each answer names the member that it comes from.
     ours = [url for url in client.urls if url not in announced]
@@ -222,16 +222,16 @@ def _of_one_cluster(
     Nodes that lost their data may found a cluster with the same members' ids. The one with a leader counts.
     """
     heard = [answer for answer in answers if isinstance(answer, StatusResponse) and answer.cluster_id]
-    ours = max(heard, key=lambda each: bool(each.leader)).cluster_id if heard else 0
+    ours = max(heard, key=lambda status: bool(status.leader)).cluster_id if heard else 0
     kept: list[Answer] = []
     strays = []
-    for each, answer in zip(listed, answers, strict=True):
+    for member, answer in zip(listed, answers, strict=True):
         if isinstance(answer, NoStatus) or answer.cluster_id in (0, ours):
             kept.append(answer)
         else:
             kept.append(NoStatus(f"belongs to cluster {answer.cluster_id:x}, not to {ours:x}"))
-            strays.append(each.name)
-    known = {int(each.ID) for each in listed}
+            strays.append(member.name)
+    known = {int(known_member.ID) for known_member in listed}
     unlisted = {url: answer for url, answer in at_endpoints.items() if answer.member_id not in known}
     strays += [url for url, answer in unlisted.items() if ours and answer.cluster_id not in (0, ours)]
     return kept, sorted(strays)
@@ -271,7 +271,7 @@ def _agreed_leader(answers: Sequence[Answer]) -> int:
     A single voter may be wrong, because it may be cut off.
     """
     named = [int(answer.leader) for answer in answers if isinstance(answer, StatusResponse) and answer.leader]
-    return next((each for each in named if 2 * named.count(each) > len(answers)), 0)
+    return next((leader for leader in named if 2 * named.count(leader) > len(answers)), 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,11 +297,11 @@ def _member(listed: WireMember, answer: Answer, majority: _Majority, release: st
     report = answer.jobguard_node or NodeReport()
     errors = _errors(answer)
     clock_error_s = _clock_error_s(answer, majority)
-    troubles = [_FULL if "alarm:NOSPACE" in each else each for each in errors]
+    troubles = [_FULL if "alarm:NOSPACE" in error else error for error in errors]
     troubles = list(dict.fromkeys(troubles)) if answer.cluster_id else [EMPTY]
     if clock_error_s:
         troubles.append(f"its clock is {offset_text(clock_error_s)} the majority's")
-    ends = (datetime.fromtimestamp(each, UTC) for each in report.certificates.values())
+    ends = (datetime.fromtimestamp(timestamp, UTC) for timestamp in report.certificates.values())
     return replace(
         known,
         state=state(listed, answer, majority.leader_id),
@@ -346,7 +346,7 @@ def _errors(answer: StatusResponse) -> list[str]:
         return list(answer.errors)
     # For etcd's tools, the node shows its full disk as an alarm of its own.
     own_alarm = f"memberID:{answer.member_id} alarm:NOSPACE"
-    return ["its disk is full", *(each for each in answer.errors if not each.startswith(own_alarm))]
+    return ["its disk is full", *(error for error in answer.errors if not error.startswith(own_alarm))]
 
 
 def _clock_offset(answer: StatusResponse) -> float | None:
@@ -360,12 +360,12 @@ def _clock_error_s(answer: StatusResponse, majority: _Majority) -> float:
 
 
 def _certificates(client: Client, answers: Iterable[tuple[Member, Answer]]) -> dict[str, datetime]:
-    found = {
+    by_file = {
         f"{path} on {member.called}": datetime.fromtimestamp(expires, UTC)
         for member, answer in answers
         if isinstance(answer, StatusResponse) and answer.jobguard_node is not None
         for path, expires in answer.jobguard_node.certificates.items()
     }
     if (ours := client.endpoints.certificates) is not None:
-        found |= {f"{path} on this host": at for path, at in expiries(ours.cert, ours.cacert).items()}
-    return found
+        by_file |= {f"{path} on this host": at for path, at in expiries(ours.cert, ours.cacert).items()}
+    return by_file

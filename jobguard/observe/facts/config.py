@@ -61,8 +61,8 @@ def config(
     snapshot = reader.read_parts("config", "refused-config")
     values, refused = snapshot.ranges
     entries = sorted((config_entry(reader.keys, kv, refused) for kv in values), key=lambda entry: entry.key)
-    found = [entry for entry in entries if (containing or "").casefold() in entry.key.casefold()]
-    shown, following = cut(found, lambda entry: entry.key, limit or len(found), cursor)
+    matching = [entry for entry in entries if (containing or "").casefold() in entry.key.casefold()]
+    shown, following = cut(matching, lambda entry: entry.key, limit or len(matching), cursor)
     return reader.page(shown, snapshot.revision, following)
 
 
@@ -70,12 +70,12 @@ def config_value(client: Client, key: str, *, stale: bool = False) -> ConfigEntr
     """Return one value. Raises NotFound, which names the values below `key` if there are any."""
     reader = Reader(client, stale)
     keys = reader.keys
-    found, refused = reader.read(config_key(keys, key), reader.part("refused-config")).ranges
-    if not found:
+    stored, refused = reader.read(config_key(keys, key), reader.part("refused-config")).ranges
+    if not stored:
         below = [_name(keys, kv) for kv in client.prefix(config_key(keys, f"{key}/"), keys_only=True).kvs[:3]]
         others = f", but {', '.join(below)} {'are' if below[1:] else 'is'}" if below else ""
         raise NotFound(f"{key} is not set{others}")
-    return config_entry(keys, found[0], refused)
+    return config_entry(keys, stored[0], refused)
 
 
 def config_entry(keys: Keys, kv: KeyValue, refused: Iterable[KeyValue] = ()) -> ConfigEntry:
@@ -87,7 +87,7 @@ def config_entry(keys: Keys, kv: KeyValue, refused: Iterable[KeyValue] = ()) -> 
         value=operators_value(kv.value),
         revision=int(kv.mod_revision),
         refused_by=[
-            ConfigRefusal(**msgspec.structs.asdict(each)) for each in records if each.prefix == above
+            ConfigRefusal(**msgspec.structs.asdict(record)) for record in records if record.prefix == above
         ],
     )
 
@@ -175,7 +175,7 @@ def config_since(client: Client, key: str, revision: int | None) -> list[Differe
             # The oldest change says what the value was before.
             then.setdefault(record.target, record.before)
     now = {_name(reader.keys, kv): kv for kv in values}
-    found = [
+    differences = [
         Difference(
             key=name,
             then=before,
@@ -184,4 +184,4 @@ def config_since(client: Client, key: str, revision: int | None) -> list[Differe
         )
         for name, before in sorted(then.items())
     ]
-    return [each for each in found if each.then != each.now]
+    return [difference for difference in differences if difference.then != difference.now]

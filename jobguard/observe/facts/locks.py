@@ -123,12 +123,12 @@ def locks(
     reader = Reader(client, stale)
     snapshot = reader.read_parts("workers", "locks", "active", "running", "once-hosts")
     workers, *held = snapshot.ranges
-    found = [
+    matching = [
         lock
         for lock in as_shown(held_locks(reader.keys, *held, workers=workers), arguments=arguments)
         if name in (None, lock.name) and (containing or "").casefold() in lock.name.casefold()
     ]
-    shown, next_cursor = cut(found, _order, limit, cursor)
+    shown, next_cursor = cut(matching, _order, limit, cursor)
     return reader.page(with_leases(reader, shown), snapshot.revision, next_cursor)
 
 
@@ -144,10 +144,10 @@ def lock(client: Client, id: str, *, stale: bool = False) -> Lock:
             wanted = {"hosts": key}
         case _:
             wanted = {"contended": under(queue_key(keys, id) + b"/")}
-    workers, *found = reader.read(reader.part("workers"), *wanted.values()).ranges
-    for each in held_locks(keys, **dict(zip(wanted, found, strict=True)), workers=workers):
-        if each.id == id:
-            return with_leases(reader, [each])[0]
+    workers, *ranges = reader.read(reader.part("workers"), *wanted.values()).ranges
+    for held in held_locks(keys, **dict(zip(wanted, ranges, strict=True)), workers=workers):
+        if held.id == id:
+            return with_leases(reader, [held])[0]
     if "contended" not in wanted:
         raise NotFound("this run is not running any more, so there is nothing to stop")
     raise NotFound("nobody holds this lock now: it was released, or its lease has ended")
@@ -156,21 +156,21 @@ def lock(client: Client, id: str, *, stale: bool = False) -> Lock:
 def leaders(client: Client, *, stale: bool = False) -> Page[Leader]:
     reader = Reader(client, stale)
     snapshot = reader.read_parts("elections")
-    found = election_leaders(reader.keys, snapshot.ranges[0])
-    return reader.page(with_leases(reader, found), snapshot.revision)
+    leading = election_leaders(reader.keys, snapshot.ranges[0])
+    return reader.page(with_leases(reader, leading), snapshot.revision)
 
 
 def with_leases(reader: Reader, held: Sequence[H]) -> list[H]:
     """Add the time that each lease has left, which only the store's leader knows."""
     if reader.stale:
         return list(held)
-    leases = {each.lease_id: None for each in held}
+    leases = {holder.lease_id: None for holder in held}
     clocks = {id: reader.client.time_to_live(int(id, 16)) for id in leases if id and int(id, 16)}
     return [
-        msgspec.structs.replace(each, ttl_seconds=int(clock.grantedTTL), seconds_left=int(clock.TTL))
-        if (clock := clocks.get(each.lease_id))
-        else each
-        for each in held
+        msgspec.structs.replace(holder, ttl_seconds=int(clock.grantedTTL), seconds_left=int(clock.TTL))
+        if (clock := clocks.get(holder.lease_id))
+        else holder
+        for holder in held
     ]
 
 
@@ -222,7 +222,7 @@ def held_locks(
     start until it ends, and one in `active` while a worker has it. `hosts` has the keys of hosts that have
     or want a run that they start themselves. The entries in `workers` say which pool each worker has.
     """
-    pools = {name: each.pool for name, each in by_name(readable(workers, Worker)).items()}
+    pools = {name: worker.pool for name, worker in by_name(readable(workers, Worker)).items()}
     queues = _contenders_by_key(contended).items()
     named = [lock for key, queue in queues for lock in _named_locks(keys, key, queue, pools)]
     held = {keys.occurrence(kv.key): kv for kv in active}
@@ -233,7 +233,7 @@ def held_locks(
         for claim in readable([kv], Active)
     ]
     holders = (kv for kv in hosts if keys.parts(kv.key)[2] == "holder")
-    own = [_lock_of_host(keys, kv, each) for kv in holders for each in readable([kv], OnceHolder)]
+    own = [_lock_of_host(keys, kv, record) for kv in holders for record in readable([kv], OnceHolder)]
     return sorted((*named, *runs, *own), key=_order)
 
 
@@ -327,7 +327,7 @@ def election_leaders(keys: Keys, kvs: Iterable[KeyValue]) -> list[Leader]:
 
 
 def leading_beat(leaders: Iterable[Leader]) -> Leader | None:
-    return next((each for each in leaders if each.election == "beat"), None)
+    return next((leader for leader in leaders if leader.election == "beat"), None)
 
 
 def _leader(election: str, queue: Sequence[KeyValue]) -> Leader:
@@ -350,12 +350,12 @@ def _contenders_by_key(kvs: Iterable[KeyValue]) -> dict[bytes, list[KeyValue]]:
 
 
 def holder(kv: KeyValue) -> Holder:
-    found = contender(kv)
+    process = contender(kv)
     return Holder(
-        host=found.host,
-        pid=found.pid,
-        since=datetime.fromisoformat(found.since) if found.since else None,
-        worker=found.worker,
+        host=process.host,
+        pid=process.pid,
+        since=datetime.fromisoformat(process.since) if process.since else None,
+        worker=process.worker,
         lease_id=f"{kv.lease:x}",
         fencing_token=int(kv.create_revision),
     )

@@ -60,8 +60,10 @@ def refusals(
     reader = Reader(client, stale)
     snapshot = reader.read(latest_refusals(reader.keys))
     rejected = read_refusals(snapshot.ranges[0])
-    found = [each for each in rejected if job in (None, each.job) and run in (None, each.run_id)]
-    shown, next_cursor = cut(found, _order, limit, cursor)
+    matching = [
+        refusal for refusal in rejected if job in (None, refusal.job) and run in (None, refusal.run_id)
+    ]
+    shown, next_cursor = cut(matching, _order, limit, cursor)
     return reader.page(shown, snapshot.revision, next_cursor)
 
 

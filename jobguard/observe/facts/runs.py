@@ -335,16 +335,16 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
         latest_refusals(keys),
         keys.checkpoint(occurrence),
     ).ranges
-    known = [each for each in open_runs(reader, opened) if each.occurrence == occurrence]
+    known = [opened_run for opened_run in open_runs(reader, opened) if opened_run.occurrence == occurrence]
     known += ended_runs(done)
     if not known:
         raise NotFound(f"no run of {occurrence.job} is known for {occurrence.stamp}")
-    history = (_attempt(kv, each) for kv in attempts for each in readable([kv], Attempt))
+    history = (_attempt(kv, attempt) for kv in attempts for attempt in readable([kv], Attempt))
     return replace(
         with_subtasks(reader, known)[0],
         progress=_progress(known[0], checkpoint),
-        history=sorted(history, key=lambda each: (each.attempt, each.retry)),
-        refusals=[each for each in read_refusals(refused) if each.run_id == known[0].id],
+        history=sorted(history, key=lambda attempt: (attempt.attempt, attempt.retry)),
+        refusals=[refusal for refusal in read_refusals(refused) if refusal.run_id == known[0].id],
     )
 
 
@@ -358,9 +358,9 @@ def runs_beside(client: Client, id: str, *, stale: bool = False) -> tuple[Run | 
     later = RangeRequest(key=own + b"\0", range_end=prefix_end(prefix), limit=int64(_NEAR), uncounted=True)
     before, after = reader.read(last_keys(prefix, _NEAR, end=own), later).ranges
     near = with_subtasks(reader, list(ended_runs((*before, *after))))
-    near.sort(key=lambda each: each.nominal_time)
-    earlier = next((each for each in reversed(near) if each.nominal_time < run.nominal), None)
-    return earlier, next((each for each in near if each.nominal_time > run.nominal), None)
+    near.sort(key=lambda other: other.nominal_time)
+    earlier = next((other for other in reversed(near) if other.nominal_time < run.nominal), None)
+    return earlier, next((other for other in near if other.nominal_time > run.nominal), None)
 
 
 # --- open runs ------------------------------------------------------------------------------------
@@ -375,7 +375,7 @@ def unended(reader: Reader, job: str | None) -> tuple[list[Run], int]:
 def open_ranges(reader: Reader, job: str | None = None) -> list[KeyOrRange]:
     """Return what to read for `open_runs`."""
     names = (job,) if job else ()
-    of_workers = (reader.part(each, *names) for each in ("open", "running", "active"))
+    of_workers = (reader.part(part, *names) for part in ("open", "running", "active"))
     return [*of_workers, *_ranges_of_hosts(reader, job)]
 
 
@@ -395,11 +395,13 @@ def open_runs(reader: Reader, ranges: Sequence[KeyValues]) -> list[Run]:
     for run, attempt in zip(unclear, reader.read_each(unclear.values()), strict=True):
         with suppress(msgspec.DecodeError):
             states[run] = states[run].with_attempt(next(iter(attempt), None))
-    found = [
+    unended_runs = [
         *(_open_run(keys, state, state.open.record) for state in states.values() if state.open),
         *_runs_of_hosts(reader, hosts, once),
     ]
-    return sorted(_with_progress(reader, found), key=lambda run: (run.nominal_time, run.job), reverse=True)
+    return sorted(
+        _with_progress(reader, unended_runs), key=lambda run: (run.nominal_time, run.job), reverse=True
+    )
 
 
 def _open_run(keys: Keys, state: RunState, record: Open) -> Run:
@@ -549,8 +551,8 @@ def _ended_run(done: Done) -> Run:
 
 def with_subtasks(reader: Reader, runs: Sequence[Run]) -> list[Run]:
     """Return the runs with their subtasks, which `why` then mentions."""
-    found = subtasks_of(reader, (run.occurrence for run in runs))
-    return [_mentioning(run, its) if (its := found.get(run.occurrence)) else run for run in runs]
+    by_run = subtasks_of(reader, (run.occurrence for run in runs))
+    return [_mentioning(run, subtasks) if (subtasks := by_run.get(run.occurrence)) else run for run in runs]
 
 
 def _mentioning(run: Run, subtasks: RunSubtasks) -> Run:
@@ -567,8 +569,8 @@ def _with_progress(reader: Reader, runs: Sequence[Run]) -> list[Run]:
     """Return the runs with their last checkpoints. The store is asked only about those that may have one."""
     begun = [run for run in runs if run.started_at or run.attempts > 1 or run.trigger in ("manual", "host")]
     checkpoints = reader.read_each(reader.keys.checkpoint(run.occurrence) for run in begun)
-    found = {run.id: _progress(run, kvs) for run, kvs in zip(begun, checkpoints, strict=True)}
-    return [replace(run, progress=found[run.id]) if found.get(run.id) else run for run in runs]
+    by_id = {run.id: _progress(run, kvs) for run, kvs in zip(begun, checkpoints, strict=True)}
+    return [replace(run, progress=by_id[run.id]) if by_id.get(run.id) else run for run in runs]
 
 
 def _progress(run: Run, kvs: Iterable[KeyValue]) -> RunProgress | None:

@@ -179,16 +179,18 @@ def is_attended(client: Client, job: str, *, stale: bool = False) -> bool:
     """Whether hosts start the job, and take up the repeats that operators ask for."""
     reader = Reader(client, stale)
     planned, of_hosts = reader.read(reader.keys.schedule(job), reader.keys.once(job)).ranges
-    return not planned and any(each.attended for each in readable(of_hosts, OnceJob))
+    return not planned and any(record.attended for record in readable(of_hosts, OnceJob))
 
 
 def no_such_job(reader: Reader, job: str) -> NotFound:
     """Return the error for a job that no beat plans. It suggests a similar name."""
-    found, of_hosts = reader.read(reader.part("schedules", keys_only=True), reader.keys.once(job)).ranges
+    schedule_keys, of_hosts = reader.read(
+        reader.part("schedules", keys_only=True), reader.keys.once(job)
+    ).ranges
     if of_hosts:
         there = "so change or start it there. To repeat a command's latest run, add --again to its line"
         return NotFound(f"no beat plans {job!r}: its hosts start it, {there}")
-    planned = [reader.keys.parts(kv.key)[1] for kv in found]
+    planned = [reader.keys.parts(kv.key)[1] for kv in schedule_keys]
     close = get_close_matches(job, planned, n=1)
     return NotFound(f"no job {job!r} is planned" + (f"; did you mean {close[0]!r}?" if close else ""))
 
@@ -199,29 +201,36 @@ def _stored(reader: Reader, job: str) -> tuple[KeyValue, KeyValue | None]:
     planned, of_hosts, pause = reader.read(keys.schedule(job), keys.once(job), keys.control(job)).ranges
     if not planned and not of_hosts:
         raise no_such_job(reader, job)
-    (found,) = planned or of_hosts
+    (kv,) = planned or of_hosts
     # This raises NotFound if the schedule cannot be read.
-    _definition(job, found)
-    return found, pause[0] if pause else None
+    _definition(job, kv)
+    return kv, pause[0] if pause else None
 
 
 def _definition(job: str, kv: KeyValue) -> StoredSchedule:
-    if found := first_readable([kv], StoredSchedule):
-        return found
+    if definition := first_readable([kv], StoredSchedule):
+        return definition
     raise NotFound(f"the schedule of {job!r} cannot be read: a newer version wrote it, or it is damaged")
 
 
 def _schedules(reader: Reader, stored: list[tuple[KeyValue, KeyValue | None]]) -> list[Schedule]:
     """Return the schedules that can be read, from their records and pauses."""
-    found = [(its, kv, pause) for kv, pause in stored if (its := first_readable([kv], StoredSchedule))]
+    definitions = [
+        (definition, kv, pause)
+        for kv, pause in stored
+        if (definition := first_readable([kv], StoredSchedule))
+    ]
     # Only a job's cursor tells whether `spread` still holds its last run back, because the delay may have
     # changed.
-    delayed = [its.job for its, *_ in found if its.spread]
+    delayed = [spread_out.job for spread_out, *_ in definitions if spread_out.spread]
     cursors = reader.read_each(map(reader.keys.cursor, delayed))
     planned = {
         job: at.nominal for job, kvs in zip(delayed, cursors, strict=True) for at in readable(kvs, Cursor)
     }
-    return [_schedule(its, kv, pause, planned.get(its.job, its.since)) for its, kv, pause in found]
+    return [
+        _schedule(record, kv, pause, planned.get(record.job, record.since))
+        for record, kv, pause in definitions
+    ]
 
 
 def _schedule(
@@ -314,16 +323,16 @@ class Deploy(msgspec.Struct, frozen=True, kw_only=True):
 
 def deploy(client: Client, *, stale: bool = False) -> Deploy:
     """Return the version whose schedule is active. Raises NotFound if no beat has led yet."""
-    found = find_deploy(client, stale=stale)
-    if found is None:
+    active = find_deploy(client, stale=stale)
+    if active is None:
         raise NotFound("no schedule was installed yet: no beat has led")
-    return found
+    return active
 
 
 def find_deploy(client: Client, *, stale: bool = False) -> Deploy | None:
     reader = Reader(client, stale)
-    found = reader.read_one(reader.keys.deploy())
-    record = first_readable(found, StoredDeploy)
+    stored = reader.read_one(reader.keys.deploy())
+    record = first_readable(stored, StoredDeploy)
     if record is None:
         return None
     return Deploy(
@@ -331,7 +340,7 @@ def find_deploy(client: Client, *, stale: bool = False) -> Deploy | None:
         by=record.by,
         registered_at=record.registered if record.registered.timestamp() > 0 else None,
         rolled_back_from=record.over or None,
-        revision=int(found[0].mod_revision),
+        revision=int(stored[0].mod_revision),
     )
 
 
@@ -352,7 +361,7 @@ def installed_versions(client: Client, *, limit: int = 10, stale: bool = False) 
         schedule = decode_if_readable(audit.after.encode(), StoredSchedule)
         return Installed(version=schedule.version, at=audit.at, by=audit.by) if schedule else None
 
-    found: dict[int, Installed] = {}
-    for each in latest_entries(Reader(client, stale), installed, _AUDIT_ENTRIES).items:
-        found.setdefault(each.version, each)
-    return list(islice(found.values(), limit))
+    by_version: dict[int, Installed] = {}
+    for entry in latest_entries(Reader(client, stale), installed, _AUDIT_ENTRIES).items:
+        by_version.setdefault(entry.version, entry)
+    return list(islice(by_version.values(), limit))

@@ -73,13 +73,15 @@ def skipped_lately(
     reader = Reader(client, stale)
     now = client.store_time() + _CLOCKS
     wanted = [reader.part("controls")] if among is None else [reader.keys.control(job) for job in among]
-    kvs = (kv for found in reader.read_each(wanted) for kv in found)
+    kvs = (kv for of_job in reader.read_each(wanted) for kv in of_job)
     pauses = readable_by_name(reader.keys, kvs, Control)
     ends = [
-        (each.until, job) for job, each in pauses.items() if each.until and now - LATELY < each.until <= now
+        (pause.until, job)
+        for job, pause in pauses.items()
+        if pause.until and now - LATELY < pause.until <= now
     ]
     jobs = sorted(job for _, job in nlargest(JOBS_READ, ends))
-    return [found for job in jobs if (found := _skipped(reader, job, pauses[job]))]
+    return [skipped for job in jobs if (skipped := _skipped(reader, job, pauses[job]))]
 
 
 def _skipped(reader: Reader, job: str, control: Control) -> SkippedRuns | None:
@@ -95,18 +97,18 @@ def _skipped(reader: Reader, job: str, control: Control) -> SkippedRuns | None:
     ).ranges
     recorded = list(_recorded(list(readable(verdicts, Done)), control))
     unplanned = _unplanned(planned, cursors, control, until)
-    spans = [*recorded, *(_Span(each, each, 1) for each in unplanned)]
+    spans = [*recorded, *(_Span(nominal, nominal, 1) for nominal in unplanned)]
     if not spans:
         return None
-    last = max(each.last for each in spans)
+    last = max(span.last for span in spans)
     return SkippedRuns(
         job=job,
-        count=sum(each.runs or 1 for each in spans),
-        at_least=RUNS_READ in (len(recorded), len(unplanned)) or not all(each.runs for each in spans),
-        first=min(each.first for each in spans),
+        count=sum(span.runs or 1 for span in spans),
+        at_least=RUNS_READ in (len(recorded), len(unplanned)) or not all(span.runs for span in spans),
+        first=min(span.first for span in spans),
         last=last,
         end=min(last + timedelta(seconds=1), until),
-        run_id=run_id(Occurrence(job, last)) if any(each.first == last for each in recorded) else "",
+        run_id=run_id(Occurrence(job, last)) if any(span.first == last for span in recorded) else "",
         by_hosts=not planned,
         is_latest=not _has_run_after(keys, newest, last),
     )
@@ -114,12 +116,12 @@ def _skipped(reader: Reader, job: str, control: Control) -> SkippedRuns | None:
 
 def _recorded(newest_first: Sequence[Done], control: Control) -> Iterator[_Span]:
     """Yield the skipped runs back to the start of the pause, which builds before 0.5.0 do not store."""
-    for each in newest_first:
-        if each.read_reason()[0] is Ground.PAUSED:
-            if control.since and each.finished < control.since:
+    for done in newest_first:
+        if done.read_reason()[0] is Ground.PAUSED:
+            if control.since and done.finished < control.since:
                 return
-            yield _Span(each.nominal, each.until or each.nominal, each.count)
-        elif not control.since and each.trigger not in BY_HAND and control.skips(each.nominal):
+            yield _Span(done.nominal, done.until or done.nominal, done.count)
+        elif not control.since and done.trigger not in BY_HAND and control.skips(done.nominal):
             return
 
 
@@ -130,7 +132,7 @@ def _unplanned(planned: KeyValues, cursors: KeyValues, control: Control, until: 
     if schedule is None or schedule.times is None:
         return []
     after = max(cursor.nominal, schedule.since) if cursor else schedule.since
-    due = takewhile(lambda each: each + schedule.delay < until, schedule.times.after(after))
+    due = takewhile(lambda nominal: nominal + schedule.delay < until, schedule.times.after(after))
     return list(islice(due, RUNS_READ))
 
 

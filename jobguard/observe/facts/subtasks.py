@@ -72,7 +72,7 @@ class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def other_failures(self) -> int:
-        return self.failed + self.lost - sum(each.count for each in self.errors)
+        return self.failed + self.lost - sum(error.count for error in self.errors)
 
 
 def subtasks_of(reader: Reader, runs: Iterable[Occurrence]) -> dict[Occurrence, RunSubtasks]:
@@ -80,7 +80,7 @@ def subtasks_of(reader: Reader, runs: Iterable[Occurrence]) -> dict[Occurrence, 
     by_job: dict[str, list[bytes]] = {}
     for run in runs:
         by_job.setdefault(run.job, []).append(reader.keys.subtasks(run))
-    asked = [RangeRequest(key=min(each), range_end=max(each) + b"\0") for each in by_job.values()]
+    asked = [RangeRequest(key=min(of_job), range_end=max(of_job) + b"\0") for of_job in by_job.values()]
     return {run: _shown(tally, reader.client.store_time()) for run, tally in _tallies(reader, asked)}
 
 
@@ -91,7 +91,11 @@ def with_failed_subtasks(reader: Reader, job: str | None, since: datetime) -> se
     """
     days = readable_by_name(reader.keys, reader.read_one(reader.part("subtask-days")), SubtaskSummary)
     day = since.astimezone(UTC).date()
-    jobs = [name for name, its in days.items() if job in (None, name) and its.runs and max(its.runs) >= day]
+    jobs = [
+        name
+        for name, record in days.items()
+        if job in (None, name) and record.runs and max(record.runs) >= day
+    ]
     # Start a second early, because keys are not in time order within a second: "00Z" follows "00.000001Z".
     first = since.replace(microsecond=0) - timedelta(seconds=1)
     asked = [
@@ -102,15 +106,17 @@ def with_failed_subtasks(reader: Reader, job: str | None, since: datetime) -> se
 
 
 def _tallies(reader: Reader, asked: list[RangeRequest]) -> Iterator[tuple[Occurrence, Tally]]:
-    found = (kv for kvs in reader.read_each(asked) for kv in kvs)
-    return ((reader.keys.occurrence(kv.key), each) for kv in found for each in readable([kv], Tally))
+    stored = (kv for kvs in reader.read_each(asked) for kv in kvs)
+    return ((reader.keys.occurrence(kv.key), tally) for kv in stored for tally in readable([kv], Tally))
 
 
 def is_redone(reader: Reader, run: Occurrence, repeat: Occurrence) -> bool:
     """Whether a repeat has done what the subtasks of a run have left undone."""
-    found = dict(_tallies(reader, [RangeRequest(key=reader.keys.subtasks(each)) for each in (run, repeat)]))
-    undone = problems.undone(run.nominal, found.get(run, Tally()), run.nominal)
-    return not problems.left_undone(undone, found.get(repeat, Tally()), is_repeat=True)
+    tallies = dict(
+        _tallies(reader, [RangeRequest(key=reader.keys.subtasks(occurrence)) for occurrence in (run, repeat)])
+    )
+    undone = problems.undone(run.nominal, tallies.get(run, Tally()), run.nominal)
+    return not problems.left_undone(undone, tallies.get(repeat, Tally()), is_repeat=True)
 
 
 def repeat_warning(run: Undone | None) -> str:
@@ -133,7 +139,7 @@ def repeat_warning(run: Undone | None) -> str:
 def _shown(tally: Tally, now: datetime) -> RunSubtasks:
     is_overdue = patience.is_overdue(tally, now)
     is_done = tally.succeeded == tally.sent and not tally.unsent
-    longest = min(tally.retrying, key=lambda each: each.retries.since, default=None)
+    longest = min(tally.retrying, key=lambda subtask: subtask.retries.since, default=None)
     return RunSubtasks(
         sent=tally.sent + len(tally.unsent),
         succeeded=tally.succeeded - tally.skipped,

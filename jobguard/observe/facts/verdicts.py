@@ -58,8 +58,8 @@ def names_in_history(reader: Reader) -> list[str]:
 
 
 def _names_under(reader: Reader, *parts: str, limit: int = 0) -> list[set[str]]:
-    found = reader.read(*(reader.part(each, keys_only=True, limit=limit) for each in parts))
-    return [{reader.keys.parts(kv.key)[1] for kv in kvs} for kvs in found.ranges]
+    reading = reader.read(*(reader.part(part, keys_only=True, limit=limit) for part in parts))
+    return [{reader.keys.parts(kv.key)[1] for kv in kvs} for kvs in reading.ranges]
 
 
 # --- in the order in which the runs have ended ----------------------------------------------------
@@ -78,18 +78,18 @@ class ByEnd:
     ) -> tuple[list[Done], str | None]:
         """Return up to `limit` runs after `cursor`, and the cursor of the next page."""
         position = None if cursor is None else _position(cursor)
-        found: list[Done] = []
+        verdicts: list[Done] = []
         size = max(limit + 1, _SCANNED_MAX) if is_wanted else limit + 1
         for _ in range(_PARTS):
             part, is_last = self._part(size, position)
             for kv in part:
                 position = (int(kv.mod_revision), kv.key)
-                found += filter(is_wanted, readable([kv], Done))
-                if len(found) == limit:
-                    return found, None if is_last and kv is part[-1] else _cursor_at(position)
+                verdicts += filter(is_wanted, readable([kv], Done))
+                if len(verdicts) == limit:
+                    return verdicts, None if is_last and kv is part[-1] else _cursor_at(position)
             if is_last:
-                return found, None
-        return found, position and _cursor_at(position)
+                return verdicts, None
+        return verdicts, position and _cursor_at(position)
 
     def _part(self, size: int, position: Position | None) -> tuple[list[KeyValue], bool]:
         """Return about `size` verdicts that follow `position`, and whether they are the last."""
@@ -145,16 +145,16 @@ class ByPlannedTime:
         self, limit: int, cursor: str | None, is_wanted: IsWanted | None
     ) -> tuple[list[Done], str | None]:
         """Return up to `limit` runs after `cursor`, and the cursor of the next page."""
-        found: list[Done] = []
+        verdicts: list[Done] = []
         size = max(limit + 1, _SCANNED_MAX) if is_wanted else limit + 1
         for scanned, done in enumerate(self._latest_first(_read_cursor(cursor), size), 1):
             if is_wanted is None or is_wanted(done):
-                if len(found) == limit:
-                    return found, _write_cursor(found[-1])
-                found.append(done)
+                if len(verdicts) == limit:
+                    return verdicts, _write_cursor(verdicts[-1])
+                verdicts.append(done)
             if is_wanted and scanned >= READ_MAX:
-                return found, _write_cursor(done)
-        return found, None
+                return verdicts, _write_cursor(done)
+        return verdicts, None
 
     def _latest_first(self, position: tuple[datetime, str] | None, size: int) -> Iterator[Done]:
         """Yield the verdicts that follow `position`. Read only as far as the next `size` of them require."""

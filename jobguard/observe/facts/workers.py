@@ -56,12 +56,14 @@ def workers(client: Client, *, arguments: bool = True, stale: bool = False) -> P
     """
     reader = Reader(client, stale)
     snapshot = reader.read_parts("workers", "locks", "active")
-    found, contended, active = snapshot.ranges
+    entries, contended, active = snapshot.ranges
     held: dict[str, list[Lock]] = {}
     for lock in as_shown(held_locks(reader.keys, contended, active), arguments=arguments):
         held.setdefault(lock.worker, []).append(lock)
-    listed = (msgspec.convert(each, WorkerAtWork, from_attributes=True) for each in readable(found, Worker))
-    items = [msgspec.structs.replace(each, holds=held.get(each.worker, [])) for each in listed]
+    listed = (
+        msgspec.convert(entry, WorkerAtWork, from_attributes=True) for entry in readable(entries, Worker)
+    )
+    items = [msgspec.structs.replace(worker, holds=held.get(worker.worker, [])) for worker in listed]
     return reader.page(items, snapshot.revision)
 
 
@@ -111,17 +113,17 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
 
 def route(task: str, queue: str, workers: Collection[Worker]) -> Route:
     """Find out which of the `workers` can start a task whose message went to `queue`."""
-    found = Route(
+    unexplained = Route(
         task=task,
         queue=queue,
-        consumers=sorted({each.worker for each in workers if queue in (each.queues or ())}),
-        knowing=sorted({each.worker for each in workers if each.knows(task)}),
-        busy=sorted({each.worker for each in workers if each.full and each.knows(task)}),
-        silent=sorted({each.worker for each in workers if each.queues is None}),
-        finishing=sorted({each.worker for each in workers if _is_finishing(each, task, queue)}),
+        consumers=sorted({worker.worker for worker in workers if queue in (worker.queues or ())}),
+        knowing=sorted({worker.worker for worker in workers if worker.knows(task)}),
+        busy=sorted({worker.worker for worker in workers if worker.full and worker.knows(task)}),
+        silent=sorted({worker.worker for worker in workers if worker.queues is None}),
+        finishing=sorted({worker.worker for worker in workers if _is_finishing(worker, task, queue)}),
     )
-    problem, text = _explained(found, len(workers))
-    return msgspec.structs.replace(found, problem=problem, text=text)
+    problem, text = _explained(unexplained, len(workers))
+    return msgspec.structs.replace(unexplained, problem=problem, text=text)
 
 
 def _is_finishing(worker: Worker, task: str, queue: str) -> bool:

@@ -34,38 +34,38 @@ def absent_jobs(
     `gone` has the withdrawn jobs that are not back. `is_empty` says that the beats' own schedule has no job.
     """
     # Builds before 0.6.0 also record one-offs that were cancelled.
-    gone = {job: each for job, each in gone.items() if each.recurring}
+    gone = {job: record for job, record in gone.items() if record.recurring}
     if is_empty and gone:
         yield _gone(Kind.ALL_GONE, gone)
-    elif recent := {job: each for job, each in gone.items() if now - each.at < GONE_FOR}:
+    elif recent := {job: record for job, record in gone.items() if now - record.at < GONE_FOR}:
         yield _gone(Kind.GONE, recent)
-    expected = [each for each in _own(jobs) if not each.disabled]
-    if paused := [each for each in expected if each.paused]:
+    expected = [health for health in _own(jobs) if not health.disabled]
+    if paused := [health for health in expected if health.paused]:
         yield _paused(paused, len(expected), now)
-    if silent := [each for each in jobs if each.silenced_until]:
+    if silent := [health for health in jobs if health.silenced_until]:
         yield silenced(silent)
 
 
 def nothing_runs(jobs: Sequence[JobHealth]) -> str:
     """Say that all jobs are paused or disabled; empty if one of them is neither, or if there are none."""
     own = _own(jobs)
-    if not own or not all(each.paused or each.disabled for each in own):
+    if not own or not all(job.paused or job.disabled for job in own):
         return ""
-    how = " or ".join(sorted({"disabled" if each.disabled else "paused" for each in own}, reverse=True))
+    how = " or ".join(sorted({"disabled" if job.disabled else "paused" for job in own}, reverse=True))
     return f"All {len(own):,} jobs are {how}." if own[1:] else f"The only job is {how}."
 
 
 def _own(jobs: Sequence[JobHealth]) -> list[JobHealth]:
     """Leave out Celery's clean-up job, which `status` itself advises to pause."""
-    return [each for each in jobs if each.job != CLEAN_UP]
+    return [job for job in jobs if job.job != CLEAN_UP]
 
 
 def _gone(kind: Kind, gone: Mapping[str, Gone]) -> Concern:
-    last = max(gone.values(), key=lambda each: each.at)
+    last = max(gone.values(), key=lambda record: record.at)
     concern = system_concern(kind, since=last.at, jobs=sorted(gone), host=last.by, **_names([*gone]))
     if kind is not Kind.GONE:
         return concern
-    return replace(_with_subject(concern), is_routine=all(each.was_row for each in gone.values()))
+    return replace(_with_subject(concern), is_routine=all(record.was_row for record in gone.values()))
 
 
 def _paused(jobs: Sequence[JobHealth], of: int, now: datetime) -> Concern:
@@ -74,24 +74,24 @@ def _paused(jobs: Sequence[JobHealth], of: int, now: datetime) -> Concern:
         since = f" on {job.paused_since.astimezone(UTC):%Y-%m-%d}" if job.paused_since else ""
         return f"Paused by {job.paused_by}{since}, {until}{_because(job.paused_why)}"
 
-    facts = _names([each.job for each in jobs])
+    facts = _names([job.job for job in jobs])
     if jobs[1:]:
         facts["jobs_are"] = f"All {of:,} jobs are" if len(jobs) == of else f"{len(jobs):,} of {of:,} jobs are"
     is_forgotten = len(jobs) == of and all(
-        each.paused_since and now - each.paused_since >= FORGOTTEN_AFTER and not each.paused_until
-        for each in jobs
+        job.paused_since and now - job.paused_since >= FORGOTTEN_AFTER and not job.paused_until
+        for job in jobs
     )
     concern = system_concern(
         Kind.PAUSED,
         # This is part of the cause, so acknowledging the earlier advice does not mute the alarm.
         is_forgotten,
         urgent=is_forgotten,
-        since=min((each.paused_since for each in jobs if each.paused_since), default=None),
-        jobs=sorted(each.job for each in jobs),
+        since=min((job.paused_since for job in jobs if job.paused_since), default=None),
+        jobs=sorted(job.job for job in jobs),
         text=_orders(jobs, order),
         **facts,
     )
-    if len(pauses := {(each.paused_by, each.paused_why, each.paused_until) for each in jobs}) == 1:
+    if len(pauses := {(job.paused_by, job.paused_why, job.paused_until) for job in jobs}) == 1:
         by, why, until = pauses.pop()
         concern = replace(concern, paused_by=by, paused_why=why, paused_until=until)
     return _with_subject(concern)
@@ -104,7 +104,7 @@ def silenced(jobs: Sequence[JobHealth]) -> Concern:
             f"Silenced by {job.silenced_by} until {_minute(job.silenced_until)}{_because(job.silenced_why)}"
         )
 
-    names = sorted(each.job for each in jobs)
+    names = sorted(job.job for job in jobs)
     return _with_subject(
         system_concern(Kind.SILENCED, jobs=names, text=_orders(jobs, order), **_names(names))
     )
@@ -113,8 +113,8 @@ def silenced(jobs: Sequence[JobHealth]) -> Concern:
 def _orders(jobs: Iterable[JobHealth], order: Callable[[JobHealth], str]) -> str:
     """Say in a sentence each what operators have ordered, and for which jobs."""
     together: dict[str, list[str]] = {}
-    for each in jobs:
-        together.setdefault(order(each), []).append(each.job)
+    for job in jobs:
+        together.setdefault(order(job), []).append(job.job)
     # The headline names a single job.
     if sum(map(len, together.values())) == 1:
         return f"{next(iter(together))}."

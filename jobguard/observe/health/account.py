@@ -52,7 +52,7 @@ class Account:
 
     @property
     def undone(self) -> int:
-        return self.overlapped + sum(each.runs for each in self.setbacks if each.what != What.RERUN)
+        return self.overlapped + sum(setback.runs for setback in self.setbacks if setback.what != What.RERUN)
 
     @property
     def due(self) -> int:
@@ -61,7 +61,9 @@ class Account:
     @property
     def rank(self) -> tuple[float, int, str]:
         """Put first the job that has lost the largest share of its runs, and not by an operator's order."""
-        faults = self.overlapped + sum(each.runs for each in self.setbacks if each.what not in _BY_ORDER)
+        faults = self.overlapped + sum(
+            setback.runs for setback in self.setbacks if setback.what not in _BY_ORDER
+        )
         return -faults / max(self.due, 1), -self.undone, self.job
 
     def is_harmless(self, *, has_problem: bool, recurs: bool) -> bool:
@@ -73,7 +75,7 @@ class Account:
             harmless.add(What.HELD)
         if not recurs:
             harmless.add(What.STOPPED)
-        return all(each.what in harmless and not each.interrupted for each in self.setbacks)
+        return all(setback.what in harmless and not setback.interrupted for setback in self.setbacks)
 
 
 def account_of(
@@ -89,29 +91,31 @@ def account_of(
     hours = summary.hours or Hours()
     recorded = summary.recent.setbacks if summary.recent else []
     trimmed = _last_trimmed_hour(hours, recorded, verdicts)
-    kept = [each for each in verdicts if hour_of(each.finished) > trimmed]
-    ended = [each for each in kept if since <= each.finished < until]
+    kept = [done for done in verdicts if hour_of(done.finished) > trimmed]
+    ended = [done for done in kept if since <= done.finished < until]
 
     worked_by_hour = Counter[int]()
-    overlapped = sum(each.count for each in ended if is_overlapped(each))
+    overlapped = sum(done.count for done in ended if is_overlapped(done))
     last_counted = min(trimmed, hour_of(until - until.resolution))
     for hour, worked_then, overlapped_then in hours.each():
         if hour_of(since) <= hour <= last_counted:
             worked_by_hour[hour] = worked_then
             overlapped += overlapped_then
 
-    own = _undone([each for each in recorded if hour_of(each.at) <= trimmed], kept)
+    own = _undone([setback for setback in recorded if hour_of(setback.at) <= trimmed], kept)
     subtasks = _within(of_subtasks, since, until)
-    earlier = {each.nominal for each in verdicts if each.finished < since}
+    earlier = {done.nominal for done in verdicts if done.finished < since}
     worked = _worked(ended, worked_by_hour, subtasks, earlier)
-    left = {e.occurrence.original for e in ended if has_worked(e) and e.nominal in with_subtasks_left}
-    outstanding = sum(not any(each.has(run) for each in subtasks) for run in left)
+    left = {
+        done.occurrence.original for done in ended if has_worked(done) and done.nominal in with_subtasks_left
+    }
+    outstanding = sum(not any(setback.has(run) for setback in subtasks) for run in left)
     setbacks = by_kind([*_within(own, since, until), *subtasks])
     return Account(job, worked - outstanding, overlapped, setbacks, outstanding)
 
 
 def _within(setbacks: Sequence[Setback], since: datetime, until: datetime) -> list[Setback]:
-    return [each for each in setbacks if since <= each.at < until]
+    return [setback for setback in setbacks if since <= setback.at < until]
 
 
 def _worked(
@@ -123,27 +127,27 @@ def _worked(
     has no success of it: the run is one of the `earlier` days, has not ended yet, or has failed by itself.
     """
     # A period counts once, because a repeat's verdict says "ran" even if its subtasks fail again.
-    successes = [*{period_of(each.nominal): each for each in ended if has_worked(each)}.values()]
+    successes = [*{period_of(done.nominal): done for done in ended if has_worked(done)}.values()]
     by_hour = by_hour.copy()
     for setback in subtasks:
         runs = setback.runs - 1 if setback.due in earlier else setback.runs
-        theirs = [each for each in successes if setback.has(each.occurrence)]
+        theirs = [done for done in successes if setback.has(done.occurrence)]
         for done in theirs[:runs]:
             successes.remove(done)
             runs -= 1
-        for hour in sorted(each for each in by_hour if each >= hour_of(setback.due)):
+        for hour in sorted(later for later in by_hour if later >= hour_of(setback.due)):
             taken = min(runs, by_hour[hour])
             by_hour[hour] -= taken
             runs -= taken
-    return sum(each.count for each in successes) + by_hour.total()
+    return sum(done.count for done in successes) + by_hour.total()
 
 
 def _last_trimmed_hour(hours: Hours, recorded: Sequence[Setback], verdicts: Sequence[Done]) -> int:
     """Return the last hour of which the summary knows a run that has no verdict any more, or 0."""
-    stored = Counter(hour_of(each.finished) for each in verdicts if has_worked(each) or is_overlapped(each))
-    oldest = min((each.nominal for each in verdicts), default=_NEVER)
+    stored = Counter(hour_of(done.finished) for done in verdicts if has_worked(done) or is_overlapped(done))
+    oldest = min((done.nominal for done in verdicts), default=_NEVER)
     lacking = [hour for hour, worked, overlapped in hours.each() if worked + overlapped > stored[hour]]
-    return max((*lacking, *(hour_of(each.at) for each in recorded if each.due < oldest)), default=0)
+    return max((*lacking, *(hour_of(setback.at) for setback in recorded if setback.due < oldest)), default=0)
 
 
 def _undone(earlier: list[Setback], verdicts: Sequence[Done]) -> list[Setback]:

@@ -85,25 +85,27 @@ def attention(
     sources = schedulers or Schedulers()
     beat = leading_beat(leaders)
     blocked = _states_held_up(beat, sources)
-    held_up = [each for each in jobs if each.state in blocked]
-    found = [
+    held_up = [job for job in jobs if job.state in blocked]
+    concerns = [
         *(_beats(beat, held_up, cluster) if beat or need_beat(jobs) else ()),
         *(() if has_workers else _no_workers(jobs)),
         *of_workers,
         *_loose_ends(loose_ends or LooseEnds()),
         *map(_sent_twice, others),
         *_held_up(outages),
-        *(_not_delivered(each) for each in receivers if each.error),
+        *(_not_delivered(receiver) for receiver in receivers if receiver.error),
         *(undone_runs(jobs, now) if now else ()),
         *_schedulers(sources, held_up),
         *_entries(sources, jobs),
-        *job_concerns(each for each in jobs if each.state not in blocked),
+        *job_concerns(job for job in jobs if job.state not in blocked),
         *absent,
     ]
-    if any(each.kind is Kind.ALL_GONE for each in found):
-        found = [each for each in found if each.kind is not Kind.EMPTY]
-    found = [*store_concerns(cluster), *sorted(found, key=_order)]
-    return sorted(found, key=lambda each: WORST.index(each.kind) if each.kind in WORST else len(WORST))
+    if any(concern.kind is Kind.ALL_GONE for concern in concerns):
+        concerns = [concern for concern in concerns if concern.kind is not Kind.EMPTY]
+    concerns = [*store_concerns(cluster), *sorted(concerns, key=_order)]
+    return sorted(
+        concerns, key=lambda concern: WORST.index(concern.kind) if concern.kind in WORST else len(WORST)
+    )
 
 
 def _states_held_up(beat: Leader | None, sources: Schedulers) -> tuple[str, ...]:
@@ -132,8 +134,8 @@ def _order(concern: Concern) -> tuple[bool, bool, bool, bool, bool, float]:
 
 def headline(concerns: Sequence[Concern], jobs: int, nothing_runs: str = "") -> str:
     """Say in a sentence or two what is wrong, or else that `nothing_runs`, or that all is well."""
-    problems = [each for each in concerns if each.needs_attention]
-    problems = problems or [each for each in concerns if each.kind is Kind.HELD]
+    problems = [concern for concern in concerns if concern.needs_attention]
+    problems = problems or [concern for concern in concerns if concern.kind is Kind.HELD]
     if len(problems) > 1:
         return f"{problems[0].headline}. {len(problems)} problems need attention."
     if problems:
@@ -154,11 +156,12 @@ def _beats(beat: Leader | None, unplanned: Sequence[JobHealth], cluster: Cluster
     store_is_down = cluster.health == "down"
     if beat is None:
         due = f" {len(unplanned)} job{'s are' if len(unplanned) > 1 else ' is'} due." if unplanned else ""
-        found = system_concern(
-            Kind.NO_LEADER, since=_began(unplanned), jobs=[each.job for each in unplanned], due=due
+        no_leader = system_concern(
+            Kind.NO_LEADER, since=_began(unplanned), jobs=[job.job for job in unplanned], due=due
         )
         yield replace(
-            found, fix=STORE_FIRST if store_is_down else found.fix if cluster.has_tables else RESTORE_FIRST
+            no_leader,
+            fix=STORE_FIRST if store_is_down else no_leader.fix if cluster.has_tables else RESTORE_FIRST,
         )
     # While the store is down, a standby cannot stand for election, so none would be listed.
     elif not beat.standing_by and not store_is_down:
@@ -167,8 +170,8 @@ def _beats(beat: Leader | None, unplanned: Sequence[JobHealth], cluster: Cluster
 
 def _no_workers(jobs: Sequence[JobHealth]) -> Iterator[Concern]:
     """Warn before a run is late. Once one is, its own concern says that no worker is connected."""
-    needed = any(not (each.by_hosts or each.paused or each.job == CLEAN_UP) for each in jobs)
-    if needed and not any(each.route for each in jobs):
+    needed = any(not (job.by_hosts or job.paused or job.job == CLEAN_UP) for job in jobs)
+    if needed and not any(job.route for job in jobs):
         yield system_concern(Kind.NO_WORKER)
 
 
@@ -176,20 +179,20 @@ def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
     # Report unguarded runs before they have verdicts. A verdict comes only with the job's next run, whose
     # success would hide it.
     if found.unguarded:
-        first = min(found.unguarded, key=lambda each: each.nominal)
-        jobs = sorted({each.job for each in found.unguarded})
-        named_runs = _about_runs(first.job, first.nominal, [each.job for each in found.unguarded])
+        first = min(found.unguarded, key=lambda run: run.nominal)
+        jobs = sorted({run.job for run in found.unguarded})
+        named_runs = _about_runs(first.job, first.nominal, [run.job for run in found.unguarded])
         yield system_concern(Kind.UNGUARDED, jobs=jobs, worker=first.unguarded, **named_runs)
     if found.without_job:
         late = found.without_job[0]
-        named_runs = _about_runs(late.job, late.nominal_time, [each.job for each in found.without_job])
+        named_runs = _about_runs(late.job, late.nominal_time, [run.job for run in found.without_job])
         yield system_concern(Kind.WITHOUT_JOB, why=late.why, **named_runs)
     if found.retired:
-        last = max(found.retired, key=lambda each: each.finished)
+        last = max(found.retired, key=lambda run: run.finished)
         kind = Kind.ENDED_WITHOUT_JOB
         # Each further run makes a new cause, so an acknowledgement covers only the runs before it.
         key = (last.job, stamp(last.nominal))
-        named_runs = _about_runs(last.job, last.nominal, [each.job for each in found.retired])
+        named_runs = _about_runs(last.job, last.nominal, [run.job for run in found.retired])
         named_runs["since"] = last.finished
         yield system_concern(kind, key, why=last.why, cause=digest(kind.value, key), **named_runs)
     if found.unreadable:
@@ -241,22 +244,22 @@ def _schedulers(found: Schedulers, held_up: Sequence[JobHealth]) -> Iterator[Con
     if found.others:
         yield system_concern(Kind.DIFFERENT_SCHEDULERS, text=sentence(found.difference))
     if found.unfit and (kind := _UNFIT.get(found.unfit.obstacle)):
-        names = [each.job for each in held_up]
+        names = [job.job for job in held_up]
         error = found.unfit.error
         yield system_concern(kind, since=_began(held_up), jobs=names, scheduler=found.leading, error=error)
     # If the leader is unfit, too, its problem stands for all beats.
     if not found.unfit:
-        for beat, each in found.unfit_standbys:
-            yield system_concern(Kind.UNFIT_STANDBY, beat, beat=beat, part=each.obstacle, error=each.error)
+        for beat, unfit in found.unfit_standbys:
+            yield system_concern(Kind.UNFIT_STANDBY, beat, beat=beat, part=unfit.obstacle, error=unfit.error)
 
 
 def _entries(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
     unsent = found.unsent
     is_read = bool(found.leading) and not found.unfit
     # A report may be some seconds old, and the leader may have its own reason to leave an entry out.
-    lacking = {name for each in found.own_entries for name in each.jobs} - unsent.reasons.keys()
-    if lacking and not found.others and (lacking := lacking - {each.job for each in jobs}):
-        beats = named(each.beat for each in found.own_entries)
+    lacking = {name for standby in found.own_entries for name in standby.jobs} - unsent.reasons.keys()
+    if lacking and not found.others and (lacking := lacking - {job.job for job in jobs}):
+        beats = named(standby.beat for standby in found.own_entries)
         yield system_concern(Kind.DIFFERENT_SCHEDULES, names=named(lacking), beats=beats)
     if unsent.count:
         by_reason: dict[str, list[str]] = {}
@@ -265,10 +268,10 @@ def _entries(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
         entries = _shortened(min(unsent.reasons)) if unsent.count == 1 else f"{unsent.count} entries"
         text = as_lines(f"{named(names)}: {why}." for why, names in by_reason.items())
         yield system_concern(Kind.NOT_SENT, jobs=list(unsent.reasons), entries=entries, text=text)
-    elif is_read and all(each.job == CLEAN_UP for each in jobs):
+    elif is_read and all(job.job == CLEAN_UP for job in jobs):
         yield system_concern(Kind.EMPTY)
     for name in unsent.stale_policies:
-        alike = get_close_matches(name, [each.job for each in jobs], n=1)
+        alike = get_close_matches(name, [job.job for job in jobs], n=1)
         hint = f" Did you mean {_shortened(alike[0])!r}?" if alike else ""
         yield system_concern(Kind.STALE_POLICY, name, name=_shortened(name), hint=hint)
     if len(jobs) > JOBS_MAX:
@@ -280,11 +283,11 @@ def _entries(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
 
 def job_concerns(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
     causes: dict[str, list[JobHealth]] = {}
-    for each in jobs:
-        if each.troubled:
-            causes.setdefault(cause_of(each), []).append(each)
-        if each.troubled and each.fails_often and each.kind is not Kind.FAILS_OFTEN:
-            often = failing_often(each)
+    for job in jobs:
+        if job.troubled:
+            causes.setdefault(cause_of(job), []).append(job)
+        if job.troubled and job.fails_often and job.kind is not Kind.FAILS_OFTEN:
+            often = failing_often(job)
             causes.setdefault(cause_of(often), []).append(often)
     return (_concern(cause, together) for cause, together in causes.items())
 
@@ -292,7 +295,7 @@ def job_concerns(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
 def narrowed(concern: Concern, jobs: Sequence[JobHealth]) -> Concern:
     """Return a concern as if only these of its jobs had it."""
     return _concern(
-        concern.cause, [failing_often(each) if concern.kind is Kind.FAILS_OFTEN else each for each in jobs]
+        concern.cause, [failing_often(job) if concern.kind is Kind.FAILS_OFTEN else job for job in jobs]
     )
 
 
@@ -304,8 +307,8 @@ def cause_of(job: JobHealth) -> str:
 def causes_of(job: JobHealth) -> set[str]:
     """Return the job's cause, and those that it may have had before the workers changed."""
     obstacles = ("", "no worker", "no consumer", "unknown task")
-    earlier = [replace(job.route, problem=each) for each in obstacles] if job.route else []
-    return {cause_of(job), *(cause_of(replace(job, route=each)) for each in earlier)}
+    earlier = [replace(job.route, problem=obstacle) for obstacle in obstacles] if job.route else []
+    return {cause_of(job), *(cause_of(replace(job, route=route)) for route in earlier)}
 
 
 def _cause(job: JobHealth) -> tuple[str, ...]:
@@ -343,13 +346,13 @@ def _in_the_way(route: Route) -> tuple[str, ...]:
 def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     """Return the concern of jobs with one cause. The first of them stands for all."""
     # Prefer a job whose run is still open.
-    first = min(jobs, key=lambda each: bool(each.kind and each.kind.is_verdict))
+    first = min(jobs, key=lambda job: bool(job.kind and job.kind.is_verdict))
     assert first.kind
     alone = len(jobs) == 1
     text = f"For example {first.job}: {first.why}" if _differ(first, jobs) else first.why
     warning = first.repeat_warning
     if not alone:
-        warning = repeat_warning(None) if any(each.repeat_warning for each in jobs) else ""
+        warning = repeat_warning(None) if any(job.repeat_warning for job in jobs) else ""
     stays_until = max((job.stays_until for job in jobs if job.stays_until), default=None)
     facts = {
         "job": _shortened(first.job),
@@ -367,7 +370,7 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
         subject=facts["jobs"],
         state=first.state,
         since=_began(jobs),
-        jobs=[each.job for each in jobs],
+        jobs=[job.job for job in jobs],
         error=first.error,
         by_hosts=first.by_hosts,
         started_by=first.started_by,
@@ -379,7 +382,7 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
         concern = replace(
             concern, subject=first.job, job=first.job, run_id=first.run_id, lock_id=first.lock_id
         )
-    if all(each.paused for each in jobs):
+    if all(job.paused for job in jobs):
         concern = replace(
             concern, paused_by=first.paused_by, paused_why=first.paused_why, paused_until=first.paused_until
         )
@@ -390,9 +393,9 @@ def _differ(first: JobHealth, jobs: Sequence[JobHealth]) -> bool:
     """Whether the text about the `first` job may be untrue of the other jobs with its cause."""
     if len(jobs) == 1:
         return False
-    details = {each.route.queue if each.route else each.detail for each in jobs}
+    details = {job.route.queue if job.route else job.detail for job in jobs}
     # The text about a run that no worker starts says when that run was due.
-    names_a_run = bool(first.route) and len({each.nominal_time for each in jobs}) > 1
+    names_a_run = bool(first.route) and len({job.nominal_time for job in jobs}) > 1
     return first.kind in _OWN_FIGURES or names_a_run or bool(first.subtasks) or len(details) > 1
 
 
@@ -519,4 +522,4 @@ def _shortened(name: str) -> str:
 
 
 def _began(jobs: Iterable[JobHealth]) -> datetime | None:
-    return min((each.since for each in jobs if each.since), default=None)
+    return min((job.since for job in jobs if job.since), default=None)

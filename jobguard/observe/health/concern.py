@@ -136,11 +136,11 @@ def with_acknowledgements(
     """Return the concerns, each with its acknowledgement if that still applies."""
     kvs = reader.read_one(reader.part("acknowledged")) if concerns else ()
     stored = readable_by_name(reader.keys, kvs, Acknowledgement)
-    by_name = {each.job: each for each in jobs} if stored else {}
+    by_name = {job.job: job for job in jobs} if stored else {}
     now = reader.client.store_time()
     return [
-        replace(concern, acknowledged=Acknowledged(by=found.by, at=found.at, note=found.note))
-        if (found := stored.get(concern.cause)) and applies(found, concern, by_name, now)
+        replace(concern, acknowledged=Acknowledged(by=record.by, at=record.at, note=record.note))
+        if (record := stored.get(concern.cause)) and applies(record, concern, by_name, now)
         else concern
         for concern in concerns
         if not (concern.kind in END_IF_ACKNOWLEDGED and concern.cause in stored)

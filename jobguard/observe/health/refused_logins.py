@@ -15,6 +15,6 @@ from jobguard.runs.records.worker import RefusedLogin
 def refused_logins(refused: Sequence[RefusedLogin]) -> Iterator[Concern]:
     """Yield one concern for all workers, because they share the database."""
     if refused:
-        first = min(refused, key=lambda each: each.since)
-        workers = named(each.worker for each in refused)
+        first = min(refused, key=lambda refusal: refusal.since)
+        workers = named(refusal.worker for refusal in refused)
         yield system_concern(Kind.REFUSED_LOGIN, since=first.since, workers=workers, error=first.error)

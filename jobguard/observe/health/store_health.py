@@ -97,24 +97,24 @@ def cluster(client: Client) -> Cluster:
     """Ask all members of the store, and judge their answers. Raises Unavailable if none answers."""
     if not client.endpoints.kind.has_nodes:
         return _database(client)
-    found = survey(client)
-    members = found.members
-    strays = found.strays
-    health, summary = assess(members, serves=found.serves)
-    steps = _etcd_advice(found) if found.etcd else advice(members, strays, serves=found.serves)
+    answers = survey(client)
+    members = answers.members
+    strays = answers.strays
+    health, summary = assess(members, serves=answers.serves)
+    steps = _etcd_advice(answers) if answers.etcd else advice(members, strays, serves=answers.serves)
     return Cluster(
         health="degraded" if strays and health == "well" else health,
         summary=" ".join((summary, *_causes(members, strays))),
-        leader=next((each.called for each in members if each.state == "leader"), None),
-        term=max((each.term or 0 for each in members), default=0),
+        leader=next((member.called for member in members if member.state == "leader"), None),
+        term=max((member.term or 0 for member in members), default=0),
         members=members,
-        revision=found.revision,
+        revision=answers.revision,
         advice=list(steps),
-        etcd=found.etcd,
+        etcd=answers.etcd,
         strays=strays,
         notices=[
             *_unusable_certificates(members),
-            *_expiring(found.certificates, datetime.now(UTC)),
+            *_expiring(answers.certificates, datetime.now(UTC)),
             *_stopped_backups(members),
         ],
     )
@@ -195,42 +195,44 @@ def _why_writes_are_refused(members: Sequence[Member]) -> str:
         return "the data of one differs: every write is refused"
     if _has_alarm(members, "NOSPACE"):
         return "the store is full: reads work, writes are refused"
-    voters = [each for each in members if not each.learner]
-    following = sum(each.state in ("leader", "follower", "unknown") for each in voters)
-    full = sum(each.disk_full and each.state in ("leader", "follower") for each in voters)
+    voters = [member for member in members if not member.learner]
+    following = sum(voter.state in ("leader", "follower", "unknown") for voter in voters)
+    full = sum(voter.disk_full and voter.state in ("leader", "follower") for voter in voters)
     if full and following - full <= len(voters) // 2:
         return "too few have disk space: writes are refused"
     return ""
 
 
 def _has_leader(members: Sequence[Member]) -> bool:
-    return any(each.state == "leader" for each in members)
+    return any(member.state == "leader" for member in members)
 
 
 def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
     """Yield a sentence for each problem that counting the nodes does not explain."""
     for name in strays:
         yield f"The data of {name} belongs to another cluster, so clients that reach both are refused."
-    for each in members:
-        if each.disk_full:
-            yield f"The disk of {each.called} is full."
-        if each.clock_error_s:
-            yield f"The clock of {each.called} is {offset_text(each.clock_error_s)} the majority's."
-        if each.empty:
-            yield f"{each.name} {EMPTY}."
-        if not each.name:
-            yield f"The new member at {', '.join(each.peer_urls)} has not started yet."
+    for member in members:
+        if member.disk_full:
+            yield f"The disk of {member.called} is full."
+        if member.clock_error_s:
+            yield f"The clock of {member.called} is {offset_text(member.clock_error_s)} the majority's."
+        if member.empty:
+            yield f"{member.name} {EMPTY}."
+        if not member.name:
+            yield f"The new member at {', '.join(member.peer_urls)} has not started yet."
 
 
 def _spare_voters(members: Sequence[Member]) -> int:
     """Return how many more voters may fail. It is negative if too few are known to work."""
-    voters = [each for each in members if not each.learner]
-    working = sum(each.state in ("leader", "follower", "unknown") and not each.disk_full for each in voters)
+    voters = [member for member in members if not member.learner]
+    working = sum(
+        voter.state in ("leader", "follower", "unknown") and not voter.disk_full for voter in voters
+    )
     return working - (len(voters) // 2 + 1)
 
 
 def _has_alarm(members: Sequence[Member], kind: Literal["CORRUPT", "NOSPACE"]) -> bool:
-    return any(kind in each.alarms for each in members)
+    return any(kind in member.alarms for member in members)
 
 
 # --- what to do -----------------------------------------------------------------------------------
@@ -238,7 +240,7 @@ def _has_alarm(members: Sequence[Member], kind: Literal["CORRUPT", "NOSPACE"]) -
 
 def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: bool = False) -> Iterator[str]:
     """Yield the steps that make our own store healthy again, the most urgent first."""
-    voters = [each for each in members if not each.learner]
+    voters = [member for member in members if not member.learner]
     if strays:
         yield (
             f"stop {', '.join(strays)} and delete nothing: that may be the only copy of the earlier data. "
@@ -259,16 +261,16 @@ def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: boo
         yield _MAKE_ROOM
     if _has_alarm(members, "CORRUPT"):
         yield "replace the member in the alarm, whose data differs:\n  jobguard cluster member replace NAME"
-    for name in [each.called for each in members if each.state == "learner" and each.lag == 0]:
+    for name in [member.called for member in members if member.state == "learner" and member.lag == 0]:
         yield f"{name} has caught up and may vote:\n  jobguard cluster member promote {name}"
-    if len(voters) < 3 and all(each.name for each in members):
+    if len(voters) < 3 and all(member.name for member in members):
         yield 'three nodes survive the loss of one: see "From one node to three" in docs/operations.md'
 
 
 def _advice_on_lost_members(members: Sequence[Member]) -> Iterator[str]:
-    voters = [each for each in members if not each.learner]
-    silent = [each.name for each in members if each.state == "unreachable" and each.name]
-    with_data = [each for each in voters if each.state != "unreachable" and not each.empty]
+    voters = [member for member in members if not member.learner]
+    silent = [member.name for member in members if member.state == "unreachable" and member.name]
+    with_data = [voter for voter in voters if voter.state != "unreachable" and not voter.empty]
     if silent:
         yield f"start {', '.join(silent)} again, or fix the network"
     if 2 * len(with_data) <= len(voters):
@@ -282,19 +284,19 @@ def _advice_on_lost_members(members: Sequence[Member]) -> Iterator[str]:
 
 
 def _advice_on_hosts(members: Sequence[Member]) -> Iterator[str]:
-    for each in members:
-        if each.disk_full:
-            yield f"free some space on the disk of {each.called}; the node catches up by itself"
-        if each.clock_error_s:
-            yield f"correct the clock of {each.called} (NTP); until then jobs follow the other nodes"
-        if not each.name:
-            yield f"start the node at {', '.join(each.peer_urls)}"
+    for member in members:
+        if member.disk_full:
+            yield f"free some space on the disk of {member.called}; the node catches up by itself"
+        if member.clock_error_s:
+            yield f"correct the clock of {member.called} (NTP); until then jobs follow the other nodes"
+        if not member.name:
+            yield f"start the node at {', '.join(member.peer_urls)}"
 
 
 def _etcd_advice(found: Survey) -> Iterator[str]:
     """Yield the steps for a real etcd, which has other commands."""
     members = found.members
-    silent = [each.called for each in members if each.state == "unreachable" and each.name]
+    silent = [member.called for member in members if member.state == "unreachable" and member.name]
     if silent:
         yield (
             f"start {', '.join(silent)} again, or fix the network; where it runs, add its HTTP address "
@@ -310,7 +312,7 @@ def _etcd_advice(found: Survey) -> Iterator[str]:
         )
     if _has_alarm(members, "CORRUPT"):
         yield "the data of one member differs: remove the member that the alarm names, and add it again empty"
-    if len([each for each in members if not each.learner]) < 3:
+    if len([member for member in members if not member.learner]) < 3:
         yield "three nodes survive the loss of one: etcdctl member add"
 
 
@@ -330,9 +332,9 @@ def etcd_room_commands(revision: int) -> str:
 
 def emptied(kvs: Iterable[KeyValue], cluster_id: int, now: datetime) -> Iterator[Notice]:
     """Warn that the store has come back empty, for a day or until an operator acknowledges it."""
-    for each in readable(kvs, Emptied):
-        if each.cluster == cluster_name(cluster_id) and now - each.at < EMPTIED_FOR:
-            yield Notice.of(Kind.EMPTIED, at=each.at, cluster=each.cluster, former=each.former)
+    for record in readable(kvs, Emptied):
+        if record.cluster == cluster_name(cluster_id) and now - record.at < EMPTIED_FOR:
+            yield Notice.of(Kind.EMPTIED, at=record.at, cluster=record.cluster, former=record.former)
 
 
 def lost_writes(status: DatabaseStatus, now: datetime) -> Iterator[Notice]:
@@ -353,10 +355,12 @@ def disturbed(neighbours: Neighbours) -> Iterator[Notice]:
 
 
 def _stopped_backups(members: Sequence[Member]) -> Iterator[Notice]:
-    backups = {each.called: each.backups for each in sorted(members, key=lambda m: m.called) if each.backups}
-    stopped = {name: each for name, each in backups.items() if each.stopped}
+    backups = {
+        member.called: member.backups for member in sorted(members, key=lambda m: m.called) if member.backups
+    }
+    stopped = {name: status for name, status in backups.items() if status.stopped}
     if stopped:
-        text = " ".join(_last_backup(name, each) for name, each in stopped.items())
+        text = " ".join(_last_backup(name, status) for name, status in stopped.items())
         yield Notice.of(Kind.BACKUPS, urgent=stopped == backups, nodes=" and ".join(stopped), text=text)
 
 
@@ -367,9 +371,11 @@ def _last_backup(name: str, backups: BackupStatus) -> str:
 
 
 def _unusable_certificates(members: Sequence[Member]) -> Iterator[Notice]:
-    if affected := [each for each in members if each.certificate_errors]:
-        errors = " ".join(f"On {each.called}, {why}." for each in affected for why in each.certificate_errors)
-        nodes = " and ".join(each.called for each in affected)
+    if affected := [member for member in members if member.certificate_errors]:
+        errors = " ".join(
+            f"On {member.called}, {why}." for member in affected for why in member.certificate_errors
+        )
+        nodes = " and ".join(member.called for member in affected)
         yield Notice.of(Kind.UNUSABLE_CERTIFICATE, nodes=nodes, errors=errors)
 
 
@@ -392,25 +398,25 @@ def _expiring(certificates: Mapping[str, datetime], now: datetime) -> Iterator[N
 def store_concerns(store: Cluster) -> Iterator[Concern]:
     kind, members = _diagnosis(store)
     if kind:
-        names = sorted(each.called for each in members)
+        names = sorted(member.called for member in members)
         no_spare = kind is Kind.TWO_VOTERS or _spare_voters(store.members) == 0
-        urgent = no_spare or any(each.clock_error_s for each in store.members)
+        urgent = no_spare or any(member.clock_error_s for member in store.members)
         fix = "\n".join(store.advice)
         yield system_concern(
             kind, names, urgent=urgent, nodes=" and ".join(names), text=store.summary, fix=fix
         )
-    for each in store.notices:
+    for notice in store.notices:
         yield Concern(
             # With this cause, a notice raises a new alarm when it becomes urgent, or happens again.
-            cause=digest(each.check, each.since or each.urgent),
-            since=each.since,
-            kind=KINDS[each.check],
-            urgent=each.urgent,
-            subject=KINDS[each.check].row.part.value,
-            state=each.check,
-            headline=each.headline,
-            text=each.text,
-            fix=each.fix,
+            cause=digest(notice.check, notice.since or notice.urgent),
+            since=notice.since,
+            kind=KINDS[notice.check],
+            urgent=notice.urgent,
+            subject=KINDS[notice.check].row.part.value,
+            state=notice.check,
+            headline=notice.headline,
+            text=notice.text,
+            fix=notice.fix,
         )
 
 
@@ -424,13 +430,13 @@ def _diagnosis(store: Cluster) -> tuple[Kind | None, list[Member]]:
     # Too few members answer, and yet the store serves requests.
     if store.health == "degraded" and _spare_voters(members) < 0:
         return Kind.SLOW_STORE, []
-    if gone := [each for each in members if each.state == "unreachable" and each.name]:
+    if gone := [member for member in members if member.state == "unreachable" and member.name]:
         return Kind.NODE_LOST, gone
-    if full := [each for each in members if each.disk_full]:
+    if full := [member for member in members if member.disk_full]:
         return Kind.DISK_FULL, full
-    if odd := [each for each in members if each.clock_error_s]:
+    if odd := [member for member in members if member.clock_error_s]:
         return Kind.WRONG_CLOCK, odd
     # One node is a deliberate choice, but two are no safer than one.
-    if sum(not each.learner for each in members) == 2:
+    if sum(not member.learner for member in members) == 2:
         return Kind.TWO_VOTERS, []
     return None if store.health == "well" else Kind.DEGRADED, []

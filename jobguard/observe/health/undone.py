@@ -76,20 +76,24 @@ def _good_news(finished: Sequence[tuple[JobHealth, Setback]]) -> Concern:
 
 
 def _not_shown(job: JobHealth, now: datetime) -> list[Setback]:
-    recent = [each for each in job.setbacks if now - each.at < _SHOWN_FOR and each.what not in _CHOSEN]
+    recent = [
+        setback for setback in job.setbacks if now - setback.at < _SHOWN_FOR and setback.what not in _CHOSEN
+    ]
     if job.kind and job.kind.is_verdict and job.since:
-        return [each for each in recent if each.at < job.since and each.last_due != job.nominal_time]
+        return [
+            setback for setback in recent if setback.at < job.since and setback.last_due != job.nominal_time
+        ]
     return recent
 
 
 def described(setbacks: Sequence[Setback], zone: str) -> str:
-    return "; ".join(_phrase(each, zone) for each in by_kind(setbacks))
+    return "; ".join(_phrase(setback, zone) for setback in by_kind(setbacks))
 
 
 def _phrase(setback: Setback, zone: str) -> str:
     is_one = setback.is_one
     due = clock(setback.due, zone)
-    span = (clock(each, zone, with_date=True) for each in (setback.due, setback.last_due))
+    span = (clock(moment, zone, with_date=True) for moment in (setback.due, setback.last_due))
     several = f"{'far more than ' * setback.is_more}{setback.runs:,} run{'s' * (setback.runs != 1)}"
     several += f" due between {' and '.join(span)}"
     text = _PHRASES.get(setback.what, "{runs} went wrong").format(

@@ -48,39 +48,39 @@ def accounts(
         snapshot = read_again(reader, [summaries.written, days], *summaries.asked(reader))
         if summaries.learn(snapshot.ranges[-1], snapshot.cluster, snapshot.revision):
             break
-    found = summaries.found(snapshot.ranges[0])
-    of_subtasks = {job: each.recent.setbacks for job, each in days.records.items() if each.recent}
+    by_job = summaries.found(snapshot.ranges[0])
+    of_subtasks = {job: record.recent.setbacks for job, record in days.records.items() if record.recent}
     unsettled: dict[str, set[datetime]] = {}
     for opened in reader.records("open-accounts", OpenAccount):
         unsettled.setdefault(opened.job, set()).add(opened.origin.occurrence.nominal)
 
     def account(job: str, since: datetime, until: datetime, kvs: KeyValues = ()) -> Account:
-        summary = found.get(job, JobSummary())
+        summary = by_job.get(job, JobSummary())
         verdicts = _verdicts(kvs, period)
         return account_of(
             job, summary, of_subtasks.get(job, ()), verdicts, since, until, unsettled.get(job, ())
         )
 
-    names = {job for job, each in found.items() if each.recent or each.skipped}.union(of_subtasks) - {
-        CLEAN_UP
-    }
+    names = {job for job, summary in by_job.items() if summary.recent or summary.skipped}.union(
+        of_subtasks
+    ) - {CLEAN_UP}
     # A summary adds its runs up by the hour, so the first look must take the whole last hour.
     full_hour = period.until + (_EPOCH - period.until) % timedelta(hours=1)
     rough = filter(is_wanted, (account(job, period.since - _STRAGGLERS, full_hour) for job in names))
-    worst = sorted(rough, key=lambda each: each.rank)
-    for position, each in enumerate(worst[:_JOBS_READ]):
-        kvs = reader.read_one(last_written(reader.keys.prefix("done", each.job), _VERDICTS_READ))
-        worst[position] = account(each.job, period.since, period.until, kvs)
-    return sorted(filter(is_wanted, worst), key=lambda each: each.rank), snapshot.revision
+    worst = sorted(rough, key=lambda job_account: job_account.rank)
+    for position, rough_account in enumerate(worst[:_JOBS_READ]):
+        kvs = reader.read_one(last_written(reader.keys.prefix("done", rough_account.job), _VERDICTS_READ))
+        worst[position] = account(rough_account.job, period.since, period.until, kvs)
+    return sorted(filter(is_wanted, worst), key=lambda job_account: job_account.rank), snapshot.revision
 
 
 def _verdicts(newest_first: KeyValues, period: Period) -> list[Done]:
     """Return the verdicts, the oldest first. Those that missed the previous period count in this one."""
-    found = []
+    verdicts = []
     for kv in reversed(newest_first):
         for done in readable([kv], Done):
             is_late = (
                 kv.mod_revision > period.revision and timedelta() < period.since - done.finished < _STRAGGLERS
             )
-            found.append(replace(done, finished=period.since) if is_late else done)
-    return found
+            verdicts.append(replace(done, finished=period.since) if is_late else done)
+    return verdicts

@@ -63,8 +63,8 @@ class LastDays(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def in_total(self) -> "LastDays":
         """The same days, with durations that include subtasks."""
-        totals = {each.date: {"median": each.median, "slow": each.slow} for each in self.total_days}
-        days = [msgspec.structs.replace(each, **totals.get(each.date, {})) for each in self.days]
+        totals = {day.date: {"median": day.median, "slow": day.slow} for day in self.total_days}
+        days = [msgspec.structs.replace(day, **totals.get(day.date, {})) for day in self.days]
         return msgspec.structs.replace(self, days=days, pace=self.total_pace) if totals else self
 
     @property
@@ -113,16 +113,17 @@ def jobs(
         client, containing=containing, paused=paused, among=among, limit=JOBS_MAX, cursor=cursor, stale=stale
     )
     reader = Reader(client, stale)
-    found = zip(page.items, _runs(reader, [each.job for each in page.items]), strict=True)
+    with_runs = zip(page.items, _runs(reader, [definition.job for definition in page.items]), strict=True)
     items = [
-        JobOverview(schedule=each, in_progress=in_progress, runs=last) for each, (in_progress, last) in found
+        JobOverview(schedule=definition, in_progress=in_progress, runs=last)
+        for definition, (in_progress, last) in with_runs
     ]
     return reader.page(items, page.revision, page.next_cursor)
 
 
 def job(client: Client, name: str, *, stale: bool = False) -> JobOverview:
     """Return one job with its runs, and its next times if they are known."""
-    found = schedule(client, name, stale=stale)
+    definition = schedule(client, name, stale=stale)
     try:
         fires = upcoming_fires(client, name, NEXT_TIMES, stale=stale)
     except ConfigurationError:
@@ -130,7 +131,7 @@ def job(client: Client, name: str, *, stale: bool = False) -> JobOverview:
     reader = Reader(client, stale)
     ((in_progress, last),) = _runs(reader, [name])
     return JobOverview(
-        schedule=found, in_progress=in_progress, runs=last, fires=fires, history=_last_days(reader, name)
+        schedule=definition, in_progress=in_progress, runs=last, fires=fires, history=_last_days(reader, name)
     )
 
 
@@ -163,9 +164,9 @@ def _runs(reader: Reader, names: list[str]) -> list[tuple[list[Run], list[Run]]]
     """Return for each job the runs in progress, and the last ones."""
     latest = [last_keys(reader.keys.prefix("done", name), LAST_RUNS) for name in names]
     asked = open_ranges(reader)
-    found = reader.read(*asked, *latest).ranges
-    opened = open_runs(reader, found[: len(asked)])
-    ended = found[len(asked) :]
+    ranges = reader.read(*asked, *latest).ranges
+    opened = open_runs(reader, ranges[: len(asked)])
+    ended = ranges[len(asked) :]
     runs = []
     for name, done in zip(names, ended, strict=True):
         ours = [run for run in opened if run.job == name]
@@ -183,16 +184,16 @@ def _last_days(reader: Reader, job: str) -> LastDays:
     ended, summary, failed = reader.read(keys.days(job), keys.summary(job), keys.subtask_days(job)).ranges
     days = (first_readable(ended, JobDays) or JobDays()).days
     own = first_readable(summary, JobSummary) or JobSummary()
-    found = compared(days, own.today, datetime.now(UTC).date())
+    history = compared(days, own.today, datetime.now(UTC).date())
     of_subtasks = first_readable(failed, SubtaskSummary) or SubtaskSummary()
     if (totals := of_subtasks.totals) and totals.of(own):
-        total = compared(totals.days, totals.today, found.today)
-        found = msgspec.structs.replace(found, total_days=total.days, total_pace=total.pace)
+        total = compared(totals.days, totals.today, history.today)
+        history = msgspec.structs.replace(history, total_days=total.days, total_pace=total.pace)
     failed_on = of_subtasks.runs
-    runs = {day: count for day, count in failed_on.items() if (found.today - day).days < DAYS}
+    runs = {day: count for day, count in failed_on.items() if (history.today - day).days < DAYS}
     # Subtasks may fail on a day on which no run has ended.
-    every = {day: Day(date=day) for day in runs} | {day.date: day for day in found.days}
-    return msgspec.structs.replace(found, days=[every[day] for day in sorted(every)], failed_subtasks=runs)
+    every = {day: Day(date=day) for day in runs} | {day.date: day for day in history.days}
+    return msgspec.structs.replace(history, days=[every[day] for day in sorted(every)], failed_subtasks=runs)
 
 
 def compared(ended: Sequence[Day], latest: Today | None, today: date) -> LastDays:
@@ -212,7 +213,11 @@ def jobs_with_task(client: Client, text: str, *, stale: bool = False) -> dict[st
     """Return the task or command of each job that has `text` in it, by job."""
     planned, once = Reader(client, stale).read_parts("schedules", "once").ranges
     jobs = readable((*once, *planned), StoredSchedule)
-    return {each.job: each.task for each in jobs if text.casefold() in each.task.casefold()}
+    return {
+        definition.job: definition.task
+        for definition in jobs
+        if text.casefold() in definition.task.casefold()
+    }
 
 
 def run_with_task_id(client: Client, text: str, *, stale: bool = False) -> str | None:
@@ -223,8 +228,8 @@ def run_with_task_id(client: Client, text: str, *, stale: bool = False) -> str |
         return None
     latest = last_written(reader.keys.prefix("attempts"), _ATTEMPTS_SEARCHED)
     opened, attempts = reader.read(reader.part("open"), latest).ranges
-    for each in readable(opened, Open):
-        if wanted == (each.task_id or task_id(client.namespace, each.occurrence, each.n)):
-            return run_id(each.occurrence)
+    for record in readable(opened, Open):
+        if wanted == (record.task_id or task_id(client.namespace, record.occurrence, record.n)):
+            return run_id(record.occurrence)
     field = f'"task_id":"{wanted}"'.encode()
     return next((run_id(reader.keys.occurrence(kv.key)) for kv in attempts if field in kv.value), None)

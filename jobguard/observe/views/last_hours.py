@@ -34,7 +34,7 @@ _RUNS_OF_A_JOB = 60
 _AUDIT_ENTRIES_READ = 200
 _CHANGES = 5
 _TICKS = 6
-_STEPS = [timedelta(minutes=each) for each in (1, 2, 5, 10, 15, 30, 60, 120)]
+_STEPS = [timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30, 60, 120)]
 # This share of the past is added on the right, for the runs that are due next.
 _AHEAD = 0.07
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -78,7 +78,7 @@ class LastHours(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def ticks(self) -> list[datetime]:
         first = _floored(self.start - timedelta.resolution, self.step) + self.step
-        return [first + self.step * each for each in range((self.now - first) // self.step + 1)]
+        return [first + self.step * number for number in range((self.now - first) // self.step + 1)]
 
     def x(self, moment: datetime) -> float:
         """Return where a time is between the start and the end, from 0 to 1000."""

@@ -51,32 +51,32 @@ def run_in_full(
     reading of all jobs as `health`.
     """
     reader = Reader(client, stale)
-    found = run(client, id, stale=stale)
+    shown = run(client, id, stale=stale)
     keys = reader.keys
-    occurrence = found.occurrence
+    occurrence = shown.occurrence
     full = msgspec.structs.replace(
-        found, hanging=_hanging(reader, found, health), output=found.output if output else ""
+        shown, hanging=_hanging(reader, shown, health), output=shown.output if output else ""
     )
     repeat = latest_repeat(reader, occurrence)
     repeated = f"as the run of {stamp(repeat.nominal_time)} ({repeat.shown_as})" if repeat else ""
-    if found.trigger == "host":
+    if shown.trigger == "host":
         return msgspec.structs.replace(full, repeated=repeated) if repeated else full
     claimed, opened, done, schedule = reader.read(
         under(keys.attempts(occurrence)),
         keys.open(occurrence),
         keys.done(occurrence),
-        keys.schedule(found.job),
+        keys.schedule(shown.job),
     ).ranges
     claimed = tuple(sorted(claimed, key=lambda kv: kv.create_revision))
     attempts = list(readable(claimed, Attempt))
     last = attempts[-1] if attempts and output else None
     arguments, note = _arguments(attempts, schedule, (*claimed, *opened, *done))
-    request = _request(reader, found) if found.trigger in BY_HAND else None
+    request = _request(reader, shown) if shown.trigger in BY_HAND else None
     # A worker before 0.8.0 stored only the traceback.
     traceback = attempts[-1].traceback if attempts else ""
     return msgspec.structs.replace(
         full,
-        failed_in=found.failed_in or last_place(parsed(traceback, found.task)),
+        failed_in=shown.failed_in or last_place(parsed(traceback, shown.task)),
         repeated=repeated,
         arguments=arguments,
         arguments_note=note,
@@ -91,12 +91,12 @@ def _hanging(reader: Reader, found: Run, health: Callable[..., Page[JobHealth]])
     if not may_hang(found, reader.client.store_time()):
         return ""
     jobs = health(reader.client, stale=reader.stale).items
-    return next((each.why for each in jobs if each.state == Kind.HANGING and each.run_id == found.id), "")
+    return next((job.why for job in jobs if job.state == Kind.HANGING and job.run_id == found.id), "")
 
 
 def _arguments(attempts: list[Attempt], schedule: KeyValues, of_run: KeyValues) -> tuple[str | None, str]:
     """Return a run's arguments, and a note if it has not recorded them. `of_run` has all its records."""
-    if recorded := [each.arguments for each in attempts if each.arguments is not None]:
+    if recorded := [attempt.arguments for attempt in attempts if attempt.arguments is not None]:
         changed = len(set(recorded)) > 1
         return recorded[-1], "Earlier attempts had other arguments." if changed else ""
     job = next(readable(schedule, StoredSchedule), None)
@@ -112,7 +112,7 @@ def _arguments(attempts: list[Attempt], schedule: KeyValues, of_run: KeyValues) 
 def _request(reader: Reader, found: Run) -> Audit | None:
     """Return the entry of the audit log by which an operator started this run, if it is still there."""
     keys = reader.keys
-    starts = (each.started_at for each in found.history or ())
+    starts = (attempt.started_at for attempt in found.history or ())
     latest = min(starts, default=found.finished_at or datetime.now(UTC))
     start = keys.audit(found.nominal_time - _CLOCKS_OFF, "")
     asked = last_keys(
@@ -121,7 +121,7 @@ def _request(reader: Reader, found: Run) -> Audit | None:
     for _ in range(_PAGES_MAX):
         page = reader.read_one(asked)
         entries = readable(page, Audit)
-        entry = next((each for each in entries if _has_started(each, found.occurrence)), None)
+        entry = next((candidate for candidate in entries if _has_started(candidate, found.occurrence)), None)
         if entry or len(page) < _AUDITS_PAGE:
             return entry
         asked = msgspec.structs.replace(asked, range_end=page[-1].key)
@@ -145,9 +145,9 @@ def latest_repeat(reader: Reader, run: Occurrence) -> Run | None:
     """Return the last repeat of a run, whether it has ended or not. None if the run was not repeated."""
     # Read the open runs before the verdicts, so that a repeat that ends between the two reads is found.
     opened, _ = unended(reader, run.job)
-    found = [*ended_runs(reader.read_one(_repeats(reader.keys, run))), *opened]
-    repeats = (each for each in found if run.nominal < each.nominal_time < run.nominal + REPEATS)
-    last = max(repeats, key=lambda each: each.nominal_time, default=None)
+    known = [*ended_runs(reader.read_one(_repeats(reader.keys, run))), *opened]
+    repeats = (other for other in known if run.nominal < other.nominal_time < run.nominal + REPEATS)
+    last = max(repeats, key=lambda repeat: repeat.nominal_time, default=None)
     return last and with_subtasks(reader, [last])[0]
 
 

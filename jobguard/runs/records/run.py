@@ -336,7 +336,7 @@ class Ground(StrEnum):
     SHUT_DOWN = "shut-down"
 
 
-_GROUNDS = {each.value: each for each in Ground}
+_GROUNDS = {ground.value: ground for ground in Ground}
 
 
 class Done(Record, frozen=True, kw_only=True):

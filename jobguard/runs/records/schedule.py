@@ -73,7 +73,7 @@ def digest_of(args: Any, kwargs: Any) -> str:
     for order in ("deterministic", None):
         with suppress(TypeError, ValueError, RecursionError, msgspec.MsgspecError):
             call = [list(args or ()), dict(kwargs or {})]
-            spelled = msgspec.json.encode(call, enc_hook=lambda each: type(each).__name__, order=order)
+            spelled = msgspec.json.encode(call, enc_hook=lambda value: type(value).__name__, order=order)
             return hashlib.sha256(spelled).hexdigest()[:6]
     return ""
 
@@ -191,10 +191,15 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     def changes_from(self, before: "StoredSchedule") -> str:
         """Describe what has changed since `before`. Arguments may be secret, so their values are left out."""
         old, new = (
-            {"times": each.text, "task": each.task, "version": each.version, "spread": each.spread}
-            | {"disabled": each.disabled}
-            | each.policy
-            for each in (before, self)
+            {
+                "times": definition.text,
+                "task": definition.task,
+                "version": definition.version,
+                "spread": definition.spread,
+            }
+            | {"disabled": definition.disabled}
+            | definition.policy
+            for definition in (before, self)
         )
         facts = [
             f"{fact} from {old.get(fact)} to {value}" for fact, value in new.items() if old.get(fact) != value
@@ -262,7 +267,7 @@ class Unsent(Record, frozen=True, kw_only=True):
     def of(
         cls, reasons: Mapping[str, str], stale_policies: Collection[str] = (), disabled: Collection[str] = ()
     ) -> "Unsent":
-        first, stale = (sorted(each)[:_UNSENT_NAMED_MAX] for each in (reasons, stale_policies))
+        first, stale = (sorted(names)[:_UNSENT_NAMED_MAX] for names in (reasons, stale_policies))
         cut = {name[:NAME_BYTES_MAX]: reasons[name][:_REASON_MAX] for name in first}
         return cls(
             count=len(reasons),
@@ -330,7 +335,7 @@ class Outages(Record, frozen=True, kw_only=True):
     latest: list[Outage] = []
 
     def including(self, outage: Outage) -> "Outages":
-        others = (each for each in self.latest if each.since != outage.since)
+        others = (other for other in self.latest if other.since != outage.since)
         return Outages(latest=[outage, *others][:_OUTAGES_MAX])
 
 

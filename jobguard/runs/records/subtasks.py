@@ -83,8 +83,8 @@ class Subtask(Record, frozen=True, kw_only=True):
 def read_subtask(header: object, task_id: str) -> Subtask | None:
     """Read a subtask's header. Return None if it is missing, unreadable, or copied from another task."""
     try:
-        found = decode(header.encode(), Subtask) if isinstance(header, str) else None
-        return found if found and found.origin.occurrence and found.task_id == task_id else None
+        subtask = decode(header.encode(), Subtask) if isinstance(header, str) else None
+        return subtask if subtask and subtask.origin.occurrence and subtask.task_id == task_id else None
     except (msgspec.DecodeError, ValueError):
         return None
 

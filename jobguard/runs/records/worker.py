@@ -91,7 +91,7 @@ def by_name(workers: Iterable[Worker]) -> dict[str, Worker]:
     This is for questions about a name, as remote control asks them. Whatever concerns processes, such as who
     can take a message, goes by all entries.
     """
-    return {each.worker: each for each in sorted(workers, key=lambda each: each.since)}
+    return {worker.worker: worker for worker in sorted(workers, key=lambda entry: entry.since)}
 
 
 def has_digest(digests: bytes, name: str) -> bool:

@@ -122,11 +122,11 @@ def _with_bits(before: bytes, size: int, outcomes: Iterable[SubtaskEnd]) -> tupl
     """Set the bits of these outcomes. Also return the outcomes whose bits were not set before."""
     bits = bytearray(zlib.decompress(before) if before else b"").ljust((size + 7) // 8, b"\0")
     new = []
-    for each in outcomes:
-        byte, bit = divmod(each.subtask.number, 8)
+    for end in outcomes:
+        byte, bit = divmod(end.subtask.number, 8)
         if not bits[byte] >> bit & 1:
             bits[byte] |= 1 << bit
-            new.append(each)
+            new.append(end)
     return zlib.compress(bits) if new else before, new
 
 
@@ -204,10 +204,10 @@ def _latest_workflow(known: WorkflowEnd | None, end: SubtaskEnd | None) -> Workf
 
 
 def with_series(tally: Tally, senders: dict[str, Series]) -> Tally:
-    lost = sum(silent(each, each.lost) for each in senders.values())
-    unreported = sum(silent(each, each.unreported) for each in senders.values())
-    steps = sum(silent(each, each.lost) * each.steps_after for each in senders.values())
-    if not all(each.began for each in senders.values()):
+    lost = sum(silent(series, series.lost) for series in senders.values())
+    unreported = sum(silent(series, series.unreported) for series in senders.values())
+    steps = sum(silent(series, series.lost) * series.steps_after for series in senders.values())
+    if not all(series.began for series in senders.values()):
         # A worker that never reported has sent subtasks, which may be these very steps.
         steps = 0
     sent = tally.sent - tally.lost_steps + steps
@@ -223,9 +223,9 @@ def latest(*times: datetime | None) -> datetime | None:
 def _with_sends(known: Mapping[str, Series], report: SubtaskReport) -> tuple[dict[str, Series], bool]:
     """Return the series with all that a report says was sent, and whether some of it has no series."""
     # News of number 9 proves that ten were sent, even if the sending worker was killed before it reported.
-    counts = Counter({name: each.sent for name, each in report.sent.items()})
-    running = (each for holding in report.holders.values() if holding for each in holding.running)
-    for name, number in (*running, *((each.subtask.sender, each.subtask.number) for each in report.ended)):
+    counts = Counter({name: series.sent for name, series in report.sent.items()})
+    running = (place for holding in report.holders.values() if holding for place in holding.running)
+    for name, number in (*running, *((end.subtask.sender, end.subtask.number) for end in report.ended)):
         counts[name] = max(counts[name], number + 1)
     senders = dict(known)
     is_cut = False
@@ -256,11 +256,11 @@ def _with_chords(known: Mapping[str, str], report: SubtaskReport) -> dict[str, s
     for digest in sorted(report.callbacks):
         if digest in chords or len(chords) < CHORDS_MAX:
             chords[digest] = ""
-    for each in report.ended:
+    for end in report.ended:
         # Failed parts get more room. Their callback is never sent, so the limit cannot have dropped a report
         # that it was.
-        if each.callback and len(chords) < (2 * CHORDS_MAX if each.error else CHORDS_MAX):
-            chords.setdefault(*each.callback)
+        if end.callback and len(chords) < (2 * CHORDS_MAX if end.error else CHORDS_MAX):
+            chords.setdefault(*end.callback)
     return chords
 
 
@@ -269,19 +269,19 @@ def _plus(counts: Mapping[str, int], tasks: Sequence[str]) -> dict[str, int]:
 
 
 def _grouped(known: Sequence[SubtaskError], failures: Iterable[SubtaskEnd]) -> list[SubtaskError]:
-    groups = {(each.task, error_pattern(each.error)): each for each in known}
-    named = sum(len(each.task_ids) for each in known)
-    for each in failures:
-        key = each.task, error_pattern(each.error)
-        if key not in groups and len(groups) >= ERRORS_MAX and each.cause != Cause.NO_CALLBACK:
+    groups = {(error.task, error_pattern(error.error)): error for error in known}
+    named = sum(len(error.task_ids) for error in known)
+    for failure in failures:
+        key = failure.task, error_pattern(failure.error)
+        if key not in groups and len(groups) >= ERRORS_MAX and failure.cause != Cause.NO_CALLBACK:
             continue
         group = groups.get(key) or SubtaskError(
-            task=each.task, error=each.error, count=0, task_ids=[], cause=each.cause
+            task=failure.task, error=failure.error, count=0, task_ids=[], cause=failure.cause
         )
-        ids = [each.subtask.task_id] if named < FAILURES_MAX or not group.task_ids else []
+        ids = [failure.subtask.task_id] if named < FAILURES_MAX or not group.task_ids else []
         groups[key] = replace(group, count=group.count + 1, task_ids=group.task_ids + ids)
         named += len(ids)
-    return sorted(groups.values(), key=lambda each: -each.count)
+    return sorted(groups.values(), key=lambda error: -error.count)
 
 
 def concluded(tally: Tally, *, has_task_ended: bool, now: datetime) -> Tally:
@@ -292,7 +292,7 @@ def concluded(tally: Tally, *, has_task_ended: bool, now: datetime) -> Tally:
     """
     is_over = has_task_ended and not tally.waiting
     is_paused = has_task_ended and (now - (tally.last_sent or now)).total_seconds() >= tally.timeout_s
-    knows_all = not (tally.unreported or tally.cut) and all(each.began for each in tally.senders.values())
+    knows_all = not (tally.unreported or tally.cut) and all(series.began for series in tally.senders.values())
     return replace(
         tally,
         sending=tally.tolerated.endswith("%") and not (is_over or is_paused),
@@ -306,7 +306,7 @@ def concluded(tally: Tally, *, has_task_ended: bool, now: datetime) -> Tally:
 
 def has_too_many_failed(tally: Tally) -> bool:
     """Whether more subtasks have failed or are lost than the job allows. It never allows a lost callback."""
-    lacks_callback = bool(tally.unsent) or any(each.cause == Cause.NO_CALLBACK for each in tally.errors)
+    lacks_callback = bool(tally.unsent) or any(error.cause == Cause.NO_CALLBACK for error in tally.errors)
     return lacks_callback or _is_too_many(tally, tally.failed + tally.lost)
 
 
@@ -348,7 +348,7 @@ def by_task(tally: Tally) -> dict[str, Counts]:
         rows[series.task].append(Counts(series.sent, succeeded, undone, unreported, out_of_reach))
     for task, count in (*tally.cancelled.items(), *tally.unnumbered.items(), *Counter(tally.unsent).items()):
         rows[task].append(Counts(sent=count, undone=count))
-    return {task: Counts(*map(sum, zip(*its, strict=True))) for task, its in rows.items()}
+    return {task: Counts(*map(sum, zip(*counts, strict=True))) for task, counts in rows.items()}
 
 
 def reasons(tally: Tally) -> list[SubtaskError]:
@@ -395,8 +395,8 @@ def text(tally: Tally, *, is_overdue: bool = False) -> str:
         (tally.unreported + tally.waiting * is_overdue, "has not reported", "have not reported"),
         (tally.waiting * (not is_overdue), "is outstanding", "are outstanding"),
     )
-    found = [(count, one if count == 1 else many) for count, one, many in groups if count]
-    (count, how), *others = found or [(tally.succeeded - tally.skipped, "succeeded")]
+    parts = [(count, one if count == 1 else many) for count, one, many in groups if count]
+    (count, how), *others = parts or [(tally.succeeded - tally.skipped, "succeeded")]
     if tally.skipped:
         others.append((tally.skipped, "was skipped" if tally.skipped == 1 else "were skipped"))
     phrases = [f"{count:,} {every} {how}", *(f"{count:,} {how}" for count, how in others)]

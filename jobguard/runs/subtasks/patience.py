@@ -89,7 +89,7 @@ def given_up(tally: Tally, sight: Sight, now: datetime) -> Tally:
     senders = dict(tally.senders)
     for name, _, until in deadlines(tally):
         if until <= now:
-            runs_on = (each for each in tally.holders.values() if name in dict(each.running))
+            runs_on = (holding for holding in tally.holders.values() if name in dict(holding.running))
             senders[name] = _after_patience(name, senders[name], next(runs_on, None), sight, now)
     return with_series(tally, senders)
 
@@ -112,7 +112,7 @@ def _lost_on(holding: Holding, name: str, series: Series, why: str, cause: Cause
     """Give up the subtasks of a series that a worker was running, and keep their task ids."""
     waiting = waiting_bits(series)
     places = zip(holding.running, holding.task_ids, strict=True)
-    ids = {number: id for (each, number), id in places if each == name and waiting >> number & 1}
+    ids = {number: id for (sender, number), id in places if sender == name and waiting >> number & 1}
     series = _lost(series, sum(1 << number for number in ids), why, cause)
     return replace(series, task_ids=(*series.task_ids, *ids.values())[:FAILURES_MAX])
 

@@ -57,10 +57,10 @@ def undone(nominal: datetime, tally: Tally, now: datetime) -> Undone:
         # too. That must not be a second incident.
         stays_until = max(stays_until, max(now, tally.redelivered_by or now) + timeout)
         stays_until += 3 * STAYS * bool(tally.waiting and tally.redelivered_by)
-    error, cause = next(((each.error, each.cause) for each in reasons(tally)), ("", ""))
-    queues = (each.queue for each in tally.senders.values() if each.cause == cause == Cause.NO_WORKER)
-    found = _described(nominal, tally, lambda each: each.undone, error, now)
-    return replace(found, stays_until=stays_until, is_loss=has_lost, cause=cause, dead_queue=next(queues, ""))
+    error, cause = next(((reason.error, reason.cause) for reason in reasons(tally)), ("", ""))
+    queues = (series.queue for series in tally.senders.values() if series.cause == cause == Cause.NO_WORKER)
+    run = _described(nominal, tally, lambda counts: counts.undone, error, now)
+    return replace(run, stays_until=stays_until, is_loss=has_lost, cause=cause, dead_queue=next(queues, ""))
 
 
 def continued(was: Failing | None, run: Undone) -> Undone:
@@ -75,11 +75,11 @@ def continued(was: Failing | None, run: Undone) -> Undone:
 
 def unreported(nominal: datetime, tally: Tally, now: datetime) -> Undone:
     """Describe the subtasks of a run of which it is unknown whether they were done."""
-    whys = (each.why for each in tally.senders.values() if silent(each, each.unreported))
-    found = _described(
-        nominal, tally, lambda each: each.unreported, next(whys, "a worker's log says why"), now
+    whys = (series.why for series in tally.senders.values() if silent(series, series.unreported))
+    run = _described(
+        nominal, tally, lambda counts: counts.unreported, next(whys, "a worker's log says why"), now
     )
-    return found if found.tasks else replace(found, tasks={"": 1})
+    return run if run.tasks else replace(run, tasks={"": 1})
 
 
 def _described(
@@ -87,14 +87,14 @@ def _described(
 ) -> Undone:
     counts = by_task(tally)
     senders = tally.senders.values()
-    tasks = [(task, at_fault(each)) for task, each in counts.items() if at_fault(each)]
-    skipped = {each.task for each in senders if each.behind_once}.union(tally.once)
-    killed = (each for each in senders if each.cause == Cause.VANISHED and each.task_ids)
+    tasks = [(task, at_fault(of_task)) for task, of_task in counts.items() if at_fault(of_task)]
+    skipped = {series.task for series in senders if series.behind_once}.union(tally.once)
+    killed = (series for series in senders if series.cause == Cause.VANISHED and series.task_ids)
     not_gone = (
-        each
-        for each in senders
-        if each.cause == Cause.STILL_RUNNING
-        or (each.cause == Cause.NO_WORKER and now < (each.expires or _NEVER))
+        series
+        for series in senders
+        if series.cause == Cause.STILL_RUNNING
+        or (series.cause == Cause.NO_WORKER and now < (series.expires or _NEVER))
     )
     return Undone(
         nominal=nominal,
@@ -108,10 +108,10 @@ def _described(
         unreported=tally.unreported,
         cut=tally.cut,
         tasks=dict(tasks[:TASKS_MAX]),
-        done_twice=sum(each.succeeded for task, each in counts.items() if task not in skipped),
-        out_of_reach={task: each.out_of_reach for task, each in counts.items() if each.out_of_reach},
-        interrupted=sum(silent(each, each.lost) for each in killed),
-        may_still_run=tally.waiting + sum(silent(each, each.lost) for each in not_gone),
+        done_twice=sum(of_task.succeeded for task, of_task in counts.items() if task not in skipped),
+        out_of_reach={task: of_task.out_of_reach for task, of_task in counts.items() if of_task.out_of_reach},
+        interrupted=sum(silent(series, series.lost) for series in killed),
+        may_still_run=tally.waiting + sum(silent(series, series.lost) for series in not_gone),
     )
 
 
@@ -140,7 +140,7 @@ def counts_of(run: Undone) -> str:
 
 def foremost(runs: Sequence[Undone]) -> Undone:
     """Return the run that stands for all. Failures come first, so that the kind of problem does not flip."""
-    return max(runs, key=lambda each: (not each.is_loss, each.nominal))
+    return max(runs, key=lambda run: (not run.is_loss, run.nominal))
 
 
 def entered(was: Failing | None, run: Undone, *, is_first: bool, succeeded_at: datetime | None) -> Failing:
@@ -148,22 +148,22 @@ def entered(was: Failing | None, run: Undone, *, is_first: bool, succeeded_at: d
     if was is None:
         new = Failing(nominal=run.nominal, sent=0, failed=0, error="", since=run.at, at=run.at)
         return _with_runs(replace(new, succeeded_at=succeeded_at), [run])
-    others = [each for each in runs_of(was) if each.nominal != run.nominal]
+    others = [other for other in runs_of(was) if other.nominal != run.nominal]
     is_another = is_first and len(others) == len(runs_of(was))
-    runs = _fewer(sorted([*others, run], key=lambda each: each.nominal))
+    runs = _fewer(sorted([*others, run], key=lambda other: other.nominal))
     return _with_runs(replace(was, in_a_row=was.in_a_row + is_another), runs)
 
 
 def updated(was: Failing | None, nominal: datetime, run: Undone | None) -> Failing | None:
     """Return the record with a run's present counts, or without that run if it is no problem any more."""
-    if was is None or all(each.nominal != nominal for each in runs_of(was)):
+    if was is None or all(known.nominal != nominal for known in runs_of(was)):
         return was
     runs = []
-    for each in runs_of(was):
-        if each.nominal != nominal:
-            runs.append(each)
+    for stored in runs_of(was):
+        if stored.nominal != nominal:
+            runs.append(stored)
         elif run:
-            runs.append(replace(run, at=each.at, stays_until=each.stays_until))
+            runs.append(replace(run, at=stored.at, stays_until=stored.stays_until))
     return _with_runs(was, runs) if runs else None
 
 
@@ -173,15 +173,15 @@ def cured(was: Failing | None, nominal: datetime, tally: Tally) -> Failing | Non
         return was
     runs = []
     has_succeeded = False
-    for each in runs_of(was):
-        is_repeat = periods.is_repeat_of(nominal, each.nominal)
-        left = left_undone(each, tally, is_repeat=is_repeat)
-        has_succeeded |= left != each.tasks and tally.last_ended > was.at
+    for bad_run in runs_of(was):
+        is_repeat = periods.is_repeat_of(nominal, bad_run.nominal)
+        left = left_undone(bad_run, tally, is_repeat=is_repeat)
+        has_succeeded |= left != bad_run.tasks and tally.last_ended > was.at
         # The run itself is no cure, and neither is a backfill of an earlier day.
-        if nominal <= each.nominal or not (is_repeat or tally.last_ended >= each.stays_until):
-            runs.append(each)
+        if nominal <= bad_run.nominal or not (is_repeat or tally.last_ended >= bad_run.stays_until):
+            runs.append(bad_run)
         elif left:
-            runs.append(replace(each, tasks=left))
+            runs.append(replace(bad_run, tasks=left))
     if runs == runs_of(was) and not has_succeeded:
         return was
     return _with_runs(replace(was, in_a_row=0 if has_succeeded else was.in_a_row), runs) if runs else None
@@ -256,7 +256,7 @@ def recorded_success(
     recent: Recent | None, run: Occurrence, tally: Tally, failing: Failing | None, now: datetime
 ) -> Recent | None:
     """Return the job's recent record after a run's account was settled without too many failures."""
-    is_left = failing and any(each.nominal == run.original.nominal for each in runs_of(failing))
+    is_left = failing and any(bad_run.nominal == run.original.nominal for bad_run in runs_of(failing))
     repeat = run if periods.is_repeat(run.nominal) else None
     return after_success(recent, now, repeat) if tally.succeeded > tally.skipped and not is_left else recent
 
@@ -274,14 +274,18 @@ def _fewer(runs: list[Undone]) -> list[Undone]:
     """If there are too many runs, drop the oldest one whose tasks another run also has."""
     if len(runs) <= _RUNS_MAX:
         return runs
-    covered = (run for run in runs if any(run.tasks.keys() <= e.tasks.keys() for e in runs if e is not run))
+    covered = (
+        run
+        for run in runs
+        if any(run.tasks.keys() <= other.tasks.keys() for other in runs if other is not run)
+    )
     gone = next(covered, runs[0])
-    return [each for each in runs if each is not gone]
+    return [run for run in runs if run is not gone]
 
 
 def _with_runs(failing: Failing, runs: list[Undone]) -> Failing:
     run = foremost(runs)
-    at = latest(*(each.at for each in runs))
+    at = latest(*(undone_run.at for undone_run in runs))
     return replace(
         failing,
         nominal=run.nominal,

@@ -22,13 +22,13 @@ _Place = tuple[str, int]
 def followed(tally: Tally, reported: Iterable[SubtaskRetry], now: datetime) -> Tally:
     """Add the `reported` retries, and drop the subtasks that have ended or were given up."""
     kept: dict[_Place, RetryingSubtask] = {}
-    for each in tally.retrying:
-        series = tally.senders[each.sender]
-        if not _is_settled(series, each.number):
-            kept[each.sender, each.number] = each
-        elif (unpacked(series.ended) & ~unpacked(series.failed)) >> each.number & 1:
-            tally = replace(tally, retried_s=max(tally.retried_s, each.retries.seconds), retried_until=now)
-    for retry in sorted(reported, key=lambda each: -each.count):
+    for subtask in tally.retrying:
+        series = tally.senders[subtask.sender]
+        if not _is_settled(series, subtask.number):
+            kept[subtask.sender, subtask.number] = subtask
+        elif (unpacked(series.ended) & ~unpacked(series.failed)) >> subtask.number & 1:
+            tally = replace(tally, retried_s=max(tally.retried_s, subtask.retries.seconds), retried_until=now)
+    for retry in sorted(reported, key=lambda reported_retry: -reported_retry.count):
         sender, number = key = retry.subtask.sender, retry.subtask.number
         if known := kept.get(key):
             # The same report may come twice, and must count only once.
@@ -45,7 +45,7 @@ def followed(tally: Tally, reported: Iterable[SubtaskRetry], now: datetime) -> T
 
 
 def _fewest(kept: dict[_Place, RetryingSubtask]) -> tuple[int, _Place]:
-    return min((each.retries.count, key) for key, each in kept.items())
+    return min((subtask.retries.count, key) for key, subtask in kept.items())
 
 
 def _is_settled(series: Series, number: int) -> bool:

@@ -66,7 +66,11 @@ def look(keys: Keys, run: Occurrence, now: datetime, *, may_fail: bool = False) 
         record = first_readable([opened], Open)
         verdict = first_readable([done], Done)
         latest = readable(kvs(answer, 7) if may_fail else (), Done)
-        ran = (each.finished for each in latest if each.verdict is Verdict.RAN and each.nominal < run.nominal)
+        ran = (
+            earlier.finished
+            for earlier in latest
+            if earlier.verdict is Verdict.RAN and earlier.nominal < run.nominal
+        )
         return Stored(
             is_open=opened is not None,
             has_task_ended=opened is None or bool(record and record.waiting),
@@ -212,7 +216,7 @@ def with_report(before: Tally, report: SubtaskReport, account: OpenAccount | Non
     tally = added(before, report)
     if account and (account.sent or account.cut):
         tally = added(tally, SubtaskReport(sent=account.sent, cut=account.cut))
-    has_started = any(each and each.running for each in report.holders.values())
+    has_started = any(holding and holding.running for holding in report.holders.values())
     has_sent = tally.sent > before.sent
     if has_sent or has_started or report.ended or report.retries or before.reported_at is None:
         return replace(tally, reported_at=now, last_sent=now if has_sent else tally.last_sent)
@@ -223,7 +227,7 @@ def _problems(
     seen: Stored, run: Occurrence, before: Tally, tally: Tally, *, is_judged: bool
 ) -> tuple[Failing | None, Failing | None]:
     """Return the job's records of failed and of unreported subtasks."""
-    failing, unreported = (each.record if each else None for each in (seen.failing, seen.unreported))
+    failing, unreported = (stored.record if stored else None for stored in (seen.failing, seen.unreported))
     nominal = run.nominal
     is_bad = is_judged and has_too_many_failed(tally)
     bad = problems.continued(failing, problems.undone(nominal, tally, seen.now)) if is_bad else None
@@ -258,7 +262,7 @@ def _counted_by_day(seen: Stored, tally: Tally, *, fails_itself: bool) -> tuple[
 def _plus(days: SubtaskSummary | None, day: date, count: int) -> SubtaskSummary:
     runs = dict(days.runs) if days else {}
     runs[day] = runs.get(day, 0) + count
-    kept = {each: runs[each] for each in sorted(runs)[-DAYS:] if runs[each] > 0}
+    kept = {kept_day: runs[kept_day] for kept_day in sorted(runs)[-DAYS:] if runs[kept_day] > 0}
     return replace(days or SubtaskSummary(), runs=kept)
 
 

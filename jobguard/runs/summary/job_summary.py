@@ -155,23 +155,23 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return self
         today = _add_to_day(self.today, whole)
         days = self.days
-        found = self.pace
+        new_pace = self.pace
         if self.today and self.today.date != today.date:
             days = [*days, self.today.closed()][-DAYS:]
-            found = pace(days, today.date)
-        return Totals(took=[*self.took, (own_s, total_s)][-LATEST:], today=today, days=days, pace=found)
+            new_pace = pace(days, today.date)
+        return Totals(took=[*self.took, (own_s, total_s)][-LATEST:], today=today, days=days, pace=new_pace)
 
     def of(self, summary: JobSummary) -> list[float]:
         """Return the total durations of a job's latest runs. Empty unless most of them have subtasks."""
         waiting = list(self.took)
-        found = list[float]()
+        totals = list[float]()
         for own_s in reversed(summary.took):
             # Match each run to its total by its own duration. Runs from before this record are left out.
-            if pair := next((each for each in reversed(waiting) if each[0] == own_s), None):
+            if pair := next((durations for durations in reversed(waiting) if durations[0] == own_s), None):
                 waiting.remove(pair)
             if pair or waiting:
-                found.append(pair[1] if pair else own_s)
-        return found if 2 * (len(self.took) - len(waiting)) >= len(found) else []
+                totals.append(pair[1] if pair else own_s)
+        return totals if 2 * (len(self.took) - len(waiting)) >= len(totals) else []
 
 
 class Summarised(Record, frozen=True, kw_only=True):

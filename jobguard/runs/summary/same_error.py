@@ -11,7 +11,7 @@ import re
 from functools import lru_cache
 from http import HTTPStatus
 
-_STATUS = "|".join(str(each.value) for each in HTTPStatus if each >= HTTPStatus.BAD_REQUEST)
+_STATUS = "|".join(str(status.value) for status in HTTPStatus if status >= HTTPStatus.BAD_REQUEST)
 _PARTS = re.compile(
     rf"""
       \b\d{{4}}-\d\d-\d\d[T ][\d:.,]+                                      # a time

@@ -220,19 +220,27 @@ def is_overlapped(done: Done) -> bool:
 
 
 def repeats_one_of(setbacks: Sequence[Setback], done: Done) -> bool:
-    return kind_of(done) is RunKind.REPEAT and any(each.has(done.occurrence) for each in setbacks)
+    return kind_of(done) is RunKind.REPEAT and any(setback.has(done.occurrence) for setback in setbacks)
 
 
 def made_up(setbacks: Sequence[Setback], repeat: Occurrence) -> list[Setback]:
     """Return the setbacks without the one run whose work a `repeat` has done."""
-    found = min((each for each in setbacks if each.has(repeat)), key=lambda each: each.runs, default=None)
-    if found is None or len(found.repeated) >= _REPEATED_MAX:
+    repeated = min(
+        (setback for setback in setbacks if setback.has(repeat)),
+        key=lambda setback: setback.runs,
+        default=None,
+    )
+    if repeated is None or len(repeated.repeated) >= _REPEATED_MAX:
         return list(setbacks)
-    rest = replace(found, runs=found.runs - 1, repeated=(*found.repeated, repeat.original.nominal))
-    others = {found.due, found.last_due} - {repeat.original.nominal}
-    if rest.runs == len(others) == 1 and not (found.repeated or found.is_more):
+    rest = replace(repeated, runs=repeated.runs - 1, repeated=(*repeated.repeated, repeat.original.nominal))
+    others = {repeated.due, repeated.last_due} - {repeat.original.nominal}
+    if rest.runs == len(others) == 1 and not (repeated.repeated or repeated.is_more):
         rest = replace(rest, due=others.pop(), until=None)
-    return [rest if each is found else each for each in setbacks if each is not found or rest.runs]
+    return [
+        rest if setback is repeated else setback
+        for setback in setbacks
+        if setback is not repeated or rest.runs
+    ]
 
 
 def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
@@ -261,7 +269,7 @@ def after_success(recent: Recent | None, at: datetime, repeat: Occurrence | None
     failures = recent.failures
     # Age setbacks by the previous success, so that the end of a monthly job's alarm can still count its runs.
     if recent.succeeded_at:
-        setbacks = [each for each in setbacks if recent.succeeded_at - each.at <= KEPT]
+        setbacks = [setback for setback in setbacks if recent.succeeded_at - setback.at <= KEPT]
     if failures:
         failures = replace(failures, succeeded_after=failures.succeeded_after + 1)
         failures = None if failures.is_over(at) else failures
@@ -275,8 +283,12 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
         was = Failures(since=at, at=at, streak_since=at)
     cause = sha256(error_pattern(cause, job).encode(errors="replace")).hexdigest()[:12]
     causes, classes = (
-        {name: seen for name, seen in each.items() if at - seen[1] < EPISODE_GAP or not was.succeeded_after}
-        for each in (was.causes, was.classes)
+        {
+            name: seen
+            for name, seen in times_seen.items()
+            if at - seen[1] < EPISODE_GAP or not was.succeeded_after
+        }
+        for times_seen in (was.causes, was.classes)
     )
     if was.succeeded_after or not was.streaks:
         is_frequent = bool(was.streaks and recent.succeeded_at and at - recent.succeeded_at < TOO_LONG)
@@ -284,13 +296,15 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
             was = replace(was, relapses=was.relapses + 1, usual_cause=was.usual_cause or cause)
             was = replace(was, usual_error=cut(error, _ERROR_MAX))
         earlier = (
-            each for each in (*was.longest, (was.streak, was.at)) if each[0] and at - each[1] < EPISODE_GAP
+            streak
+            for streak in (*was.longest, (was.streak, was.at))
+            if streak[0] and at - streak[1] < EPISODE_GAP
         )
         was = replace(was, longest=sorted(earlier)[-2:])
         was = replace(was, streaks=was.streaks + 1, streak=0, streak_since=at, is_frequent=is_frequent)
     causes[cause] = causes.pop(cause, (at, at))[0], at
-    if found := _CLASS.match(error):
-        classes[found[0]] = classes.pop(found[0], (at, at))[0], at
+    if match := _CLASS.match(error):
+        classes[match[0]] = classes.pop(match[0], (at, at))[0], at
     failures = replace(
         was,
         at=at,
@@ -310,21 +324,28 @@ def with_setback(recent: Recent, new: Setback) -> Recent:
     Those of the latest outage stay apart, because they show how long it has lasted. So do repeats, because
     a sum of an old period and today's would seem to cover all periods in between.
     """
-    setbacks = [replace(each, error="") if each.what == new.what else each for each in recent.setbacks]
+    setbacks = [
+        replace(setback, error="") if setback.what == new.what else setback for setback in recent.setbacks
+    ]
     outage = of_latest_outage([*setbacks, new])
     sums: dict[tuple[str, int, bool, bool], Setback] = {}
-    for each in setbacks:
-        key = each.what, hour_of(max(each.at, new.at - _BY_THE_HOUR)), each in outage, is_repeat(each.due)
-        sums[key] = sums[key].and_then(each) if key in sums else each
+    for earlier in setbacks:
+        key = (
+            earlier.what,
+            hour_of(max(earlier.at, new.at - _BY_THE_HOUR)),
+            earlier in outage,
+            is_repeat(earlier.due),
+        )
+        sums[key] = sums[key].and_then(earlier) if key in sums else earlier
     error = new.error if len(new.error) <= _SHORT_ERROR_MAX else f"{new.error[:_SHORT_ERROR_MAX]}…"
     return replace(recent, setbacks=[*sums.values(), replace(new, error=error)])
 
 
 def of_latest_outage(setbacks: Sequence[Setback]) -> list[Setback]:
     """Return the missed runs that a beat found when it last came back."""
-    missed = [each for each in setbacks if each.what == What.MISSED]
-    latest = max((each.at for each in missed), default=None)
-    return [each for each in missed if latest and latest - each.at < SETTLED]
+    missed = [setback for setback in setbacks if setback.what == What.MISSED]
+    latest = max((setback.at for setback in missed), default=None)
+    return [setback for setback in missed if latest and latest - setback.at < SETTLED]
 
 
 def hour_of(moment: datetime) -> int:
@@ -334,8 +355,8 @@ def hour_of(moment: datetime) -> int:
 def by_kind(setbacks: Iterable[Setback]) -> list[Setback]:
     """Add up the setbacks of each kind."""
     sums: dict[str, Setback] = {}
-    for each in setbacks:
-        sums[each.what] = sums[each.what].and_then(each) if each.what in sums else each
+    for setback in setbacks:
+        sums[setback.what] = sums[setback.what].and_then(setback) if setback.what in sums else setback
     return [*sums.values()]
 
 

@@ -153,7 +153,7 @@ def trim(
     of_job = keys.summary, keys.days, keys.subtask_days, keys.outstanding_subtasks, keys.closed_subtasks
     return only_if(
         (fence.holds(),) if fence else (),
-        *(_delete_run(keys, each) for each in occurrences),
+        *(_delete_run(keys, run) for run in occurrences),
         *(delete_op(key(job)) for key in of_job if forget_job),
         unused,
     )
@@ -181,8 +181,8 @@ def summarise(
         (compare_mod(keys.summarised(), seen.mod_revision), compare_mod(newest.key, newest.mod_revision)),
         (
             put_op(keys.summarised(), encode(mark)),
-            *(put_op(keys.summary(job), encode(each)) for job, each in summaries.items()),
-            *(put_op(keys.days(job), encode(each)) for job, each in days.items()),
+            *(put_op(keys.summary(job), encode(summary)) for job, summary in summaries.items()),
+            *(put_op(keys.days(job), encode(of_job)) for job, of_job in days.items()),
         ),
         (),
         lambda answer: Seen(mark, answer.revision) if answer.succeeded else None,
@@ -191,7 +191,7 @@ def summarise(
 
 def forget(fence: Fence, entries: Sequence[bytes]) -> Transaction[bool]:
     """Delete up to 120 keys, such as entries of the audit log."""
-    return only_if((fence.holds(),), *(delete_op(each) for each in entries))
+    return only_if((fence.holds(),), *(delete_op(entry) for entry in entries))
 
 
 def forget_calls_within(keys: Keys, run: Occurrence, last: bytes) -> Transaction[bool]:

@@ -109,7 +109,9 @@ async def role_add(node: Node, body: bytes) -> Body:
 
 async def role_get(node: Node, body: bytes) -> Body:
     role = await node.role(decode(body, wire.RoleRequest).role)
-    given = tuple([_permission(each.access, each.key, each.range_end) for each in role])
+    given = tuple(
+        [_permission(permission.access, permission.key, permission.range_end) for permission in role]
+    )
     return wire.encode(wire.RoleGetResponse(header=header(node), perm=given))
 
 

@@ -34,7 +34,7 @@ async def member_add(node: Node, body: bytes) -> Body:
     added = await node.add_member(urls, is_learner=request.isLearner)
     members = _members(node)
     if_removed_again = wire.Member(ID=int64(added), peerURLs=urls)
-    member = next((each for each in members if int(each.ID) == added), if_removed_again)
+    member = next((listed for listed in members if int(listed.ID) == added), if_removed_again)
     return wire.encode(
         wire.MemberAddResponse(header=header(node, revision=0), member=member, members=members)
     )
@@ -96,13 +96,13 @@ async def transfer_leadership(node: Node, body: bytes) -> Body:
 async def hash_kv(node: Node, body: bytes) -> Body:
     """Hash the keys and values in this member's own state, so that clients can compare members."""
     request = decode(body, wire.HashKVRequest)
-    found = await node.hash_kv(int(request.revision))
+    digest = await node.hash_kv(int(request.revision))
     return wire.encode(
         wire.HashKVResponse(
             header=header(node),
-            hash=found.value,
-            compact_revision=int64(found.compact_revision),
-            hash_revision=int64(found.revision),
+            hash=digest.value,
+            compact_revision=int64(digest.compact_revision),
+            hash_revision=int64(digest.revision),
         )
     )
 

@@ -35,5 +35,7 @@ class CommonHeaders(ServerState):
     def _members(self) -> bytes:
         members = self._node.members()
         # A lone node has no other member to offer.
-        urls = [quote(url, safe=":/[]%") for each in members for url in each.client_urls if len(members) > 1]
+        urls = [
+            quote(url, safe=":/[]%") for member in members for url in member.client_urls if len(members) > 1
+        ]
         return " ".join([f"{self._node.header().cluster_id:x}", *urls]).encode()

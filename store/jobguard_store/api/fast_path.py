@@ -536,7 +536,7 @@ async def try_out() -> None:
         await asyncio.sleep(0)
     connection.connection_lost(None)
     heads = recorder.written.split(b"\r\n\r\n")
-    answers = [heads[0][:12], *(each[:13] for each in heads[1:])]
+    answers = [heads[0][:12], *(head[:13] for head in heads[1:])]
     expected = [b"HTTP/1.1 200", *(b"%dHTTP/1.1 200" % number for number in range(len(ways) - 1)), b"3"]
     if answers != expected:
         raise RuntimeError(f"it answered {recorder.written!r}")

@@ -225,7 +225,7 @@ def decode(body: bytes, kind: type[R]) -> R:
 
 def by_name_and_number(kind: type[E]) -> dict[str | int, E]:
     """Map each enum member's name and its number to the member, because JSON requests may use either."""
-    return {key: each for each in kind for key in (each.name, each.value)}
+    return {key: member for member in kind for key in (member.name, member.value)}
 
 
 def _check_size(size: int) -> None:

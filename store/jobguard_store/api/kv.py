@@ -155,9 +155,9 @@ def _txn_command(request: wire.TxnRequest, ops_left: int) -> Txn:
         raise TooManyOps
     # The operations of a txn also count for the limit of each txn nested in it.
     return Txn(
-        tuple([_compare(each) for each in request.compare]),
-        tuple([_op(each, ops_left - ops) for each in request.success]),
-        tuple([_op(each, ops_left - ops) for each in request.failure]),
+        tuple([_compare(compare) for compare in request.compare]),
+        tuple([_op(op, ops_left - ops) for op in request.success]),
+        tuple([_op(op, ops_left - ops) for op in request.failure]),
     )
 
 
@@ -225,18 +225,18 @@ def written_keys(ops: Sequence[Op]) -> WrittenKeys:
     """Collect the keys that `ops` write. Raises DuplicateKey if a key is put twice, or put and deleted."""
     # As in etcd, the deletions in `ops` are checked first, then the nested txns, then the puts. Also as in
     # etcd, two conflicts are not noticed, and the operations are then applied one after the other.
-    found = WrittenKeys()
+    written = WrittenKeys()
     # One conflict is a put in the range of a deletion that has no upper end. Such a deletion has a zero byte
     # as its range_end. This check takes the zero byte for the upper end, so the range seems empty.
-    found.delete((op.key, op.range_end or op.key + b"\0") for op in ops if isinstance(op, DeleteRange))
+    written.delete((op.key, op.range_end or op.key + b"\0") for op in ops if isinstance(op, DeleteRange))
     # The other conflict is a nested txn that puts a key which a later nested txn deletes.
     for op in ops:
         if isinstance(op, Txn):
-            _add_nested(found, written_keys(op.success), written_keys(op.failure))
+            _add_nested(written, written_keys(op.success), written_keys(op.failure))
     for op in ops:
         if isinstance(op, Put):
-            found.put(op.key)
-    return found
+            written.put(op.key)
+    return written
 
 
 def _add_nested(found: WrittenKeys, success: WrittenKeys, failure: WrittenKeys) -> None:

@@ -110,8 +110,8 @@ class _QueuedKey(NamedTuple):
             keys_only=True,
             max_create_revision=self.revision - 1,
         )
-        found = await node.range(last, serializable=True)
-        return (found.result.kvs[0].key, found.revision) if found.result.kvs else None
+        answer = await node.range(last, serializable=True)
+        return (answer.result.kvs[0].key, answer.revision) if answer.result.kvs else None
 
     async def leave(self, node: Node) -> None:
         await node.propose(Txn((_created_at(self.key, self.revision),), (DeleteRange(self.key),)))
@@ -291,10 +291,10 @@ def _checked(leader: wire.LeaderKey | None) -> wire.LeaderKey:
 async def leader(node: Node, body: bytes) -> Body:
     request = decode(body, wire.LeaderRequest)
     with _as_recipe_errors():
-        found = await node.range(_oldest(request.name + b"/"), serializable=False)
-    if not found.result.kvs:
+        answer = await node.range(_oldest(request.name + b"/"), serializable=False)
+    if not answer.result.kvs:
         raise NobodyElected
-    return wire.encode(_leader_response(node, found.revision, found.result.kvs[0]))
+    return wire.encode(_leader_response(node, answer.revision, answer.result.kvs[0]))
 
 
 async def observe(node: Node, exchange: Exchange) -> None:
@@ -319,12 +319,12 @@ async def _observe(node: Node, exchange: Exchange, prefix: bytes) -> None:
 
 async def _values_of_leader(node: Node, prefix: bytes) -> AsyncIterator[tuple[int, Record]]:
     """Wait for an election's leader. Yield its key now and after each change, until the key is deleted."""
-    found = await node.range(_oldest(prefix), serializable=False)
-    if found.result.kvs:
-        revision = found.revision
-        record = found.result.kvs[0]
+    answer = await node.range(_oldest(prefix), serializable=False)
+    if answer.result.kvs:
+        revision = answer.revision
+        record = answer.result.kvs[0]
     else:
-        record = await _next_put(node, prefix, found.revision)
+        record = await _next_put(node, prefix, answer.revision)
         revision = record.mod_revision
     yield revision, record
     async with aclosing(node.watch(record.key, start_revision=revision + 1)) as subscription:

@@ -27,16 +27,16 @@ async def alarm(node: Node, body: bytes) -> Body:
     match request.action:
         case "GET" | 0:
             await node.read_barrier()
-            found = [each for each in node.alarms() if kind in (None, each.kind)]
+            alarms = [active for active in node.alarms() if kind in (None, active.kind)]
         case _ if kind is None:
-            found = []
+            alarms = []
         case "ACTIVATE" | 1:
             answer = await node.propose(RaiseAlarm(member, kind, by_hand=True))
-            found = [answer.result.alarm]
+            alarms = [answer.result.alarm]
         case _:
             answer = await node.propose(LowerAlarm(member, kind, by_hand=True))
-            found = [answer.result.alarm] if answer.result.alarm else []
-    return wire.encode(wire.AlarmResponse(header=header(node), alarms=_spelled(found)))
+            alarms = [answer.result.alarm] if answer.result.alarm else []
+    return wire.encode(wire.AlarmResponse(header=header(node), alarms=_spelled(alarms)))
 
 
 async def defragment(node: Node, body: bytes) -> Body:
@@ -49,8 +49,8 @@ async def defragment(node: Node, body: bytes) -> Body:
 async def hash_(node: Node, body: bytes) -> Body:
     """Hash all keys and values. etcd hashes its file, which differs even between members with equal data."""
     decode(body, wire.Message)
-    found = await node.hash_kv(0)
-    return wire.encode(wire.HashResponse(header=header(node, found.revision), hash=found.value))
+    digest = await node.hash_kv(0)
+    return wire.encode(wire.HashResponse(header=header(node, digest.revision), hash=digest.value))
 
 
 async def downgrade(node: Node, body: bytes) -> Body:
@@ -85,4 +85,6 @@ async def _send_backup(node: Node, exchange: Exchange) -> None:
 
 
 def _spelled(alarms: list[Alarm]) -> tuple[wire.AlarmMember, ...]:
-    return tuple([wire.AlarmMember(memberID=int64(each.member), alarm=each.kind.name) for each in alarms])
+    return tuple(
+        [wire.AlarmMember(memberID=int64(active.member), alarm=active.kind.name) for active in alarms]
+    )

@@ -87,18 +87,18 @@ def _network(node: Node) -> Iterator[str]:
             "etcd_network_peer_sent_bytes_total",
             "counter",
             "Bytes sent to a peer.",
-            [(f'To="{peer:x}"', each.sent) for peer, each in traffic.items()],
+            [(f'To="{peer:x}"', link.sent) for peer, link in traffic.items()],
         )
         yield _labelled(
             "etcd_network_peer_received_bytes_total",
             "counter",
             "Bytes a peer sent.",
-            [(f'From="{peer:x}"', each.received) for peer, each in traffic.items()],
+            [(f'From="{peer:x}"', link.received) for peer, link in traffic.items()],
         )
         yield _histogram(
             "etcd_network_peer_round_trip_time_seconds",
             "Time until a peer answered a heartbeat, measured by the leader.",
-            {f'To="{peer:x}"': each.round_trips for peer, each in traffic.items()},
+            {f'To="{peer:x}"': link.round_trips for peer, link in traffic.items()},
         )
 
 
@@ -145,12 +145,12 @@ def _leases(node: Node) -> Iterator[str]:
 
 
 def _certificates(node: Node) -> Iterator[str]:
-    if found := certificate_expiries(node.config):
+    if expiries := certificate_expiries(node.config):
         yield _labelled(
             "jobguard_certificate_expiry_timestamp_seconds",
             "gauge",
             "When the certificate in a file expires.",
-            [(f"file={json.dumps(path, ensure_ascii=False)}", expires) for path, expires in found.items()],
+            [(f"file={json.dumps(path, ensure_ascii=False)}", expires) for path, expires in expiries.items()],
         )
 
 

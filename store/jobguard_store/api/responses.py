@@ -123,7 +123,7 @@ async def watch_body(
         if number:
             parts.append(b",")
             await give_way()
-        parts.append(wire.encode_items([event(each, prev_kv) for each in some]))
+        parts.append(wire.encode_items([event(change, prev_kv) for change in some]))
     parts.append(b"]}")
     return b"".join(parts)
 

@@ -357,8 +357,8 @@ class ClientPorts(NamedTuple):
     certificates: Certificates
 
     def close(self) -> None:
-        for each in (*self.plain, *self.secured):
-            each.close()
+        for listener in (*self.plain, *self.secured):
+            listener.close()
 
 
 class _Uvicorn(uvicorn.Server):
@@ -372,9 +372,9 @@ class _Uvicorn(uvicorn.Server):
         self._ports = ports
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        await super().startup([each.dup() for each in sockets or () for _ in range(ACCEPTED_AT_ONCE)])
-        for each in self._ports.secured:
-            listener: Any = TlsListener(each, self._ports.certificates, self.protocol, backlog=BACKLOG)
+        await super().startup([plain.dup() for plain in sockets or () for _ in range(ACCEPTED_AT_ONCE)])
+        for secured in self._ports.secured:
+            listener: Any = TlsListener(secured, self._ports.certificates, self.protocol, backlog=BACKLOG)
             self.servers.append(listener)
         self.listening.set()
 

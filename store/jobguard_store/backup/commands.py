@@ -107,10 +107,10 @@ def backup(
     given = {name: path for name, path in files.items() if path}
     scheme = "https" if given else "http"
     try:
-        named = split_login(each.strip() for each in endpoints.split(",") if each.strip())
+        named = split_login(endpoint.strip() for endpoint in endpoints.split(",") if endpoint.strip())
     except ValueError as error:
         raise StartupError(f"--endpoints: {error}.") from None
-    spelled = [each if "://" in each else f"{scheme}://{each}" for each in named.urls]
+    spelled = [url if "://" in url else f"{scheme}://{url}" for url in named.urls]
     urls = list(parse_urls("--endpoints", ",".join(spelled)))
     with click.progressbar(length=1, label=f"Downloading to {file}", file=sys.stderr) as bar:
 

@@ -87,7 +87,7 @@ def restore(
 def _is_in_use(base: Path) -> bool:
     """Whether the folder of `base` holds more than backups and the leftovers of an interrupted restore."""
     allowed = (*_files_of_a_restore(base), base.parent / "backups")
-    return base.parent.exists() and any(each not in allowed for each in base.parent.iterdir())
+    return base.parent.exists() and any(path not in allowed for path in base.parent.iterdir())
 
 
 def _files_of_a_restore(base: Path) -> tuple[Path, Path]:
@@ -101,8 +101,8 @@ def _set_aside(base: Path) -> Path | None:
         return None
     folder = Path(mkdtemp(prefix="replaced-", dir=base.parent))
     # The reverse order moves each write-ahead log before its database.
-    for each in sorted(files, reverse=True):
-        os.rename(each, folder / each.name)
+    for file in sorted(files, reverse=True):
+        os.rename(file, folder / file.name)
     open_sqlite.sync_folder(folder / base.name)
     return folder
 
@@ -216,7 +216,11 @@ def recover(data_dir: Path, skipped: int = REVISIONS_SKIPPED) -> NewCluster:
             pass
         configurations = _configurations(loaded)
         newest = configurations[-1]
-        ours = [found for each in configurations if (found := each.member(identity.member_id)) is not None]
+        ours = [
+            member
+            for configuration in configurations
+            if (member := configuration.member(identity.member_id)) is not None
+        ]
         # The data has our peer URLs, even if this member has been removed since.
         data = ours[-1].data if ours else b""
         gone = {*newest.removed, *newest.ids} - {identity.member_id}

@@ -187,7 +187,7 @@ class BackupSchedule:
         """Return this member's backups of this cluster, each with the time at which it was made."""
         files = folder.iterdir() if folder.is_dir() else ()
         ending = self._ending()
-        return {each: each.stat().st_mtime for each in files if each.name.partition("Z")[2] == ending}
+        return {file: file.stat().st_mtime for file in files if file.name.partition("Z")[2] == ending}
 
     def _ending(self) -> str:
         return f"-{self._config.name}-{self._cluster_id():x}.jobguard"

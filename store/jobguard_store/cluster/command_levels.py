@@ -67,7 +67,7 @@ class CommandLevels:
     def maybe_raise(self) -> None:
         """Raise the cluster's command level if the builds of all members can read newer log commands."""
         known = [self._level_of(member) for member in self._raft.configuration.ids]
-        level = min((each or 0 for each in known), default=0)
+        level = min((member_level or 0 for member_level in known), default=0)
         if level > self._raft.configuration.level:
             with contextlib.suppress(ChangeRefused):
                 self._raft.change_membership(RaiseLevel(level))

@@ -189,11 +189,11 @@ async def agree_on_id(config: NodeConfig, asked_by: Collection[str]) -> int:
         rosters = await ask_others(config, as_founder=True)
         if (roster := newest(rosters)) is not None:
             return _id_to_adopt(config, roster)
-        empty = {name: each for name, each in rosters.items() if each.founders == flagged.cluster_id}
+        empty = {name: roster for name, roster in rosters.items() if roster.founders == flagged.cluster_id}
         # A founder whose name sorts before ours may have drawn an id already, even if it is silent now.
         heard.update(empty, asked_by)
         waited = loop.time() - began
-        silent = [each.name for each in config.initial_cluster if each.name not in (config.name, *empty)]
+        silent = [voter.name for voter in config.initial_cluster if voter.name not in (config.name, *empty)]
         if config.name == min(heard) and (not silent or _majority_may_found(config, empty, waited)):
             if silent:
                 log.warning("founding a new, empty cluster without %s", ", ".join(silent))
@@ -208,7 +208,7 @@ def _majority_may_found(config: NodeConfig, empty: Mapping[str, Roster], waited:
     # A majority could serve no client, because turning authentication on needs all founders.
     if config.initial_users:
         return False
-    if has_seen_a_cluster(config) or any(each.has_seen_a_cluster for each in empty.values()):
+    if has_seen_a_cluster(config) or any(roster.has_seen_a_cluster for roster in empty.values()):
         return False
     return waited >= ALL_FOUNDERS_S and 2 * (len(empty) + 1) > len(config.initial_cluster)
 
@@ -240,8 +240,8 @@ def _note(config: NodeConfig) -> Path:
 
 async def ask_others(config: NodeConfig, *, as_founder: bool = False) -> dict[str, Roster]:
     """Ask the other members in --initial-cluster for their member lists. Return the answers by name."""
-    others = [each for each in config.initial_cluster if each.name != config.name]
-    asked = [(each.name, address(url)) for each in others for url in each.peer_urls]
+    others = [voter for voter in config.initial_cluster if voter.name != config.name]
+    asked = [(voter.name, address(url)) for voter in others for url in voter.peer_urls]
     tls = PeerTls(config.peer_tls) if any(where.tls for _, where in asked) else None
     request = RosterRequest(founder=config.name if as_founder else "")
     answers = await asyncio.gather(*(_ask(where, tls, request) for _, where in asked))

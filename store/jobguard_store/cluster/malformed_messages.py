@@ -78,8 +78,8 @@ def _flaw_of_append(append: AppendEntries) -> str | None:
         if entry.index != index or not term <= entry.term <= append.term:
             return f"entry {entry.index} of term {entry.term} in the place of entry {index}"
         term = entry.term
-        if entry.kind is EntryKind.CONFIG and (found := _flaw_of_bytes(entry.data)):
-            return found
+        if entry.kind is EntryKind.CONFIG and (problem := _flaw_of_bytes(entry.data)):
+            return problem
     last = append.entries[-1].id if append.entries else append.previous
     return _flaw_of_place(append.previous) or _flaw_of_place(last)
 
@@ -115,7 +115,7 @@ def _flaw_of_configuration(configuration: Configuration) -> str | None:
     if not 0 < configuration.level <= NUMBER_MAX:
         return f"a configuration of level {configuration.level}"
     ids = configuration.ids
-    if list(ids) != sorted(set(ids)) or not all(0 < each <= NUMBER_MAX for each in ids):
+    if list(ids) != sorted(set(ids)) or not all(0 < member_id <= NUMBER_MAX for member_id in ids):
         return f"a configuration of the members {ids}"
     if ids and not configuration.voters:
         return "a configuration without a voter"
@@ -123,7 +123,7 @@ def _flaw_of_configuration(configuration: Configuration) -> str | None:
         described = [about(member) for member in configuration.members]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         return f"a member whose data cannot be read: {error}"
-    return next((found for each in described if (found := _flaw_of_urls(each.peer_urls))), None)
+    return next((problem for member in described if (problem := _flaw_of_urls(member.peer_urls))), None)
 
 
 def _flaw_of_urls(urls: tuple[str, ...]) -> str | None:

@@ -163,8 +163,8 @@ def decode_frame(code: int, body: memoryview) -> Any:
         message = decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BadFrame(f"a malformed {name}: {error}") from None
-    if (found := flaw(message)) is not None:
-        raise BadFrame(f"a {name} with {found}")
+    if (problem := flaw(message)) is not None:
+        raise BadFrame(f"a {name} with {problem}")
     return message
 
 

@@ -56,9 +56,9 @@ def field_numbers(message: type[wire.Message]) -> dict[str, int]:
 def _fields(message: type[wire.Message]) -> dict[int, _Field]:
     numbers = field_numbers(message)
     return {
-        numbers[each.name]: _field(each.name, numbers[each.name], _ENUMS.get((message, each.name), each.type))
-        for each in msgspec.structs.fields(message)
-        if each.name in numbers
+        numbers[info.name]: _field(info.name, numbers[info.name], _ENUMS.get((message, info.name), info.type))
+        for info in msgspec.structs.fields(message)
+        if info.name in numbers
     }
 
 
@@ -74,11 +74,11 @@ def _field(name: str, number: int, annotation: Any) -> _Field:
 
 
 def _enum_names(annotation: Any) -> Iterator[str]:
-    for each in get_args(annotation):
-        if isinstance(each, str):
-            yield each
-        elif getattr(each, "__origin__", None) is Literal:
-            yield from _enum_names(each)
+    for argument in get_args(annotation):
+        if isinstance(argument, str):
+            yield argument
+        elif getattr(argument, "__origin__", None) is Literal:
+            yield from _enum_names(argument)
 
 
 def encode(message: wire.Message) -> bytes:
@@ -87,8 +87,8 @@ def encode(message: wire.Message) -> bytes:
         value = getattr(message, field.name)
         if not value:
             continue
-        for each in value if field.repeated else (value,):
-            _write(written, field, each)
+        for item in value if field.repeated else (value,):
+            _write(written, field, item)
     return bytes(written)
 
 
@@ -142,12 +142,12 @@ def decode(data: bytes, kind: type[M], depth: int = 0) -> M:
         field = fields.get(key >> 3)
         if field is None:
             continue
-        found = _values(field, value, depth)
+        decoded = _values(field, value, depth)
         if field.repeated:
-            values.setdefault(field.name, []).extend(found)
-        elif found:
-            values[field.name] = found[-1]
-    return kind(**{name: tuple(each) if isinstance(each, list) else each for name, each in values.items()})
+            values.setdefault(field.name, []).extend(decoded)
+        elif decoded:
+            values[field.name] = decoded[-1]
+    return kind(**{name: tuple(item) if isinstance(item, list) else item for name, item in values.items()})
 
 
 def _values(field: _Field, value: int | bytes, depth: int) -> list[Any]:
@@ -165,12 +165,12 @@ def _values(field: _Field, value: int | bytes, depth: int) -> list[Any]:
             return [value.decode()]
         except UnicodeDecodeError:
             raise MalformedMessage(f"{field.name} is not UTF-8") from None
-    found = []
+    numbers = []
     at = 0
     while at < len(value):
         number, at = _read_varint(value, at)
-        found.append(_number(field, number))
-    return found
+        numbers.append(_number(field, number))
+    return numbers
 
 
 def _number(field: _Field, number: int) -> Any:

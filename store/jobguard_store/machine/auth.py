@@ -133,7 +133,9 @@ class Rights:
     def __init__(self, permissions: Iterable[Permission]) -> None:
         given = list(permissions)
         self._covered = {
-            wanted: _Intervals(each.interval for each in given if each.access in (wanted, Access.READWRITE))
+            wanted: _Intervals(
+                permission.interval for permission in given if permission.access in (wanted, Access.READWRITE)
+            )
             for wanted in (Access.READ, Access.WRITE)
         }
 
@@ -207,18 +209,20 @@ class Auth:
 
     def is_root(self, user: str) -> bool:
         """Return whether the user has the root role, which permits everything."""
-        found = self.users.get(user)
-        return found is not None and ROOT in found.roles
+        record = self.users.get(user)
+        return record is not None and ROOT in record.roles
 
     def password(self, user: str) -> bytes | None:
         """Return the hash of the user's password, or None if there is no such user or no password."""
-        found = self.users.get(user)
-        return None if found is None else found.password
+        record = self.users.get(user)
+        return None if record is None else record.password
 
     def rights(self, user: str) -> Rights:
         if user not in self._rights:
             roles = self.users[user].roles if user in self.users else ()
-            self._rights[user] = Rights(each for role in roles for each in self.roles.get(role, ()))
+            self._rights[user] = Rights(
+                permission for role in roles for permission in self.roles.get(role, ())
+            )
         return self._rights[user]
 
     # --- permissions --------------------------------------------------------------------------------
@@ -384,23 +388,29 @@ class Auth:
             raise InvalidAuthManagement
         self.role(name)
         # Users lose the role, too. Otherwise they would get any later role of the same name.
-        had = {each: _without(user, name) for each, user in self.users.items() if name in user.roles}
+        had = {
+            user_name: _without(user, name) for user_name, user in self.users.items() if name in user.roles
+        }
         return self._changed({**had}, {name: None})
 
     def _grant_permission(self, command: GrantPermission) -> AuthChange:
         given = Permission(command.key, command.range_end, command.access)
-        others = [each for each in self.role(command.role) if each.interval != given.interval]
+        others = [
+            permission for permission in self.role(command.role) if permission.interval != given.interval
+        ]
         return self._changed(
             roles={command.role: tuple(sorted([*others, given], key=attrgetter("interval")))}
         )
 
     def _revoke_permission(self, command: RevokePermission) -> AuthChange:
         role = self.role(command.role)
-        kept = tuple(each for each in role if each.interval != (command.key, command.range_end))
+        kept = tuple(
+            permission for permission in role if permission.interval != (command.key, command.range_end)
+        )
         if len(kept) == len(role):
             raise PermissionNotGranted
         return self._changed(roles={command.role: kept})
 
 
 def _without(user: User, role: str) -> User:
-    return User(user.password, tuple(each for each in user.roles if each != role))
+    return User(user.password, tuple(other for other in user.roles if other != role))

@@ -390,8 +390,8 @@ def encode(origin: Origin, command: Command) -> bytes:
 
 def decode(data: bytes) -> tuple[Origin, Command]:
     if data[:1] != _HEAD:
-        found = data[0] if data else "none"
-        raise UnknownCommand(f"command format {found}, this build reads {VERSION}")
+        version = data[0] if data else "none"
+        raise UnknownCommand(f"command format {version}, this build reads {VERSION}")
     try:
         envelope = _decoder.decode(data[1:])
     except (msgspec.DecodeError, RecursionError) as error:

@@ -120,8 +120,8 @@ class Keyspace:
         """Answer a range request from the newest state, which has this `revision`."""
         # A read of one key is by far the most frequent.
         if not request.range_end:
-            found = self.records_in(request.key, b"")
-            return select_answer(found, len(found), request, revision)
+            matching = self.records_in(request.key, b"")
+            return select_answer(matching, len(matching), request, revision)
         count = self.count(request.key, request.range_end)
         if request.count_only:
             return RangeResult(revision, (), count)
@@ -140,14 +140,14 @@ class Keyspace:
             # Some writes of that revision may be forgotten already.
             return None
         # Collect by key, because a key may have been put twice in one revision.
-        found = {}
+        by_key = {}
         for written, key in reversed(self._writes):
             if written < revision:
                 break
             record = self._records.get(key) if key in span else None
             if record is not None and record.mod_revision == written:
-                found[key] = record
-        return sorted(found.values(), key=attrgetter("key"))
+                by_key[key] = record
+        return sorted(by_key.values(), key=attrgetter("key"))
 
 
 class LeaseTable:

@@ -141,16 +141,16 @@ _RELATION = {
 def is_true(compare: Compare, keys: Keyspace) -> bool:
     """Return whether every key of the interval satisfies the compare."""
     of_value = compare.target is CompareTarget.VALUE
-    found = keys.records_in(compare.key, compare.range_end)
-    if not found:
+    records = keys.records_in(compare.key, compare.range_end)
+    if not records:
         # Without a key, a compare of values is false. Any other attribute, such as the version, counts as 0.
         return not of_value and bool(_RELATION[compare.result](0, compare.number))
     target = _TARGET[compare.target]
     relation = _RELATION[compare.result]
     operand: int | bytes = compare.value if of_value else compare.number
-    if len(found) == 1:
-        return bool(relation(target(found[0]), operand))
-    return all(relation(target(record), operand) for record in found)
+    if len(records) == 1:
+        return bool(relation(target(records[0]), operand))
+    return all(relation(target(record), operand) for record in records)
 
 
 def check(path: TxnPath, keys: Keyspace, leases: LeaseTable, revision: int, compact_revision: int) -> None:

@@ -119,7 +119,7 @@ class PeerConnections:
         self._rounds.schedule()
 
     def _founder_asked(self, name: str) -> None:
-        if any(name == each.name for each in self.identity.initial_members):
+        if any(name == member.name for member in self.identity.initial_members):
             self._founders_that_asked.add(name)
 
     def roster(self, applied_index: int) -> Roster:

@@ -46,10 +46,10 @@ async def open_file(config: NodeConfig) -> Opened:
         identity = loaded.identity
         begins = "resuming where it stopped"
         if identity is None:
-            identity = found = place or await _first_identity(config)
+            identity = own = place or await _first_identity(config)
             # The identity must be on disk before any peer hears of it.
-            if found.cluster_id != NO_CLUSTER:
-                await writer.call(lambda: database.write_identity(found))
+            if own.cluster_id != NO_CLUSTER:
+                await writer.call(lambda: database.write_identity(own))
             begins = "new and empty"
         elif config.initial_cluster_state != NEW:
             await refuse_former_data(config, identity)

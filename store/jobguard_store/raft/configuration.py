@@ -80,7 +80,7 @@ class Configuration:
         except (KeyError, TypeError, RecursionError) as error:
             raise ValueError(repr(error)) from error
         typed = all(type(member.id) is int and type(member.voter) is bool for member in members)
-        if not typed or not all(type(each) is int for each in (*removed, level)):
+        if not typed or not all(type(number) is int for number in (*removed, level)):
             raise ValueError("an id or a level is no integer, or `voter` is no boolean")
         return cls(members, removed, level)
 

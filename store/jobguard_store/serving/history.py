@@ -115,7 +115,8 @@ class RecentEvents:
         """Return the events up to revision `upto` that a search of the file may still miss."""
         # There may be very many, so there is no loop in Python here.
         begin, end = (
-            bisect_left(self._revisions, each, key=itemgetter(0)) for each in (self._indexed + 1, upto + 1)
+            bisect_left(self._revisions, revision, key=itemgetter(0))
+            for revision in (self._indexed + 1, upto + 1)
         )
         return tuple(chain.from_iterable(map(itemgetter(1), islice(self._revisions, begin, end))))
 
@@ -123,10 +124,10 @@ class RecentEvents:
         assert revision >= self.first
         newest: list[tuple[int, Sequence[ChangeEvent]]] = []
         # Search from the end, because a reader usually lacks only a few revisions.
-        for each in reversed(self._revisions):
-            if each[0] < revision:
+        for entry in reversed(self._revisions):
+            if entry[0] < revision:
                 break
-            newest.append(each[:2])
+            newest.append(entry[:2])
         newest.reverse()
         return newest
 

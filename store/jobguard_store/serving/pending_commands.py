@@ -136,7 +136,7 @@ class Proposals:
 
         Call this when the first entry of `term` is applied.
         """
-        for proposal in [each for each in self._waiting.values() if QUEUED < each.term < term]:
+        for proposal in [waiting for waiting in self._waiting.values() if QUEUED < waiting.term < term]:
             self._fail(proposal, LeaderChanged())
 
     def skipped(self) -> None:

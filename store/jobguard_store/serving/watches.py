@@ -316,16 +316,16 @@ class Watchers:
         return self._by_range, interest.key
 
     def _concerned(self, events: Sequence[ChangeEvent]) -> set[Subscription]:
-        found: set[Subscription] = set()
+        concerned: set[Subscription] = set()
         for event in events:
             key = event.record.key
-            found |= self._by_key.get(key, NO_SUBSCRIPTIONS)
+            concerned |= self._by_key.get(key, NO_SUBSCRIPTIONS)
             for length in self._prefix_lengths:
-                found |= self._by_prefix.get(key[:length], NO_SUBSCRIPTIONS)
+                concerned |= self._by_prefix.get(key[:length], NO_SUBSCRIPTIONS)
             for start, there in self._by_range.items():
                 if start <= key:
-                    found |= there
-        return found
+                    concerned |= there
+        return concerned
 
 
 NO_SUBSCRIPTIONS: frozenset[Subscription] = frozenset()

@@ -28,7 +28,7 @@ def network_file_system(folder: Path) -> str:
         for line in _MOUNTS.read_text(errors="surrogateescape").split("\n")[:-1]:
             _, place, kind, *_ = line.split(" ")
             kinds[Path(re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), place))] = kind
-    kind = next((kinds[each] for each in (folder, *folder.parents) if each in kinds), "")
+    kind = next((kinds[ancestor] for ancestor in (folder, *folder.parents) if ancestor in kinds), "")
     return kind if _ON_A_NETWORK.fullmatch(kind) else ""
 
 
@@ -63,9 +63,9 @@ def explained(path: Path) -> Iterator[None]:
     except Damage as damage:
         raise damaged(path, str(damage)) from damage
     except Newer as newer:
-        found = _one_line(newer)
+        detail = _one_line(newer)
         raise DatabaseNewer(
-            f"{path} was written by a newer jobguard ({found}): start this node with that version again"
+            f"{path} was written by a newer jobguard ({detail}): start this node with that version again"
         ) from newer
     except Locked as locked:
         raise _unusable(path, str(locked)) from locked

@@ -49,11 +49,11 @@ def range_at(
 
 def _versions_in(tail: Sequence[ChangeEvent], span: Interval, revision: int) -> dict[bytes, Record]:
     """Return each key's newest record among the changes in `tail`, up to `revision`, or its tombstone."""
-    found: dict[bytes, Record] = {}
+    versions: dict[bytes, Record] = {}
     for event in tail:
         if event.record.mod_revision <= revision and event.record.key in span:
-            found[event.record.key] = event.record
-    return found
+            versions[event.record.key] = event.record
+    return versions
 
 
 def _versions_at(read_transaction: ReadTransaction, span: Interval, revision: int) -> list[Record]:
@@ -220,10 +220,10 @@ def hash_kv(read_transaction: ReadTransaction, revision: int) -> Hash:
 
     Before this call, the table `versions` must have all changes up to the compact revision.
     """
-    while (found := _hash_kv(read_transaction, revision)) is None:
+    while (digest := _hash_kv(read_transaction, revision)) is None:
         # A compaction has interrupted the hash, so start again.
         pass
-    return found
+    return digest
 
 
 def _hash_kv(read_transaction: ReadTransaction, revision: int) -> Hash | None:

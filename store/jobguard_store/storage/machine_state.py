@@ -188,8 +188,8 @@ _LIVE = (
 
 def _records(tx: Connection, rows: Select[Any]) -> Iterator[Record]:
     # SQLAlchemy's rows would double the cost of reading millions.
-    found: Iterator[Any] = tx.execute(rows).cursor  # type: ignore[assignment]
-    return map(record_from, found)
+    cursor: Iterator[Any] = tx.execute(rows).cursor  # type: ignore[assignment]
+    return map(record_from, cursor)
 
 
 # --- compaction -------------------------------------------------------------------------------------

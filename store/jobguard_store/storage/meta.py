@@ -158,14 +158,14 @@ def remember_life(tx: Connection, member: int, life: Life) -> None:
 
 
 def load_lives(tx: Connection) -> dict[int, Life]:
-    found = {}
+    by_member = {}
     for member_id, disk, boot, nonce, noted in tx.execute(select(lives)):
         member = int(member_id, 16)
         life = Life(disk, boot, nonce)
         if life_checksum(member, life) != noted:
             raise Damage(f"what it knows about member {member:x} has a wrong checksum")
-        found[member] = life
-    return found
+        by_member[member] = life
+    return by_member
 
 
 def life_checksum(member: int, life: Life) -> int:

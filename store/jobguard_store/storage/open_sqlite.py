@@ -104,8 +104,8 @@ def generation(path: Path, number: int) -> Path:
 def newest_generation(path: Path) -> int:
     """Return how often a peer's snapshot has replaced the node's file, for example 2 for node.2.sqlite."""
     name = re.compile(rf"{re.escape(path.stem)}\.(\d+){re.escape(path.suffix)}")
-    found = (name.fullmatch(each.name) for each in path.parent.iterdir())
-    return max((int(match[1]) for match in found if match), default=0)
+    matches = (name.fullmatch(file.name) for file in path.parent.iterdir())
+    return max((int(match[1]) for match in matches if match), default=0)
 
 
 def arriving(path: Path) -> Path:
@@ -319,15 +319,17 @@ def _check(connection: Connection, what: str) -> None:
 def upgrade(tx: Connection) -> bool:
     """Create or migrate the tables. Return whether the file was new. Raises Newer for an unknown schema."""
     migrations = files("jobguard_migrations")
-    known = sorted(each.name[:4] for each in (migrations / "versions").iterdir() if each.name[:4].isdigit())
+    known = sorted(
+        script.name[:4] for script in (migrations / "versions").iterdir() if script.name[:4].isdigit()
+    )
     new = not tx.exec_driver_sql("SELECT count(*) FROM sqlite_master").scalar()
     if new:
         for statement in (migrations / "schema.sql").read_text().split("\n\n"):
             tx.exec_driver_sql(statement)
-    found = _schema(tx)
-    if found not in known:
-        raise Newer(f"schema {found}, this build knows {known[-1]}")
-    if found != known[-1]:
+    schema = _schema(tx)
+    if schema not in known:
+        raise Newer(f"schema {schema}, this build knows {known[-1]}")
+    if schema != known[-1]:
         if not new:
             # Check first, because the migration would copy damaged rows into sound pages.
             check(tx)
@@ -337,12 +339,12 @@ def upgrade(tx: Connection) -> bool:
 
 def _schema(tx: Connection) -> str:
     named = "SELECT count(*) FROM sqlite_master WHERE name = 'alembic_version'"
-    found = (
+    version = (
         tx.exec_driver_sql(named).scalar() and tx.exec_driver_sql("SELECT * FROM alembic_version").scalar()
     )
-    if not found:
+    if not version:
         raise Damage("it does not say which schema it has")
-    return str(found)
+    return str(version)
 
 
 def _migrate(tx: Connection, migrations: str) -> None:

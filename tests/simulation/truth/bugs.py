@@ -211,8 +211,8 @@ _REGRESSIONS = [
             "jobguard.runs.subtasks.problems",
             "cured",
             r"""
--        if nominal <= each.nominal or not (is_repeat or tally.last_ended >= each.stays_until):
-+        if nominal <= each.nominal:
+-        if nominal <= bad_run.nominal or not (is_repeat or tally.last_ended >= bad_run.stays_until):
++        if nominal <= bad_run.nominal:
 """,
         ),
         "failure-and-later-runs",

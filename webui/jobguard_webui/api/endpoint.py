@@ -124,7 +124,7 @@ class Operation:
 
     def query_parameters(self, path: Mapping[str, Any]) -> dict[str, inspect.Parameter]:
         elsewhere = {*path, self.body_parameter, self.key_parameter, *(self.revision_parameter or ())[:1]}
-        return {name: each for name, each in self.parameters.items() if name not in elsewhere}
+        return {name: parameter for name, parameter in self.parameters.items() if name not in elsewhere}
 
     def __call__(self, **path: Any) -> Response:
         arguments = {**path, **self._read_query(path)}
@@ -149,11 +149,11 @@ class Operation:
             raise BadRequest(f"{', '.join(unknown)}: no such parameter; {known}")
         texts = {name: [text for text in request.args.getlist(name) if text] for name in request.args}
         # An empty parameter counts as missing.
-        given = {name: each for name, each in texts.items() if each}
+        given = {name: text for name, text in texts.items() if text}
         for name, parameter in query.items():
             if name not in given and parameter.default is parameter.empty:
                 raise BadRequest(f"the parameter {name} is missing")
-        return {name: self._convert(name, each) for name, each in given.items()}
+        return {name: self._convert(name, text) for name, text in given.items()}
 
     def _convert(self, name: str, texts: list[str]) -> Any:
         kind = unless_none(self.types[name])
@@ -182,7 +182,7 @@ def operation(
     """
 
     def make(view: Callable[..., Any]) -> Callable[..., Response]:
-        found = Operation(
+        described = Operation(
             view=view,
             types=get_type_hints(view, include_extras=True),
             status=status,
@@ -190,14 +190,14 @@ def operation(
             location=location,
             raises=raises,
         )
-        if found.body_parameter:
-            build_decoders(found.types[found.body_parameter])
+        if described.body_parameter:
+            build_decoders(described.types[described.body_parameter])
 
         @functools.wraps(view)
         def run(**path: Any) -> Response:
-            return found(**path)
+            return described(**path)
 
-        setattr(run, OPERATION, found)
+        setattr(run, OPERATION, described)
         return run
 
     return make
@@ -206,7 +206,7 @@ def operation(
 def unless_none(kind: Any) -> Any:
     """Return the type without its None, such as `int` for `int | None`."""
     if get_origin(kind) in (Union, UnionType):
-        (kind,) = (each for each in get_args(kind) if each is not type(None))
+        (kind,) = (member for member in get_args(kind) if member is not type(None))
     return kind
 
 
@@ -219,7 +219,7 @@ def _has_key(kind: Any) -> bool:
 
 
 def _mark(kind: Any) -> IfMatch | None:
-    return next((each for each in getattr(kind, "__metadata__", ()) if isinstance(each, IfMatch)), None)
+    return next((mark for mark in getattr(kind, "__metadata__", ()) if isinstance(mark, IfMatch)), None)
 
 
 def _read_if_match(mark: IfMatch) -> int | None:
@@ -235,8 +235,8 @@ def _read_if_match(mark: IfMatch) -> int | None:
             f'send If-Match: "<revision>" with the revision of the {mark.noun} you saw{new}'
         )
     # Werkzeug reads an empty tag as None.
-    tags = [each or "" for each in offered.as_set()]
-    revisions = [int(each) for each in tags if each.isdecimal() and len(each) <= REVISION_DIGITS]
+    tags = [tag or "" for tag in offered.as_set()]
+    revisions = [int(tag) for tag in tags if tag.isdecimal() and len(tag) <= REVISION_DIGITS]
     # The revision -1 matches nothing, so a malformed header fails the comparison.
     return revisions[0] if len(revisions) == 1 else -1
 
@@ -278,8 +278,8 @@ def _explained(error: Exception) -> tuple[str, str]:
     text, _, path = str(error).partition(" - at `$")
     field = path.rstrip("`").lstrip(".")
     for pattern, sentence in _SENTENCES.items():
-        if found := re.fullmatch(pattern, text, re.DOTALL):
-            return field, sentence.format(*(each.replace("|", ", ") for each in found.groups()))
-    if found := re.fullmatch(r"Expected `(\w+)( \| null)?`, got `\w+`", text):
-        return field, f"{_KINDS.get(found[1], found[1])} is needed"
+        if match := re.fullmatch(pattern, text, re.DOTALL):
+            return field, sentence.format(*(group.replace("|", ", ") for group in match.groups()))
+    if match := re.fullmatch(r"Expected `(\w+)( \| null)?`, got `\w+`", text):
+        return field, f"{_KINDS.get(match[1], match[1])} is needed"
     return field, text[:1].lower() + text[1:]

@@ -57,7 +57,7 @@ def describe(app: Flask, root: str = "") -> dict[str, Any]:
         (rule, getattr(app.view_functions[rule.endpoint], OPERATION))
         for rule in sorted(rules, key=lambda rule: rule.rule)
     ]
-    schemas = Schemas(each for _, each in operations)
+    schemas = Schemas(op for _, op in operations)
     paths: dict[str, dict[str, Any]] = {}
     for rule, op in operations:
         path = paths.setdefault(PLACE.sub(r"{\1}", rule.rule.removeprefix(PREFIX)), {})
@@ -98,7 +98,7 @@ class Schemas:
         for kind, info in known.items():
             name = self._refs[kind]["$ref"].rpartition("/")[2]
             self._complete(components[name], info)
-        named = {_called(name): _renamed(each) for name, each in components.items()}
+        named = {_called(name): _renamed(component) for name, component in components.items()}
         self.components = dict(sorted(named.items()))
 
     def of(self, kind: Any) -> Schema:
@@ -108,11 +108,15 @@ class Schemas:
         """Add what msgspec leaves out: which texts are times, and that an answer always has all fields."""
         if description := schema.get("description"):
             schema["description"] = inspect.cleandoc(description)
-        for each in info.fields:
-            _as_times(schema["properties"][each.encode_name], each.type)
+        for field in info.fields:
+            _as_times(schema["properties"][field.encode_name], field.type)
         config = getattr(get_origin(info.cls) or info.cls, "__struct_config__", None)
         if info.cls not in self._bodies and not (config and config.omit_defaults):
-            named = [each.encode_name for each in info.fields if each.required or _has_default(each)]
+            named = [
+                required.encode_name
+                for required in info.fields
+                if required.required or _has_default(required)
+            ]
             schema["required"] = named
             for name in named:
                 schema["properties"][name].pop("default", None)
@@ -132,7 +136,7 @@ def _structs(infos: Iterable[Any]) -> Iterator[Any]:
             case msgspec.inspect.StructType() | msgspec.inspect.DataclassType() if info.cls not in seen:
                 seen.add(info.cls)
                 yield info
-                waiting += [each.type for each in info.fields]
+                waiting += [field.type for field in info.fields]
             case msgspec.inspect.UnionType():
                 waiting += info.types
             case msgspec.inspect.ListType():
@@ -146,19 +150,19 @@ def _as_times(schema: Schema, info: Any) -> None:
         case msgspec.inspect.ListType():
             _as_times(schema.get("items", {}), info.item_type)
         case msgspec.inspect.UnionType():
-            for part, each in zip(schema.get("anyOf", ()), info.types, strict=False):
-                _as_times(part, each)
+            for part, member in zip(schema.get("anyOf", ()), info.types, strict=False):
+                _as_times(part, member)
 
 
 def _with_items(schema: Any) -> Any:
     """Say of an array without a type of items that it may hold anything. Generators of clients need that."""
     match schema:
         case {"type": "array"}:
-            return {"items": {}, **{name: _with_items(each) for name, each in schema.items()}}
+            return {"items": {}, **{name: _with_items(value) for name, value in schema.items()}}
         case dict():
-            return {name: _with_items(each) for name, each in schema.items()}
+            return {name: _with_items(value) for name, value in schema.items()}
         case list():
-            return [_with_items(each) for each in schema]
+            return [_with_items(item) for item in schema]
     return schema
 
 
@@ -188,34 +192,34 @@ def _probe(view: Callable[..., Any], root: str, answers: tuple[int, ...]) -> dic
 
 def _operation(rule: Rule, method: str, op: Operation, schemas: Schemas) -> dict[str, Any]:
     summary, _, description = inspect.cleandoc(op.view.__doc__ or "").partition("\n\n")
-    found: dict[str, Any] = {
+    described: dict[str, Any] = {
         "operationId": rule.endpoint.removeprefix("api.").replace(".", "_"),
         "tags": [op.view.__module__.rpartition(".")[2]],
         "summary": " ".join(summary.split()),
         "parameters": [*_parameters(rule, method, op)],
-        "responses": {str(status): each for status, each in _responses(rule, method, op, schemas)},
+        "responses": {str(status): response for status, response in _responses(rule, method, op, schemas)},
     }
     if description:
-        found["description"] = " ".join(description.split())
+        described["description"] = " ".join(description.split())
     if op.body_parameter:
         kind = op.types[op.body_parameter]
-        found["requestBody"] = {
+        described["requestBody"] = {
             "required": any(field.required for field in msgspec.structs.fields(kind)),
             "content": {"application/json": {"schema": schemas.of(kind)}},
         }
-    return found
+    return described
 
 
 def _parameters(rule: Rule, method: str, op: Operation) -> Iterator[dict[str, Any]]:
     for name in sorted(rule.arguments):
         yield _parameter(name, "path", op.types[name], required=True)
-    for name, each in op.query_parameters(dict.fromkeys(rule.arguments)).items():
-        found = _parameter(name, "query", op.types[name], required=each.default is each.empty)
-        if each.default not in (each.empty, None):
-            found["schema"]["default"] = each.default
-        if not found["required"]:
-            found["allowEmptyValue"] = True
-        yield found
+    for name, parameter in op.query_parameters(dict.fromkeys(rule.arguments)).items():
+        described = _parameter(name, "query", op.types[name], required=parameter.default is parameter.empty)
+        if parameter.default not in (parameter.empty, None):
+            described["schema"]["default"] = parameter.default
+        if not described["required"]:
+            described["allowEmptyValue"] = True
+        yield described
     if op.revision_parameter:
         _, mark = op.revision_parameter
         required = not (mark.or_new or mark.optional)
@@ -238,10 +242,10 @@ def _parameters(rule: Rule, method: str, op: Operation) -> Iterator[dict[str, An
 
 def _parameter(name: str, where: str, kind: Any, *, required: bool) -> dict[str, Any]:
     schema = msgspec.json.schema(unless_none(kind))
-    found = {"name": name, "in": where, "required": required, "schema": schema}
+    described = {"name": name, "in": where, "required": required, "schema": schema}
     if description := schema.pop("description", ""):
-        found["description"] = description
-    return found
+        described["description"] = description
+    return described
 
 
 def _conditional(method: str, op: Operation) -> bool:
@@ -288,8 +292,8 @@ def _own_error(family: Any, schemas: Schemas) -> dict[str, Any]:
 
 def _shared_error(status: int) -> dict[str, Any]:
     content = {"application/problem+json": {"schema": {"$ref": _REF.format(name="Problem")}}}
-    found = {"description": f"{HTTP_STATUS_CODES[status]}.", "content": content}
-    return found | ({"headers": _HEADERS[status]} if status in _HEADERS else {})
+    response = {"description": f"{HTTP_STATUS_CODES[status]}.", "content": content}
+    return response | ({"headers": _HEADERS[status]} if status in _HEADERS else {})
 
 
 def _name(status: int) -> str:

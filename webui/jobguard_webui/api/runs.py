@@ -134,7 +134,7 @@ def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAg
         key=own_key(key),
         start_over=asked.start_over,
     )
-    return StartedAgain(started=[_started(each) for each in started])
+    return StartedAgain(started=[_started(run) for run in started])
 
 
 @bp.post("/<id>/again")
@@ -147,8 +147,8 @@ def start_again(id: Id, why: Reason, start_over: StartOver = False, key: Request
     If it was started again before, you get the run that repeats it. If that one has ended, `warning` says so.
     """
     asked = f"run again {id} {why.reason}{' from scratch' * start_over}"
-    (found,) = IdempotentRequest(store().client, own_key(key), asked).same_runs(lambda: [id])
-    repeat = manual_runs.repeat_of(store().client, found, actor=by_api(why.reason), start_over=start_over)
+    (original,) = IdempotentRequest(store().client, own_key(key), asked).same_runs(lambda: [id])
+    repeat = manual_runs.repeat_of(store().client, original, actor=by_api(why.reason), start_over=start_over)
     run = observe.run(store().client, observe.run_id(repeat))
     ended = f"The repeat has already ended as {run.verdict}. To run it once more, send its run_id."
     return _started(repeat, warning=ended if run.ended else "")

@@ -175,7 +175,7 @@ def plan_backfill(id: Id, asked: Backfill) -> Backfilled:
     job = observe.job_of(id)
     window = (utc(asked.start), utc(asked.end))
     planned = schedules.backfill(store().client, job, *window, count=asked.count, actor=by_api(asked.reason))
-    return Backfilled(job=job, planned=[each.nominal for each in planned])
+    return Backfilled(job=job, planned=[run.nominal for run in planned])
 
 
 @bp.get("/schedules/<id>/fires")

@@ -22,12 +22,12 @@ def preview() -> ResponseReturnValue:
     concern = view.problem_of(job)
     jobs = view.jobs_of(concern) if concern else []
     # A job without an error has a run that has not ended yet.
-    ended = [each for each in jobs if each.error]
+    ended = [job for job in jobs if job.error]
     return _page(job, concern, ended[:AT_ONCE], left=len(ended[AT_ONCE:]))
 
 
 def _page(job: str, concern: object, jobs: list[JobHealth], left: int = 0) -> str:
-    resumes = read(resumable, [each.run_id for each in jobs])
+    resumes = read(resumable, [job.run_id for job in jobs])
     return render_template("again.html", job=job, concern=concern, jobs=jobs, left=left, resumes=resumes)
 
 

@@ -58,7 +58,7 @@ def _first_window(job: str) -> Form:
 
 def _last(span: timedelta) -> Form:
     now = datetime.now(viewer_zone())
-    start, end = (f"{each:%Y-%m-%dT%H:%M}" for each in (now - span, now))
+    start, end = (f"{moment:%Y-%m-%dT%H:%M}" for moment in (now - span, now))
     return MultiDict({"start": start, "end": end, "zone": zone_name(viewer_zone())})
 
 

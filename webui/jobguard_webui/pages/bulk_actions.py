@@ -109,8 +109,10 @@ def _page(given: Mapping[str, str] | None = None, *, refused: str = "") -> str:
     planned = read(observe.schedules, containing=name or None, paused=False, limit=AT_ONCE)
     paused = read(observe.schedules, paused=True, limit=AT_ONCE)
     together: dict[tuple[object, ...], list[observe.Schedule]] = {}
-    for each in paused.items:
-        together.setdefault((each.paused_by, each.paused_why, each.paused_until), []).append(each)
+    for schedule in paused.items:
+        together.setdefault((schedule.paused_by, schedule.paused_why, schedule.paused_until), []).append(
+            schedule
+        )
     return render_template(
         "maintenance.html",
         name=name,

@@ -19,5 +19,5 @@ def show() -> ResponseReturnValue:
 
 @bp.get("/doctor")
 def examine() -> ResponseReturnValue:
-    found = diagnosis(check_store(store().client))
-    return render_template("cluster/doctor.html", diagnosis=found)
+    result = diagnosis(check_store(store().client))
+    return render_template("cluster/doctor.html", diagnosis=result)

@@ -77,7 +77,7 @@ def _page(key: str, text: str | None = None, *, changed: bool = False, refused: 
         "config/show.html",
         key=key,
         entry=entry,
-        history=[each for each in changes if each.key == key],
+        history=[change for change in changes if change.key == key],
         text=text,
         changed=changed,
         refused=refused,

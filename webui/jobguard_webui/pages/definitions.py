@@ -132,7 +132,7 @@ def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
     _require_rights_for(draft)
     before = draft.before
     after = draft.after
-    known = {each.task for each in observe.schedules(client, limit=JOBS_MAX).items}
+    known = {schedule.task for schedule in observe.schedules(client, limit=JOBS_MAX).items}
     return render_template(
         "schedules/preview.html",
         plan=plan,
@@ -230,7 +230,7 @@ def _outlook(schedule: StoredSchedule) -> Outlook:
         words=words[:1].lower() + words[1:],
         zone="" if isinstance(times, Every) else schedule.zone,
         fires=preview(times, now, NEXT_TIMES),
-        clocks=[f"When the clocks change: {each}." for each in at_clock_changes(times, now)] or _kept(times),
+        clocks=[f"When the clocks change: {note}." for note in at_clock_changes(times, now)] or _kept(times),
     )
 
 

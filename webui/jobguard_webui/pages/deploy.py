@@ -44,7 +44,11 @@ def _page(asked: str, *, changed: str = "") -> str:
         "deploy.html",
         now=now,
         newest=newest,
-        others=[each for each in read(observe.installed_versions) if now and each.version != now.version],
+        others=[
+            installed
+            for installed in read(observe.installed_versions)
+            if now and installed.version != now.version
+        ],
         typed={"version": asked},
         reason=request.form.get("reason", ""),
         wanted=int(asked) if now and asked and not wrong else None,

@@ -28,9 +28,9 @@ def index() -> ResponseReturnValue:
     cursor = request.args.get("cursor")
     page = read(observe.locks, containing=name or None, cursor=cursor, arguments=g.visitor.may_change)
     elections = [
-        each
-        for each in read(observe.leaders).items
-        if each.election not in ("beat", NOTIFY, WEBHOOK) and name.casefold() in each.election.casefold()
+        leader
+        for leader in read(observe.leaders).items
+        if leader.election not in ("beat", NOTIFY, WEBHOOK) and name.casefold() in leader.election.casefold()
     ]
     waiting = {run.id: run for run in read(first_page).open_runs if run.verdict != "running"}
     return render_template(
@@ -83,7 +83,7 @@ def _objection(lock: observe.Lock, form: Mapping[str, str]) -> str:
         return f"{nothing}: a reason is needed."
     if lock.kind == "run" and form.get("then") not in ("end", "rerun"):
         return f"{nothing}: choose whether the run ends or runs again."
-    typed, shown = (without_controls(each).strip() for each in (form.get("confirmation", ""), lock.name))
+    typed, shown = (without_controls(text).strip() for text in (form.get("confirmation", ""), lock.name))
     if lock.liveness not in IDLE and typed != shown:
         return f"{nothing}: the name typed to confirm is not the {noun}'s name."
     return ""
@@ -116,4 +116,4 @@ def _command(lock: observe.Lock, then: str) -> str:
 
 def _hanging() -> dict[str, JobHealth]:
     """Return the jobs that hang, by the id of the run."""
-    return {each.run_id: each for each in read(first_page).troubled.values() if each.state == "hanging"}
+    return {job.run_id: job for job in read(first_page).troubled.values() if job.state == "hanging"}

@@ -31,7 +31,7 @@ def show() -> ResponseReturnValue:
 
 def _is_new(view: observe.Overview) -> bool:
     """Return whether no app uses this namespace yet. Then it is no problem that no beat leads."""
-    return not view.jobs and [each.kind for each in view.attention] == [Kind.NO_LEADER]
+    return not view.jobs and [concern.kind for concern in view.attention] == [Kind.NO_LEADER]
 
 
 def _content(view: observe.Overview) -> Markup:
@@ -65,8 +65,14 @@ def _shared(name: str, reading: object, render: Callable[[], str]) -> Markup:
 
 @bp.get("/problems/<cause>")
 def ask(cause: str) -> ResponseReturnValue:
-    found = [each for each in in_viewer_zone(read(observe.overview)).attention if each.cause == cause]
-    return render_template("alarms/acknowledge.html", concern=found[0], **pause_ends()) if found else _over()
+    matching = [
+        concern for concern in in_viewer_zone(read(observe.overview)).attention if concern.cause == cause
+    ]
+    return (
+        render_template("alarms/acknowledge.html", concern=matching[0], **pause_ends())
+        if matching
+        else _over()
+    )
 
 
 @bp.post("/problems/<cause>/acknowledge")

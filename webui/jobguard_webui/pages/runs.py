@@ -50,7 +50,7 @@ def index() -> ResponseReturnValue:
     asked = {name: request.args.get(name, "").strip() for name in ("name", "since", "until", "zone")}
     # Do not strip the job's name, because it may begin with a blank.
     asked["job"] = request.args.get("job", "")
-    verdicts = [each for each in request.args.getlist("verdict") if each]
+    verdicts = [verdict for verdict in request.args.getlist("verdict") if verdict]
     cursor = request.args.get("cursor")
     since, until = (_moment(asked[name], asked["zone"]) for name in ("since", "until"))
     if not (since or until):
@@ -106,7 +106,7 @@ def _by_cause(find: Callable[..., observe.Page[observe.Run]]) -> tuple[list[list
     for _ in range(SUMMED_PAGES):
         page = find(cursor=cursor, limit=500)
         for run in page.items:
-            errors = (each.error for each in (run.subtasks.errors if run.subtasks else ()))
+            errors = (failure.error for failure in (run.subtasks.errors if run.subtasks else ()))
             why = run.error or run.reason or next(errors, "")
             causes.setdefault((run.shown_as, error_pattern(why, run.job)), []).append(run)
         if not (cursor := page.next_cursor):
@@ -146,14 +146,14 @@ def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
     history = sorted(run.history or [], key=lambda attempt: attempt.fencing_token)
     latest = history[-1] if history else None
     url = current_app.extensions["jobguard_log_url"]
-    stored = next((each.traceback for each in reversed(history) if each.traceback), "")
+    stored = next((attempt.traceback for attempt in reversed(history) if attempt.traceback), "")
     calls = tracebacks.parsed(stored, run.failed_in or run.task)
     return render_template(
         "runs/show.html",
         run=run,
         went_wrong=run.shown_as in WRONG,
         concern=_problem_of(run),
-        traceback=[[*together] for _, together in groupby(calls, lambda each: each.is_library)],
+        traceback=[[*together] for _, together in groupby(calls, lambda call: call.is_library)],
         fixed_by=read(successful_repeats, [run]).get(run.id) if run.repeated else None,
         stack=stack,
         latest=latest,
@@ -174,7 +174,7 @@ def _problem_of(run: observe.Run) -> Concern | None:
     concern = view.problem_of(run.job)
     if concern is None or not concern.needs_attention:
         return None
-    is_named = any(each.run_id == run.id for each in view.jobs_of(concern))
+    is_named = any(job.run_id == run.id for job in view.jobs_of(concern))
     return concern if is_named or run.shown_as in WRONG else None
 
 
@@ -195,8 +195,8 @@ def _moment(text: str, zone: str) -> datetime | None:
     except ValueError as wrong:
         raise BadRequest(str(wrong)) from None
     try:
-        found = datetime.fromisoformat(text)
-        return (found if found.tzinfo else found.replace(tzinfo=by_clock)).astimezone(UTC)
+        moment = datetime.fromisoformat(text)
+        return (moment if moment.tzinfo else moment.replace(tzinfo=by_clock)).astimezone(UTC)
     except (ValueError, OverflowError):
         raise BadRequest(f"{text} is not a time such as 2026-12-01T06:00") from None
 

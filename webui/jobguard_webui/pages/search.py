@@ -31,25 +31,25 @@ def show() -> ResponseReturnValue:
     runs = _matches(text, view.open_runs, lambda run: (run.job, run.worker, run.host))
     locks = _matches(
         text,
-        (each for each in as_shown(view.held, arguments=g.visitor.may_change) if each.kind == "lock"),
+        (lock for lock in as_shown(view.held, arguments=g.visitor.may_change) if lock.kind == "lock"),
         lambda lock: (lock.name, lock.worker, lock.host),
     )
     elections = _matches(text, view.leaders, lambda leader: (leader.election,))
     keys = read(observe.config, containing=text).items
     if len(jobs) == 1 and not (runs or locks or elections or keys):
         return redirect(url_for("schedules.show", id=observe.job_id(jobs[0].job)))
-    found = {"jobs": jobs, "runs": runs, "locks": locks, "elections": elections, "keys": keys}
+    results = {"jobs": jobs, "runs": runs, "locks": locks, "elections": elections, "keys": keys}
     return render_template(
-        "search.html", text=text, found=found, tasks=tasks, troubled=view.troubled, shown=SHOWN
+        "search.html", text=text, found=results, tasks=tasks, troubled=view.troubled, shown=SHOWN
     )
 
 
 def _matches(text: str, items: Iterable[T], texts: Callable[[T], tuple[str, ...]]) -> list[T]:
     """Return the items with `text` in one of their texts: first those whose name is it or begins with it."""
     wanted = text.casefold()
-    found = []
+    ranked = []
     for item in items:
-        name, *more = (each.casefold() for each in texts(item))
-        if wanted in name or any(wanted in each for each in more):
-            found.append(((name != wanted, not name.startswith(wanted), wanted not in name, name), item))
-    return [item for _, item in sorted(found, key=lambda each: each[0])]
+        name, *more = (item_text.casefold() for item_text in texts(item))
+        if wanted in name or any(wanted in other for other in more):
+            ranked.append(((name != wanted, not name.startswith(wanted), wanted not in name, name), item))
+    return [item for _, item in sorted(ranked, key=lambda row: row[0])]

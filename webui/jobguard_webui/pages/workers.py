@@ -14,12 +14,12 @@ bp = Blueprint("workers", __name__, url_prefix="/workers")
 def index() -> ResponseReturnValue:
     # List only the runs that wait for a worker. Others wait for their turn, or for a time that their job
     # sets.
-    waiting = [each for each in read(late_runs).items if each.state == "not started"]
+    waiting = [late for late in read(late_runs).items if late.state == "not started"]
     beat = leading_beat(read(observe.leaders).items)
     stuck = [
-        each
-        for each in read(first_page).attention
-        if each.route and (each.route.problem or not each.kind.is_verdict)
+        concern
+        for concern in read(first_page).attention
+        if concern.route and (concern.route.problem or not concern.kind.is_verdict)
     ]
     return render_template(
         "workers/index.html",

@@ -36,13 +36,15 @@ class OfflineSender:
         self._publish = publish
         self._sent = sent
         self._jobs = [
-            each.job for each in definitions.planned.values() if each.job.policy.no_quorum == "run-unguarded"
+            planned.job
+            for planned in definitions.planned.values()
+            if planned.job.policy.no_quorum == "run-unguarded"
         ]
         self._after = {job.name: definitions.planned[job.name].cursor.record.nominal for job in self._jobs}
         # These runs were sent in an earlier outage, and the store was back too briefly to record them.
         for name in self._after.keys() & sent.keys():
             self._after[name] = max(self._after[name], *sent[name])
-        self._controls = {name: each.record for name, each in definitions.controls.items() if each}
+        self._controls = {name: control.record for name, control in definitions.controls.items() if control}
         self._postponed_until: dict[str, datetime] = {}
 
     def send_due(self) -> None:
@@ -64,13 +66,13 @@ class OfflineSender:
                 self._postponed_until[job.name] = now + AFTER_FAILURE
 
     def _send_due_of(self, job: ScheduledJob, now: datetime) -> None:
-        found = job.due(self._after[job.name], now)
+        due = job.due(self._after[job.name], now)
         control = self._controls.get(job.name, Control())
-        for nominal in (each for each in found.starts if not control.skips(each + job.delay)):
+        for nominal in (start for start in due.starts if not control.skips(start + job.delay)):
             run = job.opened(nominal, now, several=False, planner="")
             logger.warning(
                 "jobguard: %s is sent without the store, unguarded", occurrence_text(run.occurrence)
             )
             if self._publish(run, job).may_be_out:
                 self._sent.setdefault(job.name, set()).add(nominal)
-        self._after[job.name] = found.upto or self._after[job.name]
+        self._after[job.name] = due.upto or self._after[job.name]

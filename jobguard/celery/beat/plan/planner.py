@@ -126,7 +126,7 @@ class Planner:
         self.read_hold()
         # The first plan comes before the recovery's first round, and must not overtake a backlog either.
         opened = readable(self.store.client.prefix(self.store.keys.prefix("open")).kvs, Open)
-        self._lined_up = {each.job for each in opened if is_lined_up(each)}
+        self._lined_up = {record.job for record in opened if is_lined_up(record)}
         self._reconcile(names, now)
 
     def read_hold(self) -> None:
@@ -188,11 +188,11 @@ class Planner:
             self.definitions.install(part)
         # One job may be at fault. Install each alone, so that only that job is postponed.
         except ServerError:
-            for each in part:
-                self._install([each])
+            for installation in part:
+                self._install([installation])
             return
-        for each in part:
-            self._put_on_agenda(each.job.name)
+        for installation in part:
+            self._put_on_agenda(installation.job.name)
 
     # --- when to plan a job ---
 
@@ -284,14 +284,14 @@ class Planner:
             return None
         facts = self._facts(planned, now, intent)
         control = self.definitions.controls[name]
-        found, following = planning.find_due(facts)
+        due, following = planning.find_due(facts)
         if following == facts.cursor and not is_from_backup(facts.cursor, facts.cluster):
             return None
         backlog = Backlog()
-        if planning.needs_backlog(facts.job, found, is_lined_up=name in self._lined_up):
+        if planning.needs_backlog(facts.job, due, is_lined_up=name in self._lined_up):
             backlog = backlog_of(self.store.keys, name).send(self.store.client)
-        opens, dones = planning.records(facts, found, backlog)
-        if found.starts:
+        opens, dones = planning.records(facts, due, backlog)
+        if due.starts:
             self._starving.discard(name)
         following = msgspec.structs.replace(following, nonce=secrets.token_hex(8), cluster=facts.cluster)
         step = beat_transactions.plan(

@@ -86,23 +86,23 @@ def find_due(facts: PlanFacts) -> tuple[Due, Cursor]:
         polled.resume(after, cursor.not_due_at, cursor.denied)
     # Each run that was sent without the store gets a record of its own, and one transaction has room for only
     # TOGETHER of them.
-    sent = heapq.nsmallest(TOGETHER, (each for each in facts.sent_offline if each > after))
-    found = job.due(after, sent[-1] + job.delay if sent else until)
-    if facts.control.until and not unsure_until and _spans_end_of_pause(job, found, facts.control):
+    sent = heapq.nsmallest(TOGETHER, (sent_for for sent_for in facts.sent_offline if sent_for > after))
+    owed = job.due(after, sent[-1] + job.delay if sent else until)
+    if facts.control.until and not unsure_until and _spans_end_of_pause(job, owed, facts.control):
         # Plan only up to the end of the pause. The next plan has the rest.
-        found = job.due(after, facts.control.until - timedelta.resolution)
-    reached = found.upto or after
+        owed = job.due(after, facts.control.until - timedelta.resolution)
+    reached = owed.upto or after
     following = replace(cursor, nominal=reached)
     if polled:
         following = replace(following, not_due_at=polled.not_due_at(reached), denied=polled.denied)
-    return found.not_started(RESTORED, unsure_until) if unsure_until else found, following
+    return owed.not_started(RESTORED, unsure_until) if unsure_until else owed, following
 
 
 def _spans_end_of_pause(job: ScheduledJob, found: Due, control: Control) -> bool:
     """Return whether one record would stand both for runs that a pause skips, and for missed runs."""
     return any(
-        control.skips(each.nominal + job.delay) and not control.skips(each.until + job.delay)
-        for each in found.missed
+        control.skips(missed.nominal + job.delay) and not control.skips(missed.until + job.delay)
+        for missed in found.missed
     )
 
 
@@ -116,10 +116,10 @@ def needs_backlog(job: ScheduledJob, found: Due, *, is_lined_up: bool) -> bool:
 
 def records(facts: PlanFacts, found: Due, backlog: Backlog) -> tuple[list[Open], list[Done]]:
     """Return the records of the due runs that start, and of those that do not."""
-    made = [_missed(facts, each) for each in found.missed]
-    made += [_started(facts, each, found, backlog) for each in found.starts]
-    opens = [replace(each, cluster=facts.cluster) for each in made if isinstance(each, Open)]
-    return opens, [each for each in made if isinstance(each, Done)]
+    made = [_missed(facts, missed) for missed in found.missed]
+    made += [_started(facts, nominal, found, backlog) for nominal in found.starts]
+    opens = [replace(record, cluster=facts.cluster) for record in made if isinstance(record, Open)]
+    return opens, [record for record in made if isinstance(record, Done)]
 
 
 def _missed(facts: PlanFacts, missed: Missed) -> Open | Done:

@@ -32,10 +32,10 @@ class CallerNotifier:
 
     def round(self, store: LeaderStore) -> float:
         """Notify the waiting callers, and return the seconds until the next round."""
-        found = store.client.prefix(store.keys.prefix("unanswered")).kvs
+        notices = store.client.prefix(store.keys.prefix("unanswered")).kvs
         # The worker may be about to store an error that says more. So each key waits for one more round.
-        due = [kv for kv in found if kv.key in self._seen]
-        self._seen = {kv.key for kv in found}
+        due = [kv for kv in notices if kv.key in self._seen]
+        self._seen = {kv.key for kv in notices}
         error = ""
         for kv in due:
             try:

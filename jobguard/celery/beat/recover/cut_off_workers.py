@@ -86,9 +86,9 @@ class CutOffWorkers:
         self._wanted = {}
         if self._probe.is_open():
             return
-        for each in self._probe.take() or ():
-            if known := self._asked.get(each.claim.nonce):
-                self._asked[each.claim.nonce] = replace(each, run=known.run)
+        for answer in self._probe.take() or ():
+            if known := self._asked.get(answer.claim.nonce):
+                self._asked[answer.claim.nonce] = replace(answer, run=known.run)
         if self._asked:
             self._probe.ask(partial(self._ask, tuple(self._asked.values())))
 
@@ -99,10 +99,10 @@ class CutOffWorkers:
                 self._client.revoke(record.lease)
 
     def _ask(self, lapsed: tuple[_Lapsed, ...]) -> tuple[_Lapsed, ...]:
-        workers = sorted({each.claim.worker for each in lapsed})
+        workers = sorted({attempt.claim.worker for attempt in lapsed})
         weight = 1.0
-        nonces = [each.claim.nonce for each in lapsed]
-        stop = [each.claim.nonce for each in lapsed if each.run is None]
+        nonces = [attempt.claim.nonce for attempt in lapsed]
+        stop = [attempt.claim.nonce for attempt in lapsed if attempt.run is None]
         try:
             answers = ask(self._app, SPARED, workers, nonces=nonces, stop=stop)
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
@@ -111,15 +111,21 @@ class CutOffWorkers:
             weight = _IF_UNASKED
         now = time.monotonic()
         counted = []
-        for each in lapsed:
-            answer = answers.get(each.claim.worker, {}).get(each.claim.nonce)
-            silent_s = each.silent_s + weight * min(now - each.since, _SILENCE_MAX_S)
-            counted.append(replace(each, since=now, silent_s=0.0 if answer == "" and each.run else silent_s))
-            if answer is not None and each.run:
+        for asked_about in lapsed:
+            answer = answers.get(asked_about.claim.worker, {}).get(asked_about.claim.nonce)
+            silent_s = asked_about.silent_s + weight * min(now - asked_about.since, _SILENCE_MAX_S)
+            counted.append(
+                replace(
+                    asked_about, since=now, silent_s=0.0 if answer == "" and asked_about.run else silent_s
+                )
+            )
+            if answer is not None and asked_about.run:
                 try:
-                    self._stand_in(each.run, each.claim, answer)
+                    self._stand_in(asked_about.run, asked_about.claim, answer)
                 except (JobguardError, ValueError) as error:
-                    logger.warning("jobguard: cannot record the answer of %s: %s", each.claim.worker, error)
+                    logger.warning(
+                        "jobguard: cannot record the answer of %s: %s", asked_about.claim.worker, error
+                    )
         return tuple(counted)
 
     def _stand_in(self, run: Occurrence, claim: Active, ending: str) -> None:

@@ -76,11 +76,11 @@ class WorkerWatch:
     def sight(self, accounts: list[OpenAccount], now: datetime) -> Sight | None:
         """Keep the lookout up to date. Return what is known, if that is enough to give subtasks up."""
         moment = time.monotonic()
-        holders = {name for each in accounts for name in each.holders}
+        holders = {name for account in accounts for name in account.holders}
         if holders:
             read_again(Reader(self._store.client), [self._listed])
-        unlisted = holders - {each.incarnation for each in self._listed.records.values()}
-        is_needed = bool(unlisted) or any(each.look_at and each.look_at <= now for each in accounts)
+        unlisted = holders - {worker.incarnation for worker in self._listed.records.values()}
+        is_needed = bool(unlisted) or any(account.look_at and account.look_at <= now for account in accounts)
         if self._is_time_to_ask(moment, is_needed=is_needed, has_accounts=bool(accounts)):
             self._ask(now, has_accounts=bool(accounts))
         if self._has_failed or not (self._census and self._lookout):
@@ -95,7 +95,11 @@ class WorkerWatch:
 
     def with_lengths(self, sight: Sight, tally: Tally) -> Sight | None:
         """Add the lengths of a run's queues that have no worker. Return None if the broker is silent."""
-        if queues := {each.queue for each in tally.senders.values()} - {"", *sight.served, *self._lengths}:
+        if queues := {series.queue for series in tally.senders.values()} - {
+            "",
+            *sight.served,
+            *self._lengths,
+        }:
             try:
                 self._lengths |= queue_lengths(self._app, sorted(queues))
             except Exception as error:  # noqa: BLE001 - each transport has errors of its own

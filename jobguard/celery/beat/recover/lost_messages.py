@@ -48,13 +48,13 @@ def _workers_for(record: Open, answer: Findings, now: float, *, unguarded: bool,
         return Workers.UNKNOWN
     state: Workers = answer.state
     trail = answer.trail_of(record)
-    found = whereabouts(trail) if trail and now - trail.last.at < _FRESH_S else None
+    place = whereabouts(trail) if trail and now - trail.last.at < _FRESH_S else None
     if state is Workers.UNASKED:
         # Without remote control, only the message's trail shows whether an unguarded worker may have it.
-        state = found or (Workers.UNKNOWN if answer.blind else Workers.UNASKED)
+        state = place or (Workers.UNKNOWN if answer.blind else Workers.UNASKED)
     # While no worker answers, a message may be found, but it never counts as lost.
-    elif found in (Workers.RECEIVED, Workers.QUEUED):
-        state = found
+    elif place in (Workers.RECEIVED, Workers.QUEUED):
+        state = place
     if state is Workers.RECEIVED:
         return state
     if unguarded:
@@ -87,16 +87,16 @@ class LostMessages:
 
     def state_for(self, record: Open, job: ScheduledJob | None) -> Workers:
         """Return what is known of the workers that may have the message of the run's present attempt."""
-        found = self._collect()
+        findings = self._collect()
         now = time.monotonic()
-        unguarded = bool(self._may_run(found.unguarded, record, job))
+        unguarded = bool(self._may_run(findings.unguarded, record, job))
         is_overdue = self._unanswered_since is not None and now - self._unanswered_since >= UNANSWERED_MAX_S
-        keeps_trying = self._probe.is_open() or now - found.at < UNANSWERED_MAX_S
+        keeps_trying = self._probe.is_open() or now - findings.at < UNANSWERED_MAX_S
         if is_overdue and keeps_trying:
             # The workers have been silent for too long, so the run stops waiting for their answer.
             return Workers.MIXED if unguarded else Workers.NONE
-        unclear = bool(self._may_run(found.unclear, record, job))
-        return _workers_for(record, found, now, unguarded=unguarded, unclear=unclear)
+        unclear = bool(self._may_run(findings.unclear, record, job))
+        return _workers_for(record, findings, now, unguarded=unguarded, unclear=unclear)
 
     def is_held_up(self, record: Open) -> bool:
         """Return whether a run's message is waiting: in a worker, for a busy worker, or in a queue that

@@ -130,15 +130,17 @@ class _Census:
         """Sort the workers that are `listed` in the store. Those that are `able` can say which messages they
         hold.
         """
-        stopping = {name for name, each in listed.items() if each and each.shutting_down}
-        staying = {name: each for name, each in listed.items() if name not in stopping}
-        unaskable = {name for name, each in staying.items() if each and each.is_unaskable}
+        stopping = {name for name, worker in listed.items() if worker and worker.shutting_down}
+        staying = {name: worker for name, worker in listed.items() if name not in stopping}
+        unaskable = {name for name, worker in staying.items() if worker and worker.is_unaskable}
         return cls(
             stopping,
             unaskable,
             to_ask=(answering & able) - stopping,
             absent=staying.keys() - answering - unaskable,
-            stored={name: each.deliveries for name, each in staying.items() if each and each.deliveries},
+            stored={
+                name: worker.deliveries for name, worker in staying.items() if worker and worker.deliveries
+            },
         )
 
 
@@ -167,7 +169,7 @@ class MessageSearch:
         """Look for the messages of the runs in `due`. Never raises."""
         try:
             routes = {self._routes.of_job(job) for job in jobs.values()}
-            messages = [(each, self._routes.of_run(each, jobs.get(each.job))) for each in due]
+            messages = [(record, self._routes.of_run(record, jobs.get(record.job))) for record in due]
             answer = self._ask_everyone(routes | {route for _, route in messages}, messages, fence)
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
             if not before.failed and self._refused_since is None:
@@ -237,7 +239,7 @@ class MessageSearch:
         """Map each worker's name to its record. If that is unreadable it is None, but the worker guards."""
         kvs = self._client.prefix(self._keys.prefix("workers")).kvs
         entries = {self._keys.parts(kv.key)[1]: first_readable([kv], Worker) for kv in kvs}
-        unreadable = {name: None for name, each in entries.items() if each is None}
+        unreadable = {name: None for name, worker in entries.items() if worker is None}
         listed: dict[str, Worker | None] = {**by_name(filter(None, entries.values())), **unreadable}
         # Keep the earlier workers, because their entries expire while the store is unreachable.
         self._listed |= listed
@@ -310,9 +312,11 @@ class MessageSearch:
         ours = rank(route.priority)
         return {
             name: sum(
-                count for key, priority, count in each.taken if key == route.key and rank(priority) <= ours
+                count
+                for key, priority, count in of_worker.taken
+                if key == route.key and rank(priority) <= ours
             )
-            for name, each in deliveries.items()
+            for name, of_worker in deliveries.items()
         }
 
     def _may_hold(self, name: str, route: TaskRoute) -> bool:

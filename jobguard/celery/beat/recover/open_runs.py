@@ -29,35 +29,33 @@ class OpenRuns:
 
     @cached_property
     def opened(self) -> dict[Occurrence, Seen[Open]]:
-        return {each: state.open for each, state in self.states.items() if state.open}
+        return {run: state.open for run, state in self.states.items() if state.open}
 
     @cached_property
     def _earliest(self) -> dict[str, Occurrence]:
-        return {
-            each.job: each for each in sorted(self.opened, reverse=True) if not self.states[each].gave_way
-        }
+        return {run.job: run for run in sorted(self.opened, reverse=True) if not self.states[run].gave_way}
 
     @cached_property
     def _running_count(self) -> Counter[str]:
-        return Counter(each.job for each, state in self.states.items() if state.begun)
+        return Counter(run.job for run, state in self.states.items() if state.begun)
 
     @cached_property
     def _lapsed(self) -> set[str]:
-        return {each.job for each, state in self.states.items() if state.was_claimed and not state.active}
+        return {run.job for run, state in self.states.items() if state.was_claimed and not state.active}
 
     @cached_property
     def jobs_by_worker(self) -> dict[str, set[str]]:
-        found: dict[str, set[str]] = {}
+        by_worker: dict[str, set[str]] = {}
         for run, state in self.states.items():
             if state.active:
-                found.setdefault(state.active.record.worker, set()).add(run.job)
-        return found
+                by_worker.setdefault(state.active.record.worker, set()).add(run.job)
+        return by_worker
 
     @cached_property
     def lined_up(self) -> Counter[str]:
         """How many runs of each job wait in a backlog: see runs/backlog.py."""
-        waiting = (each.open.record for each in self.states.values() if each.open and not each.begun)
-        return Counter(each.job for each in waiting if is_lined_up(each))
+        waiting = (state.open.record for state in self.states.values() if state.open and not state.begun)
+        return Counter(record.job for record in waiting if is_lined_up(record))
 
     def is_behind_lapsed(self, record: Open) -> bool:
         """Return whether a worker would skip this run because of another run whose lease has expired."""
@@ -78,13 +76,13 @@ class OpenRuns:
         A job starves if busy workers have held up one of its runs for half the time to its deadline, and none
         of its runs may wait for a day yet.
         """
-        found: set[str] = set()
+        waiting_jobs: set[str] = set()
         served: set[str] = set()
-        for record in (each.open.record for each in self.states.values() if each.open and not each.begun):
+        for record in (state.open.record for state in self.states.values() if state.open and not state.begun):
             if record.deadline is None or record.claimed:
                 continue
             if record.deadline - record.nominal >= DAY:
                 served.add(record.job)
             elif record.deadline - now <= now - record.nominal and is_held_up(record):
-                found.add(record.job)
-        return found - served
+                waiting_jobs.add(record.job)
+        return waiting_jobs - served

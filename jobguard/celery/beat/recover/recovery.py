@@ -114,7 +114,7 @@ class Recovery:
         # since.
         theirs = {job.name: job for job in map(self._job, self._unclear) if job}
         jobs = self.definitions.jobs
-        unclear = [each.record for each in self._unclear]
+        unclear = [seen.record for seen in self._unclear]
         self.lost_messages.ask_about({**jobs, **theirs} if unclear else jobs, unclear)
         if self.cut_off:
             self.cut_off.ask(runs.stops)
@@ -127,8 +127,8 @@ class Recovery:
         self.dispatcher.forget_closed(runs.opened.values())
         self.starving = runs.starving(self.lost_messages.is_held_up, now)
         self.lined_up = {*runs.lined_up}
-        self._set_aside = {each: until for each, until in self._set_aside.items() if until > now}
-        self._received_at = {each: at for each, at in self._received_at.items() if each in runs.opened}
+        self._set_aside = {run: until for run, until in self._set_aside.items() if until > now}
+        self._received_at = {run: at for run, at in self._received_at.items() if run in runs.opened}
         for position, occurrence in enumerate(self._in_order(runs)):
             if position and time.monotonic() > until:
                 self._resume_from = occurrence
@@ -231,8 +231,8 @@ class Recovery:
 
     def _listed_workers(self) -> list[Worker]:
         if self._listed is None:
-            found = self.store.client.prefix(self.store.keys.prefix("workers")).kvs
-            self._listed = list(readable(found, Worker))
+            entries = self.store.client.prefix(self.store.keys.prefix("workers")).kvs
+            self._listed = list(readable(entries, Worker))
         return self._listed
 
     def _may_still_run(self, run: Open, attempt: Attempt, checkpoint: Checkpoint | None) -> bool:
@@ -245,8 +245,8 @@ class Recovery:
         keys = self.store.keys
         prefixes = [keys.prefix(part) for part in ("open", "running", "active", "stops", "lock-leases")]
         answer = self.store.client.txn(success=[get_prefix_op(prefix) for prefix in prefixes])
-        *found, stops, lock_leases = (kvs(answer, position) for position in range(len(prefixes)))
-        return OpenRuns(states_of(keys, *found, unreadable=self._leave_alone), stops, lock_leases)
+        *of_runs, stops, lock_leases = (kvs(answer, position) for position in range(len(prefixes)))
+        return OpenRuns(states_of(keys, *of_runs, unreadable=self._leave_alone), stops, lock_leases)
 
     def _leave_alone(self, kv: KeyValue, error: Exception) -> None:
         key = kv.key.decode(errors="replace")

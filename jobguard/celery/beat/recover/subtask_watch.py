@@ -88,19 +88,19 @@ class _Accounts:
         """Yield the accounts that need an update, each with whether subtasks may have to be given up."""
         keys = self.store.keys
         opened = None
-        for each in accounts:
-            if each.sent or each.cut:
-                yield each, False
-            elif each.look_at:
-                if sight and (each.look_at <= now or not sight.dead.isdisjoint(each.holders)):
-                    yield each, True
+        for account in accounts:
+            if account.sent or account.cut:
+                yield account, False
+            elif account.look_at:
+                if sight and (account.look_at <= now or not sight.dead.isdisjoint(account.holders)):
+                    yield account, True
             else:
                 if opened is None:
                     opened = {
                         kv.key for kv in self._reader.read_one(self._reader.part("open", keys_only=True))
                     }
-                if keys.open(each.origin.occurrence) not in opened:
-                    yield each, False
+                if keys.open(account.origin.occurrence) not in opened:
+                    yield account, False
 
     def _update(self, run: Occurrence, sight: Sight | None = None) -> None:
         """Bring an account up to date. If a worker does that at the same time, the next round looks again."""
@@ -138,8 +138,8 @@ class _Accounts:
         store = self.store
         keys = self.store.keys
         reader = self._reader
-        found = reader.read_parts("failed-subtasks", "unreported-subtasks", "outstanding-subtasks")
-        failing, unreported, outstanding = found.ranges
+        reading = reader.read_parts("failed-subtasks", "unreported-subtasks", "outstanding-subtasks")
+        failing, unreported, outstanding = reading.ranges
         for kv in outstanding:
             for record in readable([kv], Outstanding):
                 self._update(Occurrence(keys.parts(kv.key)[1], record.nominal))
@@ -156,4 +156,4 @@ class _Accounts:
                 continue
             for tally in tallies:
                 self._update(keys.occurrence(tally.key))
-        self._tallies_seen = found.revision + 1
+        self._tallies_seen = reading.revision + 1

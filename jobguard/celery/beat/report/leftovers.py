@@ -65,7 +65,7 @@ class Leftovers:
 def leftovers(app: Celery, client: Client) -> dict[str, str]:
     """Return the enabled rows and keys that are neither jobs nor were imported, each with what to do."""
     keys = Keys(client.namespace)
-    found: dict[str, str] = {}
+    reasons: dict[str, str] = {}
 
     def names(*parts: str) -> set[str]:
         return {keys.parts(kv.key)[-1] for kv in client.prefix(keys.prefix(*parts), keys_only=True).kvs}
@@ -75,7 +75,7 @@ def leftovers(app: Celery, client: Client) -> dict[str, str]:
 
     if has_django_table():
         rows = {row.name for row in enabled_django_rows()}
-        found |= dict.fromkeys(rows - known(DJANGO_CELERY_BEAT), _ROW)
+        reasons |= dict.fromkeys(rows - known(DJANGO_CELERY_BEAT), _ROW)
     if "redbeat" in sys.modules:
-        found |= dict.fromkeys(RedbeatKeys(app).enabled(but=known("redbeat")), _KEY)
-    return found
+        reasons |= dict.fromkeys(RedbeatKeys(app).enabled(but=known("redbeat")), _KEY)
+    return reasons

@@ -27,29 +27,31 @@ class OverdueLog:
         # Forget what was logged as a standby, so that it is logged again when this beat next stands by.
         self._reported = set()
         self._leader = ""
-        found = {each.where: each for each in other_beats(self.client)}
-        for where in sorted(found.keys() - self._others):
-            logger.warning("jobguard: %s: stop that process", found[where].text)
-        if self._others and not found:
+        beats = {beat.where: beat for beat in other_beats(self.client)}
+        for where in sorted(beats.keys() - self._others):
+            logger.warning("jobguard: %s: stop that process", beats[where].text)
+        if self._others and not beats:
             logger.info("jobguard: no beat without jobguard sends these jobs any more")
-        self._others = set(found)
+        self._others = set(beats)
 
     def look_for_late_jobs(self) -> None:
         """As a standby, log each new leader. Log each overdue job once, and again when its state changes."""
-        found = {(each.job, each.state): each for each in reversed(self.lateness.look().items)}
+        late_runs = {(late.job, late.state): late for late in reversed(self.lateness.look().items)}
         leader = self.lateness.leader
         # This beat may itself be first in the queue, if its leadership has just ended or is about to begin.
         if leader not in ("", self._leader, self._here):
             self._leader = leader
             logger.info("jobguard: %s leads; this beat stands by", leader)
-        new = [each for key, each in found.items() if key not in self._reported]
-        for each in new[:_NAMED_MAX]:
-            run = f"{each.job} of {each.nominal_time:%Y-%m-%dT%H:%M:%SZ}"
-            logger.warning("jobguard: %s is %s, %s s behind: %s", run, each.state, each.seconds, each.why)
+        new = [late for key, late in late_runs.items() if key not in self._reported]
+        for late_run in new[:_NAMED_MAX]:
+            run = f"{late_run.job} of {late_run.nominal_time:%Y-%m-%dT%H:%M:%SZ}"
+            logger.warning(
+                "jobguard: %s is %s, %s s behind: %s", run, late_run.state, late_run.seconds, late_run.why
+            )
         if len(new) > _NAMED_MAX:
             logger.warning(
                 "jobguard: and %d more are overdue: jobguard schedules late", len(new) - _NAMED_MAX
             )
-        if self._reported and not found:
+        if self._reported and not late_runs:
             logger.info("jobguard: no run is overdue any more; jobguard status shows whether they ran")
-        self._reported = set(found)
+        self._reported = set(late_runs)

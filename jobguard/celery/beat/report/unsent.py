@@ -43,6 +43,6 @@ class UnsentReport:
         """Return what this leader has stored so far. It may have, because a changed schedule begins a new
         term.
         """
-        found = first_readable([self._store.client.get(self._store.keys.unsent())], Unsent)
-        is_ours = found is not None and found.leader == self._store.fence.create_revision
-        return replace(found, leader=0) if found and is_ours else Unsent()
+        report = first_readable([self._store.client.get(self._store.keys.unsent())], Unsent)
+        is_ours = report is not None and report.leader == self._store.fence.create_revision
+        return replace(report, leader=0) if report and is_ours else Unsent()

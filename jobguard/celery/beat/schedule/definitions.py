@@ -150,7 +150,7 @@ class Definitions:
     def jobs(self) -> Mapping[str, ScheduledJob]:
         """The planned jobs, by name. A mapping that was returned never changes, so a probe may have it."""
         if self._jobs is None:
-            self._jobs = {name: each.job for name, each in self.planned.items()}
+            self._jobs = {name: planned.job for name, planned in self.planned.items()}
         return self._jobs
 
     def revision_of(self, name: str) -> int:
@@ -202,9 +202,9 @@ class Definitions:
         if self._is_code_active:
             # By now, `begin` has installed the scheduler's jobs.
             self.rows.note_planned()
-        found = (first(answer, position) for position in range(len(answer.responses)))
+        stored = (first(answer, position) for position in range(len(answer.responses)))
         for name in names:
-            self._stored[name] = _StoredJob(*islice(found, len(parts)))
+            self._stored[name] = _StoredJob(*islice(stored, len(parts)))
 
     def has_seen(self, kv: KeyValue) -> bool:
         """Return whether this beat has already read the changed record `kv`, or has written it itself."""
@@ -412,15 +412,15 @@ class Definitions:
         """Return a verdict for the runs that were due before a job's `new` times, and were never planned."""
         own = self.code.get(new.job)
         pause = self.controls[new.job]
-        found = None
+        missed = None
         if own and own.last_sent and not (cursor or own.row or own.is_taken_over):
-            found = former_beat.unsent(new, own.last_sent, now)
+            missed = former_beat.unsent(new, own.last_sent, now)
         elif own and old and cursor and new.since != old.record.since:
             planned = max(cursor.record.nominal, own.last_sent or cursor.record.nominal)
-            found = left_behind(old.record, new, planned, now)
-            if found and is_from_backup(cursor.record, self.store.cluster):
-                return msgspec.structs.replace(found, reason=RESTORED, ground=Ground.RESTORED)
-        return found and unless_kept_back(found, new.delay, pause.record if pause else Control(), self.hold)
+            missed = left_behind(old.record, new, planned, now)
+            if missed and is_from_backup(cursor.record, self.store.cluster):
+                return msgspec.structs.replace(missed, reason=RESTORED, ground=Ground.RESTORED)
+        return missed and unless_kept_back(missed, new.delay, pause.record if pause else Control(), self.hold)
 
     def _install_step(
         self,
@@ -441,18 +441,18 @@ class Definitions:
     def install(self, installations: Sequence[Installation]) -> None:
         """Write up to TOGETHER definitions in one transaction. Raises Stale if the store has changed."""
         try:
-            outcomes = self.store.send_all([each.step for each in installations])
+            outcomes = self.store.send_all([installation.step for installation in installations])
         except ServerError as error:
             if len(installations) == 1:
                 self.left_out[installations[0].job.name] = f"the store rejects its definition ({error})"
             raise
-        for each, outcome in zip(installations, outcomes, strict=True):
-            name = each.job.name
+        for installed, outcome in zip(installations, outcomes, strict=True):
+            name = installed.job.name
             if not isinstance(outcome, Written):
                 raise Stale(name)
-            self._plan_by(each.job, outcome.revision, Seen(each.cursor, outcome.revision))
-            self.rows.note_installed(each.job)
-            logger.info("jobguard: %s is planned %s, %s", name, each.job.times.text, each.what)
+            self._plan_by(installed.job, outcome.revision, Seen(installed.cursor, outcome.revision))
+            self.rows.note_installed(installed.job)
+            logger.info("jobguard: %s is planned %s, %s", name, installed.job.times.text, installed.what)
 
     def _withdraw(self, old: Seen[StoredSchedule], now: datetime) -> None:
         name = old.record.job

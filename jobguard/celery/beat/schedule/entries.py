@@ -52,13 +52,13 @@ def read_entries(
     # Check all policies first. A worker does not start with a wrong one either.
     for name in settings.jobs:
         policy_of(settings.jobs, name)
-    found = Reading(stale_policies=stale_names(settings.jobs, schedule))
+    reading = Reading(stale_policies=stale_names(settings.jobs, schedule))
     for name, entry in schedule.items():
         try:
-            found.jobs[name] = job_of(app, name, entry, policy_of(settings.jobs, name), last_sent.get(name))
+            reading.jobs[name] = job_of(app, name, entry, policy_of(settings.jobs, name), last_sent.get(name))
         except Exception as error:  # noqa: BLE001 - a project's own schedule class may raise anything
-            found.unsent[name] = why_unplanned(error)
-    return found
+            reading.unsent[name] = why_unplanned(error)
+    return reading
 
 
 def why_unplanned(error: Exception) -> str:

@@ -38,8 +38,8 @@ def last_sent(app: Celery, schedule_filename: str | None) -> dict[str, datetime]
     for entries in (_in_file(schedule_filename), _in_redis(app)):
         try:
             # An entry that has never run has the time at which that beat first saw it.
-            used = [each for each in entries if each.total_run_count]
-            sent += [(maybe_make_aware(each.last_run_at), each.name) for each in used]
+            used = [entry for entry in entries if entry.total_run_count]
+            sent += [(maybe_make_aware(entry.last_run_at), entry.name) for entry in used]
         except Exception as error:  # noqa: BLE001 - a pickle or Redis may raise anything
             logger.warning(
                 "jobguard: cannot read what a beat without jobguard has sent (%s). If one ran since jobguard "

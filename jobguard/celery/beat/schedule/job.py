@@ -90,8 +90,8 @@ class ScheduledJob:
         """Return the job of a row with its planned times, which may depend on its `stored` definition."""
         assert self.row is not None
         before = stored.times if stored and not (stored.finished or stored.disabled) else None
-        found = settle(self.times, self.row, before, now, past)
-        return replace(self, times=found.times, since=found.since, former_fingerprint="")
+        settled = settle(self.times, self.row, before, now, past)
+        return replace(self, times=settled.times, since=settled.since, former_fingerprint="")
 
     def is_planned_as(self, record: StoredSchedule) -> bool:
         """Return whether a stored definition has the same planned times as this job."""

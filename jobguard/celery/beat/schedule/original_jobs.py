@@ -69,7 +69,7 @@ class OriginalJobs:
     def forget_closed(self, opened: Collection[Seen[Open]]) -> None:
         """Forget the definitions that none of the `opened` runs needs, and delete their copies."""
         if self._records:
-            needed = {(each.record.job, each.create_revision) for each in opened}
+            needed = {(seen.record.job, seen.create_revision) for seen in opened}
             self._records = {asked: record for asked, record in self._records.items() if asked in needed}
         if (now := self.store.clock()) >= self._tidy_at:
             self._tidy_at = now + _TIDY
@@ -90,7 +90,7 @@ class OriginalJobs:
             # A newer version may have written the key in another form.
             with suppress(ValueError):
                 job, revisions = keys.when_active(kv)
-                if not any(each in revisions for each in opened_at.get(job, ())):
+                if not any(revision in revisions for revision in opened_at.get(job, ())):
                     unneeded.append(kv.key)
         return unneeded
 

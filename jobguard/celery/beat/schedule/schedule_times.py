@@ -119,7 +119,7 @@ def _interval(name: str, schedule: Any, policy: Policy) -> Times:
     # daily job is then due at midnight there.
     if times.period == DAY:
         return _cron(name, celery_schedules.crontab(0, 0, app=schedule.app), policy)
-    unit = next((each for each in (DAY, _HOUR, _MINUTE) if times.period >= each), None)
+    unit = next((length for length in (DAY, _HOUR, _MINUTE) if times.period >= length), None)
     if unit is None or (times.period % unit == _NOTHING and aligns_with_utc(unit, named_zone(schedule.tz))):
         return times
     # The rounding changes the times, so Celery's own `is_due` decides.
@@ -150,7 +150,7 @@ def _cron(name: str, schedule: Any, policy: Policy) -> Times:
     if zone is None:
         return _polled(schedule)
     # A crontab may be written with lists, such as a list of minutes, which are no cron fields.
-    are_fields = all(isinstance(each, str | int) for each in spelled)
+    are_fields = all(isinstance(field, str | int) for field in spelled)
     return Cron(
         minutes=frozenset(schedule.minute),
         hours=frozenset(schedule.hour),
@@ -160,7 +160,7 @@ def _cron(name: str, schedule: Any, policy: Policy) -> Times:
         zone=zone,
         dst=policy.dst,
         wildcard=minute.startswith("*") or hour.startswith("*") or every_minute or every_hour,
-        spelled=" ".join(str(each).replace(" ", "") for each in spelled) if are_fields else "",
+        spelled=" ".join(str(field).replace(" ", "") for field in spelled) if are_fields else "",
     )
 
 
@@ -227,10 +227,10 @@ def named_zone(zone: tzinfo) -> tzinfo:
     if isinstance(zone, LocalTimezone):
         return process_zone()
     with suppress(ValueError):
-        found = zone_called(zone_name(zone))
+        named = zone_called(zone_name(zone))
         # A fixed offset may have any name, such as EST in Sydney.
-        if not isinstance(zone, timezone) or _agree(found, zone):
-            return found
+        if not isinstance(zone, timezone) or _agree(named, zone):
+            return named
     return _equal_zone(zone)
 
 
@@ -253,8 +253,8 @@ def _equal_zone(zone: tzinfo | None) -> tzinfo:
         return UTC
     for name in chain(_likely_names(zone), () if fixed else sorted(available_timezones())):
         with suppress(ValueError):
-            if _agree(found := zone_called(name), zone):
-                return found
+            if _agree(named := zone_called(name), zone):
+                return named
     # No named zone agrees.
     return fixed or zone or UTC
 

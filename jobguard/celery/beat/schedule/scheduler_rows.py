@@ -39,9 +39,11 @@ class SchedulerRows:
         """Start from the stored definitions that have a cursor."""
         self._finished = {}
         if self.source != CODE:
-            rows = [each for each in readable(planned, StoredSchedule) if each.source == self.source]
+            rows = [
+                schedule for schedule in readable(planned, StoredSchedule) if schedule.source == self.source
+            ]
             self._has_planned = bool(rows)
-            self._names = {each.row: each.job for each in rows if each.row and not each.finished}
+            self._names = {row.row: row.job for row in rows if row.row and not row.finished}
 
     def note_planned(self) -> None:
         self._has_planned = True

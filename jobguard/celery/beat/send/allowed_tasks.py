@@ -51,11 +51,11 @@ class AllowedTasks:
         message = PlainMessage(record.args, record.kwargs, record.options)
         if own and own.task == record.task and own.plain == message:
             return ""
-        found = "options that are nested this deeply" if is_too_deep(record.options) else ""
-        found = found or next(self._forbidden(record.task, record.options), "")
-        if not found:
+        obstacle = "options that are nested this deeply" if is_too_deep(record.options) else ""
+        obstacle = obstacle or next(self._forbidden(record.task, record.options), "")
+        if not obstacle:
             return ""
-        return f"jobguard_allowed_tasks does not allow {found}: change that setting, or the schedule"
+        return f"jobguard_allowed_tasks does not allow {obstacle}: change that setting, or the schedule"
 
     def refused(
         self, jobs: Mapping[str, ScheduledJob], code: Mapping[str, ScheduledJob]
@@ -85,9 +85,11 @@ class AllowedTasks:
                     yield from self._forbidden_callback(callback)
             elif name == "headers" and isinstance(value, dict | None):
                 reserved = (
-                    each for each in value or () if each in _PROTOCOL_HEADERS or hasattr(Context, each)
+                    header
+                    for header in value or ()
+                    if header in _PROTOCOL_HEADERS or hasattr(Context, header)
                 )
-                yield from (f"the header {each!r}" for each in reserved)
+                yield from (f"the header {header!r}" for header in reserved)
             elif name not in _HARMLESS and not (name == "serializer" and value in _SERIALIZERS):
                 yield f"the option {name!r}"
 
@@ -105,4 +107,4 @@ class AllowedTasks:
         # Celery's own tasks, such as celery.map, start whichever tasks their arguments name.
         if task.startswith("celery."):
             return task in patterns
-        return any(fnmatchcase(task, each) for each in patterns)
+        return any(fnmatchcase(task, pattern) for pattern in patterns)

@@ -73,8 +73,8 @@ class Dispatcher:
         sent = []
         for planned in self._note_intent(part):
             with isolated(f"sending {occurrence_text(planned.record.occurrence)}"):
-                if each := self._try_to_publish(planned):
-                    sent.append(each)
+                if published := self._try_to_publish(planned):
+                    sent.append(published)
         self._note_published(sent)
 
     def dispatch_first(self, planned: Seen[Open]) -> None:
@@ -94,13 +94,13 @@ class Dispatcher:
 
     def setback(self) -> LastingError:
         """Return why no message leaves. If only one of several jobs fails, that is the job's own fault."""
-        found = self._rejections
+        rejections = self._rejections
         planned = self.definitions.planned
-        if found is None or datetime.now(UTC) > found.last + _SETBACK_ENDS:
+        if rejections is None or datetime.now(UTC) > rejections.last + _SETBACK_ENDS:
             return LastingError()
-        is_general = len(found.jobs) > 1 or len(planned) - (CLEAN_UP in planned) == 1
+        is_general = len(rejections.jobs) > 1 or len(planned) - (CLEAN_UP in planned) == 1
         return (
-            LastingError(found.error, (found.last - found.since).total_seconds())
+            LastingError(rejections.error, (rejections.last - rejections.since).total_seconds())
             if is_general
             else LastingError()
         )
@@ -115,7 +115,7 @@ class Dispatcher:
 
     def forget_closed(self, opened: Collection[Seen[Open]]) -> None:
         """Forget which messages were sent, except for the runs that are still open."""
-        messages = {_message_key(each.record) for each in opened}
+        messages = {_message_key(seen.record) for seen in opened}
         self._attempted &= messages
         for closed in self._paused.keys() - messages:
             del self._paused[closed]
@@ -123,21 +123,21 @@ class Dispatcher:
     def _note_intent(self, part: Sequence[Seen[Open]]) -> list[Seen[Open]]:
         """Write this leader's nonce into the records of these runs. Return those that need not wait."""
         part = [planned for planned in part if not self._is_held_back(planned.record)]
-        signed = [each for each in part if each.record.planner == self.nonce]
-        unsigned = [each for each in part if each.record.planner != self.nonce]
+        signed = [seen for seen in part if seen.record.planner == self.nonce]
+        unsigned = [seen for seen in part if seen.record.planner != self.nonce]
         keys = self.store.keys
         fence = self.store.fence
         known = self.definitions.revision_of
         steps = [
             beat_transactions.intend(
-                keys, fence, each, self.nonce, known(each.record.job), self.definitions.hold
+                keys, fence, seen, self.nonce, known(seen.record.job), self.definitions.hold
             )
-            for each in unsigned
+            for seen in unsigned
         ]
-        for each, outcome in zip(unsigned, self.store.send_all(steps), strict=True):
+        for intended, outcome in zip(unsigned, self.store.send_all(steps), strict=True):
             if isinstance(outcome, Written):
-                record = msgspec.structs.replace(each.record, planner=self.nonce)
-                signed.append(Seen(record, outcome.revision, each.create_revision))
+                record = msgspec.structs.replace(intended.record, planner=self.nonce)
+                signed.append(Seen(record, outcome.revision, intended.create_revision))
         return signed
 
     def _is_held_back(self, record: Open) -> bool:
@@ -218,10 +218,10 @@ class Dispatcher:
         fence = self.store.fence
         now = self.store.clock()
         steps = []
-        for each, queue in sent:
-            job = self.definitions.job_of(each)
+        for planned, queue in sent:
+            job = self.definitions.job_of(planned)
             expires = job.timing.expiry(now) if job else None
-            steps.append(beat_transactions.mark_published(keys, fence, each, now, expires, queue))
+            steps.append(beat_transactions.mark_published(keys, fence, planned, now, expires, queue))
         self.store.send_all(steps)
 
 

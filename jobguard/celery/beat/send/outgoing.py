@@ -116,12 +116,13 @@ def why_broadcast(app: Any, exchange: Any, declare: Sequence[Any] | None) -> str
     bound = {
         queue.name: queue
         for queue in (*app.amqp.queues.values(), *(declare or ()))
-        if (its := getattr(queue, "exchange", None)) and (its.name, its.type) == (name, "fanout")
+        if (own_exchange := getattr(queue, "exchange", None))
+        and (own_exchange.name, own_exchange.type) == (name, "fanout")
     }
     if not bound:
         return ""
     # On RabbitMQ, the workers that share a queue get a message once. Redis gives it to each of them.
-    is_shared = len(bound) == 1 and not any(each.auto_delete or each.exclusive for each in bound.values())
+    is_shared = len(bound) == 1 and not any(queue.auto_delete or queue.exclusive for queue in bound.values())
     if is_shared and app.connection_for_write().transport.driver_type != "redis":
         return ""
     return f"{BROADCAST} through the fanout exchange {name!r}, so each worker runs it as an ordinary call"

@@ -193,13 +193,13 @@ class Publisher:
             return SendResult(Sent.UNSENDABLE, why)
         is_unanswered = _is_unanswered(error, self._scheduler.connection.connection_errors)
         # RabbitMQ refuses a login and a single message with the same error. Only a new connection can tell.
-        is_refused = any(getattr(each, "reply_code", None) == 403 for each in _causes(error))
+        is_refused = any(getattr(cause, "reply_code", None) == 403 for cause in _causes(error))
         if not is_unanswered and not (is_refused and self.broker_error()):
-            is_cut = any(isinstance(each, OSError) for each in _causes(error))
+            is_cut = any(isinstance(cause, OSError) for cause in _causes(error))
             return SendResult(Sent.MAYBE if seen.has_left or is_cut else Sent.REJECTED, why)
         self._broker_failed = True
         # A frozen or slow broker may still read the message. If the broker is down, it has not arrived.
-        timed_out = any(isinstance(each, TimeoutError) for each in _causes(error))
+        timed_out = any(isinstance(cause, TimeoutError) for cause in _causes(error))
         is_gone = not seen.has_left and not timed_out and self.broker_error()
         return SendResult(Sent.NO if is_gone else Sent.UNANSWERED, why)
 
@@ -273,9 +273,9 @@ def _is_unanswered(error: BaseException, connection_errors: tuple[type[Exception
     """Return whether an error means that the broker is down or silent, not that it rejected one message."""
     # Kombu wraps the broker's errors. A task's own `apply_async` may raise others, as from a database.
     return any(
-        isinstance(each, TimeoutError)
-        or (isinstance(each, OperationalError) and isinstance(each.__cause__, connection_errors))
-        for each in _causes(error)
+        isinstance(cause, TimeoutError)
+        or (isinstance(cause, OperationalError) and isinstance(cause.__cause__, connection_errors))
+        for cause in _causes(error)
     )
 
 

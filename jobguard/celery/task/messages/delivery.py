@@ -93,7 +93,9 @@ class Delivery:
         if not (name := (self.request.delivery_info or {}).get("exchange")):
             return Spread.ONE
         exchanges = (queue.exchange for queue in self.task.app.amqp.queues.values())
-        to_all = any(each and each.name == name and each.type == "fanout" for each in exchanges)
+        to_all = any(
+            exchange and exchange.name == name and exchange.type == "fanout" for exchange in exchanges
+        )
         return Spread.ALL if to_all else Spread.UNKNOWN
 
     def fate(self, event: NotRun | Death, **facts: Any) -> Fate:

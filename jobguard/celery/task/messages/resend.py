@@ -107,7 +107,9 @@ def publish(again: Signature, after_s: float, call: object, wait_s: float = _BRO
     `wait_s` is the time to wait for an unreachable broker. It is 0 in the worker's event loop, which must not
     wait.
     """
-    if after_s and any(str(again.options.get(each)).endswith(".fifo") for each in ("queue", "routing_key")):
+    if after_s and any(
+        str(again.options.get(option)).endswith(".fifo") for option in ("queue", "routing_key")
+    ):
         # A worker holds the copy until it is due, and meanwhile SQS delivers no other message of its group.
         again.set(MessageGroupId=secrets.token_hex(16))
     countdown = max(after_s, _DELAY_MIN_S) if after_s else 0.0

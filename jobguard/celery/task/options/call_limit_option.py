@@ -139,7 +139,7 @@ def _names(value: object, signature: inspect.Signature) -> tuple[str, ...]:
 
 
 def _kwargs_parameter(signature: inspect.Signature) -> str | None:
-    kinds = {each.kind: name for name, each in signature.parameters.items()}
+    kinds = {parameter.kind: name for name, parameter in signature.parameters.items()}
     return kinds.get(inspect.Parameter.VAR_KEYWORD)
 
 

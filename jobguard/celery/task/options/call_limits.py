@@ -141,7 +141,7 @@ class LimitedCall:
                     line.ours.key, line.ours.token, lease, line.ours.lease == lease.lock_lease != 0
                 )
             if line is not None:
-                if any(self._is_on_lock_lease(each) for each in line.turns):
+                if any(self._is_on_lock_lease(call) for call in line.turns):
                     longest_s = settings.claim_timeout + lock_leases.TTLS * settings.session_ttl
                 if done := self._completed_already(line.completed):
                     return done
@@ -284,7 +284,7 @@ class LimitedCall:
     ) -> bool:
         """Wait until the key may be free for this call. Returns False if `give_up_at` comes first."""
         process = self.process
-        before = (each.key for each in line.before)
+        before = (call.key for call in line.before)
 
         def has_new_lease() -> bool:
             return process.lease().id != lease.id
@@ -303,21 +303,23 @@ class LimitedCall:
         it.
         """
         own = self._own_ids() if line.before else set()
-        same = [each for each in line.before if each.turn and each.turn.task_id in own]
-        for each in same:
-            assert each.turn is not None
-            theirs = self._worker_of(each)
+        same = [call for call in line.before if call.turn and call.turn.task_id in own]
+        for same_call in same:
+            assert same_call.turn is not None
+            theirs = self._worker_of(same_call)
             # A restored store may have this delivery's own entry, on the worker's former lease.
-            if each.turn.nonce == self.nonce:
-                self._step_aside(each)
+            if same_call.turn.nonce == self.nonce:
+                self._step_aside(same_call)
             elif (
                 self.unscheduled
                 and not hasattr(self.request, POSTPONED)
-                and each.turn.r >= self.r
+                and same_call.turn.r >= self.r
                 # Its worker may have another lease by now, and still keep the lock lease.
-                and (theirs == lease.id or any(map(self._is_renewed, dict.fromkeys((theirs, each.lease)))))
+                and (
+                    theirs == lease.id or any(map(self._is_renewed, dict.fromkeys((theirs, same_call.lease))))
+                )
             ):
-                text = f"second delivery, already running or in line on {each.holder}"
+                text = f"second delivery, already running or in line on {same_call.holder}"
                 logger.info("%s not run: %s", self, text)
                 raise Dropped(text)
         return bool(same)
@@ -414,8 +416,8 @@ class LimitedCall:
         """Skip this call. Postpone it instead if all calls in its lock's queue work for other periods."""
         why = self._taken_by(stood)
         ours = self._turn().sent_by
-        theirs = [each.turn.sent_by if each.turn else None for each in stood]
-        is_owed = ours and theirs and all(each and is_other_work(ours, each) for each in theirs)
+        theirs = [call.turn.sent_by if call.turn else None for call in stood]
+        is_owed = ours and theirs and all(planned and is_other_work(ours, planned) for planned in theirs)
         # A call with a `wait` is not postponed, because it would block a pool process at each return.
         may_come_back = self.unscheduled and self.option.kind == "lock" and not self.option.wait
         if is_owed and may_come_back and _postpone(self, _AFTER_OTHER_WORK_S):

@@ -142,7 +142,7 @@ class ClaimJournal:
     def of_dead_workers(self) -> list["ClaimJournal"]:
         """Return the journals that dead workers of the same store and namespace have left on this host."""
         store = self.folder.name.rpartition("-")[0]
-        return [each for each in _abandoned() if each.folder.name.startswith(store)]
+        return [journal for journal in _abandoned() if journal.folder.name.startswith(store)]
 
 
 def _name(entry: JournalEntry) -> str:
@@ -151,10 +151,10 @@ def _name(entry: JournalEntry) -> str:
 
 
 def remove_old_journals() -> None:
-    for each in _abandoned():
+    for journal in _abandoned():
         with suppress(FileNotFoundError):
-            if each.folder.stat().st_mtime < time.time() - _KEPT_S:
-                each.remove()
+            if journal.folder.stat().st_mtime < time.time() - _KEPT_S:
+                journal.remove()
 
 
 def _abandoned() -> Iterator[ClaimJournal]:

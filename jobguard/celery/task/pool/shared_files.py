@@ -320,7 +320,7 @@ class WorkerDirectory:
 
     def is_guarded(self, pid: int | None, task: str) -> bool:
         if pid is None:
-            return _digest(task) in (each.partition("-")[2] for each in self.files.names("guards-"))
+            return _digest(task) in (name.partition("-")[2] for name in self.files.names("guards-"))
         return self.files.has(f"guards-{pid}-{_digest(task)}")
 
     def leave_unsent(self, nonce: str, transaction: bytes) -> None:
@@ -398,12 +398,12 @@ class WorkerDirectory:
         return self._take("refusal-")[:REJECTED_MAX]
 
     def _take(self, prefix: str) -> list[bytes]:
-        found = []
+        records = []
         for name in self.files.names(prefix):
             if record := self.files.read(prefix + name):
-                found.append(record)
+                records.append(record)
                 self.files.remove(prefix + name)
-        return found
+        return records
 
     def remove(self) -> None:
         """Let no new process find the directory. Pool processes that still live continue with it."""

@@ -71,9 +71,9 @@ def _only_stack() -> list[Call]:
 
 def _stack_here(nonce: str) -> list[Call] | None:
     """Return the stack of a body in a thread or greenlet of this process, or None if there is none."""
-    if (found := _running.get(nonce)) is None:
+    if (running := _running.get(nonce)) is None:
         return None
-    body, greenlet = found
+    body, greenlet = running
     return calls_from(body.frame, greenlet)
 
 
@@ -97,10 +97,10 @@ def _ask(files: MemoryFiles, pid: int) -> list[Call]:
     until = time.monotonic() + _ANSWER_S
     while time.monotonic() < until:
         if (answer := files.read(f"dump-{pid}")) and answer.startswith(request):
-            return [Call(*each) for each in json.loads(answer.removeprefix(request))]
+            return [Call(*fields) for fields in json.loads(answer.removeprefix(request))]
         time.sleep(_PAUSE_S)
     return []
 
 
 def _process_with(directory: WorkerDirectory, nonce: str) -> int | None:
-    return next((pid for pid, each in directory.reports().items() if each.nonce == nonce), None)
+    return next((pid for pid, report in directory.reports().items() if report.nonce == nonce), None)

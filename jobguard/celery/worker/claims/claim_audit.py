@@ -23,7 +23,9 @@ Claims = dict[bytes, tuple[int, Active]]
 
 def regain_claims(shared: Shared, lease: int) -> None:
     """Put the claims of spared bodies on a new lease. Stop those whose attempts were given up meanwhile."""
-    nonces = {each.nonce for each in shared.reports() if each.sparing.keeps_claim and each.lease != lease}
+    nonces = {
+        report.nonce for report in shared.reports() if report.sparing.keeps_claim and report.lease != lease
+    }
     if not nonces:
         return
     client = shared.client
@@ -68,7 +70,7 @@ def compare_claims(shared: Shared, lease: int) -> list[ActivityReport]:
 def _keys_on(shared: Shared, lease: int) -> tuple[bytes, ...]:
     """Return the keys on a lease of the worker, and those on its lock lease."""
     leases = (lease, shared.lock_session.lease_id) if shared.lock_session else (lease,)
-    return tuple(key for each in leases for key in shared.client.time_to_live(each, keys=True).keys)
+    return tuple(key for lease_id in leases for key in shared.client.time_to_live(lease_id, keys=True).keys)
 
 
 def _places_among(shared: Shared, keys: Iterable[bytes]) -> dict[bytes, str]:
@@ -77,10 +79,10 @@ def _places_among(shared: Shared, keys: Iterable[bytes]) -> dict[bytes, str]:
 
 
 def _claims_among(shared: Shared, keys: Iterable[bytes], lease: int) -> Claims:
-    found = (shared.client.get(key) for key in keys if shared.keys.parts(key)[0] == "active")
+    active = (shared.client.get(key) for key in keys if shared.keys.parts(key)[0] == "active")
     # Another worker may have begun a retry of the run since we listed the keys.
     return {
-        kv.key: (kv.create_revision, decode(kv.value, Active)) for kv in found if kv and kv.lease == lease
+        kv.key: (kv.create_revision, decode(kv.value, Active)) for kv in active if kv and kv.lease == lease
     }
 
 

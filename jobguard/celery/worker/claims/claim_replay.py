@@ -124,8 +124,8 @@ class ClaimReplay:
         """Remove the journal. It stays if the store is unreachable, because a failover may be under way."""
         if self.journal and self._shared.lease.answer_due_at > boottime() - _ANSWER_S:
             # Without this journal, those of earlier workers would seem to have all claims of this host.
-            for each in (*self.journal.of_dead_workers(), self.journal):
-                each.remove()
+            for journal in (*self.journal.of_dead_workers(), self.journal):
+                journal.remove()
 
     # --- after a failover ---
 
@@ -136,7 +136,7 @@ class ClaimReplay:
         is_ready = failover and (join.cluster, join.lease) == (failover.cluster, self._shared.lease.id)
         self._failover = failover if is_ready else None
         if self.journal and (failover := self._recent_failover()):
-            running = (each.nonce for each in self._shared.reports() if each.sparing.keeps_claim)
+            running = (report.nonce for report in self._shared.reports() if report.sparing.keeps_claim)
             self._replay(failover, self.journal, dict.fromkeys(running, join.lease))
             self._replay_dead_workers()
 

@@ -100,9 +100,9 @@ class Reaper:
                     return AGAIN_S
                 # End the process only once, because the system may soon give its id to another one.
                 to_end = None
-            found: Found = None
+            outcome: Found = None
             try:
-                found = self._reap(pid, delivery, ending, reason)
+                outcome = self._reap(pid, delivery, ending, reason)
             except JobguardError as error:
                 logger.warning("jobguard: process %s ended; its claim is not freed yet: %s", pid, error)
                 again = AGAIN_S if self._shared.session or late else None
@@ -113,9 +113,9 @@ class Reaper:
             if callback is not None and callback in self._pending:
                 if again is None or not self._shared.session or boottime() >= give_up_at:
                     self._pending.remove(callback)
-                    callback(found)
+                    callback(outcome)
             elif again is None and late is not None:
-                self._call_in_loop(late, found)
+                self._call_in_loop(late, outcome)
             return again
 
         self._shared.background.add(work)
@@ -126,9 +126,9 @@ class Reaper:
 
     def _call_reaped(self) -> None:
         while self._reaped:
-            then, found = self._reaped.popleft()
+            then, outcome = self._reaped.popleft()
             try:
-                then(found)
+                then(outcome)
             except Exception:
                 # For example, the result backend may fail. In the event loop that would end the worker.
                 logger.exception("jobguard: Celery could not report how the task of a dead process has ended")
@@ -189,8 +189,8 @@ class Reaper:
         self._loop_went_round = False
         if went_round:
             self.in_loop(self._note_round)
-        found = self._shared.directory.reports().items()
-        dead = {pid: r for pid, r in found if pid not in self._reaping and not is_running(pid)}
+        reports = self._shared.directory.reports().items()
+        dead = {pid: r for pid, r in reports if pid not in self._reaping and not is_running(pid)}
         for pid in dead.keys() & self._seen_dead:
             # A body that died with its process is lost in any case. So its claim need not wait for the loop.
             if went_round or dead[pid].has_body:
@@ -241,12 +241,14 @@ def end_leftovers(directory: WorkerDirectory) -> None:
 
 def _programs_since(group: int, began: float) -> set[int]:
     """Return the members of a process group, except those from before `began` and their descendants."""
-    members = [each for each in processes() if each.group == group and not each.is_zombie]
+    members = [process for process in processes() if process.group == group and not process.is_zombie]
     # Some sandboxes give 0 as the start of every process.
-    older = {each.pid for each in members if 0 < each.start_tick < int(began * os.sysconf("SC_CLK_TCK"))}
-    while children := {each.pid for each in members if each.parent in older} - older:
+    older = {
+        member.pid for member in members if 0 < member.start_tick < int(began * os.sysconf("SC_CLK_TCK"))
+    }
+    while children := {member.pid for member in members if member.parent in older} - older:
         older |= children
-    return {each.pid for each in members} - older
+    return {member.pid for member in members} - older
 
 
 def is_running(pid: int) -> bool:

@@ -89,16 +89,16 @@ class UnclaimedRuns:
         """Whether a pool process guards the task. Without `pid`, whether any of this worker's does."""
         # Look at our own process too, because with greenlets Celery gives a greenlet's id as the pid.
         where = pid, self._pid
-        if any((each, task) in self._guarded for each in where):
+        if any((pid, task) in self._guarded for pid in where):
             return True
-        found = {(each, task) for each in where if self._shared.directory.is_guarded(each, task)}
-        self._guarded |= found
-        return bool(found)
+        guarded = {(pid, task) for pid in where if self._shared.directory.is_guarded(pid, task)}
+        self._guarded |= guarded
+        return bool(guarded)
 
     def forget(self, pid: int) -> None:
         """Forget a pool process that has ended, because a new one may get its id."""
         # Copy the set, because the event loop may add to it meanwhile.
-        self._guarded = {each for each in self._guarded.copy() if each[0] != pid}
+        self._guarded = {pair for pair in self._guarded.copy() if pair[0] != pid}
 
     def _end_if_unclaimed(self, delivery: Delivery, retried: bool) -> float | None:
         """Record a run as `unclaimed`, unless a delivery has claimed the attempt.

@@ -153,7 +153,7 @@ class LeaseKeeper:
             if report.activity is Activity.STOPPABLE and is_late(report) and is_running(pid):
                 shared.directory.note_kill(pid, why_late(report.sparing))
                 kill_group(pid)
-        here = (each for each in shared.reports_here() if each.sparing.rival is not Rival.NEXT_RUN)
+        here = (report for report in shared.reports_here() if report.sparing.rival is not Rival.NEXT_RUN)
         self.log_unstoppable(filter(is_late, here), "outlives its lease", counts=True)
         self._kill_at = {lease: at for lease, at in self._kill_at.items() if at > moment - 60}
 
@@ -162,8 +162,8 @@ class LeaseKeeper:
 
         `counts` says that the outcome of a spared body will still be recorded.
         """
-        found = [report for report in reports if report.has_body and not report.incarnation]
-        for report in found:
+        unstoppable = [report for report in reports if report.has_body and not report.incarnation]
+        for report in unstoppable:
             if report.nonce not in self._logged:
                 is_spared = counts and report.sparing.keeps_claim
                 write_log(
@@ -174,4 +174,4 @@ class LeaseKeeper:
                     "a rerun may start alongside it" if is_spared else "its outcome will not count",
                 )
         running = {report.nonce for report in self._shared.reports_here()}
-        self._logged = (self._logged & running) | {report.nonce for report in found}
+        self._logged = (self._logged & running) | {report.nonce for report in unstoppable}

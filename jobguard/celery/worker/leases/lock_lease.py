@@ -38,7 +38,7 @@ class LockLeaseKeeper:
                 elif self._stored != (record, lease):
                     self._bind(session, record, lease, is_new=False)
             # Bodies on the former lease must end first, or the new one would give them more time.
-            elif self.is_wanted and beats and not any(each.sparing.has_lock for each in shared.reports()):
+            elif self.is_wanted and beats and not any(report.sparing.has_lock for report in shared.reports()):
                 shared.locks_go_with = 0
                 self._stored = None
                 shared.lock_session = Session(shared.client, lock_leases.TTLS * shared.ttl)

@@ -131,14 +131,14 @@ class HealthCheck:
         find = self._route_finder(reader)
         reading = _Reading(summaries, _by_job(runs), late, _by_job(self._accounts.records.values()), hold)
         items = list(self._judge_all(reading, find, now))
-        items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
-        gone = (late.keys() | summaries.keys() | self._failing.records.keys()) - {each.job for each in items}
-        retired = gone.union(each.job for each in items if each.disabled) - {CLEAN_UP}
-        waiting = (each for job in sorted(gone) for each in late.get(job, ()))
-        withdrawn = {job: each for job, each in self._gone.records.items() if not self._is_planned(job)}
+        items.sort(key=lambda job: (not job.urgent, not job.troubled, job.job))
+        gone = (late.keys() | summaries.keys() | self._failing.records.keys()) - {job.job for job in items}
+        retired = gone.union(job.job for job in items if job.disabled) - {CLEAN_UP}
+        waiting = (run for job in sorted(gone) for run in late.get(job, ()))
+        withdrawn = {job: record for job, record in self._gone.records.items() if not self._is_planned(job)}
         loose_ends = LooseEnds(
             unguarded=behind.unguarded,
-            without_job=[each for each in waiting if is_overdue(each, NOTHING, find)],
+            without_job=[run for run in waiting if is_overdue(run, NOTHING, find)],
             retired=list(self._bad_ends(retired, summaries, now)),
             unreadable=self._unreadable(reader.keys, opened, runs),
             unknown_times=self._unknown_times(),
@@ -245,12 +245,12 @@ class HealthCheck:
         self, jobs: set[str], summaries: Mapping[str, JobSummary], now: datetime
     ) -> Iterator[BadEnd]:
         for job in sorted(jobs):
-            found = bad_end(job, summaries.get(job, _NO_SUMMARY).last, self._failing.records.get(job))
-            if found and now - found.finished < RETIRED_FOR:
-                yield found
+            last_bad = bad_end(job, summaries.get(job, _NO_SUMMARY).last, self._failing.records.get(job))
+            if last_bad and now - last_bad.finished < RETIRED_FOR:
+                yield last_bad
 
     def _unreadable(self, keys: Keys, opened: KeyValues, runs: Sequence[Run]) -> list[str]:
-        jobs = {job for each in self.jobs.records for job in each.unreadable}
+        jobs = {job for kind in self.jobs.records for job in kind.unreadable}
         if len(opened) > sum(run.trigger != "host" for run in runs):
             shown = {keys.open(run.occurrence) for run in runs}
             jobs |= {keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
@@ -262,7 +262,8 @@ class HealthCheck:
     def _is_schedule_empty(self) -> bool:
         schedules = self.jobs.schedules
         return not (
-            schedules.unreadable or any(each.fills_the_schedule for each in schedules.records.values())
+            schedules.unreadable
+            or any(schedule.fills_the_schedule for schedule in schedules.records.values())
         )
 
     def _unknown_times(self) -> list[str]:
@@ -303,10 +304,10 @@ def job_health(client: Client, *, stale: bool = False) -> HealthReport:
 
 def health_of(client: Client, job: str, *, stale: bool = False) -> JobHealth:
     """Return the health of one job. Raises NotFound if it is not planned."""
-    found = next((each for each in job_health(client, stale=stale).items if each.job == job), None)
-    if found is None:
+    own = next((health for health in job_health(client, stale=stale).items if health.job == job), None)
+    if own is None:
         raise no_such_job(Reader(client, stale), job)
-    return found
+    return own
 
 
 def ended_after_removal(reader: Reader, runs: Sequence[BadEnd]) -> list[BadEnd]:
@@ -317,23 +318,29 @@ def ended_after_removal(reader: Reader, runs: Sequence[BadEnd]) -> list[BadEnd]:
     if not runs:
         return []
     seen = first_readable(reader.read_one(reader.keys.acknowledged(Kind.ENDED_WITHOUT_JOB)), Acknowledgement)
-    runs = [each for each in runs if not seen or seen.at < each.finished]
+    runs = [run for run in runs if not seen or seen.at < run.finished]
     changes = schedule_changes(reader.client, limit=_CHANGES_READ, stale=reader.stale).items
     # A beat disables a job by installing it for the last time.
-    at = {each.job: each.at for each in reversed(changes) if each.action in ("withdraw", "remove", "install")}
-    return [each for each in runs if each.job in at and at[each.job] < each.finished]
+    at = {
+        change.job: change.at
+        for change in reversed(changes)
+        if change.action in ("withdraw", "remove", "install")
+    }
+    return [run for run in runs if run.job in at and at[run.job] < run.finished]
 
 
 def _usual_zone(jobs: PlannedJobs) -> str:
     """Return the zone that most crontabs have, which is the application's. Celery's own job comes last."""
     definitions = (*jobs.schedules.records.values(), *jobs.of_hosts.records.values())
-    celerys = next((each.zone for each in definitions if each.job == CLEAN_UP), "UTC")
-    zones = Counter(each.zone for each in definitions if each.has_zone and each.job != CLEAN_UP)
+    celerys = next((definition.zone for definition in definitions if definition.job == CLEAN_UP), "UTC")
+    zones = Counter(
+        definition.zone for definition in definitions if definition.has_zone and definition.job != CLEAN_UP
+    )
     return max(sorted(zones), key=zones.__getitem__, default=celerys)
 
 
 def _by_job(runs: Iterable[_OfJob]) -> dict[str, list[_OfJob]]:
-    found: dict[str, list[_OfJob]] = {}
-    for each in runs:
-        found.setdefault(each.job, []).append(each)
-    return found
+    grouped: dict[str, list[_OfJob]] = {}
+    for run in runs:
+        grouped.setdefault(run.job, []).append(run)
+    return grouped

@@ -37,11 +37,15 @@ def problems_of_ended_runs(
 ) -> Iterator[JobHealth]:
     last = facts.summary.last
     if last and work_of(last) is Work.OWED:
-        found = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
-        is_replaced = _is_replaced(found, last, facts, now)
-        yield replace(found.having(Kind.REPLACED, found.why), state=found.state) if is_replaced else found
+        problem = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
+        is_replaced = _is_replaced(problem, last, facts, now)
+        yield (
+            replace(problem.having(Kind.REPLACED, problem.why), state=problem.state)
+            if is_replaced
+            else problem
+        )
         # If the run has failed by its subtasks, they are no second problem.
-        if found.subtasks:
+        if problem.subtasks:
             return
     elif due := _left_by_hosts(facts):
         why = (
@@ -93,12 +97,12 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
     if ground is Ground.EXIT_CODE:
         # Unrelated commands end with the same exit code, so only their output can show a common cause.
         detail = printed and f"{detail}: {printed}"
-    found = find(last.task, last.queue) if ground is Ground.NO_WORKER else None
+    route = find(last.task, last.queue) if ground is Ground.NO_WORKER else None
     # What the workers do now says nothing about this run, unless they still could not start it.
-    obstacle = found.text if found and found.problem else ""
+    obstacle = route.text if route and route.problem else ""
     return job.having(
         _BY_GROUND.get(ground, KINDS[last.verdict]),
-        why_dropped(last, obstacle, job.zone) if found else why_ended(last, job.zone),
+        why_dropped(last, obstacle, job.zone) if route else why_ended(last, job.zone),
         last.occurrence,
         since=since,
         host=last.host,
@@ -108,14 +112,14 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
         last_attempt=last_attempt(last).strip() if last.verdict is Verdict.FAILED else "",
         printed=printed,
         subtasks=detail if ground is Ground.SUBTASKS else "",
-        route=found,
+        route=route,
     )
 
 
 def _with_subtasks(job: JobHealth, failing: Failing | None) -> JobHealth:
     """Add to the problem of a bad verdict what is known of that run's subtasks."""
     runs = runs_of(failing) if failing else ()
-    own = next((each for each in runs if each.nominal == job.nominal_time), None)
+    own = next((run for run in runs if run.nominal == job.nominal_time), None)
     if failing is None or own is None:
         return replace(job, repeat_warning=repeat_warning(None)) if job.subtasks else job
     if not job.subtasks:

@@ -223,4 +223,4 @@ class JobFacts:
 
 def need_beat(jobs: Sequence[JobHealth]) -> bool:
     """Whether a beat must lead. Not if hosts start all jobs themselves."""
-    return not jobs or not all(each.by_hosts for each in jobs)
+    return not jobs or not all(job.by_hosts for job in jobs)

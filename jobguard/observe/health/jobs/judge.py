@@ -44,18 +44,18 @@ class _Weight(IntEnum):
 def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
     """Return how a job stands, with its weightiest problem. `find` says who can start a run."""
     about = facts.definition.about if facts.definition else NOTHING
-    overdue = [each for each in facts.late if is_overdue(each, about, find, facts)]
+    overdue = [late for late in facts.late if is_overdue(late, about, find, facts)]
     job = _without_problem(facts, about, overdue, now)
     problems = (
-        replace(each, episode=_episode_of_subtasks(facts, now)) if each.kind in CLOSABLE else each
-        for each in filter(None, _problems(job, facts, overdue, find, now))
+        replace(problem, episode=_episode_of_subtasks(facts, now)) if problem.kind in CLOSABLE else problem
+        for problem in filter(None, _problems(job, facts, overdue, find, now))
     )
-    found = max(problems, key=_weight, default=job)
+    health = max(problems, key=_weight, default=job)
     if stop := stopped(facts, now):
-        found = replace(
-            max(found, _having_stopped(job, found, stop), key=_weight), must_alarm=stop.must_alarm
+        health = replace(
+            max(health, _having_stopped(job, health, stop), key=_weight), must_alarm=stop.must_alarm
         )
-    return _idle_clean_up(found) if job.job == CLEAN_UP else found
+    return _idle_clean_up(health) if job.job == CLEAN_UP else health
 
 
 def _problems(
@@ -138,7 +138,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
 
 def _started_by_hand(facts: JobFacts) -> list[datetime]:
     """Return the planned times of operators' open runs, and of repeats whose subtasks are outstanding."""
-    senders = (each.origin.occurrence for each in facts.accounts)
+    senders = (account.origin.occurrence for account in facts.accounts)
     repeats = {run.nominal for run in senders if is_repeat(run.nominal)}
     return sorted(repeats.union(run.nominal_time for run in facts.runs if run.trigger in BY_HAND))
 
@@ -194,8 +194,10 @@ def _setbacks(facts: JobFacts) -> list[Setback]:
     own = facts.summary.recent.setbacks if facts.summary.recent else []
     if facts.of_subtasks is None:
         return own
-    unclosed = (each for each in facts.of_subtasks.setbacks if not facts.closed or each.at > facts.closed.at)
-    return sorted((*own, *unclosed), key=lambda each: each.at)
+    unclosed = (
+        setback for setback in facts.of_subtasks.setbacks if not facts.closed or setback.at > facts.closed.at
+    )
+    return sorted((*own, *unclosed), key=lambda setback: setback.at)
 
 
 def _idle_clean_up(job: JobHealth) -> JobHealth:

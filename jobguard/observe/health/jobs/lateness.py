@@ -182,9 +182,9 @@ class Lateness:
         opened, running, elections, held = snapshot.ranges
         now = self._client.store_time()
         hold = HoldState.of(reader.keys, held)
-        found = late_runs(reader.keys, self.jobs, opened, running, elections, now=now, hold=hold)
-        self.leader = found.leader
-        return reader.page(found.late, snapshot.revision)
+        behind = late_runs(reader.keys, self.jobs, opened, running, elections, now=now, hold=hold)
+        self.leader = behind.leader
+        return reader.page(behind.late, snapshot.revision)
 
 
 def late(client: Client, *, stale: bool = False) -> Page[Late]:
@@ -221,7 +221,7 @@ def late_runs(
     beat = leading_beat(election_leaders(keys, elections))
     leader = beat.where if beat else ""
     # After a hold, the beat needs a moment to plan the runs that were due in it.
-    found = [] if hold.excuses(now) else list(jobs.unplanned(leader, now))
+    overdue = [] if hold.excuses(now) else list(jobs.unplanned(leader, now))
     unguarded = []
     # Skip the records that newer code has written.
     states = states_of(keys, opened, running, unreadable=lambda *_: None)
@@ -237,10 +237,10 @@ def late_runs(
             late = replace(late, task=record.task, queue=record.queue, error=record.send_error)
             late = replace(late, requested_at=record.requested_at)
             allowed_s = _allowed_s(record, schedule, due)
-            found.append(replace(late, waited_seconds=waited.total_seconds(), allowed_seconds=allowed_s))
+            overdue.append(replace(late, waited_seconds=waited.total_seconds(), allowed_seconds=allowed_s))
         elif record.job in jobs.schedules.revisions:
             unguarded.append(record)
-    return LateRuns(sorted(found, key=lambda each: (-each.seconds, each.job)), unguarded, leader)
+    return LateRuns(sorted(overdue, key=lambda run: (-run.seconds, run.job)), unguarded, leader)
 
 
 def _ready_to_start(
@@ -268,7 +268,7 @@ def _allowed_s(record: Open, schedule: StoredSchedule | None, due: datetime) -> 
     # An `expires` long after the deadline is the job's end date, which says nothing about waiting.
     if record.expires and record.expires <= (record.deadline or record.expires) + GRACE:
         limits.append((record.expires - due).total_seconds())
-    return min((each for each in limits if each is not None), default=None)
+    return min((limit for limit in limits if limit is not None), default=None)
 
 
 def _why_unstarted(record: Open, schedule: StoredSchedule | None, gave_way: bool) -> tuple[Kind, str]:

@@ -56,9 +56,9 @@ def _many_overlaps(hours: Hours, now: datetime) -> str:
     if len(hours.overlapped) < OVERLAPS_HOURS:
         return ""
     day = [(worked, lost) for hour, worked, lost in hours.each() if hour_of(now) - hour < 24]
-    lost = sum(each[1] for each in day)
+    lost = sum(hour[1] for hour in day)
     runs = sum(map(sum, day))
-    if lost < max(OVERLAPS, OVERLAPS_SHARE * runs) or sum(bool(each[1]) for each in day) < OVERLAPS_HOURS:
+    if lost < max(OVERLAPS, OVERLAPS_SHARE * runs) or sum(bool(hour[1]) for hour in day) < OVERLAPS_HOURS:
         return ""
     return f"{lost:,} of {runs:,} runs in the last day were skipped, because an earlier run had not ended."
 
@@ -85,7 +85,7 @@ def _quiet_subtasks(job: JobHealth, facts: JobFacts, now: datetime) -> JobHealth
     if unreported := facts.unreported:
         run = foremost(runs_of(unreported))
         return having(Kind.SUBTASKS_NOT_REPORTED, run.nominal, counts_of(run), unreported.since, run.error)
-    first = min(facts.accounts, key=lambda each: each.look_at or _NEVER, default=None)
+    first = min(facts.accounts, key=lambda account: account.look_at or _NEVER, default=None)
     if first is None or first.look_at is None or first.quiet_since is None:
         return None
     known = first.origin.occurrence.nominal, first.text, first.quiet_since

@@ -41,15 +41,15 @@ def problem_of_open_runs(
     for problem in left:
         if problem.kind is Kind.ABANDONED:
             return problem
-    running = (each for each in facts.runs if each.is_at_work)
-    for run in sorted(running, key=lambda each: each.started_at or now):
+    running = (opened for opened in facts.runs if opened.is_at_work)
+    for run in sorted(running, key=lambda opened: opened.started_at or now):
         if now > hangs_from(facts.definition, summary, run, held_up_until(run, facts.accounts, now)):
             return _hanging(job, summary, run, now)
     if overdue:
-        found = with_late_run(job, overdue[0], overdue[0].kind, find)
+        late_problem = with_late_run(job, overdue[0], overdue[0].kind, find)
         # If the previous run was late, too, the problem began with that run.
-        continues = found.run_id and summary.last and summary.last.verdict is Verdict.LATE
-        return replace(found, since=summary.bad_since) if continues else found
+        continues = late_problem.run_id and summary.last and summary.last.verdict is Verdict.LATE
+        return replace(late_problem, since=summary.bad_since) if continues else late_problem
     for run in facts.runs:
         if run.lost - _at_hosts(run, facts).shutdowns >= CRASHES:
             progress = f" Progress so far: {run.progress.text}." if run.progress else ""
@@ -170,12 +170,12 @@ def with_late_run(job: JobHealth, late: Late, kind: Kind, find: FindRoute) -> Jo
     # These problems have no run to link to yet.
     if kind in (Kind.NOT_PLANNED, Kind.NO_HOST):
         return job.having(kind, why, since=late.nominal_time, nominal_time=late.nominal_time)
-    found = find(late.task, late.queue) if late.kind is Kind.NOT_STARTED else None
+    route = find(late.task, late.queue) if late.kind is Kind.NOT_STARTED else None
     cause = Occurrence(late.job, late.nominal_time)
-    if found and found.problem:
-        why = f"{found.text.removesuffix('.')}, so {the_run(late.nominal_time, job.zone)} waits."
-    elif found:
-        why = f"{why} {found.text}"
+    if route and route.problem:
+        why = f"{route.text.removesuffix('.')}, so {the_run(late.nominal_time, job.zone)} waits."
+    elif route:
+        why = f"{why} {route.text}"
     # A repeat has the planned time of the run that it repeats, and was not late before it was requested.
     since = late.requested_at or late.nominal_time
-    return job.having(kind, why, cause, since=since, route=found, detail=late.error)
+    return job.having(kind, why, cause, since=since, route=route, detail=late.error)

@@ -32,7 +32,7 @@ def retrying(job: JobHealth, facts: JobFacts) -> JobHealth | None:
         job.having(kind, why, run, since=retries.since, error=retries.error, detail=retries.error)
         for kind, run, retries, why in _cases(facts)
     )
-    return min(cases, key=lambda each: (_WORST_FIRST.index(each.kind), each.since), default=None)
+    return min(cases, key=lambda problem: (_WORST_FIRST.index(problem.kind), problem.since), default=None)
 
 
 def _cases(facts: JobFacts) -> Iterator[tuple[Kind, Occurrence, Retries, str]]:
@@ -43,11 +43,11 @@ def _cases(facts: JobFacts) -> Iterator[tuple[Kind, Occurrence, Retries, str]]:
             kind = Kind.KEEPS_RETRYING if is_long else Kind.RETRYING
             yield kind, run.occurrence, retries, f"The run {retries_text(retries)}"
     for account in facts.accounts:
-        for each in account.retrying:
-            allowed_s = max(_allowed_s(each.retries, account.usually_retried), account.origin.timeout_s)
-            kind = Kind.SUBTASKS_KEEP_RETRYING if each.retries.seconds > allowed_s else Kind.RETRYING
-            why = f"{account.text}. A call of {each.task} {retries_text(each.retries)}"
-            yield kind, account.origin.occurrence, each.retries, why
+        for subtask in account.retrying:
+            allowed_s = max(_allowed_s(subtask.retries, account.usually_retried), account.origin.timeout_s)
+            kind = Kind.SUBTASKS_KEEP_RETRYING if subtask.retries.seconds > allowed_s else Kind.RETRYING
+            why = f"{account.text}. A call of {subtask.task} {retries_text(subtask.retries)}"
+            yield kind, account.origin.occurrence, subtask.retries, why
 
 
 def _allowed_s(retries: Retries, usual: Sequence[float]) -> float:
@@ -58,7 +58,9 @@ def _allowed_s(retries: Retries, usual: Sequence[float]) -> float:
 
 def held_up_until(run: Run, accounts: Sequence[OpenAccount], now: datetime) -> datetime | None:
     """Return until when a run has waited for the retries of its subtasks. That is not hanging."""
-    account = next((each for each in accounts if each.origin.occurrence == run.occurrence), None)
+    account = next(
+        (candidate for candidate in accounts if candidate.origin.occurrence == run.occurrence), None
+    )
     if account is None or not run.waits_for:
         return None
     return now if account.retrying else account.retried_until

@@ -114,11 +114,11 @@ def _due(facts: JobFacts, definition: StoredSchedule, after: datetime, now: date
         runs = summary.bad + (summary.blocked.count if summary.blocked else 0) + len(facts.runs)
         first = summary.bad_since or (summary.blocked.since if summary.blocked else None)
         return [max(first or latest.nominal, after)] * min(runs, wanted) if latest else []
-    found = list(islice(takewhile(lambda each: each <= now, times.after(after)), wanted))
-    if held := [each for each in found if facts.hold.covers(each)]:
-        later = takewhile(lambda each: each <= now, times.after(facts.hold.end))
-        found = list(islice((*found[: found.index(held[0])], *islice(later, wanted)), wanted))
-    return found
+    passed = list(islice(takewhile(lambda due: due <= now, times.after(after)), wanted))
+    if held := [due for due in passed if facts.hold.covers(due)]:
+        later = takewhile(lambda due: due <= now, times.after(facts.hold.end))
+        passed = list(islice((*passed[: passed.index(held[0])], *islice(later, wanted)), wanted))
+    return passed
 
 
 def _chosen(facts: JobFacts, definition: StoredSchedule) -> timedelta:
