@@ -64,10 +64,10 @@ def pasteable(fix: str) -> str:
     def escaped(character: re.Match[str]) -> str:
         return "".join(f"\\x{byte:02x}" for byte in character[0].encode(errors="replace"))
 
-    def word(found: re.Match[str]) -> str:
-        if plain(found[0], len(fix)) == found[0]:
-            return found[0]
-        return f"$'{_NOT_LITERAL.sub(escaped, shlex.split(found[0])[0])}'"
+    def word(match: re.Match[str]) -> str:
+        if plain(match[0], len(fix)) == match[0]:
+            return match[0]
+        return f"$'{_NOT_LITERAL.sub(escaped, shlex.split(match[0])[0])}'"
 
     lines = _SHELL_WORD.sub(word, fix).split("\n")
     # Never cut a long command, because it could then select other runs.

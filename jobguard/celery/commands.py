@@ -76,10 +76,10 @@ def _old_schedules(app: "Celery", scheduler: str) -> list["OldSchedule"]:
     return old_schedules(app, scheduler)
 
 
-def _old_beat(app: "Celery", client: "Client", scheduler: str, found: list["OldSchedule"]) -> str:
+def _old_beat(app: "Celery", client: "Client", scheduler: str, schedules: list["OldSchedule"]) -> str:
     from jobguard.celery.old_schedules import old_beat
 
-    return old_beat(app, client, scheduler, found)
+    return old_beat(app, client, scheduler, schedules)
 
 
 def _another_environment(app: "Celery", client: "Client") -> str:

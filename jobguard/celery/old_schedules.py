@@ -52,7 +52,7 @@ def old_schedules(app: Celery, scheduler: str) -> list[OldSchedule]:
     return sorted((ours.get(old.job, old) for old in schedules), key=lambda old: old.job)
 
 
-def old_beat(app: Celery, client: Client, scheduler: str, found: Iterable[OldSchedule]) -> str:
+def old_beat(app: Celery, client: Client, scheduler: str, schedules: Iterable[OldSchedule]) -> str:
     """Say which beat of the old scheduler may still run; empty if there is no sign of one."""
     if scheduler == "redbeat":
         key = RedbeatKeys(app).held_lock()
@@ -69,7 +69,7 @@ def old_beat(app: Celery, client: Client, scheduler: str, found: Iterable[OldSch
             kwargs=old.definition.kwargs,
             portable=True,
         )
-        for old in found
+        for old in schedules
         if old.definition
     ]
     beats = [beat for beat in other_beats(client, schedules=sent) if not _has_ended(beat)]

@@ -38,8 +38,8 @@ def cluster() -> None:
     """Set up the store, check it, and change members and users."""
 
 
-for each in (provision.init, provision.add_host, provision.renew):
-    cluster.add_command(each)
+for subcommand in (provision.init, provision.add_host, provision.renew):
+    cluster.add_command(subcommand)
 
 
 @command(cluster, reads=False, epilog="Example: jobguard cluster status || alert")
@@ -149,17 +149,17 @@ def list_members(call: Invocation) -> None:
     call.answer({"members": list(map(_as_json, listed))}, lambda: _print_members(listed))
 
 
-def _as_json(each: wire.Member) -> dict[str, object]:
+def _as_json(node: wire.Member) -> dict[str, object]:
     return {
-        "id": f"{int(each.ID):x}",
-        "name": each.name,
-        "learner": each.isLearner,
-        "peer_urls": each.peerURLs,
-        "client_urls": each.clientURLs,
+        "id": f"{int(node.ID):x}",
+        "name": node.name,
+        "learner": node.isLearner,
+        "peer_urls": node.peerURLs,
+        "client_urls": node.clientURLs,
     }
 
 
-def _print_members(found: tuple[wire.Member, ...]) -> None:
+def _print_members(nodes: tuple[wire.Member, ...]) -> None:
     rows = [
         (
             f"{int(node.ID):x}",
@@ -168,7 +168,7 @@ def _print_members(found: tuple[wire.Member, ...]) -> None:
             ",".join(node.peerURLs),
             ",".join(node.clientURLs),
         )
-        for node in found
+        for node in nodes
     ]
     print_table(("ID", "NAME", "VOTE", "PEER URLS", "CLIENT URLS"), rows, "No members.")
 
@@ -255,9 +255,9 @@ def replace(call: Invocation, which: str, yes: bool) -> None:
     call.answer({"member": _as_json(added)}, sentence)
 
 
-def _cost_of_removing(call: Invocation, found: wire.Member) -> str:
+def _cost_of_removing(call: Invocation, node: wire.Member) -> str:
     try:
-        return members.cost_of_removing(observe.cluster(call.client), int(found.ID))
+        return members.cost_of_removing(observe.cluster(call.client), int(node.ID))
     except JobguardError as error:
         return f"it is not known which other members answer: {error}"
 
@@ -276,8 +276,8 @@ def _answer_with_members(call: Invocation, sentence: str) -> None:
     call.answer(lambda: {"members": list(map(_as_json, call.client.members()))}, sentence)
 
 
-def _called(found: wire.Member) -> str:
-    return f"{found.name or 'the member that has not started'} ({int(found.ID):x})"
+def _called(node: wire.Member) -> str:
+    return f"{node.name or 'the member that has not started'} ({int(node.ID):x})"
 
 
 def _split(urls: str) -> tuple[str, ...]:

@@ -126,7 +126,7 @@ def rollback(call: Invocation, key: str, revision: int | None, reason: str) -> N
     _answer_with(call, back)
 
 
-def _answer_with(call: Invocation, found: list[Difference]) -> None:
+def _answer_with(call: Invocation, differences: list[Difference]) -> None:
     """Print what differs, with secrets masked, as a diff of the lines that `config get` could print."""
     changes = [
         {
@@ -134,7 +134,7 @@ def _answer_with(call: Invocation, found: list[Difference]) -> None:
             "before": shown_value(difference.key, difference.then),
             "after": shown_value(difference.key, difference.now),
         }
-        for difference in found
+        for difference in differences
     ]
 
     def print_text() -> None:

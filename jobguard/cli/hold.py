@@ -255,10 +255,10 @@ class _Deploy:
                 say_at = time.monotonic() + _LIST_AGAIN_S
             time.sleep(_LOOK_S)
 
-    def _use(self, kept: KeptHold, found: Standstill, child: HeldCommand) -> int:
-        if not found.has_beat:
+    def _use(self, kept: KeptHold, standstill: Standstill, child: HeldCommand) -> int:
+        if not standstill.has_beat:
             _say("no beat is running. If one should be, check that this is its store and its namespace.")
-        _list("not waiting for:", _by_job(found.work))
+        _list("not waiting for:", _by_job(standstill.work))
         if not self.argv:
             kept.detach(self.lasts)
             ending = as_pasted("hold", "--end")
@@ -271,8 +271,8 @@ class _Deploy:
         # The workers that an earlier deploy has started meanwhile have the old code, too.
         if kept.taken_over:
             with suppress(JobguardError):
-                found = kept.standstill()
-        old_workers = tuple(staying(found.workers))
+                standstill = kept.standstill()
+        old_workers = tuple(staying(standstill.workers))
         if code == 0 and old_workers:
             self._leave_to_restart(kept, old_workers)
         return code

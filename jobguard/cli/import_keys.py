@@ -62,11 +62,11 @@ def import_keys(
         )
 
 
-def _print(found: Comparison, written: bool) -> None:
+def _print(comparison: Comparison, written: bool) -> None:
     rows = [
-        (found.missing, "added" if written else "would be added"),
-        (found.same, "are there"),
-        (len(found.differ), f"{'replaced' if written else 'differ'}: {found.differing}"),
-        (found.leased, "belong to leases, and stay behind"),
+        (comparison.missing, "added" if written else "would be added"),
+        (comparison.same, "are there"),
+        (len(comparison.differ), f"{'replaced' if written else 'differ'}: {comparison.differing}"),
+        (comparison.leased, "belong to leases, and stay behind"),
     ]
     print_table(("KEYS", ""), [row for row in rows if row[0]], "There are no such keys.")

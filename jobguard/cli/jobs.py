@@ -148,8 +148,8 @@ def _policy(schedule: observe.Schedule) -> str:
 def _times(schedule: observe.Schedule) -> str:
     """Return the job's times, with long intervals in larger units: "every 1 h 30 min"."""
 
-    def in_units(found: re.Match[str]) -> str:
-        whole = int(found[1])
+    def in_units(match: re.Match[str]) -> str:
+        whole = int(match[1])
         counts = {"d": whole // 86400, "h": whole // 3600 % 24, "min": whole // 60 % 60, "s": whole % 60}
         return " ".join(f"{count} {unit}" for unit, count in counts.items() if count)
 

@@ -386,25 +386,25 @@ def _print_details(run: observe.Run) -> None:
         click.echo()
 
 
-def _print_subtasks(found: RunSubtasks) -> None:
-    last = f" The last one ended at {clock(found.last_ended_at)}." if found.last_ended_at else ""
-    lines = [f"Subtasks: {found.sent:,} sent, {found.counts}.{last}"]
-    if found.incomplete:
+def _print_subtasks(subtasks: RunSubtasks) -> None:
+    last = f" The last one ended at {clock(subtasks.last_ended_at)}." if subtasks.last_ended_at else ""
+    lines = [f"Subtasks: {subtasks.sent:,} sent, {subtasks.counts}.{last}"]
+    if subtasks.incomplete:
         lines.append("Some subtasks could not be counted, so these counts are incomplete.")
-    if found.retrying:
-        lines.append(f"  {found.about_retries}")
-    if found.why_not_reported:
-        lines.append(f"  {found.not_reported:,} not reported: {found.why_not_reported}")
-    for error in found.errors:
+    if subtasks.retrying:
+        lines.append(f"  {subtasks.about_retries}")
+    if subtasks.why_not_reported:
+        lines.append(f"  {subtasks.not_reported:,} not reported: {subtasks.why_not_reported}")
+    for error in subtasks.errors:
         lines += (
             *f"  {error.count:,} {error.how} in {error.task}: {error.error}".replace(
                 "\n", "\n    "
             ).splitlines(),
             *(f"    {id}" for id in error.task_ids),
         )
-    if found.other_failures:
-        lines.append(f"  {found.other_failures:,} with other errors")
-    lines += filter(None, [found.repeat_warning * found.too_many_failed])
+    if subtasks.other_failures:
+        lines.append(f"  {subtasks.other_failures:,} with other errors")
+    lines += filter(None, [subtasks.repeat_warning * subtasks.too_many_failed])
     click.echo("\n".join(map(one_line, lines)) + "\n")
 
 
@@ -412,19 +412,19 @@ def _print_block(title: str, text: str) -> None:
     click.echo("\n".join(map(one_line, (f"{title}:", *text.splitlines()))))
 
 
-def _print_bad_runs(found: BadRuns) -> None:
-    rows = [(run.job, stamp(run.nominal_time), run.verdict, run.why) for run in found.runs]
+def _print_bad_runs(bad: BadRuns) -> None:
+    rows = [(run.job, stamp(run.nominal_time), run.verdict, run.why) for run in bad.runs]
     nothing = "No runs to start again. Only a job's latest run counts: jobguard runs list shows earlier ones."
     print_table(("JOB", "DUE", "VERDICT", "WHY"), rows, nothing)
-    if found.busy:
+    if bad.busy:
         click.echo(
-            f"Left out, because another run is active or about to start: {one_line(', '.join(found.busy))}",
+            f"Left out, because another run is active or about to start: {one_line(', '.join(bad.busy))}",
             err=True,
         )
-    if found.more:
-        click.echo(f"Start the other {found.more} after them.", err=True)
-    if found.runs:
-        click.echo(f"Nothing has started yet: add --confirm {found.count}", err=True)
+    if bad.more:
+        click.echo(f"Start the other {bad.more} after them.", err=True)
+    if bad.runs:
+        click.echo(f"Nothing has started yet: add --confirm {bad.count}", err=True)
 
 
 def _print_rejected(page: observe.Page[observe.Refusal]) -> None:

@@ -26,14 +26,16 @@ def status(call: Invocation) -> None:
     sys.exit(_EXIT_CODES[overall.state])
 
 
-def _print_status(found: observe.Status) -> None:
-    click.echo(one_line(found.summary))
-    if found.new:
-        click.echo(f"{found.new:,} of {found.jobs:,} jobs {'has' if found.new == 1 else 'have'} not run yet.")
-    for news in found.attention:
+def _print_status(overall: observe.Status) -> None:
+    click.echo(one_line(overall.summary))
+    if overall.new:
+        click.echo(
+            f"{overall.new:,} of {overall.jobs:,} jobs {'has' if overall.new == 1 else 'have'} not run yet."
+        )
+    for news in overall.attention:
         if news.is_good_news:
             click.echo(one_line(news.text))
-    for problem in (concern for concern in found.attention if not concern.is_good_news):
+    for problem in (concern for concern in overall.attention if not concern.is_good_news):
         since = f" since {utc(problem.since)}" if problem.since else ""
         click.echo(
             f"\n{one_line(problem.subject)}: {word_for(problem.state)}{since}\n  {one_line(problem.text)}"

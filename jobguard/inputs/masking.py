@@ -105,9 +105,9 @@ def masked_command(command: str) -> str:
     before = ""
     special = ""
 
-    def mask(found: re.Match[str]) -> str:
+    def mask(match: re.Match[str]) -> str:
         nonlocal before, special
-        word = "".join(shlex.split(found[0]))
+        word = "".join(shlex.split(match[0]))
         pair = f"{before}\0{word}"
         before = word
         for pattern in (*_BEFORE_SECRET, *filter(None, [special])):
@@ -118,8 +118,8 @@ def masked_command(command: str) -> str:
         program = word.rpartition("/")[2]
         special = next((it for name, it in _BEFORE_SECRET_OF.items() if re.fullmatch(name, program)), special)
         # A word that was in quotes may be a whole command.
-        inside = masked_command(word) if len(word) < len(found[0]) else word
-        return found[0] if inside == word else shlex.quote(inside)
+        inside = masked_command(word) if len(word) < len(match[0]) else word
+        return match[0] if inside == word else shlex.quote(inside)
 
     return str(masked(_SHELL_WORD.sub(mask, command)))
 

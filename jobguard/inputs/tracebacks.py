@@ -92,8 +92,8 @@ def _is_around_task(calls: TracebackType) -> bool:
     return str(calls.tb_frame.f_globals.get("__name__")).partition(".")[0] in ("jobguard", "celery")
 
 
-def _frame(found: re.Match[str], app: Sequence[str]) -> TracebackPart:
-    file = found["file"] or ""
+def _frame(match: re.Match[str], app: Sequence[str]) -> TracebackPart:
+    file = match["file"] or ""
     packages = {re.split(r"[./]", module)[0] for module in app if module}
     if installed := _INSTALLED.match(file):
         path = installed[1]
@@ -107,9 +107,9 @@ def _frame(found: re.Match[str], app: Sequence[str]) -> TracebackPart:
         is_own = bool(file) and not _NO_APPLICATION.search(file) and not file.startswith(_JOBGUARD)
     if is_own:
         return TracebackPart(
-            found[0], found["margin"], place=f"{path}:{found['line']} in {found['function']}"
+            match[0], match["margin"], place=f"{path}:{match['line']} in {match['function']}"
         )
-    return TracebackPart(_CARETS.sub("", found[0]), found["margin"], library=library)
+    return TracebackPart(_CARETS.sub("", match[0]), match["margin"], library=library)
 
 
 def _fitted(parts: Sequence[TracebackPart]) -> str:

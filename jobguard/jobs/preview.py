@@ -115,8 +115,8 @@ def _phase(period: timedelta, offset: timedelta) -> str:
 def by_the_clock(text: str) -> str:
     """Put each shifted interval in a stored text into words. "every 60 s, 2 s later" says too little."""
 
-    def reworded(found: re.Match[str]) -> str:
-        period, offset = (timedelta(seconds=float(seconds)) for seconds in found.groups())
+    def reworded(match: re.Match[str]) -> str:
+        period, offset = (timedelta(seconds=float(seconds)) for seconds in match.groups())
         return in_words(Every(period, offset), "").replace("Every", "every")
 
     return _SHIFTED.sub(reworded, text)

@@ -69,21 +69,21 @@ def in_zone(text: str, zone: str, written_in: Iterable[str] = (), *, keep: str =
     sources = [zone_or_utc(name) for name in ("UTC", *written_in)]
     target = zone_or_utc(zone)
 
-    def moved(found: re.Match[str]) -> str:
+    def moved(match: re.Match[str]) -> str:
         for source in sources:
-            day = found["day"] or f"{datetime.now(source).date()} "
+            day = match["day"] or f"{datetime.now(source).date()} "
             with suppress(ValueError, OverflowError):
-                wall = datetime.fromisoformat(day + found["time"]).replace(tzinfo=source)
+                wall = datetime.fromisoformat(day + match["time"]).replace(tzinfo=source)
                 for moment in (
                     candidate
                     for candidate in (wall, wall.replace(fold=1))
-                    if candidate.tzname() == found["zone"]
+                    if candidate.tzname() == match["zone"]
                 ):
                     local = moment.astimezone(target)
-                    has_day = found["day"] or local.date() != datetime.now(target).date()
-                    time = "%H:%M:%S %Z" if found["time"].count(":") > 1 else "%H:%M %Z"
+                    has_day = match["day"] or local.date() != datetime.now(target).date()
+                    time = "%H:%M:%S %Z" if match["time"].count(":") > 1 else "%H:%M %Z"
                     return local.strftime(f"%Y-%m-%d {time}" if has_day else time)
-        return found[0]
+        return match[0]
 
     return keep.join(_CLOCK.sub(moved, part) for part in (text.split(keep) if keep else [text]))
 

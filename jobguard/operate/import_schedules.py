@@ -51,13 +51,13 @@ class Move(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def import_schedules(
-    client: Client, scheduler: str, found: Iterable[OldSchedule], *, actor: Actor, write: bool
+    client: Client, scheduler: str, old_schedules: Iterable[OldSchedule], *, actor: Actor, write: bool
 ) -> list[Move]:
     """Add the schedules that are missing, or only say what would be done unless `write`.
 
     A job that was changed here stays as it is.
     """
-    return [_move(client, scheduler, old, actor, write) for old in found]
+    return [_move(client, scheduler, old, actor, write) for old in old_schedules]
 
 
 def imported(client: Client, scheduler: str) -> dict[str, str]:

@@ -24,7 +24,9 @@ def is_plain_read(request: SqlRequest) -> bool:
     return request.kind in ("range", "watch", "list", "status")
 
 
-def empty_answer(request: SqlRequest, found: InstalledSchema, neighbours: Callable[[], Neighbours]) -> bytes:
+def empty_answer(
+    request: SqlRequest, installed: InstalledSchema, neighbours: Callable[[], Neighbours]
+) -> bytes:
     """Return what the SQL function `answer` would. Raises ServerError for a request that is no plain read."""
     if not is_plain_read(request):
         raise ServerError(9, _NO_SCHEMA)
@@ -35,5 +37,5 @@ def empty_answer(request: SqlRequest, found: InstalledSchema, neighbours: Callab
         answer = {"began": 1, "taken": [1], "written": [], "got": [None] * reads}
         answer["answers"] = [{"count": 0}] * reads
     elif request.kind == "status":
-        answer = {"version": found.server_version, "leader": 1, "neighbours": neighbours()}
-    return msgspec.json.encode(answer | {"header": _HEADER, "now": found.now})
+        answer = {"version": installed.server_version, "leader": 1, "neighbours": neighbours()}
+    return msgspec.json.encode(answer | {"header": _HEADER, "now": installed.now})

@@ -34,25 +34,25 @@ class SchemaStep(Enum):
     LEAVE_IT = auto()
 
 
-def next_step(found: InstalledSchema, *, gone_s: float | None, only_reads: bool) -> SchemaStep:
+def next_step(installed: InstalledSchema, *, gone_s: float | None, only_reads: bool) -> SchemaStep:
     """`gone_s` says for how long this process has missed the schema. It is None if it has never used one."""
-    if not found.is_begun:
+    if not installed.is_begun:
         if only_reads:
             return SchemaStep.LEAVE_IT if gone_s is None else SchemaStep.WAIT_FOR_A_RESTORE
-        wait_s = WAIT_IF_VACANT_S if found.is_vacant else WAIT_S
+        wait_s = WAIT_IF_VACANT_S if installed.is_vacant else WAIT_S
         return SchemaStep.CREATE if gone_s is None or gone_s >= wait_s else SchemaStep.WAIT_FOR_A_RESTORE
-    if found.is_whole and found.edition >= EDITION:
+    if installed.is_whole and installed.edition >= EDITION:
         return SchemaStep.USE
     # Wait for the index too, or an upgrade would add it before the restore does.
-    if not (found.is_whole and found.has_index):
+    if not (installed.is_whole and installed.has_index):
         return SchemaStep.WAIT_FOR_THE_REST
-    return SchemaStep.UPGRADE if found.may_upgrade else SchemaStep.ASK_THE_OWNER
+    return SchemaStep.UPGRADE if installed.may_upgrade else SchemaStep.ASK_THE_OWNER
 
 
-def ask_the_owner(found: InstalledSchema) -> str:
+def ask_the_owner(installed: InstalledSchema) -> str:
     return (
         "the schema jobguard is older than this program, and this role may not upgrade it: "
-        f"as the role {found.owner}, run {APPLY}"
+        f"as the role {installed.owner}, run {APPLY}"
     )
 
 

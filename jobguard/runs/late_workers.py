@@ -20,7 +20,7 @@ _MESSAGE = {
 
 
 def what_workers_did(
-    record: Open, found: Workers, listed: Collection[Worker], jobs: Mapping[str, Collection[str]]
+    record: Open, message: Workers, listed: Collection[Worker], jobs: Mapping[str, Collection[str]]
 ) -> str:
     """Describe the workers that should have started a run. `jobs` are those that each worker is running."""
     # A worker that is shutting down has given up its queues, and an old worker does not report them.
@@ -31,7 +31,7 @@ def what_workers_did(
     ]
     more = [f"{len(ours) - _NAMED_MAX} more were connected"] if len(ours) > _NAMED_MAX else []
     none = f"no worker consumed queue {record.queue!r}" if listed else "no worker with jobguard was connected"
-    return _MESSAGE.get(found, "") + ("; ".join(ours[:_NAMED_MAX] + more) or none)
+    return _MESSAGE.get(message, "") + ("; ".join(ours[:_NAMED_MAX] + more) or none)
 
 
 def _what_it_did(worker: Worker, task: str, jobs: Collection[str]) -> str:

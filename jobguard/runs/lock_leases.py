@@ -41,10 +41,10 @@ def bind(keys: Keys, lock_lease: int, record: LockLease, lease: int, *, is_new: 
     return only_if(() if is_new else (compare_present(key),), *writes)
 
 
-def abandoned(found: Collection[KeyValue], beat: str, quiet_s: float) -> Iterator[KeyValue]:
+def abandoned(lease_keys: Collection[KeyValue], beat: str, quiet_s: float) -> Iterator[KeyValue]:
     """Yield the records of the leases that `beat` may revoke, which has made no promise for `quiet_s`."""
-    present = {kv.key for kv in found}
-    for kv in found:
+    present = {kv.key for kv in lease_keys}
+    for kv in lease_keys:
         if not kv.key.endswith(_ALIVE) and kv.key + _ALIVE not in present:
             record = first_readable([kv], LockLease)
             if record and beat in record.beats and quiet_s > record.promise_s:

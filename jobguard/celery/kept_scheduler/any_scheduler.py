@@ -114,14 +114,14 @@ class AnyScheduler:
                 self._entries[name] = self.scheduler.reserve(self._entries[name])
 
     @contextmanager
-    def _one_entry(self, name: str, found: Reading) -> Iterator[None]:
+    def _one_entry(self, name: str, reading: Reading) -> Iterator[None]:
         """If the `with` block raises, record why the entry is not planned. Other entries are not affected."""
         try:
             yield
         except Exception as error:
             if is_outage(error):
                 raise
-            found.unsent[name] = why_unplanned(error)
+            reading.unsent[name] = why_unplanned(error)
 
     def _last_sent(self, entry: Any, row: Row) -> datetime | None:
         # If the scheduler does not keep an entry's last run, `last_run` is only the time at which it was

@@ -179,8 +179,8 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
             reap(Verdict.FAILED, "terminated by a revoke")
             return proceed()
 
-        def then(found: Found) -> None:
-            death, known = found or (Death.OTHERWISE, delivery)
+        def then(outcome: Found) -> None:
+            death, known = outcome or (Death.OTHERWISE, delivery)
             if not self._leave_to_others(exc, death, known):
                 proceed()
                 if death not in _UNSTARTED:
@@ -251,10 +251,10 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
             self.acknowledge()
         return True
 
-    def _found_late(self, found: Found) -> None:
+    def _found_late(self, outcome: Found) -> None:
         """Look after a message whose run is still open, although Celery has reported the call as failed."""
-        if found and found[0] is Death.BEFORE_BODY and not (was_cancelled(self) or was_revoked(self)):
-            self._carry_out(Death.FOUND_LATE, found[1], self._goes_back)
+        if outcome and outcome[0] is Death.BEFORE_BODY and not (was_cancelled(self) or was_revoked(self)):
+            self._carry_out(Death.FOUND_LATE, outcome[1], self._goes_back)
 
     def _carry_out(self, death: Death, delivery: Delivery, celery_requeues: bool) -> Fate:
         unacknowledged = self.task.acks_late and not self.acknowledged

@@ -135,27 +135,27 @@ def is_unknown(client: Client, task: str) -> bool:
     return route(task, "", Reader(client).records("workers", Worker)).problem == "unknown task"
 
 
-def _explained(found: Route, workers: int) -> tuple[Obstacle, str]:
-    queue = f"queue {found.queue!r}" if found.queue else "its queue"
-    task = f"task {found.task!r}"
+def _explained(way: Route, workers: int) -> tuple[Obstacle, str]:
+    queue = f"queue {way.queue!r}" if way.queue else "its queue"
+    task = f"task {way.task!r}"
     if not workers:
         return "no worker", f"No worker with jobguard is connected to consume {queue}."
-    if able := sorted({*found.consumers} & {*found.knowing}):
+    if able := sorted({*way.consumers} & {*way.knowing}):
         return "", f"The {queue} is consumed by {named(able)}, which may be busy."
-    if found.awaits_successor:
-        are = "are" if len(found.finishing) > 1 else "is"
-        return "", f"The run waits for a new worker, while {named(found.finishing)} {are} shutting down."
-    if found.silent:
-        older = f"jobguard on {named(found.silent)} is too old to report that"
+    if way.awaits_successor:
+        are = "are" if len(way.finishing) > 1 else "is"
+        return "", f"The run waits for a new worker, while {named(way.finishing)} {are} shutting down."
+    if way.silent:
+        older = f"jobguard on {named(way.silent)} is too old to report that"
         return "", f"It is unknown whether a worker consumes {queue} and knows {task}: {older}."
-    if not found.knowing:
+    if not way.knowing:
         return "unknown task", f"No worker knows {task}."
-    if not found.queue:
-        busy = f" The pool of {named(found.busy)} is busy." if found.busy else ""
-        return "", f"The {task} is known to {named(found.knowing)}, but its queue was not recorded.{busy}"
-    if not found.consumers:
+    if not way.queue:
+        busy = f" The pool of {named(way.busy)} is busy." if way.busy else ""
+        return "", f"The {task} is known to {named(way.knowing)}, but its queue was not recorded.{busy}"
+    if not way.consumers:
         return "no consumer", f"No worker consumes {queue}."
-    return "unknown task", f"The {task} is unknown to each worker of {queue}: {named(found.consumers)}."
+    return "unknown task", f"The {task} is unknown to each worker of {queue}: {named(way.consumers)}."
 
 
 build_decoders(WorkerAtWork)

@@ -175,36 +175,36 @@ def _no_workers(jobs: Sequence[JobHealth]) -> Iterator[Concern]:
         yield system_concern(Kind.NO_WORKER)
 
 
-def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
+def _loose_ends(ends: LooseEnds) -> Iterator[Concern]:
     # Report unguarded runs before they have verdicts. A verdict comes only with the job's next run, whose
     # success would hide it.
-    if found.unguarded:
-        first = min(found.unguarded, key=lambda run: run.nominal)
-        jobs = sorted({run.job for run in found.unguarded})
-        named_runs = _about_runs(first.job, first.nominal, [run.job for run in found.unguarded])
+    if ends.unguarded:
+        first = min(ends.unguarded, key=lambda run: run.nominal)
+        jobs = sorted({run.job for run in ends.unguarded})
+        named_runs = _about_runs(first.job, first.nominal, [run.job for run in ends.unguarded])
         yield system_concern(Kind.UNGUARDED, jobs=jobs, worker=first.unguarded, **named_runs)
-    if found.without_job:
-        late = found.without_job[0]
-        named_runs = _about_runs(late.job, late.nominal_time, [run.job for run in found.without_job])
+    if ends.without_job:
+        late = ends.without_job[0]
+        named_runs = _about_runs(late.job, late.nominal_time, [run.job for run in ends.without_job])
         yield system_concern(Kind.WITHOUT_JOB, why=late.why, **named_runs)
-    if found.retired:
-        last = max(found.retired, key=lambda run: run.finished)
+    if ends.retired:
+        last = max(ends.retired, key=lambda run: run.finished)
         kind = Kind.ENDED_WITHOUT_JOB
         # Each further run makes a new cause, so an acknowledgement covers only the runs before it.
         key = (last.job, stamp(last.nominal))
-        named_runs = _about_runs(last.job, last.nominal, [run.job for run in found.retired])
+        named_runs = _about_runs(last.job, last.nominal, [run.job for run in ends.retired])
         named_runs["since"] = last.finished
         yield system_concern(kind, key, why=last.why, cause=digest(kind.value, key), **named_runs)
-    if found.unreadable:
-        yield system_concern(Kind.UNREADABLE_RECORDS, names=named(found.unreadable))
-    if found.unknown_times:
-        yield system_concern(Kind.UNKNOWN_TIMES, names=named(found.unknown_times))
-    if found.shared_names:
-        names = found.shared_names
+    if ends.unreadable:
+        yield system_concern(Kind.UNREADABLE_RECORDS, names=named(ends.unreadable))
+    if ends.unknown_times:
+        yield system_concern(Kind.UNKNOWN_TIMES, names=named(ends.unknown_times))
+    if ends.shared_names:
+        names = ends.shared_names
         yield system_concern(Kind.SHARED_NAME, names=named(names), quoted=as_argument(names[0]))
-    if found.long_names:
+    if ends.long_names:
         yield system_concern(
-            Kind.LONG_NAMES, names=named(map(_shortened, found.long_names)), most=NAME_BYTES_MAX
+            Kind.LONG_NAMES, names=named(map(_shortened, ends.long_names)), most=NAME_BYTES_MAX
         )
 
 
@@ -237,29 +237,29 @@ def _sent_twice(beat: OtherBeat) -> Concern:
     return system_concern(Kind.SENT_TWICE, (beat.host, beat.pid), jobs=beat.jobs, host=host, text=text)
 
 
-def _schedulers(found: Schedulers, held_up: Sequence[JobHealth]) -> Iterator[Concern]:
+def _schedulers(beats: Schedulers, held_up: Sequence[JobHealth]) -> Iterator[Concern]:
     # One clash is enough, because the other project's standbys report the same one.
-    for clash in found.clashes[:1]:
+    for clash in beats.clashes[:1]:
         yield system_concern(Kind.SHARED_NAMESPACE, beat=clash.beat, objection=clash.objection)
-    if found.others:
-        yield system_concern(Kind.DIFFERENT_SCHEDULERS, text=sentence(found.difference))
-    if found.unfit and (kind := _UNFIT.get(found.unfit.obstacle)):
+    if beats.others:
+        yield system_concern(Kind.DIFFERENT_SCHEDULERS, text=sentence(beats.difference))
+    if beats.unfit and (kind := _UNFIT.get(beats.unfit.obstacle)):
         names = [job.job for job in held_up]
-        error = found.unfit.error
-        yield system_concern(kind, since=_began(held_up), jobs=names, scheduler=found.leading, error=error)
+        error = beats.unfit.error
+        yield system_concern(kind, since=_began(held_up), jobs=names, scheduler=beats.leading, error=error)
     # If the leader is unfit, too, its problem stands for all beats.
-    if not found.unfit:
-        for beat, unfit in found.unfit_standbys:
+    if not beats.unfit:
+        for beat, unfit in beats.unfit_standbys:
             yield system_concern(Kind.UNFIT_STANDBY, beat, beat=beat, part=unfit.obstacle, error=unfit.error)
 
 
-def _entries(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
-    unsent = found.unsent
-    is_read = bool(found.leading) and not found.unfit
+def _entries(sending: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
+    unsent = sending.unsent
+    is_read = bool(sending.leading) and not sending.unfit
     # A report may be some seconds old, and the leader may have its own reason to leave an entry out.
-    lacking = {name for standby in found.own_entries for name in standby.jobs} - unsent.reasons.keys()
-    if lacking and not found.others and (lacking := lacking - {job.job for job in jobs}):
-        beats = named(standby.beat for standby in found.own_entries)
+    lacking = {name for standby in sending.own_entries for name in standby.jobs} - unsent.reasons.keys()
+    if lacking and not sending.others and (lacking := lacking - {job.job for job in jobs}):
+        beats = named(standby.beat for standby in sending.own_entries)
         yield system_concern(Kind.DIFFERENT_SCHEDULES, names=named(lacking), beats=beats)
     if unsent.count:
         by_reason: dict[str, list[str]] = {}

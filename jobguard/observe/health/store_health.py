@@ -293,22 +293,22 @@ def _advice_on_hosts(members: Sequence[Member]) -> Iterator[str]:
             yield f"start the node at {', '.join(member.peer_urls)}"
 
 
-def _etcd_advice(found: Survey) -> Iterator[str]:
+def _etcd_advice(answers: Survey) -> Iterator[str]:
     """Yield the steps for a real etcd, which has other commands."""
-    members = found.members
+    members = answers.members
     silent = [member.called for member in members if member.state == "unreachable" and member.name]
     if silent:
         yield (
             f"start {', '.join(silent)} again, or fix the network; where it runs, add its HTTP address "
             "(--listen-client-http-urls, if it has such a flag) to jobguard_endpoints"
         )
-    if not found.serves and not _has_leader(members):
+    if not answers.serves and not _has_leader(members):
         yield "if most of them are permanently lost, restore etcd from a snapshot: etcdutl snapshot restore"
     yield from _advice_on_hosts(members)
     if _has_alarm(members, "NOSPACE"):
         yield (
             "make room, because nothing is written until then:\n  jobguard cluster make-room\n"
-            f"if jobguard's history is not the cause: {etcd_room_commands(found.revision)}"
+            f"if jobguard's history is not the cause: {etcd_room_commands(answers.revision)}"
         )
     if _has_alarm(members, "CORRUPT"):
         yield "the data of one member differs: remove the member that the alarm names, and add it again empty"

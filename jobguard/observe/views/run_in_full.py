@@ -87,11 +87,11 @@ def run_in_full(
     )
 
 
-def _hanging(reader: Reader, found: Run, health: Callable[..., Page[JobHealth]]) -> str:
-    if not may_hang(found, reader.client.store_time()):
+def _hanging(reader: Reader, shown: Run, health: Callable[..., Page[JobHealth]]) -> str:
+    if not may_hang(shown, reader.client.store_time()):
         return ""
     jobs = health(reader.client, stale=reader.stale).items
-    return next((job.why for job in jobs if job.state == Kind.HANGING and job.run_id == found.id), "")
+    return next((job.why for job in jobs if job.state == Kind.HANGING and job.run_id == shown.id), "")
 
 
 def _arguments(attempts: list[Attempt], schedule: KeyValues, of_run: KeyValues) -> tuple[str | None, str]:
@@ -109,19 +109,19 @@ def _arguments(attempts: list[Attempt], schedule: KeyValues, of_run: KeyValues) 
     return arguments, "From the job, because the run has not recorded them." if arguments else ""
 
 
-def _request(reader: Reader, found: Run) -> Audit | None:
+def _request(reader: Reader, shown: Run) -> Audit | None:
     """Return the entry of the audit log by which an operator started this run, if it is still there."""
     keys = reader.keys
-    starts = (attempt.started_at for attempt in found.history or ())
-    latest = min(starts, default=found.finished_at or datetime.now(UTC))
-    start = keys.audit(found.nominal_time - _CLOCKS_OFF, "")
+    starts = (attempt.started_at for attempt in shown.history or ())
+    latest = min(starts, default=shown.finished_at or datetime.now(UTC))
+    start = keys.audit(shown.nominal_time - _CLOCKS_OFF, "")
     asked = last_keys(
         keys.prefix("audit"), _AUDITS_PAGE, start=start, end=keys.audit(latest + _CLOCKS_OFF, "")
     )
     for _ in range(_PAGES_MAX):
         page = reader.read_one(asked)
         entries = readable(page, Audit)
-        entry = next((candidate for candidate in entries if _has_started(candidate, found.occurrence)), None)
+        entry = next((candidate for candidate in entries if _has_started(candidate, shown.occurrence)), None)
         if entry or len(page) < _AUDITS_PAGE:
             return entry
         asked = msgspec.structs.replace(asked, range_end=page[-1].key)

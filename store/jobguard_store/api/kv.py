@@ -239,13 +239,13 @@ def written_keys(ops: Sequence[Op]) -> WrittenKeys:
     return written
 
 
-def _add_nested(found: WrittenKeys, success: WrittenKeys, failure: WrittenKeys) -> None:
+def _add_nested(written: WrittenKeys, success: WrittenKeys, failure: WrittenKeys) -> None:
     for key in success.puts:
-        found.put(key)
+        written.put(key)
     # Both branches may put the same key, because only one of them runs.
     for key in failure.puts - success.puts:
-        found.put(key)
-    found.delete([*success.deletes, *failure.deletes])
+        written.put(key)
+    written.delete([*success.deletes, *failure.deletes])
 
 
 def only_serializable(request: wire.TxnRequest) -> bool:

@@ -98,26 +98,26 @@ def find_due(facts: PlanFacts) -> tuple[Due, Cursor]:
     return owed.not_started(RESTORED, unsure_until) if unsure_until else owed, following
 
 
-def _spans_end_of_pause(job: ScheduledJob, found: Due, control: Control) -> bool:
+def _spans_end_of_pause(job: ScheduledJob, due: Due, control: Control) -> bool:
     """Return whether one record would stand both for runs that a pause skips, and for missed runs."""
     return any(
         control.skips(missed.nominal + job.delay) and not control.skips(missed.until + job.delay)
-        for missed in found.missed
+        for missed in due.missed
     )
 
 
-def needs_backlog(job: ScheduledJob, found: Due, *, is_lined_up: bool) -> bool:
+def needs_backlog(job: ScheduledJob, due: Due, *, is_lined_up: bool) -> bool:
     """Return whether `records` depends on the job's open runs. Most plans do not, which saves a read."""
     if job.policy.overlap == "queue-one":
-        return bool(found.starts)
-    is_one = len(found.starts) == 1 and job.policy.overlap == "skip"
-    return is_one and (is_lined_up or _is_patient(job, found.starts[0]))
+        return bool(due.starts)
+    is_one = len(due.starts) == 1 and job.policy.overlap == "skip"
+    return is_one and (is_lined_up or _is_patient(job, due.starts[0]))
 
 
-def records(facts: PlanFacts, found: Due, backlog: Backlog) -> tuple[list[Open], list[Done]]:
+def records(facts: PlanFacts, due: Due, backlog: Backlog) -> tuple[list[Open], list[Done]]:
     """Return the records of the due runs that start, and of those that do not."""
-    made = [_missed(facts, missed) for missed in found.missed]
-    made += [_started(facts, nominal, found, backlog) for nominal in found.starts]
+    made = [_missed(facts, missed) for missed in due.missed]
+    made += [_started(facts, nominal, due, backlog) for nominal in due.starts]
     opens = [replace(record, cluster=facts.cluster) for record in made if isinstance(record, Open)]
     return opens, [record for record in made if isinstance(record, Done)]
 
@@ -140,13 +140,13 @@ def _missed(facts: PlanFacts, missed: Missed) -> Open | Done:
     return unless_kept_back(done, job.delay, facts.control, facts.hold)
 
 
-def _started(facts: PlanFacts, nominal: datetime, found: Due, backlog: Backlog) -> Open | Done:
+def _started(facts: PlanFacts, nominal: datetime, due: Due, backlog: Backlog) -> Open | Done:
     job = facts.job
     now = facts.now
-    several = len(found.starts) > 1
+    several = len(due.starts) > 1
     if nominal in facts.sent_offline:
         return job.opened_offline(nominal, now, facts.nonce)
-    starves = facts.starves and nominal == found.starts[0]
+    starves = facts.starves and nominal == due.starts[0]
     run = job.opened(nominal, now, several=several, planner=facts.intent, starves=starves)
     if objection := _why_not_started(facts, run):
         verdict, ground, reason = objection

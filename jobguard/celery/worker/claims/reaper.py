@@ -120,8 +120,8 @@ class Reaper:
 
         self._shared.background.add(work)
 
-    def _call_in_loop(self, then: Callback, found: Found) -> None:
-        self._reaped.append((then, found))
+    def _call_in_loop(self, then: Callback, outcome: Found) -> None:
+        self._reaped.append((then, outcome))
         self.in_loop(self._call_reaped)
 
     def _call_reaped(self) -> None:

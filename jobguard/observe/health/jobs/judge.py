@@ -86,12 +86,12 @@ def _weight(job: JobHealth) -> _Weight:
     return _Weight.ALARM
 
 
-def _having_stopped(job: JobHealth, found: JobHealth, stop: Stopped) -> JobHealth:
+def _having_stopped(job: JobHealth, worst: JobHealth, stop: Stopped) -> JobHealth:
     cause = (
         "All its subtasks were skipped, because another call holds their lock." if stop.is_locked_out else ""
     )
     why = (
-        f"The job has had no success since it was due at {clock(stop.since, job.zone)}. {cause or found.why}"
+        f"The job has had no success since it was due at {clock(stop.since, job.zone)}. {cause or worst.why}"
     )
     return job.having(Kind.STOPPED, why.strip(), since=stop.since, must_alarm=stop.must_alarm)
 
