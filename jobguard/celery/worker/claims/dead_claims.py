@@ -11,7 +11,7 @@ from jobguard.celery.worker.shared import Shared
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.header import Header
-from jobguard.runs.records.run import Active, Attempt, Open, Verdict
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
 from jobguard.runs.state import RunState, Standing, reads, state_of
 from jobguard.runs.transaction_parts import Seen, see
 from jobguard.system.threads import AGAIN_S
@@ -31,8 +31,9 @@ def free_claim(
     state = state_of(shared.client.txn(success=reads(shared.keys, delivery.occurrence, n, delivery.r)))
     standing = state.standing(n, delivery.r)
     claim = _last_claim(state)
+    done = state.done.record if state.done and not state.open else None
     if state.open and claim and claim.record.child == report.incarnation:
-        _end_attempt(shared, state.open.record, claim, report, ending, reason)
+        done = _end_attempt(shared, state.open.record, claim, report, ending, reason)
     elif state.open and standing in (Standing.OPEN, Standing.EARLY):
         # If a worker of an older version has sent this retry, only the record says `own_call`.
         if state.open.record.own_call:
@@ -41,7 +42,8 @@ def free_claim(
         return Death.NOT_NEEDED if report.has_body else Death.BEFORE_BODY, delivery
     elif standing is Standing.RUNNING:
         return Death.NOT_NEEDED, delivery
-    return Death.AFTER_VERDICT if _has_completed(state, n) else Death.OTHERWISE, delivery
+    has_verdict = done and done.n == n and done.verdict in (Verdict.RAN, Verdict.FAILED)
+    return Death.AFTER_VERDICT if has_verdict else Death.OTHERWISE, delivery
 
 
 def _give_back(shared: Shared, delivery: Delivery, nonce: str) -> None:
@@ -67,8 +69,8 @@ def _end_attempt(
     report: ActivityReport,
     ending: Verdict,
     reason: str,
-) -> None:
-    """Record that the attempt of a dead process is lost, or that its run has failed."""
+) -> Done | None:
+    """Record that the attempt of a dead process is lost, or that its run has failed. Return that verdict."""
     keys = shared.keys
     run = record.occurrence
     held = claim.record
@@ -77,19 +79,13 @@ def _end_attempt(
     if ending is Verdict.LOST:
         killed = bool(shared.directory.why_killed(held.pid))
         shared.send(abandoning(keys, run, held, token, reason, log, killed=killed))
-        return
+        return None
     done = verdict_of(record, held, token, Verdict.FAILED, reason=reason, error=reason)
     with_log = None if log is None else held.as_attempt(log=log)
     finish = partial(claim_endings.finish, keys, run, token=token, done=done, with_output=with_log)
     was_spared = report.sparing.keeps_claim
     shared.send(finish(attempt=held.as_attempt(), counts_late=True) if was_spared else finish())
-
-
-def _has_completed(state: RunState, n: int) -> bool:
-    """Whether the body of attempt `n` has returned or raised, and the run has its verdict."""
-    if state.done is None or state.open:
-        return False
-    return state.done.record.n == n and state.done.record.verdict in (Verdict.RAN, Verdict.FAILED)
+    return done
 
 
 def lose_unstarted(shared: Shared, header: Header, attempt: Attempt) -> float | None:
