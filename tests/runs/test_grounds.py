@@ -79,4 +79,4 @@ def test_a_success_stores_no_ground() -> None:
 def test_a_summary_cuts_a_long_detail() -> None:
     last = add(JobSummary(), ended(Verdict.LOST, detail="x" * 2000)).last
     assert last
-    assert last.read_reason()[1] == "x" * 500
+    assert last.read_reason()[1] == "x" * 499 + "…"
