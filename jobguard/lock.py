@@ -48,12 +48,14 @@ class Lock(Places):
         super().__init__(client, name, ttl, timeout)
 
     def __repr__(self) -> str:
-        return f"<Lock {self.name!r} {'held' if self.is_valid() else 'not held'}>"
+        holds = self._meant()
+        return f"<Lock {self.name!r} {'held' if holds and not holds[0].place.is_lost else 'not held'}>"
 
     def _contender(self) -> Contender:
         return Contender.ours("lock", self.name)
 
     def _before_block(self) -> None:
+        super()._before_block()
         if self._timeout is None:
             refuse_endless_wait(self._client, "lock", self.name)
 
@@ -82,11 +84,11 @@ class Lock(Places):
     def is_valid(self) -> bool:
         """Whether the caller holds the lock, as of the last renewal. Does not ask the store."""
         holds = self._meant()
-        return bool(holds) and not holds[0].place.is_lost
+        return bool(holds) and not holds[0].place.report_loss()
 
     def check(self) -> None:
         """Raise LockLost if the lock may be lost, NotHolder if it was not taken. Does not ask the store."""
-        if (place := self._held()[0].place).is_lost:
+        if (place := self._held()[0].place).report_loss():
             raise LockLost(f"lock {self.name!r} (token {place.create_revision}) is lost: {place.why_lost}")
 
     def _is_released(self) -> bool:

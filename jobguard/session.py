@@ -35,6 +35,8 @@ Callback = Callable[[], None]
 
 REPLACED = "the store has been replaced"
 RELEASED = "an operator has released it"
+# A holder that knows of its loss has so many TTLs to stop its work, before its lease is left to expire.
+_TTLS_TO_STOP = 2
 
 
 class State(Enum):
@@ -79,7 +81,9 @@ class Session:
         # While this compare is set, the session is lost as soon as a renewal finds it false.
         self._holders_key: Compare | None = None
         self._closed = False
-        self._seen_lost = self._renews_when_lost = False
+        self._seen_lost = False
+        # If the lease is lost, it is still renewed until this time.
+        self._renewals_end_at = -math.inf
         self.why_lost = ""
         self._revoke_in_background = False
         # `_wake` ends the pause of the renewing thread, and `_changed` that of the watching thread.
@@ -199,7 +203,7 @@ class Session:
             if (self._renew_until_closed() or self._renew_while_lost()) and self._revoke_in_background:
                 self._revoke()
         finally:
-            self._renews_when_lost = False
+            renew_when_lost(self, False)
             # gevent closes a socket only in the thread that has opened it.
             if has_green_sockets():
                 self._renewing_client.close()
@@ -218,7 +222,7 @@ class Session:
 
     def _renew_while_lost(self) -> bool:
         """Renew a lost lease while its holder works. Returns True if the session was closed meanwhile."""
-        while self._renews_when_lost and not self._closed:
+        while boottime() < self._renewals_end_at and not self._closed:
             try:
                 if not self._renewing_client.keepalive(self.lease_id, timeout=self.ttl / 3):
                     return False
@@ -281,7 +285,7 @@ class Session:
         # The holder may have deleted the key itself meanwhile.
         if is_there or self._holders_key is not key:
             return True
-        self._renews_when_lost = False
+        renew_when_lost(self, False)
         self._lose(RELEASED)
         return False
 
@@ -323,6 +327,8 @@ class Session:
             if state is State.LOST:
                 self._on_lost = []
                 self._watcher = None
+        if state is State.LOST and callbacks:
+            note_holder_knows(self)
         for callback in callbacks:
             threading.Thread(target=callback, name=f"jobguard-{state.value}", daemon=True).start()
 
@@ -338,11 +344,18 @@ def renew_when_lost(session: Session, is_working: bool) -> None:
     After an outage, the store gives each lease a whole TTL. If the lease then expired, the next holder would
     start while this holder is still working.
     """
-    session._renews_when_lost = is_working
+    session._renewals_end_at = math.inf if is_working else -math.inf
+
+
+def note_holder_knows(session: Session) -> None:
+    """Note that the holder has learned of the loss. It may stop its work, and yet never leave its block."""
+    session._renewals_end_at = min(session._renewals_end_at, boottime() + _TTLS_TO_STOP * session.ttl)
 
 
 def is_renewed(session: Session) -> bool:
-    return session.state is not State.LOST or (session._renews_when_lost and session._pid == this_process())
+    if session.state is not State.LOST:
+        return True
+    return boottime() < session._renewals_end_at and session._pid == this_process()
 
 
 # --- spare leases -------------------------------------------------------------------------------------------

@@ -132,8 +132,9 @@ class Block(ABC):
         self._on_suspect: list[Callback] = []
         self._on_lost: list[Callback] = []
 
-    def _before_block(self) -> None:  # noqa: B027 - a semaphore has nothing to check
-        """Raise an exception if the caller must not wait. This runs in the caller's own thread."""
+    @abstractmethod
+    def _before_block(self) -> None:
+        """Prepare a wait, or raise if the caller must not wait. This runs in the caller's own thread."""
 
     def _new_wait(self) -> AbstractContextManager[Wait]:
         return nullcontext(Wait())
@@ -217,6 +218,7 @@ class Block(ABC):
 
         Use it to stop the work that relies on the lease. The callback applies to all blocks of this object,
         also to later ones. In asyncio, notify the event loop: `loop.call_soon_threadsafe(task.cancel)`.
+        A lost lease is renewed for at most two more TTLs, and then the next holder may start.
 
         >>> with client.lock("reports") as lock:
         ...     stop = threading.Event()

@@ -8,12 +8,14 @@ another thread, as FastAPI's dependencies do. A thread's identity would not do, 
 """
 
 import sys
+from collections.abc import Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FrameType
 
 from jobguard.etcd.client import EtcdClient
 from jobguard.locking.lock_queue import Kind, Place, root
+from jobguard.session import renew_when_lost
 
 _taken: ContextVar[tuple["HeldPlace", ...]] = ContextVar("jobguard_holds", default=())
 
@@ -45,16 +47,29 @@ def callers_holds() -> tuple[HeldPlace, ...]:
 
 def refuse_endless_wait(client: EtcdClient, kind: Kind, name: str) -> None:
     """Raise RuntimeError if the caller would wait for itself, because a block around it holds `name`."""
-    queue = f"{root(client, kind, name)}/"
+    # A block that has lost its place is no obstacle.
+    if any(place.is_in_queue for place in _places_around_caller(client, kind, name)):
+        raise RuntimeError(
+            f"{kind} {name!r} is held by a `with` block around this one, so this thread would wait for "
+            f"itself forever: enter it once, or set a timeout"
+        )
+
+
+def give_up_lost_places(client: EtcdClient, name: str) -> None:
+    """Stop renewing what the blocks around the caller have lost of a lock, because it asks for it again."""
+    for place in _places_around_caller(client, "lock", name):
+        if place.is_lost:
+            renew_when_lost(place.session, False)
+
+
+def _places_around_caller(client: EtcdClient, kind: Kind, name: str) -> Iterator[Place]:
     for hold in _taken.get():
+        if hold.has_ended:
+            continue
         place = hold.place
-        same_queue = place.key.startswith(queue) and not set(place.client.urls).isdisjoint(client.urls)
-        # A block that has lost its place is no obstacle.
-        if same_queue and place.is_in_queue and _is_around_caller(hold):
-            raise RuntimeError(
-                f"{kind} {name!r} is held by a `with` block around this one, so this thread would wait for "
-                f"itself forever: enter it once, or set a timeout"
-            )
+        has_same_name = place.key.startswith(f"{root(client, kind, name)}/")
+        if has_same_name and not set(place.client.urls).isdisjoint(client.urls) and _is_around_caller(hold):
+            yield place
 
 
 def _running_task() -> object:

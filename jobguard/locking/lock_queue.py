@@ -57,7 +57,16 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
-from jobguard.session import RELEASED, Session, State, borrow, give_back, hold_by, is_renewed
+from jobguard.session import (
+    RELEASED,
+    Session,
+    State,
+    borrow,
+    give_back,
+    hold_by,
+    is_renewed,
+    note_holder_knows,
+)
 from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.lock")
@@ -157,6 +166,13 @@ class Place:
     @property
     def is_lost(self) -> bool:
         return self.session.state is State.LOST
+
+    def report_loss(self) -> bool:
+        """Return whether this place is lost, for a caller that passes the answer on to the holder."""
+        if not self.is_lost:
+            return False
+        note_holder_knows(self.session)
+        return True
 
     @property
     def why_lost(self) -> str:

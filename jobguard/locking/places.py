@@ -13,7 +13,7 @@ from jobguard.errors import LockLost, NotAcquired, NotHolder, OutcomeUnknown, Un
 from jobguard.etcd.client import EtcdClient
 from jobguard.locking.blocks import Block, Wait, check_arguments
 from jobguard.locking.gate import Gate
-from jobguard.locking.held_places import HeldPlace, callers_holds
+from jobguard.locking.held_places import HeldPlace, callers_holds, give_up_lost_places
 from jobguard.locking.lock_queue import Contender
 from jobguard.locking.waiting import take_turn
 from jobguard.session import Session, renew_when_lost
@@ -92,6 +92,9 @@ class Places(Block):
 
     # --- taking ---
 
+    def _before_block(self) -> None:
+        give_up_lost_places(self._client, self.name)
+
     def _new_wait(self, timeout: float | None = None) -> AbstractContextManager[Wait]:
         timeout = self._timeout if timeout is None else timeout
         # The gate would block a greenlet's whole thread, and with it the greenlet that holds the lock.
@@ -113,6 +116,7 @@ class Places(Block):
         return own
 
     def _acquire(self, timeout: float | None) -> bool:
+        give_up_lost_places(self._client, self.name)
         with self._new_wait(timeout) as wait:
             if hold := self._take(wait):
                 hold.give_to_caller()

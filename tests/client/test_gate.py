@@ -1,16 +1,18 @@
 """Waiters of one object queue inside their process, and a block keeps its lock through an outage."""
 
 import asyncio
+import math
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
 from benchmarks.lock_crowd import FORMS, measure
 from jobguard.client import Client
 from jobguard.errors import LockLost, NotAcquired, Unavailable
-from jobguard.lock import holders
+from jobguard.lock import Lock, holders
 from jobguard.locking.gate import Gate
+from jobguard.session import Session, is_renewed
 from tests.client.test_blocks import lose, waiting
 from tests.harness.missing import HAS_PROC
 from tests.harness.stores import Cluster, eventually
@@ -98,13 +100,44 @@ def test_after_an_outage_only_a_locks_block_keeps_its_place(own_store: Cluster) 
         (acquired := client.lock("acquired", 10)).acquire()
         with client.election("e", 10) as election, client.lock("block", 8) as lock:
             node.kill()
-            eventually(lambda: not (lock.is_valid() or acquired.is_valid() or election.is_leader()))
+            eventually(lambda: not (lock.seconds_left() or acquired.is_valid() or election.is_leader()))
             node.start()
             own_store.wait_healthy()
             eventually(lambda: not (holders(client, "acquired") or election.leader()))
-            assert not client.lock("block").acquire(0)
-            with pytest.raises(LockLost):
-                lock.check()
-            with pytest.raises(RuntimeError, match="would wait for itself"):
-                lock.acquire()
+            assert holders(client, "block")
         assert holders(client) == []
+
+
+def lose_but_keep_key(lock: Lock) -> Session:
+    """Let the lease be lost in this process alone, as after an outage. Renewals then come without a pause."""
+    session = lock._holds[-1].place.session
+    session.ttl = 0.03
+    session._deadline = 0.0
+    session._wake.set()
+    eventually(lambda: session.why_lost)
+    return session
+
+
+@pytest.mark.parametrize("told_by", ["on_lost", "check", "is_valid"])
+def test_a_holder_that_was_told_of_the_loss_stops_renewing(client: Client, told_by: str) -> None:
+    lock = client.lock("x", 600)
+    with lock:
+        session = lose_but_keep_key(lock)
+        assert repr(lock) == "<Lock 'x' not held>"
+        assert session._renewals_end_at == math.inf
+        if told_by == "on_lost":
+            lock.on_lost(lambda: None)
+        else:
+            with suppress(LockLost):
+                getattr(lock, told_by)()
+        eventually(lambda: not is_renewed(session), within=10)
+
+
+def test_a_holder_that_acquires_again_stops_renewing_the_lost_lease(client: Client) -> None:
+    with client.lock("x", 600) as lock:
+        session = lose_but_keep_key(lock)
+        with ThreadPoolExecutor(1) as pool:
+            assert not pool.submit(lock.acquire, 0).result()
+        assert is_renewed(session), "another thread's attempt says nothing about the holder"
+        assert not lock.acquire(0)
+        assert not is_renewed(session)
