@@ -294,6 +294,17 @@ async def test_a_full_disk_rejects_new_writes_and_finishes_accepted_ones(
         await put(node, "a", "3")
 
 
+async def test_a_full_disk_refuses_a_login_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower with a full disk falls behind, so a login would wait for the client's whole timeout."""
+    async with members(tmp_path, 1) as alone:
+        with monkeypatch.context() as patch:
+            patch.setattr(Node, "disk_full", True)
+            patch.setattr(Node, "authentication_is_on", True)
+            patch.setattr(Node, "read_barrier", lambda _: asyncio.Event().wait())
+            with pytest.raises(NoSpace):
+                await soon(alone[0].authenticate("app", "secret"), 5)
+
+
 @pytest.mark.slow
 @pytest.mark.covers("R25")
 async def test_a_start_that_finds_the_disk_full_says_so(

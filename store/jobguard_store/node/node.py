@@ -403,6 +403,9 @@ class Node:
 
     async def authenticate(self, name: str, password: str) -> str:
         """Check a password, and return a new token. Raises AuthNotEnabled, AuthFailed, NoPasswordUser."""
+        # A login is a write. Refuse it before the read, which a node with a full disk may never finish.
+        if self.disk_full and self.authentication_is_on:
+            raise NoSpace
         await self.read_barrier()
         replica = self._replica
         while True:
