@@ -82,14 +82,14 @@ def add_host(word: str, out: Path) -> None:
         from jobguard.provision import folders
 
         host = folders.parse_host(word)
-        app = out / folders.APP
         folders.load_authority(out)
         with Client.from_settings(Settings.from_folder(str(out / folders.ADMIN))) as client:
             listed = client.members()
             running = [(member.name, url) for member in listed if member.name for url in member.peerURLs]
             if (host.name, host.peer_url) in running:
                 folders.add_endpoint(out, host.client_url)
-                click.echo(f"{host.name} is a member already, and {app} names it.")
+                click.echo(f"{host.name} is a member already.")
+                _advise_endpoint(host.client_url)
                 return
             for name, url in running:
                 if name == host.name or url == host.peer_url:
@@ -104,13 +104,18 @@ def add_host(word: str, out: Path) -> None:
     click.echo(f"{host.name} was added. Copy {out / host.name} to that host, and start the node there:")
     click.echo(f"  {_start_command(out / host.name)}")
     click.echo("If that host still has data from before a restore, move it away first.")
-    click.echo(f"{app} now names it, too. Copy that folder to its hosts.")
-    click.echo("Then restart the beats, workers and web UIs, at the latest before you remove a host.")
+    _advise_endpoint(host.client_url)
     if first:
         click.echo(
             f'On the host of {first}, set initial-cluster-state = "existing" in store.toml. No restart is '
             f"needed. Without that, {first} would begin a second, empty store if it lost its disk."
         )
+
+
+def _advise_endpoint(url: str) -> None:
+    # To copy the folder app again would undo a new password, and other changes that were made on the hosts.
+    click.echo(f"Add {url} to endpoints in each settings.toml on your hosts.")
+    click.echo("Then restart the beats, workers and web UIs, at the latest before you remove a host.")
 
 
 @click.command(epilog="Example: jobguard cluster renew --out cluster/")

@@ -1,5 +1,6 @@
 """A store from `cluster init` grows, is restored and moves, as docs/operations.md says."""
 
+import re
 import shutil
 from datetime import datetime
 from itertools import pairwise
@@ -88,6 +89,11 @@ def test_running_jobs_lose_no_run_when_the_first_node_dies(site: Site) -> None:
 
 def test_a_node_does_not_bring_back_the_store_from_before_a_restore(site: Site) -> None:
     found(site)
+    app = (site.out / "app").rename(site.folder / "app")
+    advice = site.succeeds("cluster", "add-host", f"{SECOND}:{site.port}", "--out", site.out, user="admin")
+    assert f"Add https://{SECOND}:{site.port} to endpoints in each settings.toml" in advice
+    assert str(site.out / "app") not in advice
+    app.rename(site.out / "app")
     grow(site, SECOND)
     backup, data = site.folder / "good.jobguard", site.folder / "data"
     site.succeeds("config", "set", "limit", "42")
@@ -100,8 +106,12 @@ def test_a_node_does_not_bring_back_the_store_from_before_a_restore(site: Site) 
     )
     start(site, FIRST)
     add_host(site, SECOND)
-    site.start_node(SECOND)
-    assert site.running[SECOND].wait(PATIENCE_S) == 1
+    # A founder of the former store has the state "new".
+    for state in ("new", "existing"):
+        flags = site.out / SECOND / "store.toml"
+        flags.write_text(re.sub(r'state = "\w+"', f'state = "{state}"', flags.read_text()))
+        site.start_node(SECOND)
+        assert site.running[SECOND].wait(PATIENCE_S) == 1
     site.logs(SECOND, "move that folder away")
     (data / SECOND).rename(data / "before")
     start(site, SECOND)

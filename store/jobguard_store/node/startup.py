@@ -51,7 +51,7 @@ async def open_file(config: NodeConfig) -> Opened:
             if own.cluster_id != NO_CLUSTER:
                 await writer.call(lambda: database.write_identity(own))
             begins = "new and empty"
-        elif config.initial_cluster_state != NEW:
+        else:
             await refuse_former_data(config, identity)
         check_same_cluster(identity, config)
         cluster = "a new cluster" if identity.cluster_id == NO_CLUSTER else f"cluster {identity.cluster_id:x}"
