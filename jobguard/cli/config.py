@@ -14,10 +14,12 @@ from jobguard.observe.facts.config import config_entry, config_key
 from jobguard.operate.config import delete_config, put_config, roll_back_config
 from jobguard.runs.keys import Keys
 
+_JSON_FOR_PYTHON = {"True": "true", "False": "false", "None": "null"}
+
 
 @click.group()
 def config() -> None:
-    """Read, set and watch the live configuration. Every host sees a change at once."""
+    """Read, set and watch the live configuration. Every host sees a change within seconds."""
 
 
 @command(config, epilog="Example: jobguard config get digest/sender")
@@ -61,6 +63,12 @@ def put(call: Invocation, key: str, value: str, reason: str) -> None:
     """Set KEY to VALUE. If VALUE is not JSON, it is plain text."""
     audit = put_config(call.client, key, typed_value(value), actor=by_cli(reason))
     call.answer(lambda: observe.config_value(call.client, key), f"{key} = {audit.after}")
+    if json_word := _JSON_FOR_PYTHON.get(value):
+        click.echo(
+            f'Warning: this is the text "{value}", which counts as true in Python. For the value {value}, '
+            f"write {json_word}.",
+            err=True,
+        )
 
 
 config.add_command(put, "set")

@@ -240,6 +240,15 @@ def test_config_is_put_with_its_audit_entry_and_read_back(client: Client, run: R
     assert stored.mod_revision == entries[0].mod_revision
 
 
+@pytest.mark.parametrize(("typed", "json_word"), [("True", "true"), ("False", "false"), ("None", "null")])
+def test_config_set_warns_of_a_python_word(run: Run, typed: str, json_word: str) -> None:
+    stored = run("config", "set", "flag", typed)
+    assert (stored.exit_code, stored.stdout) == (0, f'flag = "{typed}"\n')
+    assert f"write {json_word}" in stored.stderr
+    assert run("config", "set", "flag", json_word).stderr == ""
+    assert run("config", "set", "flag", f'"{typed}"').stderr == ""
+
+
 def test_config_has_a_history_and_changes_are_undone_together(client: Client, run: Run) -> None:
     run("config", "set", "db/host", "db1", "--reason", "first")
     revision = client.range(client.key()).revision
