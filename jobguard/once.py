@@ -1,7 +1,10 @@
 """Run something once across all hosts that start it, such as a nightly job in each host's crontab.
 
-Each host calls the same code at about the same time, and its clock says which planned run is meant. One host
-runs it. The others wait until the run has ended, and one of them takes over if its host dies.
+    @client.once("digest", cron="0 2 * * *")
+    def digest(): ...
+
+Each host calls `digest()` at about 02:00, and its clock says which planned run is meant. One host runs the
+function. The others wait until the run has ended, and one of them takes over if that host dies.
 
 A `Once` only describes the job, so it can be kept and shared. Each call and each `with` block makes a start
 of its own (`hosts.start`).
@@ -20,7 +23,8 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 from jobguard.errors import ConfigurationError, Skipped
 from jobguard.etcd.client import EtcdClient
-from jobguard.hosts.start import Body, Ended, Start, Turn, is_skip, work_digest
+from jobguard.hosts.python_body import Body, work_digest
+from jobguard.hosts.start import Ended, Start, Turn, is_skip
 from jobguard.jobs import host_times
 from jobguard.jobs.policy import NOTHING
 from jobguard.locking.blocks import check_arguments, in_own_thread, refuse_generator
@@ -108,9 +112,9 @@ class Once:
         clock or time zone is wrong.
         """
         start = self._taken or self._new_start("", "")
-        found = start.take()
+        outcome = start.take()
         self._taken = start
-        return found
+        return outcome
 
     def _new_start(self, function: str, work: str) -> "_ClockStart":
         at = datetime.now(UTC)
@@ -191,8 +195,8 @@ class Once:
         # The import is late, so that programs without asyncio start faster.
         import asyncio
 
-        found = await _take_async(self._start_of_block(sys._getframe(1)))
-        return self._open_block(found, asyncio.current_task(), None)
+        outcome = await _take_async(self._start_of_block(sys._getframe(1)))
+        return self._open_block(outcome, asyncio.current_task(), None)
 
     async def __aexit__(self, kind: object, failure: BaseException | None, *_: object) -> None:
         import asyncio
@@ -203,10 +207,10 @@ class Once:
         module = caller.f_globals.get("__name__", "")
         return self._new_start(f"{module}.{caller.f_code.co_qualname}", work_digest(module, []))
 
-    def _open_block(self, found: Turn | Ended, owner: object, first: FrameType | None) -> Turn:
-        if isinstance(found, Ended):
-            raise Skipped(f"{self.name}: {found.why}")
-        self._blocks[owner] = body = Body(found, first)
+    def _open_block(self, outcome: Turn | Ended, owner: object, first: FrameType | None) -> Turn:
+        if isinstance(outcome, Ended):
+            raise Skipped(f"{self.name}: {outcome.why}")
+        self._blocks[owner] = body = Body(outcome, first)
         return body.__enter__()
 
     def _pop_block(self, owner: object) -> Body:
@@ -216,9 +220,10 @@ class Once:
 
 @dataclass(kw_only=True, eq=False)
 class _ClockStart(Start):
-    """A start whose planned time comes from this host's clock. It warns if the two do not fit.
+    """A start whose planned time comes from this host's clock. It warns if that time fits no run.
 
-    `at` is when the start was made, by this host's clock.
+    - `job` describes the job.
+    - `at` is when the start was made, by this host's clock.
     """
 
     job: Once
@@ -226,13 +231,14 @@ class _ClockStart(Start):
 
     def take(self) -> Turn | Ended:
         self.again, self.start_over = self.job.again, self.job.start_over
-        found = super().take()
+        outcome = super().take()
         self.job.again = False
-        if isinstance(found, Turn) and not self.again and (misfit := self._misfit()):
-            found.warning = f"{misfit}. It counts as the run of {stamp(self.planned)}"
-        return found
+        if isinstance(outcome, Turn) and not self.again and (misfit := self._misfit()):
+            outcome.warning = f"{misfit}. It counts as the run of {stamp(self.planned)}"
+        return outcome
 
     def _misfit(self) -> str:
+        """Return a warning if this start came at none of the job's times, or else an empty text."""
         if host_times.fits(self.job._times, self.planned, self.at):
             return ""
         return (
@@ -240,23 +246,24 @@ class _ClockStart(Start):
             f"{self.times}: check them and their zone against what starts the job"
         )
 
-    def _run_to_join(self, now: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
-        known = now.job.record.zone if now.job else self.zone
-        if not same_zone(known, self.zone) and not self.job._zone_chosen:
+    def _run_to_join(self, situation: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
+        job_zone = situation.job.record.zone if situation.job else self.zone
+        if not same_zone(job_zone, self.zone) and not self.job._zone_chosen:
             raise ConfigurationError(
-                f"{self.name!r} counts its times in {known}, and this host is in {self.zone}: choose one "
+                f"{self.name!r} counts its times in {job_zone}, and this host is in {self.zone}: choose one "
                 "zone for all hosts (zone, or --zone)"
             )
-        return self.joined or next(filter(self._has_our_work, now.read_otherwise(me)), None)
+        return self.joined or next(filter(self._has_our_work, situation.read_otherwise(me)), None)
 
     def _has_our_work(self, run: datetime) -> bool:
-        """Whether the run with this planned time began when this start was due."""
+        """Whether another host's run began at about the time of this start, so it does the same work."""
         began = self.read(run).began(run)
         step = host_times.step_before(self.job._times, self.planned)
         early = min(host_times.CLOCK_OFF_MAX + host_times.EARLY_MAX, step / 2)
         return began is not None and began >= self.planned - early
 
     def _ended(self, left: host_runs.Leave) -> Ended:
+        """Choose the warning for a start that runs nothing. The first case that fits is the most serious."""
         ended = partial(Ended, left.why, left.done)
         verdict = left.done.verdict if left.done else None
         run = f"the run of {self.name!r} of {stamp(self.joined or self.planned)}"
@@ -290,12 +297,12 @@ class _ClockStart(Start):
 
 
 def _take(start: Start) -> Turn | Ended:
-    found = start.take()
-    if found.warning and not is_skip(found):
-        log.warning("%s", found.warning)
-    if isinstance(found, Ended):
-        log.info("%s: nothing to do here: %s", start.name, found.why)
-    return found
+    outcome = start.take()
+    if outcome.warning and not is_skip(outcome):
+        log.warning("%s", outcome.warning)
+    if isinstance(outcome, Ended):
+        log.info("%s: nothing to do here: %s", start.name, outcome.why)
+    return outcome
 
 
 async def _take_async(start: Start) -> Turn | Ended:

@@ -115,7 +115,7 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard.jobs", CLOCKS_AND_IO | {"urllib3"}, set()),
     ("jobguard", {"apprise"}, {"jobguard.alarms.services"}),
     ("jobguard.runs", CLOCKS_AND_IO | {"urllib3"}, set()),
-    ("jobguard.hosts.crontab_file", CLOCKS_AND_IO | {"urllib3"}, set()),
+    ("jobguard.hosts.crontab", CLOCKS_AND_IO | {"urllib3"}, set()),
     ("jobguard.inputs.masking", CLOCKS_AND_IO | {"urllib3"}, set()),
     ("jobguard.celery.task.messages.message_fate", CLOCKS_AND_IO | {"celery", "jobguard.client"}, set()),
     ("jobguard.etcd.wire", {"urllib3"}, set()),  # as all that the store takes from the library

@@ -1,18 +1,20 @@
 """Attend to a scheduler's jobs between their planned times, as a beat does for Celery's.
 
-Each look asks only for the records that have changed since the last one. A job is read in full only if it
-has an open run that this process takes no part in, or other times than here.
+Every five seconds, each process looks at the store. Say that an operator has repeated last night's run. The
+look finds an open run that no process has, and the executor takes it up. In the same way it continues a run
+that a deploy has stopped at a checkpoint. It also stores edited times, and has missed runs recorded.
 
-A process stores its times once. It stores them again only if the other times have passed without a start.
-So the old and new processes of a deploy do not take turns, and those that remain have the last word.
+A look is cheap, because it asks only for the records that have changed since the last one. It reads a job in
+full only if there is something to do.
 """
 
 from collections.abc import Container, Iterator
 from datetime import datetime
 from typing import Any
 
-from jobguard.apscheduler.known_jobs import KnownJob, KnownJobs, Timetable
+from jobguard.apscheduler.known_jobs import KnownJob, KnownJobs
 from jobguard.apscheduler.missed_runs import MissedRuns, may_record
+from jobguard.apscheduler.timetable import Timetable
 from jobguard.client import Client
 from jobguard.jobs.host_times import CLOCK_OFF_MAX
 from jobguard.jobs.times import At
@@ -24,6 +26,8 @@ from jobguard.runs.keys import Keys
 
 
 class Attendance:
+    """The looks of one process at the store."""
+
     def __init__(self, client: Client, jobs: KnownJobs) -> None:
         self._client = client
         self._keys = Keys(client.namespace)
@@ -32,7 +36,11 @@ class Attendance:
         self._missed = MissedRuns(client, jobs)
 
     def look(self, joined: Container[tuple[str, datetime]]) -> Iterator[tuple[Any, datetime, bool]]:
-        """Store changed times and missed runs. Yield each run to take up: job, time, and if it resumes."""
+        """Store edited times and missed runs, and yield the open runs that this process should take up.
+
+        Each comes as its job, its planned time, and whether it continues at a checkpoint. `joined` has the
+        job id and planned time of each run in which this process already takes part.
+        """
         if jobs := self._jobs.active():
             read_again(Reader(self._client), [self._stored])
         for job_id, known in jobs.items():
@@ -45,26 +53,36 @@ class Attendance:
                 self._store_times(job_id, known, stored)
             for run in stored.runs if stored else ():
                 if (job_id, run.nominal) not in joined:
-                    now = host_runs.read(self._keys, known.name, run.nominal).send(self._client)
-                    is_wanted = now.is_wanted(run.nominal, known.work, self._client.store_time())
+                    situation = host_runs.read(self._keys, known.name, run.nominal).send(self._client)
+                    is_wanted = situation.is_wanted(run.nominal, known.work, self._client.store_time())
                     if is_wanted and (job := self._jobs.present(job_id)):
-                        yield job, run.nominal, run.nominal in now.resumable
+                        yield job, run.nominal, run.nominal in situation.resumable
 
     def _store_times(self, job_id: str, known: KnownJob, stored: OnceJob) -> None:
+        """Replace a job's stored times by this process's.
+
+        A process does that once. It does it again only if the other times have passed without a start. So the
+        old and new processes of a deploy do not take turns, and those that remain have the last word.
+        """
         at = self._client.store_time()
         due = stored.next_due
         # A process with the stored times may be about to start the run that has just become due.
         if due is None or ((known.is_stored or due <= at) and at < due + CLOCK_OFF_MAX):
             return
-        now = host_runs.read(self._keys, known.name, due).send(self._client)
+        situation = host_runs.read(self._keys, known.name, due).send(self._client)
         job = self._jobs.present(job_id)
-        if job is None or now.job is None or now.job.record != stored or known.times == stored.text:
+        if (
+            job is None
+            or situation.job is None
+            or situation.job.record != stored
+            or known.times == stored.text
+        ):
             return
         timetable = Timetable(job.trigger, at)
         if following := timetable.after(max(at, stored.latest_run)):
             fingerprint = At(following + timetable.jitter).fingerprint
             missed = due if due < min(known.since, at) else None
-            if missed and not may_record(now, at):
+            if missed and not may_record(situation, at):
                 return
-            step = host_runs.retime(self._keys, now, known.times, fingerprint, missed, at)
+            step = host_runs.retime(self._keys, situation, known.times, fingerprint, missed, at)
             known.is_stored = step.send(self._client)

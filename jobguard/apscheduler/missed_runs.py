@@ -17,7 +17,8 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from jobguard.apscheduler.known_jobs import KnownJob, KnownJobs, Timetable
+from jobguard.apscheduler.known_jobs import KnownJob, KnownJobs
+from jobguard.apscheduler.timetable import Timetable
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.hosts.start import read_situation

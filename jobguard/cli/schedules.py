@@ -29,7 +29,9 @@ from jobguard.cli.command import (
 from jobguard.cli.jobs import delay_text, jobs, pause_text
 from jobguard.cli.schedule_options import definition_command, read_duration, read_end, read_moment
 from jobguard.errors import ConfigurationError
-from jobguard.hosts.crontab_file import Daemon, converted, count_not_converted, names_users, setting_names
+from jobguard.hosts.crontab.convert import Daemon, converted, count_not_converted
+from jobguard.hosts.crontab.lines import setting_names
+from jobguard.hosts.crontab.users import names_users
 from jobguard.jobs.preview import Fire, by_the_clock
 from jobguard.jobs.time_zones import zone_name
 from jobguard.observe.facts.runs import UNENDED

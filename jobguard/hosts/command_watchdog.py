@@ -6,8 +6,9 @@ process group:
     jobguard run ── orders ──▶ watchdog ── starts, stops ──▶ command and its children
                  ◀─ reports ──
 
-The watchdog knows until when the lease lives, and `jobguard run` extends that time with each renewal. If
-`jobguard run` hangs or is suspended, no order comes, and the watchdog stops the command in time. If it is
+The watchdog knows until when the lease lives, and `jobguard run` extends that time with each renewal. Say
+that the lease lasts 15 seconds, and `jobguard run` hangs right after a renewal. No further order comes, so
+the watchdog sends SIGTERM after 12 seconds, and SIGKILL shortly before the lease ends. If `jobguard run` is
 killed, the pipe of orders closes, and the watchdog stops the command at once.
 
 Only the standard library is imported, and little of it, so the watchdog starts quickly and stays small.
@@ -65,9 +66,12 @@ class Group:
     All of them must be descendants of this process. The processes `others`, and those in the process group
     `spared`, are left alone.
 
-    `status` is the leader's, as `os.waitpid` returns it. `stopped` is LEASE or TIMEOUT if we stopped the
-    leader, and `cut_short` says that we stopped processes that had outlived it. `witnessed_at` is when this
-    process itself last got SIGTERM.
+    - `leader` is the command's pid, and the id of its process group.
+    - `stop_at` and `kill_at` are when SIGTERM and SIGKILL are due, unless the lease is renewed.
+    - `status` is the leader's, as `os.waitpid` returns it. It is None while the leader runs.
+    - `stopped` is LEASE or TIMEOUT if we stopped the leader.
+    - `cut_short` says that we stopped processes that had outlived the leader.
+    - `witnessed_at` is when this process itself last got SIGTERM.
     """
 
     def __init__(
@@ -120,16 +124,18 @@ class Group:
             self._signal_process_group(number)
 
     def _note_sessions(self) -> None:
-        """Look before a signal ends a parent, because its children would then look like daemons."""
+        """Note the sessions that the command has begun. Once a parent has ended, they look like daemons'."""
         if self.status is None:
-            self._sessions |= {each.session for each in _processes_below(self.leader)}
+            self._sessions |= {process.session for process in _processes_below(self.leader)}
 
     def is_gone(self) -> bool:
         return not self._signal_process_group(0) and not self._members()
 
     def _members(self) -> dict[int, int]:
-        found = descendants(self._sessions).items()
-        return {pid: group for pid, group in found if group != self._spared and pid not in self._others}
+        groups_by_pid = descendants(self._sessions).items()
+        return {
+            pid: group for pid, group in groups_by_pid if group != self._spared and pid not in self._others
+        }
 
     def _signal_process_group(self, number: int) -> bool:
         """Send a signal to the command's own process group. Returns False if that is empty."""
@@ -155,8 +161,8 @@ class Group:
         """Collect the children that have ended. Returns the signal that has suspended the leader, or 0."""
         suspended = 0
         with suppress(ChildProcessError):
-            while (found := os.waitpid(-1, os.WNOHANG | os.WUNTRACED)) != (0, 0):
-                pid, status = found
+            while (child := os.waitpid(-1, os.WNOHANG | os.WUNTRACED)) != (0, 0):
+                pid, status = child
                 if pid == self.leader and os.WIFSTOPPED(status):
                     suspended = os.WSTOPSIG(status)
                 elif pid == self.leader and self.status is None:
@@ -218,9 +224,13 @@ def signal_each(pids: set[int], number: int) -> None:
 
 def descendants(sessions: Container[int] = ()) -> dict[int, int]:
     """Return the process group of each descendant in this process's session, or in one of the `sessions`."""
-    own = os.getsid(0)
-    found = _processes_below(os.getpid())
-    return {each.pid: each.group for each in found if each.session == own or each.session in sessions}
+    own_session = os.getsid(0)
+    below = _processes_below(os.getpid())
+    return {
+        process.pid: process.group
+        for process in below
+        if process.session == own_session or process.session in sessions
+    }
 
 
 def processes() -> Iterator[Process]:
@@ -241,13 +251,13 @@ def _processes_below(ancestor: int) -> list[Process]:
     except (OSError, AttributeError):
         return []
     children: dict[int, list[Process]] = {}
-    for each in processes():
-        children.setdefault(each.parent, []).append(each)
-    found = children.pop(ancestor, [])
-    for each in found:
-        found += children.pop(each.pid, ())
+    for process in processes():
+        children.setdefault(process.parent, []).append(process)
+    below = children.pop(ancestor, [])
+    for process in below:
+        below += children.pop(process.pid, ())
     # Our own child counts until it is reaped, because it may have forked after /proc was listed.
-    return [each for each in found if not each.is_zombie or each.parent == os.getpid()]
+    return [process for process in below if not process.is_zombie or process.parent == os.getpid()]
 
 
 def given_environment() -> dict[str, str]:
@@ -258,7 +268,7 @@ def given_environment() -> dict[str, str]:
     env = dict(os.environ)
     # This file has the environment as it was when the process started.
     with suppress(OSError), open("/proc/self/environ", "rb") as given:
-        if not any(each.startswith(b"LC_CTYPE=") for each in given.read().split(b"\0")):
+        if not any(variable.startswith(b"LC_CTYPE=") for variable in given.read().split(b"\0")):
             env.pop("LC_CTYPE", None)
     return env
 
@@ -378,8 +388,8 @@ def _execute(command: list[str]) -> None:
 def main() -> None:
     orders, reports, clock = map(int, sys.argv[1:4])
     stop_at, kill_at = map(float, sys.argv[4:6])
-    for each in (orders, reports):
-        os.set_inheritable(each, False)
+    for pipe in (orders, reports):
+        os.set_inheritable(pipe, False)
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     # With a handler, the signal wakes `poll`.

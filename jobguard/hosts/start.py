@@ -1,36 +1,35 @@
-"""Take, run and finish one planned run of a job that hosts start themselves.
+"""Take and finish one planned run of a job that hosts start themselves.
+
+Say that web1 and web2 both call `Start.take` at 02:00. web1 gets a `Turn`, does the work, and calls
+`Turn.finish`. Meanwhile web2's call blocks. It returns `Ended` once the run has a verdict, or a `Turn` of its
+own if web1 dies.
 
     Start.take() ──▶ Ended: there is nothing to do here
          ▲       └─▶ Turn ──▶ Body, or a command ──▶ Turn.finish()
          └────────────── if the run is left to another try ──┘
 
-`client.once`, `jobguard run --once` and the executor for APScheduler all work this way. `runs/host_runs.py`
-decides each step.
+`client.once`, `jobguard run --once` and the executor for APScheduler all work this way. This module sends the
+requests and waits, and `runs/host_runs/steps.py` decides each step.
 
 Invariant: a `Start` serves one planned time. Nothing that it has learnt is carried over to the next one.
 """
 
-import hashlib
 import logging
 import os
 import secrets
 import socket
-import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from functools import partial
 from threading import Event
-from types import FrameType
 
 import msgspec
 
 from jobguard.body.checkpoints import StoredProgress
-from jobguard.body.current import RUN, HandedOver, Run, within
-from jobguard.body.stacks import stack_on_request
+from jobguard.body.current import RUN, Run, within
 from jobguard.errors import (
     Compacted,
     ConfigurationError,
@@ -47,17 +46,15 @@ from jobguard.etcd.space import is_full
 from jobguard.etcd.txn import compare_created
 from jobguard.etcd.wire import Compare
 from jobguard.history.budget import trim_after_run
-from jobguard.inputs.masking import error_text, kept_text, masked, masked_command
-from jobguard.inputs.tracebacks import described
+from jobguard.inputs.masking import kept_text, masked, masked_command
 from jobguard.jobs.host_times import CLOCK_OFF_MAX
 from jobguard.jobs.policy import NOTHING, About
-from jobguard.locking.blocks import Wait, in_own_thread
+from jobguard.locking.blocks import Wait
 from jobguard.runs import host_runs
 from jobguard.runs.keys import Keys, Occurrence, cluster_name, run_key
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.schedule import HOSTS
-from jobguard.session import Session, State, borrow, give_back, renew_when_lost
-from jobguard.system.exits import is_from_signal_handler, note_signals
+from jobguard.session import Session, State, borrow, give_back
 from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.once")
@@ -86,9 +83,9 @@ class Ended:
     undone: bool = False
 
 
-def is_skip(found: "Turn | Ended") -> bool:
+def is_skip(outcome: "Turn | Ended") -> bool:
     """Whether a pause, a hold or an overlap has skipped the run. cron would mail a warning from each host."""
-    done = found.done if isinstance(found, Ended) and not found.undone else None
+    done = outcome.done if isinstance(outcome, Ended) and not outcome.undone else None
     return done is not None and done.verdict is Verdict.SKIPPED
 
 
@@ -104,8 +101,24 @@ def read_situation(client: EtcdClient, job: str, planned: datetime) -> host_runs
 class Start(ABC):
     """One start of a job in this process, over all its tries. Subclasses say how it fits the job's times.
 
-    `times` is the schedule as people read it, and `task` is the command or function. `work` is explained in
-    `OnceRun`, the fields from `queues` to `seen` in `Candidate`, and `attended` and `offset_s` in `OnceJob`.
+    Which run it is:
+
+    - `name` is the job's name, and `planned` is the run's planned time.
+    - `times` is the schedule as people read it. `fingerprint` is the same for programs, and `zone` is its
+      zone.
+    - `offset_s` is how far into its period this start came, if the job has only a period.
+    - `task` is the command or function, and `work` is a digest of a Python call's script and arguments.
+
+    How it behaves:
+
+    - `ttl` is how many seconds after this process's death another one may take over.
+    - `queues` says that it waits for the previous run, instead of skipping its own.
+    - `stands_by` says that it waits while another process has its run, and takes over if needed.
+    - `tries` is how often a failing run may be tried.
+    - `again` starts the run despite a verdict, and `start_over` also ignores its checkpoint.
+    - `seen` says that the run is known to be open, so that this start never opens it.
+    - `attended` says that the job's processes also take runs between its planned times.
+    - `time_limit_s` is the command's --timeout.
     """
 
     client: EtcdClient
@@ -132,23 +145,24 @@ class Start(ABC):
     def __post_init__(self) -> None:
         self.keys = Keys(self.client.namespace)
         self.wait = Wait()
-        # `joined` is the run that another host has made of this start. This process `stood_by` if it waited
-        # while another one had the run. `began` is when the first try that it has seen began, and
-        # `other_work` is what another process runs under this name.
+        # This is the planned time that another host has given to the same start, if it differs from ours.
         self.joined: datetime | None = None
+        # This process has waited while another one had the run.
         self.stood_by = False
+        # This is when the first try began that this process has seen.
         self.began: datetime | None = None
+        # This describes the command or call that another process runs under the same name.
         self.other_work = ""
-        # `former` is the nonce of this process's previous try. It has `survived` if it lost that try, and the
-        # store does not know that yet.
+        # This is the nonce of this process's latest try.
         self.former = self._began_in = ""
+        # This process has lost that try and is still alive, which the store does not know yet.
         self.survived = False
         self._was_cut_off = Event()
         self._late_by = datetime.now(UTC) - self.planned
 
     @abstractmethod
-    def _run_to_join(self, now: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
-        """Compare the stored times with ours. Returns this start's run, if it has another planned time."""
+    def _run_to_join(self, situation: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
+        """Return the planned time that another host has given to this start, if it differs from ours."""
 
     @abstractmethod
     def _ended(self, left: host_runs.Leave) -> Ended:
@@ -186,22 +200,23 @@ class Start(ABC):
             )
 
     def _take_on_a_lease(self) -> "Turn | Ended":
+        """Wait for the turn on a lease. If that lease ends meanwhile, wait again on a new one."""
         seen = self.seen
-        found = None
-        while found is None:
+        outcome = None
+        while outcome is None:
             session = borrow(self.client, self.ttl)
             try:
-                found = self._wait_for_turn(self._candidate(session.lease_id, seen), session)
+                outcome = self._wait_for_turn(self._candidate(session.lease_id, seen), session)
             # This host was suspended, or cut off from the store.
             except (LeaseExpired, LeaseNotFound) as error:
                 log.warning("%s: %s; waiting again", self.name, error)
                 seen = True
                 self.survived = False
             finally:
-                if not isinstance(found, Turn):
+                if not isinstance(outcome, Turn):
                     session.discard()
         self.survived = False
-        return found
+        return outcome
 
     def _candidate(self, lease: int, seen: bool) -> host_runs.Candidate:
         host = socket.gethostname()
@@ -251,35 +266,36 @@ class Start(ABC):
         )
 
     def _wait_for_turn(self, me: host_runs.Candidate, session: Session) -> "Turn | Ended":
-        answered = False
-        told_of = ""
+        """Read the job and carry out the next step, until this process has the run or has nothing to do."""
+        has_answered = False
+        logged_hold = ""
         session.on_suspect(self._was_cut_off.set)
         while not self.wait.cancelled:
             session.check()
             try:
-                now = self.read(me.nominal)
-                answered = True
-                if (other := self._run_to_join(now, me)) and not self.joined:
-                    self.joined = other
+                situation = self.read(me.nominal)
+                has_answered = True
+                if (other_run := self._run_to_join(situation, me)) and not self.joined:
+                    self.joined = other_run
                     me = self._candidate(me.lease, me.seen)
                     continue
-                if self._was_cut_off.is_set() and now.lapsed not in ("", self.former, me.nonce):
+                if self._was_cut_off.is_set() and situation.lapsed not in ("", self.former, me.nonce):
                     # The store may have hung for all. Give a running function time to claim its run again.
-                    if now.has_open(me.nominal):
+                    if situation.has_open(me.nominal):
                         host_runs.stand_by(self.keys, me).send(self.client)
                     self._was_cut_off.clear()
                     time.sleep(0 if self.started_by == "command" else self.ttl / 2)
                     continue
                 holder = msgspec.structs.replace(me.holder, since=self.client.store_time())
-                me = replace(me, seen=me.seen or now.has_open(me.nominal), holder=holder)
-                step = host_runs.next_step(self.keys, now, me)
+                me = replace(me, seen=me.seen or situation.has_open(me.nominal), holder=holder)
+                step = host_runs.next_step(self.keys, situation, me)
                 if isinstance(step, host_runs.Proceed):
                     self.former = me.nonce
-                    me = replace(me, token=step.token, holder=now.holder_of(me.nominal) or holder)
-                    return Turn(self, me, session, step.token, found=now)
-                self.stood_by |= now.holder_of(me.nominal) is not None
-                self.began = self.began or now.began(me.nominal)
-                self.other_work = now.other_work(me)
+                    me = replace(me, token=step.token, holder=situation.holder_of(me.nominal) or holder)
+                    return Turn(self, me, session, step.token, found=situation)
+                self.stood_by |= situation.holder_of(me.nominal) is not None
+                self.began = self.began or situation.began(me.nominal)
+                self.other_work = situation.other_work(me)
                 match step:
                     case host_runs.Leave():
                         return self._ended(step)
@@ -289,14 +305,14 @@ class Start(ABC):
                         # The next read shows whether this write succeeded.
                         transaction.send(self.client)
                     case host_runs.StandBy():
-                        self._wait_for_change(now.revision, session)
+                        self._wait_for_change(situation.revision, session)
                     case host_runs.WaitForHold(hold):
-                        if told_of != hold.id:
+                        if logged_hold != hold.id:
                             log.warning("%s: waiting, because %s holds all jobs", self.name, hold.who)
-                        told_of = hold.id
+                        logged_hold = hold.id
                         time.sleep(_HELD_S)
             except (Unavailable, OutcomeUnknown) as error:
-                if not answered:
+                if not has_answered:
                     raise
                 log.info("%s: waiting for the store: %s", self.name, error)
                 time.sleep(_PAUSE_S)
@@ -405,18 +421,22 @@ class Turn:
                 step.send(start.client)
 
     def _keep_claim(self, ended: Event) -> None:
-        """Claim the run again until its body has `ended`. After a hang, the store ends leases at once."""
+        """Claim the run again whenever its claim lapses, until its body has `ended`.
+
+        A Python function cannot be stopped when its lease is lost. If the store has only hung, this keeps a
+        standby from running it a second time.
+        """
         start = self._start
         me = self._me
         with ExitStack() as sessions:
             while not ended.wait(_PAUSE_S):
                 with suppress(JobguardError):
-                    now = start.read(self.planned)
-                    if now.lapsed == me.nonce:
+                    situation = start.read(self.planned)
+                    if situation.lapsed == me.nonce:
                         sessions.close()
                         lease = sessions.enter_context(Session(start.client, start.ttl)).lease_id
-                        host_runs.reclaim(start.keys, now, me, lease).send(start.client)
-                    elif not now.holder or now.holder.record.nonce != me.nonce:
+                        host_runs.reclaim(start.keys, situation, me, lease).send(start.client)
+                    elif not situation.holder or situation.holder.record.nonce != me.nonce:
                         return
                     ended.wait(start.ttl / 10)
 
@@ -458,10 +478,10 @@ class Turn:
         sent = False
         while True:
             try:
-                now, at = start.read(self.planned), start.client.store_time()
+                situation, at = start.read(self.planned), start.client.store_time()
                 end = host_runs.end(
                     start.keys,
-                    now,
+                    situation,
                     self._me,
                     at,
                     error=error,
@@ -471,8 +491,8 @@ class Turn:
                     stays=stays,
                     final=final,
                 )
-                # The run is no longer ours. That is no loss if an earlier send of this failure has left it to
-                # other hosts.
+                # None means that the run is no longer ours. That is fine if we have sent this failure before,
+                # because that write may have passed the run on to other hosts.
                 if end is None and not (sent and error):
                     raise LockLost(
                         f"the run of {start.name!r} was lost before it finished; another host may have run it"
@@ -486,88 +506,3 @@ class Turn:
                 log.info("%s: its outcome is not recorded yet: %s", start.name, failure)
                 time.sleep(_PAUSE_S)
             sent = True
-
-
-class Body:
-    """A `with` block around the Python code of a try: it is the current run, and its end is recorded.
-
-    Operators can read its stack from the frame `first` on. If the caller `retries`, a failure that leaves
-    another try is logged instead of raised. If it only `resumes`, that holds only after a checkpoint has
-    found the claim lost. HandedOver or one of the `interruptions` leaves the run without a verdict.
-    """
-
-    def __init__(
-        self,
-        turn: Turn,
-        first: FrameType | None = None,
-        *,
-        retries: bool = False,
-        resumes: bool = False,
-        interruptions: tuple[type[BaseException], ...] = (),
-    ) -> None:
-        self._turn = turn
-        self._start = turn._start
-        self._first = first
-        self._retries = retries
-        self._resumes = resumes
-        self._interruptions = interruptions
-        self._context = ExitStack()
-        self._ended = Event()
-
-    def __enter__(self) -> Turn:
-        self._context.enter_context(self._turn.as_current())
-        note_signals()
-        renew_when_lost(self._turn.session, True)
-        self._context.callback(renew_when_lost, self._turn.session, False)
-        self._turn.session.on_lost(partial(self._turn._keep_claim, self._ended))
-        if self._first:
-            nonce = self._turn._me.holder.nonce
-            self._context.enter_context(stack_on_request(self._start.client, nonce, self._first))
-        return self._turn
-
-    def __exit__(self, _kind: object, failure: BaseException | None, *_: object) -> bool:
-        self._context.close()
-        try:
-            return self._record(failure)
-        finally:
-            self._ended.set()
-
-    def _record(self, failure: BaseException | None) -> bool:
-        if failure is None or is_clean_exit(failure):
-            return self._turn.finish()
-        if isinstance(failure, (HandedOver, *self._interruptions)):
-            if self._start.attended and isinstance(failure, HandedOver):
-                self._turn._hand_over()
-            self._turn.lose()
-            return False
-        goes_on = self._retries or (self._resumes and self._turn.progress.is_interrupted)
-        stays = goes_on and isinstance(failure, Exception)
-        final = isinstance(failure, KeyboardInterrupt)
-        _, self._turn._failed_in = described(failure, self._start.task)
-        try:
-            if self._turn.finish(error=error_text(failure), stays=stays, final=final) and stays:
-                log.error("%s failed; trying again", self._start.name, exc_info=failure)
-                return True
-        except JobguardError as error:
-            log.warning("%s: its outcome was not recorded: %s", self._start.name, error)
-        return False
-
-    async def __aenter__(self) -> Turn:
-        return self.__enter__()
-
-    async def __aexit__(self, kind: object, failure: BaseException | None, *_: object) -> bool:
-        # Close it here, because the other thread has its own context variables.
-        self._context.close()
-        return await in_own_thread(partial(self.__exit__, kind, failure))
-
-
-def is_clean_exit(failure: BaseException) -> bool:
-    """Whether a body has called `sys.exit(0)` itself. If a signal handler has, the work was cut short."""
-    is_zero = isinstance(failure, SystemExit) and failure.code in (None, 0)
-    return is_zero and not is_from_signal_handler(failure)
-
-
-def work_digest(module: str, arguments: list[object]) -> str:
-    """Return a digest that tells calls of one function apart. It is short, so it gives no argument away."""
-    script = getattr(sys.modules.get(module), "__file__", "") if module == "__main__" else ""
-    return hashlib.sha256(ascii([os.path.basename(script), arguments]).encode()).hexdigest()[:6]

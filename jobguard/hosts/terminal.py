@@ -1,6 +1,7 @@
 """Lend this process's terminal to a command that runs in a process group of its own.
 
-Such a command is suspended when it uses the terminal. Its parent then lends it the terminal, and resumes it.
+Say that the command asks for a password. Only the foreground process group may read from a terminal, so the
+kernel suspends the command. Its parent then makes it the foreground group, and resumes it.
 """
 
 import os

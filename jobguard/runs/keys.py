@@ -131,7 +131,7 @@ class Keys:
         return job, range(int(revision), former.create_revision)
 
     def once(self, job: str) -> bytes:
-        """Return the key of a job that hosts start themselves. See runs/host_runs.py."""
+        """Return the key of a job that hosts start themselves. See runs/host_runs/."""
         return self.key("once", job)
 
     def control(self, job: str) -> bytes:

@@ -14,7 +14,9 @@ from apscheduler.triggers.combining import OrTrigger
 from apscheduler.triggers.cron import CronTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
-from jobguard.apscheduler.known_jobs import KnownJob, Name, Timetable, anchored, name_of
+from jobguard.apscheduler.job_names import Name, name_of
+from jobguard.apscheduler.known_jobs import KnownJob
+from jobguard.apscheduler.timetable import Timetable, anchored
 from jobguard.errors import ConfigurationError
 from tests.harness.seeds import SEED
 

@@ -4,7 +4,8 @@ import subprocess
 
 import pytest
 
-from jobguard.hosts.crontab_file import COMMAND_MAX, Daemon, converted, names_users
+from jobguard.hosts.crontab.convert import COMMAND_MAX, Daemon, converted
+from jobguard.hosts.crontab.users import names_users
 
 
 @pytest.mark.parametrize(

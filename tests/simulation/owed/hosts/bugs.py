@@ -40,45 +40,58 @@ SCENES = {
     "stop_after_a_hang": _scene((603, "hang", 20), (619, "kill", 2), (627, "stopped_repeat", 0)),
 }
 
-_RUNS, _SPEAKS = "runs.host_runs", "runs.periods speaks_for_job"
+_RUNS = "runs.host_runs"
+_SPEAKS = "runs.periods speaks_for_job"
 # Each row has a scene, the rule that breaks, a function, its right text, and the wrong one.
 _ROWS = [
     (
         "deploy",
         "work_is_done",
-        f"{_RUNS} Situation.is_wanted",
+        f"{_RUNS}.situation Situation.is_wanted",
         "if run is None or run.work",
         "if True or run.work",
     ),
     ("kill", "quiet", "observe.health.jobs.open_run_problems _is_left", "(has_just_stopped or", "(False or"),
     ("edit", "quiet", "apscheduler.attendance Attendance.look", "if stored is None or", "if True or"),
-    ("hang", "alone", "hosts.start Turn._keep_claim", "if now.lapsed == me.nonce:", "if False:"),
+    ("hang", "alone", "hosts.start Turn._keep_claim", "if situation.lapsed == me.nonce:", "if False:"),
     ("no_standby", "once", "apscheduler.executor OnceExecutor.__init__", "asbool(stand_by)", "True"),
-    ("pasted_advice", "advice", f"{_RUNS} offer_repeat", "original = run or now.done", "original = now.done"),
+    (
+        "pasted_advice",
+        "advice",
+        f"{_RUNS}.by_operator offer_repeat",
+        "run or situation.done",
+        "situation.done",
+    ),
     (
         "restored_open_run",
         "once",
-        f"{_RUNS} Situation.is_from_backup",
+        f"{_RUNS}.situation Situation.is_from_backup",
         'record.cluster not in ("", self.cluster)',
         "False",
     ),
     (
         "call_after_a_restore",
         "once",
-        f"{_RUNS} _if_too_late_or_paused",
-        "now.may_have_run(me.nominal)",
+        f"{_RUNS}.steps _if_too_late_or_paused",
+        "situation.may_have_run(me.nominal)",
         "False",
     ),
     ("stopped_repeat", "reported", _SPEAKS, "before is not Work.OWED", "True"),
-    ("stopped_again", "reported", f"{_RUNS} release", "if run.failed or", "if True or"),
+    ("stopped_again", "reported", f"{_RUNS}.by_operator release", "if run.failed or", "if True or"),
     ("repeat_of_an_earlier_run", "reported", _SPEAKS, "work > before", "True"),
-    ("failure", "true_ran", f"{_RUNS} end", "Verdict.FAILED if error else", "Verdict.RAN if error else"),
+    (
+        "failure",
+        "true_ran",
+        f"{_RUNS}.endings end",
+        "Verdict.FAILED if error else",
+        "Verdict.RAN if error else",
+    ),
     ("passed_over", "has_verdict", "apscheduler.missed_runs _between", "times.append(following)", "pass"),
     (
         "late_within_its_grace",
         "advice",
-        f"{_RUNS} offer_repeat",
-        "if now.is_overdue(nominal, at):",
+        f"{_RUNS}.by_operator offer_repeat",
+        "if situation.is_overdue(nominal, at):",
         "if False:",
     ),
     (
