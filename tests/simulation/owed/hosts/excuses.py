@@ -17,6 +17,7 @@ class Excuse(Enum):
     REMOVED = "run `jobguard schedules remove` with the old name"
     CUT_OFF = "That also happens if it is cut off from the store"
     NO_SUCCESSOR = "The run stays unfinished, and is reported as *lost* after two minutes"
+    UNDONE_SUCCESS = "The stop replaces the success"
     NEWER_RUN = "raises no alarm if the job is due again within an hour"
     ROUTINE = "the job has recovered from such failures before"
     EDITED = "during the deploy that sets it"

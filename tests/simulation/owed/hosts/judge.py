@@ -212,7 +212,15 @@ class Judge:
         for first, second in pairwise(losses):
             is_new_loss = self._ended(first.at - _SETTLES_S, second.at, "killed")
             is_new_run = self._asked(first.at, second.at - _REPORTED_S / 2, "repeat")
-            if not (is_new_loss or is_new_run or self._excused(RESTORED=self._restored(first.at, second.at))):
+            if not (
+                is_new_loss
+                or is_new_run
+                or self._excused(
+                    RESTORED=self._restored(first.at, second.at),
+                    UNDONE_SUCCESS=self._script.starter == "cron"
+                    and self._asked(first.at, second.at, "stop"),
+                )
+            ):
                 yield f"at {second.at:.0f}, after the alarm of {first.at:.0f}: {second.text!r}"
 
     def report_adds_up(self) -> Iterator[str]:
