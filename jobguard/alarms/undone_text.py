@@ -152,35 +152,38 @@ def _overlapped(job: JobHealth, seen: Sighting, setbacks: Sequence[Setback]) -> 
 
 
 def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:
-    left = [
-        (job, setback)
-        for job in undone
-        if job in jobs
-        for setback in undone[job]
-        if setback.what != What.RERUN
-    ]
-    repeating = [
-        (job, setback) for job, setback in left if setback.is_one and jobs[job].is_repeating(setback.due)
-    ]
-    if repeating:
+    """Yield the advice for undone work. Runs whose repeat is under way need none."""
+    left: list[tuple[JobHealth, Setback]] = []
+    is_repeating = False
+    for job in (jobs[name] for name in undone if name in jobs):
+        for setback in undone[job.job]:
+            if setback.what == What.RERUN:
+                continue
+            if setback.is_one and job.is_repeating(setback.due):
+                is_repeating = True
+            else:
+                left.append((job, setback))
+    if is_repeating:
         yield "A repeat has been requested, and has not ended yet."
-    if not (left := [pair for pair in left if pair not in repeating]):
-        return
-    (job, first), *others = left
-    name = as_argument(job)
-    due = stamp(first.due)
-    if all(jobs[name].needs_a_call for name, _ in left):
-        steps = "start the work again on a host, a command with --again"
-    elif others or not first.is_one:
-        name = name if len(undone) == 1 else "JOB"
-        which = " that did not take place" * any(setback.what == What.UNKNOWN for _, setback in left)
-        steps = (
-            f"find the runs, and repeat each{which}:\n  jobguard runs list --job {name.removeprefix('-- ')}\n"
+    if left:
+        steps = _steps_to_repeat(left, is_one_job=len(undone) == 1)
+        yield f"If later runs do not make up for it, {pasteable(steps)}"
+
+
+def _steps_to_repeat(left: Sequence[tuple[JobHealth, Setback]], *, is_one_job: bool) -> str:
+    if all(job.needs_a_call for job, _ in left):
+        return "start the work again on a host, a command with --again"
+    job, first = left[0]
+    name = as_argument(job.job)
+    if len(left) > 1 or not first.is_one:
+        name = name if is_one_job else "JOB"
+        may_have_run = any(setback.what == What.UNKNOWN for _, setback in left)
+        return (
+            f"find the runs, and repeat each{' that did not take place' if may_have_run else ''}:\n"
+            f"  jobguard runs list --job {name.removeprefix('-- ')}\n"
+            f"  jobguard runs again {name} DUE"
         )
-        steps += f"  jobguard runs again {name} DUE"
     # Do not advise a repeat of these runs, because it could do some work twice.
-    elif first.what in (What.SUBTASKS, What.UNKNOWN):
-        steps = f"see the details:\n  jobguard runs show {name} {due}"
-    else:
-        steps = f"start it again:\n  jobguard runs again {name} {due}"
-    yield f"If later runs do not make up for it, {pasteable(steps)}"
+    if first.what in (What.SUBTASKS, What.UNKNOWN):
+        return f"see the details:\n  jobguard runs show {name} {stamp(first.due)}"
+    return f"start it again:\n  jobguard runs again {name} {stamp(first.due)}"

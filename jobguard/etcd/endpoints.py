@@ -348,18 +348,9 @@ class Endpoints:
                     raise OutcomeUnknown(f"{path}: {text}") from error
             else:
                 if answer.status == 200:
-                    self.worked(node)
-                    if self.detour and (answer.members or node in self.nodes):
-                        self.detour.announcement.hear(answer.members)
+                    self._accepted(node, answer)
                     return answer
-                repeat, refusal = read_error_answer(answer)
-                if repeat is Repeat.NEVER:
-                    self.worked(node)
-                    raise refusal
-                text = f"{node.endpoint.url}: {refusal}"
-                if repeat is Repeat.IF_REPEATABLE and not repeatable:
-                    node.failed()
-                    raise OutcomeUnknown(f"{path}: {text}")
+                text = self._refused(node, answer, path, repeatable=repeatable)
             node.failed()
             # An attempt that the deadline cut short says less about the cause than an earlier one.
             if node not in errors or time.monotonic() < deadline:
@@ -370,6 +361,23 @@ class Endpoints:
             or "; ".join(errors.values())
             or "timed out before the request was sent"
         )
+
+    def _accepted(self, node: Node, answer: HttpAnswer) -> None:
+        self.worked(node)
+        if self.detour and (answer.members or node in self.nodes):
+            self.detour.announcement.hear(answer.members)
+
+    def _refused(self, node: Node, answer: HttpAnswer, path: str, *, repeatable: bool) -> str:
+        """Return why a node has refused a request, if another node may be asked. Otherwise raise."""
+        repeat, refusal = read_error_answer(answer)
+        if repeat is Repeat.NEVER:
+            self.worked(node)
+            raise refusal
+        text = f"{node.endpoint.url}: {refusal}"
+        if repeat is Repeat.IF_REPEATABLE and not repeatable:
+            node.failed()
+            raise OutcomeUnknown(f"{path}: {text}")
+        return text
 
     def page(self, path: str, node_timeout: float) -> HttpAnswer:
         """GET a plain page from the first node that answers in `node_timeout` seconds. Raises Unavailable."""

@@ -88,10 +88,10 @@ def finish(
 ) -> Transaction[Written | ClaimGone]:
     """Write the verdict of a run whose task has ended, if its worker still has the claim with this `token`.
 
-    If the claim is gone, the result is Gone, and `done` is not written. The run might then start again,
-    although its task has finished. To prevent that, pass `attempt`, the record that the claim wrote. The run
-    then ends as *unrecorded*, unless the attempt was already recorded as lost or released. It ends as `done`
-    says if no body ran, or if the outcome `counts_late`, because the body has noticed nothing.
+    If the claim is gone, the result is `ClaimGone`, and `done` is not written. The run might then start
+    again, although its task has finished. To prevent that, pass `attempt`, the record that the claim wrote.
+    The run then ends as *unrecorded*, unless the attempt was already recorded as lost or released. It ends as
+    `done` says if no body ran, or if the outcome `counts_late`, because the body has noticed nothing.
 
     The attempt's record also keeps the `traceback` of the task's error. `with_output` is that record with the
     body's result or log lines, and replaces it.

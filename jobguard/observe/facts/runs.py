@@ -471,17 +471,8 @@ def _run_of_host(reader: Reader, job: OnceJob, run: OnceRun, held: KeyValue | No
     abandoned = bool(not holder and (run.is_lost or is_ignored) and not has_hosts)
     if holder:
         why = f"{holder.where} has been running it since {clock(holder.since)}."
-    elif run.cluster not in ("", cluster_name(reader.client.known_cluster_id)):
-        why = "The store was restored to an older state, so this run may have finished."
-    elif run.offered:
-        why = "No process has taken it up yet."
-        why += " If the job's arguments have changed, it has to start over." * (abandoned and bool(run.work))
-    elif abandoned:
-        why = "Its host died or was shut down, and no other host stood by."
-    elif run.holder:
-        why = "Its last try has ended; a host that waits for it takes over, or the next start ends it."
     else:
-        why = "It waits for the run before."
+        why = _why_no_host_has(run, cluster_name(reader.client.known_cluster_id), abandoned=abandoned)
     return Run(
         id=run_id(Occurrence(job.job, run.nominal)),
         job=job.job,
@@ -502,6 +493,20 @@ def _run_of_host(reader: Reader, job: OnceJob, run: OnceRun, held: KeyValue | No
         own_time_limit_seconds=holder.time_limit_s if holder else None,
         lock_id=lock_id(keys, held.key) if held else None,
     )
+
+
+def _why_no_host_has(run: OnceRun, cluster: str, *, abandoned: bool) -> str:
+    if run.cluster not in ("", cluster):
+        return "The store was restored to an older state, so this run may have finished."
+    if run.offered and abandoned and run.work:
+        return "No process has taken it up yet. If the job's arguments have changed, it has to start over."
+    if run.offered:
+        return "No process has taken it up yet."
+    if abandoned:
+        return "Its host died or was shut down, and no other host stood by."
+    if run.holder:
+        return "Its last try has ended; a host that waits for it takes over, or the next start ends it."
+    return "It waits for the run before."
 
 
 # --- ended runs -----------------------------------------------------------------------------------

@@ -94,24 +94,38 @@ def account_of(
     kept = [done for done in verdicts if hour_of(done.finished) > trimmed]
     ended = [done for done in kept if since <= done.finished < until]
 
-    worked_by_hour = Counter[int]()
-    overlapped = sum(done.count for done in ended if is_overlapped(done))
+    # The runs of the trimmed hours are only counts by now.
     last_counted = min(trimmed, hour_of(until - until.resolution))
-    for hour, worked_then, overlapped_then in hours.each():
-        if hour_of(since) <= hour <= last_counted:
-            worked_by_hour[hour] = worked_then
-            overlapped += overlapped_then
+    worked_by_hour, overlapped = _counted_in(hours, range(hour_of(since), last_counted + 1))
+    overlapped += sum(done.count for done in ended if is_overlapped(done))
 
     own = _undone([setback for setback in recorded if hour_of(setback.at) <= trimmed], kept)
     subtasks = _within(of_subtasks, since, until)
     earlier = {done.nominal for done in verdicts if done.finished < since}
     worked = _worked(ended, worked_by_hour, subtasks, earlier)
-    left = {
-        done.occurrence.original for done in ended if has_worked(done) and done.nominal in with_subtasks_left
-    }
-    outstanding = sum(not any(setback.has(run) for setback in subtasks) for run in left)
+    outstanding = _outstanding(ended, with_subtasks_left, subtasks)
     setbacks = by_kind([*_within(own, since, until), *subtasks])
     return Account(job, worked - outstanding, overlapped, setbacks, outstanding)
+
+
+def _counted_in(hours: Hours, wanted: range) -> tuple[Counter[int], int]:
+    """Return how many runs have worked in each of the `wanted` hours, and how many overlapped in all."""
+    worked_by_hour = Counter[int]()
+    overlapped = 0
+    for hour, worked_then, overlapped_then in hours.each():
+        if hour in wanted:
+            worked_by_hour[hour] = worked_then
+            overlapped += overlapped_then
+    return worked_by_hour, overlapped
+
+
+def _outstanding(
+    ended: Sequence[Done], with_subtasks_left: Container[datetime], failed: Sequence[Setback]
+) -> int:
+    """Count the periods whose task has succeeded, and whose subtasks have neither ended nor `failed` yet."""
+    waiting = (done for done in ended if has_worked(done) and done.nominal in with_subtasks_left)
+    periods = {done.occurrence.original for done in waiting}
+    return sum(not any(setback.has(run) for setback in failed) for run in periods)
 
 
 def _within(setbacks: Sequence[Setback], since: datetime, until: datetime) -> list[Setback]:

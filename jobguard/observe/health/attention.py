@@ -35,6 +35,7 @@ from jobguard.runs.records.schedule import (
     TOO_MANY_JOBS,
     Obstacle,
     Outage,
+    Unsent,
 )
 from jobguard.runs.summary.same_error import error_pattern
 
@@ -254,28 +255,41 @@ def _schedulers(beats: Schedulers, held_up: Sequence[JobHealth]) -> Iterator[Con
 
 
 def _entries(sending: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
+    """Yield the problems of the schedule itself: entries that never run, and policies that match none."""
     unsent = sending.unsent
-    is_read = bool(sending.leading) and not sending.unfit
-    # A report may be some seconds old, and the leader may have its own reason to leave an entry out.
-    lacking = {name for standby in sending.own_entries for name in standby.jobs} - unsent.reasons.keys()
-    if lacking and not sending.others and (lacking := lacking - {job.job for job in jobs}):
+    names = [job.job for job in jobs]
+    if lacking := _only_in_standbys(sending, names):
         beats = named(standby.beat for standby in sending.own_entries)
         yield system_concern(Kind.DIFFERENT_SCHEDULES, names=named(lacking), beats=beats)
+    is_read = bool(sending.leading) and not sending.unfit
     if unsent.count:
-        by_reason: dict[str, list[str]] = {}
-        for name, why in unsent.reasons.items():
-            by_reason.setdefault(why, []).append(name)
-        entries = _shortened(min(unsent.reasons)) if unsent.count == 1 else f"{unsent.count} entries"
-        text = as_lines(f"{named(names)}: {why}." for why, names in by_reason.items())
-        yield system_concern(Kind.NOT_SENT, jobs=list(unsent.reasons), entries=entries, text=text)
-    elif is_read and all(job.job == CLEAN_UP for job in jobs):
+        yield _not_sent(unsent)
+    elif is_read and all(name == CLEAN_UP for name in names):
         yield system_concern(Kind.EMPTY)
     for name in unsent.stale_policies:
-        alike = get_close_matches(name, [job.job for job in jobs], n=1)
+        alike = get_close_matches(name, names, n=1)
         hint = f" Did you mean {_shortened(alike[0])!r}?" if alike else ""
         yield system_concern(Kind.STALE_POLICY, name, name=_shortened(name), hint=hint)
     if len(jobs) > JOBS_MAX:
         yield system_concern(Kind.TOO_LARGE, count=len(jobs), text=f"{TOO_MANY_JOBS}.", fix=SPLIT_THE_JOBS)
+
+
+def _only_in_standbys(sending: Schedulers, planned: Iterable[str]) -> set[str]:
+    """Return the entries that a standby has and the leader lacks, if both have the same kind of source."""
+    if sending.others or not sending.own_entries:
+        return set()
+    reported = {name for standby in sending.own_entries for name in standby.jobs}
+    # A report may be some seconds old, and the leader may have its own reason to leave an entry out.
+    return reported.difference(planned, sending.unsent.reasons)
+
+
+def _not_sent(unsent: Unsent) -> Concern:
+    by_reason: dict[str, list[str]] = {}
+    for name, why in unsent.reasons.items():
+        by_reason.setdefault(why, []).append(name)
+    entries = _shortened(min(unsent.reasons)) if unsent.count == 1 else f"{unsent.count} entries"
+    text = as_lines(f"{named(names)}: {why}." for why, names in by_reason.items())
+    return system_concern(Kind.NOT_SENT, jobs=list(unsent.reasons), entries=entries, text=text)
 
 
 # --- the jobs' own problems, grouped by cause -----------------------------------------------------

@@ -227,26 +227,39 @@ def _problems(
     seen: Stored, run: Occurrence, before: Tally, tally: Tally, *, is_judged: bool
 ) -> tuple[Failing | None, Failing | None]:
     """Return the job's records of failed and of unreported subtasks."""
-    failing, unreported = (stored.record if stored else None for stored in (seen.failing, seen.unreported))
-    nominal = run.nominal
     is_bad = is_judged and has_too_many_failed(tally)
-    bad = problems.continued(failing, problems.undone(nominal, tally, seen.now)) if is_bad else None
-    if bad and (not before.is_problem or tally.failed + tally.lost > before.failed + before.lost):
-        failing = problems.entered(
-            failing, bad, is_first=not before.is_problem, succeeded_at=seen.succeeded_at
-        )
-    else:
-        failing = problems.updated(failing, nominal, bad)
-    unknown = problems.unreported(nominal, tally, seen.now) if tally.unreported or tally.cut else None
-    if unknown and (tally.unreported > before.unreported or tally.cut > before.cut):
-        unreported = problems.entered(unreported, unknown, is_first=True, succeeded_at=seen.succeeded_at)
-    else:
-        unreported = problems.updated(unreported, nominal, unknown)
-    if seen.is_open or tally.waiting or is_bad:
-        return failing, unreported
-    return problems.cured(failing, nominal, tally), (
-        unreported if unknown else problems.cured(unreported, nominal, tally)
-    )
+    failing = _failing(seen, run.nominal, before, tally, is_bad=is_bad)
+    unreported = _unreported(seen, run.nominal, before, tally)
+    # A run that has ended well may cure the problems of earlier runs.
+    if not (seen.is_open or tally.waiting or is_bad):
+        failing = problems.cured(failing, run.nominal, tally)
+        if not (tally.unreported or tally.cut):
+            unreported = problems.cured(unreported, run.nominal, tally)
+    return failing, unreported
+
+
+def _failing(seen: Stored, nominal: datetime, before: Tally, tally: Tally, *, is_bad: bool) -> Failing | None:
+    """Return the job's record of failed subtasks, with this run's present counts."""
+    record = _record(seen.failing)
+    if not is_bad:
+        return problems.updated(record, nominal, None)
+    undone = problems.continued(record, problems.undone(nominal, tally, seen.now))
+    has_grown = tally.failed + tally.lost > before.failed + before.lost
+    if before.is_problem and not has_grown:
+        return problems.updated(record, nominal, undone)
+    return problems.entered(record, undone, is_first=not before.is_problem, succeeded_at=seen.succeeded_at)
+
+
+def _unreported(seen: Stored, nominal: datetime, before: Tally, tally: Tally) -> Failing | None:
+    """Return the job's record of unreported subtasks, with this run's present counts."""
+    record = _record(seen.unreported)
+    if not (tally.unreported or tally.cut):
+        return problems.updated(record, nominal, None)
+    unknown = problems.unreported(nominal, tally, seen.now)
+    has_grown = tally.unreported > before.unreported or tally.cut > before.cut
+    if not has_grown:
+        return problems.updated(record, nominal, unknown)
+    return problems.entered(record, unknown, is_first=True, succeeded_at=seen.succeeded_at)
 
 
 def _counted_by_day(seen: Stored, tally: Tally, *, fails_itself: bool) -> tuple[SubtaskSummary | None, Tally]:

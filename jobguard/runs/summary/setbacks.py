@@ -45,6 +45,8 @@ _ERROR_MAX = 200
 _SHORT_ERROR_MAX = 100
 _BY_THE_HOUR = timedelta(hours=36)
 _CLASS = re.compile(r"(?:\w+\.)*[A-Z]\w{0,79}(?=[:(]|$)")
+# This says when each cause or class of exception was first and last seen.
+_FirstAndLast = dict[str, tuple[datetime, datetime]]
 
 
 class What(StrEnum):
@@ -278,44 +280,68 @@ def after_success(recent: Recent | None, at: datetime, repeat: Occurrence | None
 
 def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime) -> Recent:
     """Return the record with one more failure. Causes that differ only in ids and numbers count as one."""
-    was = recent.failures
-    if was is None or was.is_over(at):
-        was = Failures(since=at, at=at, streak_since=at)
+    failures = recent.failures
+    if failures is None or failures.is_over(at):
+        failures = Failures(since=at, at=at, streak_since=at)
     cause = sha256(error_pattern(cause, job).encode(errors="replace")).hexdigest()[:12]
-    causes, classes = (
-        {
-            name: seen
-            for name, seen in times_seen.items()
-            if at - seen[1] < EPISODE_GAP or not was.succeeded_after
-        }
-        for times_seen in (was.causes, was.classes)
-    )
-    if was.succeeded_after or not was.streaks:
-        is_frequent = bool(was.streaks and recent.succeeded_at and at - recent.succeeded_at < TOO_LONG)
-        if is_frequent and (cause in causes or len(causes) >= CAUSES_MAX):
-            was = replace(was, relapses=was.relapses + 1, usual_cause=was.usual_cause or cause)
-            was = replace(was, usual_error=cut(error, _ERROR_MAX))
-        earlier = (
-            streak
-            for streak in (*was.longest, (was.streak, was.at))
-            if streak[0] and at - streak[1] < EPISODE_GAP
-        )
-        was = replace(was, longest=sorted(earlier)[-2:])
-        was = replace(was, streaks=was.streaks + 1, streak=0, streak_since=at, is_frequent=is_frequent)
-    causes[cause] = causes.pop(cause, (at, at))[0], at
-    if match := _CLASS.match(error):
-        classes[match[0]] = classes.pop(match[0], (at, at))[0], at
+    if failures.succeeded_after:
+        causes = _seen_lately(failures.causes, at)
+        failures = replace(failures, causes=causes, classes=_seen_lately(failures.classes, at))
+    if failures.succeeded_after or not failures.streaks:
+        failures = _with_new_streak(failures, recent.succeeded_at, cause, error, at)
+    exception = _CLASS.match(error)
+    classes = _seen_again(failures.classes, exception[0], at) if exception else failures.classes
     failures = replace(
-        was,
+        failures,
         at=at,
-        failed=was.failed + 1,
-        succeeded=was.succeeded + was.succeeded_after,
+        failed=failures.failed + 1,
+        succeeded=failures.succeeded + failures.succeeded_after,
         succeeded_after=0,
-        streak=was.streak + 1,
-        causes=dict(list(causes.items())[-CAUSES_MAX - 2 :]),
-        classes=dict(list(classes.items())[-_CLASSES_MAX:]),
+        streak=failures.streak + 1,
+        causes=_latest(_seen_again(failures.causes, cause, at), CAUSES_MAX + 2),
+        classes=_latest(classes, _CLASSES_MAX),
     )
     return replace(recent, failures=failures)
+
+
+def _with_new_streak(
+    failures: Failures, succeeded_at: datetime | None, cause: str, error: str, at: datetime
+) -> Failures:
+    """Begin a streak. It is a relapse if the job has just recovered, and now fails in a known way again."""
+    is_frequent = bool(failures.streaks and succeeded_at and at - succeeded_at < TOO_LONG)
+    is_known = cause in failures.causes or len(failures.causes) >= CAUSES_MAX
+    if is_frequent and is_known:
+        failures = replace(
+            failures,
+            relapses=failures.relapses + 1,
+            usual_cause=failures.usual_cause or cause,
+            usual_error=cut(error, _ERROR_MAX),
+        )
+    earlier = (*failures.longest, (failures.streak, failures.at))
+    of_last_day = [(length, end) for length, end in earlier if length and at - end < EPISODE_GAP]
+    return replace(
+        failures,
+        longest=sorted(of_last_day)[-2:],
+        streaks=failures.streaks + 1,
+        streak=0,
+        streak_since=at,
+        is_frequent=is_frequent,
+    )
+
+
+def _seen_lately(times: _FirstAndLast, now: datetime) -> _FirstAndLast:
+    return {name: (first, last) for name, (first, last) in times.items() if now - last < EPISODE_GAP}
+
+
+def _seen_again(times: _FirstAndLast, name: str, now: datetime) -> _FirstAndLast:
+    """Move a name to the end, and keep when it was first seen."""
+    others = dict(times)
+    first, _ = others.pop(name, (now, now))
+    return others | {name: (first, now)}
+
+
+def _latest(times: _FirstAndLast, count: int) -> _FirstAndLast:
+    return dict(list(times.items())[-count:])
 
 
 def with_setback(recent: Recent, new: Setback) -> Recent:
