@@ -48,6 +48,7 @@ from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
 from jobguard.system.clock import boottime
 from jobguard.system.exits import note_signals
+from jobguard.system.forks import after_fork
 from jobguard.system.with_blocks import around_block
 
 T = TypeVar("T")
@@ -399,4 +400,4 @@ def _close_pipe() -> None:
 
 # A forked child only closes its ends. It must not call `disarm_group_kill`, because it shares the pipe's
 # flags with its parent.
-os.register_at_fork(after_in_child=_close_pipe)
+after_fork(_close_pipe)
