@@ -41,6 +41,7 @@ class Application:
         self.servers: dict[SimProcess, threading.Event] = {}
         # These servers end right after `shutdown`, without waiting for their job, as uvicorn does.
         self.hasty: set[SimProcess] = set()
+        self._shutting_down: set[SimProcess] = set()
         self.at_work: dict[SimProcess, Call] = {}
 
     def start_servers(self) -> None:
@@ -56,6 +57,8 @@ class Application:
         self._note_death(process)
 
     def _note_death(self, process: SimProcess) -> None:
+        if process in self._shutting_down:
+            self._ledger.spans.append(Span("shutdown", now(), now()))
         self.servers.pop(process, None)
         if call := self.at_work.pop(process, None):
             call.ended, call.how = now(), "killed"
@@ -70,6 +73,7 @@ class Application:
         stop.wait()
         self.schedulers.remove(scheduler)
         process = self._stage.system.running
+        self._shutting_down.add(process)
         scheduler.shutdown(wait=process not in self.hasty)
         if process in self.hasty:
             self._note_death(process)

@@ -58,13 +58,11 @@ class Team:
     def restart(self, seconds: int) -> None:
         """Shut all servers down without waiting for their job, and start new ones after so long."""
         with self._deploys, self._ledger.span("down" if self._code.servers else "deploy"):
-            with self._ledger.span("shutdown"):
-                self._idle.real_time(seconds + _LEASES_S)
-                self._code.hasty.update(self._code.servers)
-                while self._code.servers:
-                    self._code.servers.popitem()[1].set()
-                time.sleep(2)
-            time.sleep(seconds - 2)
+            self._idle.real_time(seconds + _LEASES_S)
+            self._code.hasty.update(self._code.servers)
+            while self._code.servers:
+                self._code.servers.popitem()[1].set()
+            time.sleep(seconds)
             self._code.start_servers()
 
     def roll(self, seconds: int) -> None:
