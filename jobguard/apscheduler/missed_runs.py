@@ -58,8 +58,10 @@ class MissedRuns:
         is_from_backup = stored.cluster not in ("", cluster_name(self._client.known_cluster_id))
         # After a restore, no run may start late, because it may have run already.
         grace = timedelta() if is_from_backup else known.grace
-        expired = known.timetable and _expired(stored, known.timetable, grace, at)
-        if not expired or any((job_id, planned) in joined for planned in expired.times):
+        timetable = known.timetable
+        assert timetable, "the job is active"
+        expired = _expired(stored, timetable, grace, at)
+        if expired is None or any((job_id, planned) in joined for planned in expired.times):
             return
         # Another process may have changed the job in a shared job store.
         if self._jobs.present(job_id) is None or known.times != stored.text:
@@ -67,7 +69,7 @@ class MissedRuns:
         situation = read_situation(self._client, known.name, min(expired.times, default=at))
         if situation.job is None or situation.job.record != stored or not may_record(situation, at):
             return
-        ended = self._ended(known.name, expired.times)
+        ended = self._ended(known.name, expired.times, timetable.jitter)
         unstarted = [time for time in expired.times if time not in ended and not situation.has_open(time)]
         in_doubt = stored.passed_over is not None and stored.passed_over.in_doubt
         step = host_runs.record_missed(
@@ -75,15 +77,19 @@ class MissedRuns:
         )
         step.send(self._client)
 
-    def _ended(self, job: str, times: list[datetime]) -> set[datetime]:
-        """Return the planned times that have a verdict, from the first of `times` to the last."""
+    def _ended(self, job: str, times: list[datetime], jitter: timedelta) -> set[datetime]:
+        """Return those of these planned times that have a verdict.
+
+        The start of a much later run records the record's next time as missed, which includes the jitter.
+        """
         if not times:
             return set()
         # The key of a whole second, without its Z, is the prefix of the keys of all its fractions.
         first = self._keys.done(Occurrence(job, times[0].replace(microsecond=0)))[:-1]
-        last = self._keys.done(Occurrence(job, times[-1].replace(microsecond=0)))[:-1]
+        last = self._keys.done(Occurrence(job, (times[-1] + jitter).replace(microsecond=0)))[:-1]
         verdicts = self._client.range(first, prefix_end(last), keys_only=True).kvs
-        return {self._keys.occurrence(verdict.key).nominal for verdict in verdicts}
+        recorded = {self._keys.occurrence(verdict.key).nominal for verdict in verdicts}
+        return {time for time in times if time in recorded or time + jitter in recorded}
 
 
 def may_record(situation: Situation, at: datetime) -> bool:

@@ -129,6 +129,14 @@ def test_a_run_that_the_next_one_has_passed_over_is_missed_without_an_alarm(
     assert problem(processes.client, start + 10 * MINUTE) == (Kind.NO_HOST, None)
 
 
+def test_jitter_gives_no_missed_run_a_second_verdict(processes: Processes, start: datetime) -> None:
+    server = Server(processes, start, DAY, jitter=30)
+    for days in (0, 3):
+        server.fire(start + days * DAY)
+    server.look(start + 3 * DAY)
+    assert processes.verdicts() == ["ran", "missed", "missed", "ran"]
+
+
 def test_a_frequent_job_that_keeps_missing_its_runs_raises_an_alarm_after_an_hour(
     processes: Processes, start: datetime
 ) -> None:
