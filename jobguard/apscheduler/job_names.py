@@ -13,10 +13,7 @@ from functools import partial
 from types import ModuleType
 from typing import Any
 
-from jobguard.apscheduler.timetable import (
-    is_date_trigger,
-    text_without_anchor,
-)
+from jobguard.apscheduler.timetable import is_date_trigger, text_without_anchor
 from jobguard.hosts.python_body import work_digest
 
 # APScheduler's default id is uuid4().hex.

@@ -30,11 +30,7 @@ from jobguard.cli.foreground_command import (
     why,
 )
 from jobguard.cli.options import about_options, read_settings, store_options
-from jobguard.cli.run_once import (
-    failure_text,
-    readable_argument,
-    run_once,
-)
+from jobguard.cli.run_once import failure_text, readable_argument, run_once
 from jobguard.cli.run_with_lock import run_with_lock
 from jobguard.client import Client
 from jobguard.errors import JobguardError

@@ -7,12 +7,7 @@ recorded, and no verdict.
 import math
 from collections.abc import Sequence
 
-from jobguard.cli.foreground_command import (
-    Foreground,
-    environment,
-    say,
-    why,
-)
+from jobguard.cli.foreground_command import Foreground, environment, say, why
 from jobguard.client import Client
 from jobguard.errors import LeaseExpired, LockLost, NotAcquired, OutcomeUnknown, Unavailable
 from jobguard.hosts.leased_command import CommandEnded

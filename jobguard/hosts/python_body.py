@@ -17,13 +17,8 @@ from types import FrameType
 
 from jobguard.body.current import HandedOver
 from jobguard.body.stacks import stack_on_request
-from jobguard.errors import (
-    JobguardError,
-)
-from jobguard.hosts.start import (
-    Turn,
-    log,
-)
+from jobguard.errors import JobguardError
+from jobguard.hosts.start import Turn, log
 from jobguard.inputs.masking import error_text
 from jobguard.inputs.tracebacks import described
 from jobguard.locking.blocks import in_own_thread

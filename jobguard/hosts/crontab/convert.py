@@ -24,9 +24,7 @@ from jobguard.hosts.crontab.commands import (
     without_input,
 )
 from jobguard.hosts.crontab.lines import BLANKS, SETTING_LINE, entry_of, lines_of
-from jobguard.hosts.crontab.names import (
-    name_of_command,
-)
+from jobguard.hosts.crontab.names import name_of_command
 from jobguard.jobs.host_times import host_times
 
 COMMAND_MAX = 998

@@ -8,9 +8,7 @@ import re
 from itertools import dropwhile
 from pathlib import PurePath
 
-from jobguard.hosts.crontab.commands import (
-    SHELL_WORDS,
-)
+from jobguard.hosts.crontab.commands import SHELL_WORDS
 
 _NAME_MAX = 60
 # This finds the opening of a subshell, or of the script of `sh -c`.

@@ -7,9 +7,7 @@ program `backup`. The file's path and clear lines decide first, and then this ho
 import re
 from collections.abc import Callable, Container
 
-from jobguard.hosts.crontab.commands import (
-    SHELL_WORDS,
-)
+from jobguard.hosts.crontab.commands import SHELL_WORDS
 from jobguard.hosts.crontab.lines import entry_of, lines_of
 
 _OF_THE_SYSTEM = re.compile(r"(^|/)(etc/crontab|cron\.d/[^/]+)$")

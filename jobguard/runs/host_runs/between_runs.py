@@ -11,18 +11,11 @@ from typing import Any
 
 import msgspec
 
-from jobguard.etcd.txn import (
-    put_op,
-)
+from jobguard.etcd.txn import put_op
 from jobguard.etcd.wire import RequestOp
 from jobguard.runs.host_runs.records import OnceJob
 from jobguard.runs.host_runs.situation import Candidate, Situation
-from jobguard.runs.host_runs.writes import (
-    NO_HOST_STARTED,
-    change_job,
-    job_unchanged,
-    missed_verdict,
-)
+from jobguard.runs.host_runs.writes import NO_HOST_STARTED, change_job, job_unchanged, missed_verdict
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Ground

@@ -8,10 +8,7 @@ from datetime import datetime
 
 import msgspec
 
-from jobguard.etcd.txn import (
-    delete_op,
-    put_op,
-)
+from jobguard.etcd.txn import delete_op, put_op
 from jobguard.etcd.wire import RequestOp
 from jobguard.runs.host_runs.records import HOSTS_GRACE, OnceJob, OnceRun, holder_key
 from jobguard.runs.host_runs.situation import Situation
@@ -31,29 +28,29 @@ def release(keys: Keys, situation: Situation, by: Audit, *, end: bool) -> Transa
     """
     assert situation.job, "somebody has its first run"
     assert situation.holder, "somebody has its first run"
-    stored_job = situation.job.record
+    stored = situation.job.record
     holder = situation.holder
-    run, *rest = stored_job.runs
-    writes = [delete_op(holder_key(keys, stored_job.job))]
+    run, *rest = stored.runs
+    writes = [delete_op(holder_key(keys, stored.job))]
     if end:
         how = {"n": holder.record.n, "lost": run.lost, "token": int(holder.create_revision)}
         how |= ran_on(holder.record) | {"work": run.work} | released_by(by)
         # If a repeat is stopped, its work is still undone. So keep the earlier verdict, such as failed.
         if run.failed or not (situation.done and work_of(situation.done) is Work.OWED):
             # The verdict has no nonce, so that no process takes it for its own.
-            writes.append(put_verdict(keys, stored_job, run.nominal, Verdict.RELEASED, "", by.at, **how))
+            writes.append(put_verdict(keys, stored, run.nominal, Verdict.RELEASED, "", by.at, **how))
     else:
         rest.insert(0, msgspec.structs.replace(run, gave_up=True, error=released_by(by)["reason"], ground=""))
-    return change_job(keys, situation, msgspec.structs.replace(stored_job, runs=tuple(rest)), *writes)
+    return change_job(keys, situation, msgspec.structs.replace(stored, runs=tuple(rest)), *writes)
 
 
 def end_waiting(keys: Keys, situation: Situation, nominal: datetime, by: Audit) -> Transaction[bool]:
     """End a run that no process has, on behalf of an operator."""
     assert situation.job, "the run is open"
-    stored_job = situation.job.record
-    rest = tuple(run for run in stored_job.runs if run.nominal != nominal)
-    verdict = put_verdict(keys, stored_job, nominal, Verdict.RELEASED, "", by.at, **released_by(by))
-    return change_job(keys, situation, msgspec.structs.replace(stored_job, runs=rest), verdict)
+    stored = situation.job.record
+    rest = tuple(run for run in stored.runs if run.nominal != nominal)
+    verdict = put_verdict(keys, stored, nominal, Verdict.RELEASED, "", by.at, **released_by(by))
+    return change_job(keys, situation, msgspec.structs.replace(stored, runs=rest), verdict)
 
 
 def offer_repeat(
@@ -65,23 +62,23 @@ def offer_repeat(
     """
     if situation.job is None:
         return None
-    stored_job = situation.job.record
+    stored = situation.job.record
     opened = OnceRun(nominal=repeat.nominal, offered=at, cluster=situation.cluster)
     if situation.is_overdue(nominal, at):
-        job = msgspec.structs.replace(stored_job, latest=nominal, runs=(*situation.runs, opened))
+        job = msgspec.structs.replace(stored, latest=nominal, runs=(*situation.runs, opened))
         missed = put_verdict(keys, job, nominal, Verdict.MISSED, "", at, reason=NO_HOST_STARTED)
         return change_job(keys, situation, job, missed)
     run = situation.open_run(nominal)
     original = run or situation.done
     if original is None or situation.has_open(repeat.nominal) or (run and _may_continue(situation, run, at)):
         return None
-    writes = [_lost_to_repeat(keys, stored_job, run, at)] if run else []
+    writes = [_lost_to_repeat(keys, stored, run, at)] if run else []
     if situation.checkpoint and situation.checkpoint.record.resumable and not start_over:
         copy = msgspec.structs.replace(situation.checkpoint.record, lost=0)
         opened = msgspec.structs.replace(opened, work=original.work)
         writes.append(put_op(keys.checkpoint(repeat), encode(copy)))
     others = (other for other in situation.runs if other is not run)
-    return change_job(keys, situation, msgspec.structs.replace(stored_job, runs=(*others, opened)), *writes)
+    return change_job(keys, situation, msgspec.structs.replace(stored, runs=(*others, opened)), *writes)
 
 
 def _may_continue(situation: Situation, run: OnceRun, at: datetime) -> bool:

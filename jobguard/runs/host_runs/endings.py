@@ -9,10 +9,7 @@ from datetime import datetime
 
 import msgspec
 
-from jobguard.etcd.txn import (
-    delete_op,
-    put_op,
-)
+from jobguard.etcd.txn import delete_op, put_op
 from jobguard.runs.host_runs.records import OnceRun, holder_key
 from jobguard.runs.host_runs.situation import Candidate, Situation, do_others_wait
 from jobguard.runs.host_runs.writes import change_job, job_unchanged, put_verdict, ran_on
@@ -53,25 +50,25 @@ def end(
     """
     if situation.done and situation.done.nonce == me.nonce:
         return HostEnding(None, again=False)
-    stored_job = situation.job.record if situation.job else None
-    run = stored_job.runs[0] if stored_job and stored_job.runs else OnceRun(nominal=me.nominal)
-    if stored_job is None or (run.nominal, run.holder) != (me.nominal, me.nonce):
+    stored = situation.job.record if situation.job else None
+    run = stored.runs[0] if stored and stored.runs else OnceRun(nominal=me.nominal)
+    if stored is None or (run.nominal, run.holder) != (me.nominal, me.nonce):
         return None
     if run.gave_up:
         return HostEnding(None, again=True)
     # If the lease has ended and nobody has taken the run since, it is still this process's to end.
-    left = delete_op(holder_key(keys, stored_job.job))
-    rest = stored_job.runs[1:]
+    left = delete_op(holder_key(keys, stored.job))
+    rest = stored.runs[1:]
     if error and not final and run.tries + 1 < me.tries and (stays or do_others_wait(situation, me)):
         failed = msgspec.structs.replace(run, gave_up=True, failed=run.failed + 1, error=error, ground=ground)
-        changed = msgspec.structs.replace(stored_job, runs=(failed, *rest))
+        changed = msgspec.structs.replace(stored, runs=(failed, *rest))
         return HostEnding(change_job(keys, situation, changed, left), again=True)
     verdict = Verdict.FAILED if error else Verdict.RAN
     how = {"n": run.tries + 1, "lost": run.lost, "token": me.token, "error": error, "output": output}
     how |= {"retryable": bool(error) and not final, "work": me.work, "ground": ground, "failed_in": failed_in}
     done = put_verdict(keys, me.job, run.nominal, verdict, me.nonce, at, **how, **ran_on(me.holder))
-    spent = () if error else (delete_op(keys.checkpoint(Occurrence(stored_job.job, run.nominal))),)
-    changed = msgspec.structs.replace(stored_job, runs=rest)
+    spent = () if error else (delete_op(keys.checkpoint(Occurrence(stored.job, run.nominal))),)
+    changed = msgspec.structs.replace(stored, runs=rest)
     return HostEnding(change_job(keys, situation, changed, left, done, *spent), again=False)
 
 

@@ -7,10 +7,7 @@ seen this run before. `read` finds that web1 holds the run. Neither value decide
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from jobguard.etcd.txn import (
-    get_op,
-    get_prefix_op,
-)
+from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import TxnResponse
 from jobguard.inputs.masking import masked_command
 from jobguard.jobs.times import times_of, upcoming
@@ -167,18 +164,16 @@ class Situation:
         Two hosts can read one cron line differently. Release 0.1.0 has its own rules for periods and days,
         and a host may count in another zone.
         """
-        stored_job = self.job.record if self.job else None
-        if stored_job is None or stored_job.fingerprint == me.job.fingerprint:
+        stored = self.job.record if self.job else None
+        if stored is None or stored.fingerprint == me.job.fingerprint:
             return []
-        same_fields = stored_job.text.split()[:5] == me.job.text.split()[:5]
-        rounded = margin_for_old_hosts(me.job.fingerprint) and not margin_for_old_hosts(
-            stored_job.fingerprint
-        )
+        same_fields = stored.text.split()[:5] == me.job.text.split()[:5]
+        rounded = margin_for_old_hosts(me.job.fingerprint) and not margin_for_old_hosts(stored.fingerprint)
         if not (same_fields or rounded) or me.again or self.done or self.has_open(me.nominal):
             return []
         # A host of release 0.1.0 stores a `latest` that is a little ahead of its own run.
-        near = upcoming(times_of(stored_job.fingerprint), stored_job.latest_run - CLOCKS_APART, 2)
-        return sorted({stored_job.latest_run, *near} - {me.nominal}, reverse=True)
+        near = upcoming(times_of(stored.fingerprint), stored.latest_run - CLOCKS_APART, 2)
+        return sorted({stored.latest_run, *near} - {me.nominal}, reverse=True)
 
     def other_work(self, me: Candidate) -> str:
         """If another process has used this run for a different command or call, describe that work."""

@@ -121,12 +121,12 @@ def _unheld_step(keys: Keys, situation: Situation, me: Candidate) -> HostStep:
         return step
     if _would_resume_other_work(situation, me):
         return Refuse(_OTHER_CHECKPOINT)
-    stored_job = situation.job.record if situation.job else None
-    if stored_job is None or not is_open:
-        return _arrive(keys, situation, stored_job, me)
-    if situation.holder is None and (step := _while_no_process_runs(keys, situation, stored_job, me)):
+    stored = situation.job.record if situation.job else None
+    if stored is None or not is_open:
+        return _arrive(keys, situation, stored, me)
+    if situation.holder is None and (step := _while_no_process_runs(keys, situation, stored, me)):
         return step
-    return _wait_or_leave(keys, situation, stored_job, me)
+    return _wait_or_leave(keys, situation, stored, me)
 
 
 def _after_verdict(keys: Keys, situation: Situation, done: Done, me: Candidate) -> HostStep | None:
@@ -147,15 +147,15 @@ def _would_resume_other_work(situation: Situation, me: Candidate) -> bool:
 
 
 def _while_no_process_runs(
-    keys: Keys, situation: Situation, stored_job: OnceJob, me: Candidate
+    keys: Keys, situation: Situation, stored: OnceJob, me: Candidate
 ) -> HostStep | None:
     """Take this process's open run, or end an abandoned run before it. None if others have priority."""
-    head = stored_job.runs[0]
+    head = stored.runs[0]
     if head.nominal != me.nominal:
         return (
             None
             if _is_awaited(situation, head, me)
-            else Write(end_first_run_as_lost(keys, situation, stored_job, me))
+            else Write(end_first_run_as_lost(keys, situation, stored, me))
         )
     # A run from a backup may have ended since. Only a process from before the restore knows it has not.
     if situation.is_from_backup(head) and head.cluster != me.began_in and not me.again:
@@ -165,30 +165,30 @@ def _while_no_process_runs(
         return None
     # An operator may start a run from scratch that its host has left open.
     if me.again and me.start_over and not me.former:
-        return Write(restart_first_run(keys, situation, stored_job, me))
-    return Write(take_first_run(keys, situation, stored_job, me))
+        return Write(restart_first_run(keys, situation, stored, me))
+    return Write(take_first_run(keys, situation, stored, me))
 
 
-def _wait_or_leave(keys: Keys, situation: Situation, stored_job: OnceJob, me: Candidate) -> HostStep:
+def _wait_or_leave(keys: Keys, situation: Situation, stored: OnceJob, me: Candidate) -> HostStep:
     """Decide about an open run that this process cannot take now."""
     holder = situation.holder.record if situation.holder else None
-    is_first = stored_job.runs[0].nominal == me.nominal
+    is_first = stored.runs[0].nominal == me.nominal
     if holder and is_first and not me.stands_by:
         return Leave(f"{holder.where} runs it since {holder.since:%H:%M:%S} UTC", is_running=True)
     if is_waiting(situation, me):
         return StandBy(holder)
     wait = stand_by(keys, me)
     if me.survived and is_first:
-        return Write(change_job(keys, situation, with_survivor(situation, stored_job, me), *wait.success))
+        return Write(change_job(keys, situation, with_survivor(situation, stored, me), *wait.success))
     return Write(wait)
 
 
 def _retry(keys: Keys, situation: Situation, done: Done, me: Candidate) -> Write | None:
     """Open a failed run again for a process that came after its end, if a try is left."""
-    stored_job = situation.job.record if situation.job else None
+    stored = situation.job.record if situation.job else None
     if me.seen or not done.retryable or done.n >= me.tries or situation.holder:
         return None
-    if stored_job is None or stored_job.runs or stored_job.latest_run != me.nominal:
+    if stored is None or stored.runs or stored.latest_run != me.nominal:
         return None
     if situation.control and situation.control.skips(me.holder.since):
         return None
@@ -201,16 +201,16 @@ def _retry(keys: Keys, situation: Situation, done: Done, me: Candidate) -> Write
     )
 
 
-def _arrive(keys: Keys, situation: Situation, stored_job: OnceJob | None, me: Candidate) -> HostStep:
+def _arrive(keys: Keys, situation: Situation, stored: OnceJob | None, me: Candidate) -> HostStep:
     """Decide about a run that no host has begun, or that has ended so long ago that its verdict is gone."""
     if situation.is_planned:
         return _name_is_taken(me)
     if me.seen:
         return Leave("it has ended")
-    if not me.again and (step := _if_too_late_or_paused(keys, situation, stored_job, me)):
+    if not me.again and (step := _if_too_late_or_paused(keys, situation, stored, me)):
         return step
-    if stored_job and stored_job.runs:
-        return _behind_open_runs(keys, situation, stored_job, me)
+    if stored and stored.runs:
+        return _behind_open_runs(keys, situation, stored, me)
     # A holder without an open run comes from a restored backup, and stays until its lease ends.
     if situation.holder:
         return StandBy(situation.holder.record)
@@ -222,30 +222,26 @@ def _arrive(keys: Keys, situation: Situation, stored_job: OnceJob | None, me: Ca
 
 
 def _if_too_late_or_paused(
-    keys: Keys, situation: Situation, stored_job: OnceJob | None, me: Candidate
+    keys: Keys, situation: Situation, stored: OnceJob | None, me: Candidate
 ) -> HostStep | None:
     """Turn a new run away that only an operator may start. None if nothing speaks against it."""
-    if stored_job and me.nominal <= stored_job.refuses_until:
-        return Leave(f"a later run has begun, {stamp(stored_job.latest_run)}")
+    if stored and me.nominal <= stored.refuses_until:
+        return Leave(f"a later run has begun, {stamp(stored.latest_run)}")
     if situation.control and situation.control.skips(me.nominal):
         return _skip(keys, situation, me, reason=situation.control.skip_reason, ground=Ground.PAUSED)
     # A punctual start leaves no time for another host's run and then a restore, so only a late one stops.
-    if stored_job and situation.may_have_run(me.nominal) and me.late_by > stored_job.patience:
+    if stored and situation.may_have_run(me.nominal) and me.late_by > stored.patience:
         return _skip(keys, situation, me, Verdict.MISSED, reason=RESTORED, ground=Ground.RESTORED)
     return None
 
 
-def _behind_open_runs(keys: Keys, situation: Situation, stored_job: OnceJob, me: Candidate) -> HostStep:
+def _behind_open_runs(keys: Keys, situation: Situation, stored: OnceJob, me: Candidate) -> HostStep:
     """Decide about a new run while earlier ones are open: end an abandoned one, queue up, or skip."""
-    head = stored_job.runs[0]
+    head = stored.runs[0]
     if not situation.holder and not _is_awaited(situation, head, me):
-        return Write(end_first_run_as_lost(keys, situation, stored_job, me))
+        return Write(end_first_run_as_lost(keys, situation, stored, me))
     # Skip nothing for a run that has yet to be taken up, or whose claim may only come from a backup.
-    if (
-        me.queues
-        or not (situation.holder or situation.waiting)
-        or situation.is_from_backup(stored_job.runs[-1])
-    ):
+    if me.queues or not (situation.holder or situation.waiting) or situation.is_from_backup(stored.runs[-1]):
         return Write(
             change_job(keys, situation, with_my_run(situation, me), *checkpoint_reset(keys, situation, me))
         )

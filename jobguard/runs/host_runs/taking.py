@@ -9,21 +9,9 @@ from dataclasses import replace
 
 import msgspec
 
-from jobguard.etcd.txn import (
-    compare_absent,
-    compare_none,
-    delete_op,
-    prefix_end,
-    put_op,
-)
+from jobguard.etcd.txn import compare_absent, compare_none, delete_op, prefix_end, put_op
 from jobguard.etcd.wire import RequestOp
-from jobguard.runs.host_runs.records import (
-    OnceJob,
-    OnceRun,
-    PassedOver,
-    holder_key,
-    margin_for_old_hosts,
-)
+from jobguard.runs.host_runs.records import OnceJob, OnceRun, PassedOver, holder_key, margin_for_old_hosts
 from jobguard.runs.host_runs.situation import Candidate, Situation, is_waiting, waiting_key
 from jobguard.runs.host_runs.writes import change_job, put_verdict
 from jobguard.runs.keys import Keys, Occurrence, stamp
@@ -47,31 +35,29 @@ def checkpoint_reset(keys: Keys, situation: Situation, me: Candidate) -> Ops:
 
 def with_my_times(situation: Situation, me: Candidate) -> OnceJob:
     """Return the job's record with this process's times and command, since its crontab may be newer."""
-    stored_job = situation.job.record if situation.job else None
-    latest = max(stored_job.latest_run if stored_job else me.nominal, me.nominal) + margin_for_old_hosts(
+    stored = situation.job.record if situation.job else None
+    latest = max(stored.latest_run if stored else me.nominal, me.nominal) + margin_for_old_hosts(
         me.job.fingerprint
     )
-    if stored_job is None:
+    if stored is None:
         return msgspec.structs.replace(me.job, latest=latest)
-    kept = stored_job.offset_s if me.again or me.nominal <= stored_job.latest_run else me.job.offset_s
-    job = msgspec.structs.replace(
-        me.job, since=stored_job.since, latest=latest, runs=stored_job.runs, offset_s=kept
-    )
-    if me.job.attended and stored_job.text == job.text and me.nominal < stored_job.latest_run:
+    kept = stored.offset_s if me.again or me.nominal <= stored.latest_run else me.job.offset_s
+    job = msgspec.structs.replace(me.job, since=stored.since, latest=latest, runs=stored.runs, offset_s=kept)
+    if me.job.attended and stored.text == job.text and me.nominal < stored.latest_run:
         # The fingerprint of such a job names only its next time, which an earlier run must not set back.
-        job = msgspec.structs.replace(job, fingerprint=stored_job.fingerprint)
-    return msgspec.structs.replace(job, passed_over=_passed_over_by(situation, stored_job, me))
+        job = msgspec.structs.replace(job, fingerprint=stored.fingerprint)
+    return msgspec.structs.replace(job, passed_over=_passed_over_by(situation, stored, me))
 
 
-def _passed_over_by(situation: Situation, stored_job: OnceJob, me: Candidate) -> PassedOver | None:
+def _passed_over_by(situation: Situation, stored: OnceJob, me: Candidate) -> PassedOver | None:
     """Return the times that may lack a verdict once this process's run has begun.
 
     They get no verdict yet, because a process whose clock is behind may still start them.
     """
-    if not me.job.attended or stored_job.text != me.job.text:
+    if not me.job.attended or stored.text != me.job.text:
         return None
-    earlier = stored_job.passed_over
-    due = stored_job.next_due
+    earlier = stored.passed_over
+    due = stored.next_due
     if due is None or me.nominal <= due:
         return earlier
     if earlier:
@@ -116,11 +102,9 @@ def take_first_run(
     )
 
 
-def restart_first_run(
-    keys: Keys, situation: Situation, stored_job: OnceJob, me: Candidate
-) -> Transaction[bool]:
+def restart_first_run(keys: Keys, situation: Situation, stored: OnceJob, me: Candidate) -> Transaction[bool]:
     """Take the first run without its checkpoint, and with this process's command."""
-    runs = (msgspec.structs.replace(stored_job.runs[0], work=me.work), *stored_job.runs[1:])
+    runs = (msgspec.structs.replace(stored.runs[0], work=me.work), *stored.runs[1:])
     job = msgspec.structs.replace(with_my_times(situation, me), runs=runs)
     return take_first_run(keys, situation, job, me, *checkpoint_reset(keys, situation, me))
 
@@ -132,13 +116,13 @@ def _is_given_up(situation: Situation, run: OnceRun, me: Candidate) -> bool:
 
 
 def end_first_run_as_lost(
-    keys: Keys, situation: Situation, stored_job: OnceJob, me: Candidate
+    keys: Keys, situation: Situation, stored: OnceJob, me: Candidate
 ) -> Transaction[bool]:
     """End the job's first open run, which no process has.
 
     The transaction fails if a process waits for the run, unless too many hosts have lost it already.
     """
-    run = stored_job.runs[0]
+    run = stored.runs[0]
     lost = run.lost_by_now
     verdict = Verdict.LOST
     ground: str = Ground.OTHER
@@ -161,11 +145,11 @@ def end_first_run_as_lost(
         reason = "the hosts that waited for its turn have gone"
     how = {"reason": reason, "n": run.tries + 1, "lost": lost, "error": run.error, "work": run.work}
     how["ground"] = ground
-    done = put_verdict(keys, stored_job, run.nominal, verdict, me.nonce, me.holder.since, **how)
-    ended = change_job(keys, situation, msgspec.structs.replace(stored_job, runs=stored_job.runs[1:]), done)
+    done = put_verdict(keys, stored, run.nominal, verdict, me.nonce, me.holder.since, **how)
+    ended = change_job(keys, situation, msgspec.structs.replace(stored, runs=stored.runs[1:]), done)
     if is_given_up:
         return ended
-    waiting = keys.prefix("once-hosts", stored_job.job, "waiting", stamp(run.nominal))
+    waiting = keys.prefix("once-hosts", stored.job, "waiting", stamp(run.nominal))
     return replace(ended, compare=(*ended.compare, compare_none(waiting, prefix_end(waiting))))
 
 

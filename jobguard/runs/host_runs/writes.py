@@ -12,19 +12,10 @@ from datetime import datetime
 from itertools import pairwise
 from typing import Any
 
-from jobguard.etcd.txn import (
-    compare_absent,
-    compare_created,
-    compare_mod,
-    put_op,
-)
+from jobguard.etcd.txn import compare_absent, compare_created, compare_mod, put_op
 from jobguard.etcd.wire import Compare, RequestOp
 from jobguard.jobs.times import due
-from jobguard.runs.host_runs.records import (
-    OnceHolder,
-    OnceJob,
-    holder_key,
-)
+from jobguard.runs.host_runs.records import OnceHolder, OnceJob, holder_key
 from jobguard.runs.host_runs.situation import Situation
 from jobguard.runs.keys import Keys, stamp
 from jobguard.runs.records.encoding import encode
@@ -55,23 +46,23 @@ def change_job(keys: Keys, situation: Situation, job: OnceJob, *more: RequestOp)
 
 def _verdicts_of_left_out_runs(keys: Keys, situation: Situation, job: OnceJob) -> Iterator[RequestOp]:
     """Record the runs that no host has started, and that can no longer start once `job` is written."""
-    stored_job = situation.job.record if situation.job else None
+    stored = situation.job.record if situation.job else None
     if (
-        stored_job is None
-        or not stored_job.times
-        or job.refuses_until <= (after := stored_job.owes_after(situation.cursor))
+        stored is None
+        or not stored.times
+        or job.refuses_until <= (after := stored.owes_after(situation.cursor))
     ):
         return
     reason = NO_HOST_STARTED
-    if job.started_by == "apscheduler" and stored_job.text == job.text:
+    if job.started_by == "apscheduler" and stored.text == job.text:
         # The record of such a job has only its next time.
         reason += f". The job's next run was that of {stamp(job.latest_run)}"
-    elif stored_job.fingerprint != job.fingerprint:
+    elif stored.fingerprint != job.fingerprint:
         return
     # One verdict may stand for many runs, so split them where the pause began.
     paused = (situation.control and situation.control.since) or after
     for since, until in pairwise((after, min(max(after, paused), job.refuses_until), job.refuses_until)):
-        for missed in due(stored_job.times, since, until).not_started(reason, until).missed:
+        for missed in due(stored.times, since, until).not_started(reason, until).missed:
             how = {"count": missed.count, "until": None if missed.until == missed.nominal else missed.until}
             yield from missed_verdict(
                 keys, situation, job, missed.nominal, job.latest_run, reason=reason, **how
