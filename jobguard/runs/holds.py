@@ -1,6 +1,6 @@
 """Say whether a deploy holds all jobs, and until when. `operate/holds.py` begins and ends a hold.
 
-A deploy runs `jobguard hold -- ./manage.py migrate`. From then on no run starts, and the migration begins
+A deploy runs `jobguard hold -- alembic upgrade head`. From then on no run starts, and the migration begins
 when the running ones have ended. If the deploy's process dies, its lease expires, and jobs start again. Three
 keys say all this:
 
