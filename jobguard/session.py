@@ -405,7 +405,7 @@ def give_back(session: Session) -> None:
 
 def close_spare(client: EtcdClient) -> None:
     """Revoke the leases that released locks have left. If the store stops answering, the others expire."""
-    spare = [session for each in list(spare_sessions(client).values()) for session in list(each)]
+    spare = [session for of_ttl in list(spare_sessions(client).values()) for session in list(of_ttl)]
     withdrawn = [session for session in spare if _withdraw(session)]
     for session in withdrawn:
         session.abandon()

@@ -69,7 +69,7 @@ class TypedConfig(Generic[T]):
         self.kind = kind
         self._client = client
         self._root = root_key(client, self.prefix)
-        self._stored_names = {each.name: each.encode_name for each in msgspec.structs.fields(kind)}
+        self._stored_names = {field.name: field.encode_name for field in msgspec.structs.fields(kind)}
         self._mirror = Mirror(client, self._root)
         self._follows = False
         # This is the last object that fitted the type.
@@ -193,8 +193,8 @@ class TypedConfig(Generic[T]):
 
     def _write(self, wanted: Mapping[str, bytes]) -> int | None:
         """Write what differs, and return the revision, or 0 if nothing differs. None: try again."""
-        found = {kv.key: kv for kv in self._client.prefix(self._root).kvs}
-        stored = self._read(found)
+        by_key = {kv.key: kv for kv in self._client.prefix(self._root).kvs}
+        stored = self._read(by_key)
         new = {name: read_value(value) for name, value in wanted.items()}
         try:
             self._validated(stored | new)
@@ -203,7 +203,7 @@ class TypedConfig(Generic[T]):
         changed = [name for name in wanted if name not in stored or stored[name] != new[name]]
         if not changed:
             return 0
-        seen = {name: found.get(self._key(name)) for name in self._stored_names.values()}
+        seen = {name: by_key.get(self._key(name)) for name in self._stored_names.values()}
         by = f"{socket.gethostname()} pid {os.getpid()}"
         at = datetime.now(UTC)
         audits = [

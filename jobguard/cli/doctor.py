@@ -52,36 +52,38 @@ def _findings(given: Mapping[str, str | None], examine: Examine) -> Iterable[Fin
     waiting_for = f"Waiting for the store at {', '.join(client.urls)} …"
     notice = Timer(_SILENCE_S, click.echo, [waiting_for], {"err": True})
     notice.start()
-    found = []
+    findings = []
     try:
         with client, only_reading():
-            for each in examine(client):
+            for finding in examine(client):
                 # The first finding is about the store, so the wait for it is over.
                 notice.cancel()
-                found.append(each)
+                findings.append(finding)
     finally:
         notice.cancel()
-    is_silent = (found[0].check, found[0].status) == ("endpoints", "fail")
+    is_silent = (findings[0].check, findings[0].status) == ("endpoints", "fail")
     if is_silent and (not_set := no_store_is_set(given, settings)):
-        found[0] = failed("endpoints", not_set, NAME_THE_STORE)
-    return found
+        findings[0] = failed("endpoints", not_set, NAME_THE_STORE)
+    return findings
 
 
 def _print_findings(seen: Diagnosis) -> None:
-    width = max(len(each.check) for each in seen.findings)
-    for each in seen.findings:
-        click.echo(f"{each.status}  {each.check.ljust(width)}  {one_line(each.text)}")
-        if each.fix:
-            print_fix(each.fix, indent=width + 8)
-    fails, warnings = (sum(each.status == status for each in seen.findings) for status in ("fail", "warn"))
+    width = max(len(finding.check) for finding in seen.findings)
+    for listed in seen.findings:
+        click.echo(f"{listed.status}  {listed.check.ljust(width)}  {one_line(listed.text)}")
+        if listed.fix:
+            print_fix(listed.fix, indent=width + 8)
+    fails, warnings = (
+        sum(finding.status == status for finding in seen.findings) for status in ("fail", "warn")
+    )
     click.echo(f"{len(seen.findings)} findings: {fails} failed, {warnings} warned.", err=True)
 
 
 def _without_an_app(client: Client) -> Iterable[Finding]:
     uses_celery = True
-    for each in check_store(client):
-        uses_celery &= each not in (NO_BEAT_NEEDED, NO_JOBS)
-        yield each
+    for finding in check_store(client):
+        uses_celery &= finding not in (NO_BEAT_NEEDED, NO_JOBS)
+        yield finding
     if not uses_celery:
         return
     yield warned(

@@ -170,10 +170,10 @@ class DemoSystem:
 
     def require_all(self, absent: Sequence[str] = ()) -> None:
         """Raise DemoError if a process has ended by itself, unless it is in `absent`."""
-        for name, each in self.processes.items():
-            if name not in absent and each.process is not None and not each.runs():
+        for name, child in self.processes.items():
+            if name not in absent and child.process is not None and not child.runs():
                 raise DemoError(
-                    f"{name} ended by itself with status {each.process.returncode}:\n{each.end_of_log()}"
+                    f"{name} ended by itself with status {child.process.returncode}:\n{child.end_of_log()}"
                 )
 
     def name_of(self, pid: int) -> str | None:
@@ -182,7 +182,9 @@ class DemoSystem:
             session = os.getsid(pid)
         except ProcessLookupError:
             return None
-        return next((n for n, each in self.processes.items() if each.process and each.pid == session), None)
+        return next(
+            (n for n, child in self.processes.items() if child.process and child.pid == session), None
+        )
 
     @property
     def pids(self) -> str:
@@ -272,12 +274,12 @@ def stopped_at_the_end(system: DemoSystem) -> Iterator[DemoSystem]:
 def free_ports(count: int) -> list[int]:
     sockets = [socket.socket() for _ in range(count)]
     try:
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
+        for listener in sockets:
+            listener.bind(("127.0.0.1", 0))
+        return [bound.getsockname()[1] for bound in sockets]
     finally:
-        for each in sockets:
-            each.close()
+        for listener in sockets:
+            listener.close()
 
 
 def _module(name: str, *arguments: str) -> list[str]:

@@ -107,8 +107,14 @@ class WorkerReports:
         return replace(
             self,
             answered={**{node: {} for node in listed}, **self.answered},
-            tasks={**{node: list(filter(each.knows, tasks)) for node, each in known.items()}, **self.tasks},
-            queues={**{node: frozenset(each.queues or ()) for node, each in known.items()}, **self.queues},
+            tasks={
+                **{node: list(filter(worker.knows, tasks)) for node, worker in known.items()},
+                **self.tasks,
+            },
+            queues={
+                **{node: frozenset(worker.queues or ()) for node, worker in known.items()},
+                **self.queues,
+            },
         )
 
     def without_strangers(self, app: Celery, planned: Iterable[ScheduledJob]) -> "WorkerReports":
@@ -330,11 +336,11 @@ def changed_since_import(app: Celery, client: Client) -> Iterator[Finding]:
     for scheduler in SCHEDULERS:
         known = imported(client, scheduler)
         try:
-            found = old_schedules(app, scheduler) if known else []
+            present = old_schedules(app, scheduler) if known else []
         except ConfigurationError:
             # The project has removed the old scheduler's package, or its tables.
             continue
-        changed = [each.job for each in found if each.digest and known.get(each.job) != each.digest]
+        changed = [old.job for old in present if old.digest and known.get(old.job) != old.digest]
         if changed:
             yield warned(
                 "import",
@@ -384,7 +390,7 @@ def _ask_workers(app: Celery, client: Client, store_answers: bool, broker_answer
         unlisted = sorted(answered.keys() - guarding.keys())
         serves = ask(app, "registered", unlisted, taskinfoitems=[SERVES], builtins=True)
         # Naming the nodes would end the wait after one answer for each name, but workers may share one.
-        tasks, queues = (ask(app, each) if answered else {} for each in ("registered", "active_queues"))
+        tasks, queues = (ask(app, command) if answered else {} for command in ("registered", "active_queues"))
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         unasked = why_no_remote_control(app, error) or f"the broker has failed ({explained(error)})"
         return WorkerReports({}, {}, guarding, unasked=unasked)
@@ -458,7 +464,7 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
 
 
 def _worker_names(listed: Iterable[Worker]) -> Iterator[Finding]:
-    counts = Counter(each.worker for each in listed if not each.shutting_down)
+    counts = Counter(worker.worker for worker in listed if not worker.shutting_down)
     if shared := [name for name, count in counts.items() if count > 1]:
         yield warned(
             "worker-names",

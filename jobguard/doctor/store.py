@@ -75,9 +75,9 @@ def check_store(client: Client) -> Iterator[Finding]:
     if not client.endpoints.kind.has_nodes:
         is_usable = True
         # Allow more time than for a node, because a login may be slow.
-        for each in check_database(client, max(_TIMEOUT_S, client.timeout)):
-            is_usable &= each.status != "fail"
-            yield each
+        for finding in check_database(client, max(_TIMEOUT_S, client.timeout)):
+            is_usable &= finding.status != "fail"
+            yield finding
         if is_usable:
             yield from _check_clock(client)
             yield from _check_contents(client)
@@ -103,7 +103,7 @@ def check_store(client: Client) -> Iterator[Finding]:
     about_cluster = list(run_check("quorum", lambda: _check_quorum(client)))
     yield from about_cluster
     yield from _check_clock(client)
-    is_down = any(each.status == "fail" for each in about_cluster)
+    is_down = any(about.status == "fail" for about in about_cluster)
     if is_down and (unreadable := list(run_check("jobs", lambda: _try_to_read(client)))):
         # Stop here, because each further check would wait for the same timeout.
         yield from unreadable
@@ -139,7 +139,9 @@ def _connection_error(node: Client) -> str:
 
 def _check_urls(client: Client) -> Iterator[Finding]:
     """Warn if `jobguard_endpoints` lists too few nodes, as after a store has grown from one node to three."""
-    voters = [each for each in client.members(linearizable=False) if not each.isLearner and each.clientURLs]
+    voters = [
+        member for member in client.members(linearizable=False) if not member.isLearner and member.clientURLs
+    ]
     missing = missing_urls(client.urls, voters)
     if missing and not _is_balanced(client):
         yield warned(
@@ -156,23 +158,25 @@ def missing_urls(urls: Sequence[str], voters: Sequence[Member]) -> list[str]:
         # The addresses may still differ, because a node may announce another one than this host uses.
         return []
     known = {url.rstrip("/") for url in urls}
-    return [each.clientURLs[0] for each in voters if not known & {url.rstrip("/") for url in each.clientURLs}]
+    return [
+        voter.clientURLs[0] for voter in voters if not known & {url.rstrip("/") for url in voter.clientURLs}
+    ]
 
 
 def _is_balanced(client: Client) -> bool:
     """Whether one of the client's URLs leads to several nodes, as the URL of a Kubernetes service does."""
     asked = (client.at([url], timeout=_TIMEOUT_S) for url in client.urls for _ in range(_BALANCED_ASKS))
     look = client.key("")
-    return len({each.range(look, serializable=True).member_id for each in asked}) > len(client.urls)
+    return len({connected.range(look, serializable=True).member_id for connected in asked}) > len(client.urls)
 
 
 def _check_quorum(client: Client) -> Iterator[Finding]:
     cluster = observe.cluster(client)
-    found = [_finding(each) for each in store_concerns(cluster)]
-    if not any(each.check == "quorum" for each in found):
+    findings = [_finding(concern) for concern in store_concerns(cluster)]
+    if not any(finding.check == "quorum" for finding in findings):
         fix = "\n".join(cluster.advice)
         yield warned("quorum", cluster.summary, fix) if fix else passed("quorum", cluster.summary)
-    yield from found
+    yield from findings
     yield from _check_access(client, cluster)
     yield _check_versions(cluster)
     yield from _check_space(client, cluster)
@@ -334,11 +338,17 @@ def _check_problems(client: Client) -> Iterator[Finding]:
         yield passed("beats", f"{beat.where} leads, {count} stand{'s' * (count == 1)} by")
     if beat:
         yield _check_heartbeat(client, view.leaders)
-    found = [each for each in view.attention if each.kind.row.part is not STORE or each.kind in DATA_LOST]
-    of_jobs = [each for each in found if each.is_about_jobs]
-    yield from map(_finding, [each for each in found if not each.is_about_jobs] + of_jobs[:_PROBLEMS_MAX])
+    concerns = [
+        concern
+        for concern in view.attention
+        if concern.kind.row.part is not STORE or concern.kind in DATA_LOST
+    ]
+    of_jobs = [concern for concern in concerns if concern.is_about_jobs]
+    yield from map(
+        _finding, [concern for concern in concerns if not concern.is_about_jobs] + of_jobs[:_PROBLEMS_MAX]
+    )
     if more := of_jobs[_PROBLEMS_MAX:]:
-        report = failed if any(each.is_trouble for each in more) else warned
+        report = failed if any(concern.is_trouble for concern in more) else warned
         yield report("jobs", f"{len(more)} more problems", "jobguard status lists them all")
 
 
@@ -356,15 +366,15 @@ def _check_heartbeat(client: Client, leaders: Sequence[observe.Leader]) -> Findi
 
 def _only_host(leaders: Sequence[observe.Leader]) -> str:
     """Return the host of all beats, and of all web UIs that send alarms; empty if they have several."""
-    watching = (each for each in leaders if each.election in ("beat", NOTIFY))
-    hosts = {process.host for each in watching for process in (each, *each.standing_by)}
+    watching = (leader for leader in leaders if leader.election in ("beat", NOTIFY))
+    hosts = {process.host for leader in watching for process in (leader, *leader.standing_by)}
     return hosts.pop() if len(hosts) == 1 else ""
 
 
 def _check_webhook(client: Client) -> Iterator[Finding]:
     """Warn if events about jobs wait for the webhook's receiver."""
     now = datetime.now(UTC)
-    ages = [(now - each.at).total_seconds() for each in Reader(client).records("events", JobEvent)]
+    ages = [(now - event.at).total_seconds() for event in Reader(client).records("events", JobEvent)]
     # Events older than a day are left from a webhook that was turned off.
     waiting = [age for age in ages if _TAKEN_WITHIN_S < age < _EVENT_KEPT_S]
     if waiting:
@@ -377,22 +387,26 @@ def _check_webhook(client: Client) -> Iterator[Finding]:
 
 
 def _check_notify(client: Client) -> Iterator[Finding]:
-    found = alarms(client)
-    if not found.receivers and not found.older_beat:
+    delivery = alarms(client)
+    if not delivery.receivers and not delivery.older_beat:
         fix = "set JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK for the beats and the web UI (docs/alarms.md)"
         text = "no running process sends alarms, so a failed job alerts nobody"
         yield warned("notify", text, f"{fix}. {_IF_JUST_SET}")
-    elif found.receivers and not any(each.error for each in found.receivers):
-        yield passed("notify", f"alarms go to {named(each.name for each in found.receivers)}")
+    elif delivery.receivers and not any(receiver.error for receiver in delivery.receivers):
+        yield passed("notify", f"alarms go to {named(receiver.name for receiver in delivery.receivers)}")
 
 
 def _check_clock_changes(client: Client) -> Iterator[Finding]:
     """Warn of jobs made at run time that a change of the clocks would skip or repeat."""
-    made = [each for each in Reader(client).records("schedules", StoredSchedule) if each.made_at_run_time]
+    made = [
+        schedule
+        for schedule in Reader(client).records("schedules", StoredSchedule)
+        if schedule.made_at_run_time
+    ]
     ambiguous = {
-        each.job: f"{each.job} ({each.text}): {note}"
-        for each in made
-        if "dst" not in each.policy and each.times and (note := clock_change(each.times))
+        schedule.job: f"{schedule.job} ({schedule.text}): {note}"
+        for schedule in made
+        if "dst" not in schedule.policy and schedule.times and (note := clock_change(schedule.times))
     }
     for job, text in ambiguous.items():
         fix = f"{CONFIRM_DST}: jobguard schedules change {job} --dst once"

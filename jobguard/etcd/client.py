@@ -150,7 +150,7 @@ class EtcdClient:
         self.namespace = namespace
         self.timeout = timeout
         certificates = None
-        if secured or any(each.tls for each in parsed):
+        if secured or any(endpoint.tls for endpoint in parsed):
             try:
                 certificates = Certificates(cacert=cacert, cert=cert, key=key)
             except UnusableCertificate as error:
@@ -216,8 +216,8 @@ class EtcdClient:
 
     def get(self, key: str | bytes, *, serializable: bool = False) -> KeyValue | None:
         """Read one key. With `serializable` any node answers without a quorum, so the value may be stale."""
-        found = self.range(key, serializable=serializable).kvs
-        return found[0] if found else None
+        kvs = self.range(key, serializable=serializable).kvs
+        return kvs[0] if kvs else None
 
     def range(
         self,
@@ -263,11 +263,11 @@ class EtcdClient:
     def _pages(self, prefix: bytes, keys_only: bool) -> wire.RangeResponse:
         read = partial(self.range, range_end=prefix_end(prefix), limit=PAGE, keys_only=keys_only)
         page = first = read(prefix or b"\0", uncounted=True)
-        found = list(first.kvs)
+        kvs = list(first.kvs)
         while page.more:
-            page = read(found[-1].key + b"\0", revision=first.revision, uncounted=True)
-            found += page.kvs
-        return msgspec.structs.replace(first, kvs=tuple(found), more=False, count=int64(len(found)))
+            page = read(kvs[-1].key + b"\0", revision=first.revision, uncounted=True)
+            kvs += page.kvs
+        return msgspec.structs.replace(first, kvs=tuple(kvs), more=False, count=int64(len(kvs)))
 
     def put(self, key: str | bytes, value: str | bytes, lease: int = 0) -> wire.PutResponse:
         """Write a key unconditionally. It is sent only once, so a lost answer means OutcomeUnknown."""
@@ -582,11 +582,11 @@ class EtcdClient:
         # The only node has just answered for the new cluster.
         if len(self.endpoints.nodes) == 1:
             return True
-        found = {self._cluster_at(node) for node in self.endpoints.nodes}
-        if not found <= {new, None}:
+        clusters = {self._cluster_at(node) for node in self.endpoints.nodes}
+        if not clusters <= {new, None}:
             self._new_cluster = None
             return False
-        if None not in found:
+        if None not in clusters:
             return True
         seen, since = self._new_cluster or (0, 0.0)
         if seen != new:

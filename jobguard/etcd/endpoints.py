@@ -222,18 +222,18 @@ class Detour:
 
     def member(self) -> Node | None:
         """Return the member to ask in place of the own nodes, if one is needed and has been found."""
-        found = self.found
+        detour = self.found
         is_needed = all(node.failures for node in self._own)
-        if found and (found.failures or not is_needed):
-            found.close()
-            found = self.found = None
-        if found:
+        if detour and (detour.failures or not is_needed):
+            detour.close()
+            detour = self.found = None
+        if detour:
             for node in self._own:
                 self._start_look(node)
         elif is_needed:
             for cluster, endpoint in self.announcement.others():
                 self._start_look(AnnouncedNode(cluster, endpoint, like=self._own[0]))
-        return found
+        return detour
 
     def wait_for_member(self, deadline: float) -> bool:
         """Return whether a member is found by the deadline."""
@@ -259,7 +259,7 @@ class Detour:
             return
         self._look_again_at[node.endpoint] = now if serves else now + BACKOFF_MAX
         if serves and self.found is None:
-            self._look_again_at.update({each.endpoint: now + RETURN_S for each in self._own})
+            self._look_again_at.update({own.endpoint: now + RETURN_S for own in self._own})
             self.found = node
 
 
@@ -288,7 +288,7 @@ class Endpoints:
         self.pid = this_process()
         self.certificates = certificates
         self.login = login
-        self.nodes = tuple(Node(each, certificates, login) for each in endpoints)
+        self.nodes = tuple(Node(endpoint, certificates, login) for endpoint in endpoints)
         self._preferred = 0
         self.detour = Detour(self.nodes) if follows_members and endpoints and self.kind.has_nodes else None
 
@@ -407,7 +407,7 @@ class Endpoints:
         node = self.nodes[self._preferred]
         if node.failures:
             # An attempt may outlast a back-off, so two slow nodes could otherwise hide a third.
-            node = min(self._in_order(), key=lambda each: each.not_before)
+            node = min(self._in_order(), key=lambda candidate: candidate.not_before)
         return node, node.not_before - time.monotonic()
 
     def _in_order(self) -> tuple[Node, ...]:

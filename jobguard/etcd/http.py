@@ -293,12 +293,12 @@ class Connection:
 def _dial(endpoint: Endpoint, timeout: float, certificates: Certificates | None) -> HTTPConnection:
     """Connect to the first address of a node that can be reached."""
     with no_fork():
-        found = sockets.getaddrinfo(endpoint.host, endpoint.port, type=sockets.SOCK_STREAM)
+        addresses = sockets.getaddrinfo(endpoint.host, endpoint.port, type=sockets.SOCK_STREAM)
     context = (certificates or Certificates()).context() if endpoint.tls else None
     # A certificate names the host without an IPv6 zone or a final dot.
     name = endpoint.host.partition("%")[0].rstrip(".")
     failure: HTTPError | None = None
-    for address in dict.fromkeys(str(where[0]) for *_, where in found):
+    for address in dict.fromkeys(str(where[0]) for *_, where in addresses):
         dialled = HTTPConnection(address, endpoint.port, timeout=timeout, socket_options=SOCKET_OPTIONS)
         try:
             with no_fork() if endpoint.tls else nullcontext():

@@ -136,10 +136,10 @@ def asks_for_new_token(answer: HttpAnswer, token: str) -> bool:
 
 def is_denied(error_text: str) -> bool:
     """Whether the store refused because of the user: no name, a wrong password, or a missing permission."""
-    return any(each in error_text for each in (DENIED, _DENIED_BY_AUTH, _FAILED, _ANONYMOUS))
+    return any(text in error_text for text in (DENIED, _DENIED_BY_AUTH, _FAILED, _ANONYMOUS))
 
 
 def needs_new_token(error_text: str) -> bool:
     """Whether a new token would help against this error of the store."""
     # gRPC may have put words around the store's own text.
-    return any(each in error_text for each in _TOKEN_ERRORS)
+    return any(text in error_text for text in _TOKEN_ERRORS)

@@ -77,22 +77,22 @@ class Certificates:
         seen, context = self._in_use
         # A context from before gevent's patches cannot wrap gevent's sockets.
         is_usable = isinstance(context, self._server or ssl.SSLContext)
-        if (found := self._identify_files()) == seen and is_usable:
+        if (identity := self._identify_files()) == seen and is_usable:
             return context
         try:
             with no_fork():
                 context = self._load()
         except _Unreadable as error:
             # The files are not marked as seen, so the next connection tries them again.
-            if found != self._logged:
-                self._logged = found
+            if identity != self._logged:
+                self._logged = identity
                 write_log(log.warning, _KEPT, error)
             return context
         except UnusableCertificate as error:
             write_log(log.warning, _KEPT, error)
         else:
             write_log(log.info, "read again: %s", ", ".join(map(str, self._files())))
-        self._in_use = (found, context)
+        self._in_use = (identity, context)
         self._logged = []
         return context
 
@@ -137,10 +137,10 @@ class Certificates:
 def _identity(path: Path) -> tuple[int, ...]:
     """Return numbers that change when the file is replaced, written or made readable; () if it is missing."""
     try:
-        found = os.stat(path)
+        status = os.stat(path)
     except OSError:
         return ()
-    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 # OpenSSL gives the last reason for a key of another type than the certificate's.
@@ -228,9 +228,9 @@ def expiries(cert: Path | None, cacert: Path | None) -> dict[str, datetime]:
     """
     chain = _validities(cert)
     trusted = _validities(cacert)
-    signers = [each for each in trusted if any(each.subject == link.issuer for link in chain)]
-    found = {str(cacert): max(each.expires for each in signers or trusted)} if trusted else {}
-    return found | ({str(cert): min(each.expires for each in chain)} if chain else {})
+    signers = [signer for signer in trusted if any(signer.subject == link.issuer for link in chain)]
+    of_signers = {str(cacert): max(signer.expires for signer in signers or trusted)} if trusted else {}
+    return of_signers | ({str(cert): min(link.expires for link in chain)} if chain else {})
 
 
 def _validities(path: Path | None) -> list[_Validity]:

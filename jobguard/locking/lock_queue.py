@@ -240,10 +240,10 @@ class Place:
             own, *before = _keys_read(answer, -1)
             self._set_position(own, before)
             return True
-        found = _keys_read(answer, 0)
+        own_keys = _keys_read(answer, 0)
         # If the key exists, an earlier attempt has succeeded, and its answer was lost.
-        if found:
-            self._set_position(found[0], ())
+        if own_keys:
+            self._set_position(own_keys[0], ())
             self._read_position(self.client.timeout)
             return True
         self._return_lease()
@@ -432,7 +432,9 @@ def wait_in_queue(
             batch = watch.poll(min(seconds, check_every_s))
         except Compacted:
             break
-        gone = {each.kv.key for each in (batch.events if batch else ()) if each.kv and each.type == "DELETE"}
+        gone = {
+            event.kv.key for event in (batch.events if batch else ()) if event.kv and event.type == "DELETE"
+        }
         if own in gone or time.monotonic() >= read_at:
             break
         left -= gone
@@ -444,5 +446,5 @@ def _now() -> str:
 
 
 def _keys_read(answer: wire.TxnResponse, index: int) -> tuple[KeyValue, ...]:
-    found = answer.responses[index].response_range
-    return found.kvs if found is not None else ()
+    response = answer.responses[index].response_range
+    return response.kvs if response is not None else ()

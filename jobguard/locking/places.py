@@ -74,11 +74,11 @@ class Places(Block):
         holds = self._holds.copy()
         if self._copied_for in holds:
             return [self._copied_for]
-        return [each for each in callers_holds() if each in holds]
+        return [held for held in callers_holds() if held in holds]
 
     def _meant(self) -> list[HeldPlace]:
         """Return the holds that the caller means, the likeliest first."""
-        return self._own() or sorted(self._holds, key=lambda each: not each.place.is_lost)
+        return self._own() or sorted(self._holds, key=lambda held: not held.place.is_lost)
 
     def _held(self) -> list[HeldPlace]:
         if holds := self._meant():
@@ -88,7 +88,7 @@ class Places(Block):
     def _sessions(self) -> Iterable[Session]:
         # A new holder must not hear of a place that a stuck thread had lost before.
         meant = self._meant()
-        return [each.place.session for each in self._holds.copy() if each in meant or not each.place.is_lost]
+        return [held.place.session for held in self._holds.copy() if held in meant or not held.place.is_lost]
 
     # --- taking ---
 
@@ -137,7 +137,7 @@ class Places(Block):
 
     def _leave(self, failed: bool, frame: FrameType) -> None:
         # The frames differ if the block is in an ExitStack, or if it has released and acquired again.
-        own = [each for each in self._holds[::-1] if each.frame is frame]
+        own = [held for held in self._holds[::-1] if held.frame is frame]
         try:
             self._give_back(own or self._held())
         except (Unavailable, OutcomeUnknown) as error:
@@ -150,7 +150,7 @@ class Places(Block):
 
     def _release(self) -> None:
         # A block gives its place back itself, so a place from `acquire` comes first.
-        self._give_back(sorted(self._held(), key=lambda each: each.frame is not None))
+        self._give_back(sorted(self._held(), key=lambda held: held.frame is not None))
 
     def _give_back(self, holds: list[HeldPlace]) -> None:
         """Give back the first of these holds that no other thread has given back meanwhile."""

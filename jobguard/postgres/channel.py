@@ -165,9 +165,11 @@ class Channel:
         asked = time.monotonic()
         seen = self._database.seen
         behind = (
-            each for each in tuple(self._database.waiting_watches) if each._needs_report(seen.revision, asked)
+            watch
+            for watch in tuple(self._database.waiting_watches)
+            if watch._needs_report(seen.revision, asked)
         )
-        others = [(each, each._watched) for each in islice(behind, _OTHERS_MAX)]
+        others = [(watch, watch._watched) for watch in islice(behind, _OTHERS_MAX)]
         request = _Poll(**asdict(self._watched), others=tuple(watched for _, watched in others))
         try:
             answer = self.exchange(b"/v3/watch " + wire.encode(request), asked + _POLL_TIMEOUT_S)

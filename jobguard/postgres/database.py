@@ -184,25 +184,27 @@ class Database:
                 if error.state not in _NO_SCHEMA:
                     raise
                 self._doubts_schema = True
-        found = msgspec.json.decode(self._run(parameters, INSTALLED_QUERY, deadline), type=InstalledSchema)
+        installed = msgspec.json.decode(
+            self._run(parameters, INSTALLED_QUERY, deadline), type=InstalledSchema
+        )
         only_reads = installing.only_reads(self._url, is_plain_read=is_plain_read(request))
-        step = installing.next_step(found, gone_s=self._gone_s(found), only_reads=only_reads)
+        step = installing.next_step(installed, gone_s=self._gone_s(installed), only_reads=only_reads)
         match step:
             case SchemaStep.USE:
                 pass
             case SchemaStep.CREATE:
                 neighbours = self._neighbours(parameters, deadline)
                 self._install(parameters, deadline)
-                for each in neighbours.warnings():
+                for warning in neighbours.warnings():
                     log.warning(
-                        "the schema jobguard was created. %s To fix that, %s", each["text"], each["fix"]
+                        "the schema jobguard was created. %s To fix that, %s", warning["text"], warning["fix"]
                     )
             case SchemaStep.UPGRADE:
                 self._install(parameters, deadline)
             case SchemaStep.ASK_THE_OWNER:
-                raise ServerError(7, installing.ask_the_owner(found))
+                raise ServerError(7, installing.ask_the_owner(installed))
             case SchemaStep.LEAVE_IT:
-                return empty_answer(request, found, partial(self._neighbours, parameters, deadline))
+                return empty_answer(request, installed, partial(self._neighbours, parameters, deadline))
             case SchemaStep.WAIT_FOR_THE_REST:
                 raise NotConnected(installing.INCOMPLETE)
             case SchemaStep.WAIT_FOR_A_RESTORE:
@@ -259,13 +261,13 @@ class Database:
 
     def _neighbours(self, parameters: Parameters, deadline: float) -> Neighbours:
         try:
-            found = self._run(parameters, NEIGHBOURS_QUERY.encode(), deadline)
+            answer = self._run(parameters, NEIGHBOURS_QUERY.encode(), deadline)
         except Failed as error:
             if error.state != _NOT_PERMITTED:
                 raise
             # Some servers hide the list of roles.
             return Neighbours()
-        return msgspec.json.decode(found, type=Neighbours)
+        return msgspec.json.decode(answer, type=Neighbours)
 
     def _install(self, parameters: Parameters, deadline: float) -> None:
         try:

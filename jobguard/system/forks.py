@@ -120,7 +120,7 @@ def _before_fork() -> None:
     # takes them in that order.
     if _take(logging._lock, until):  # type: ignore[attr-defined]
         loggers = (logging.root, *tuple(logging.root.manager.loggerDict.values()))
-        for handler in {each for logger in loggers for each in getattr(logger, "handlers", ())}:
+        for handler in {own for logger in loggers for own in getattr(logger, "handlers", ())}:
             _take(handler.lock, until)
 
 

@@ -27,6 +27,6 @@ def build_decoders(*kinds: type) -> None:
 
 def structs_in(namespace: Mapping[str, object]) -> Iterator[type]:
     """Return the Structs among a module's names."""
-    for each in tuple(namespace.values()):
-        if isinstance(each, type) and issubclass(each, msgspec.Struct) and each is not msgspec.Struct:
-            yield each
+    for value in tuple(namespace.values()):
+        if isinstance(value, type) and issubclass(value, msgspec.Struct) and value is not msgspec.Struct:
+            yield value
