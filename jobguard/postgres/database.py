@@ -251,12 +251,14 @@ class Database:
             values |= {b"checks": b"", b"timeout_ms": _ms_until(deadline)}
             return link.run((_UPKEEP + _REQUEST) % values, deadline)
 
-    def _gone_s(self, found: InstalledSchema) -> float | None:
+    def _gone_s(self, installed: InstalledSchema) -> float | None:
         """Return for how long the schema has been gone, or None if this process has never used it."""
         if self._url not in _missed_since:
             return None
         now = time.monotonic()
-        since = _missed_since[self._url] = math.inf if found.is_begun else min(_missed_since[self._url], now)
+        since = _missed_since[self._url] = (
+            math.inf if installed.is_begun else min(_missed_since[self._url], now)
+        )
         return max(now - since, 0.0)
 
     def _neighbours(self, parameters: Parameters, deadline: float) -> Neighbours:
