@@ -173,7 +173,7 @@ def test_a_renewal_beside_greenlets_waits_for_none_that_logs_in(
     """That greenlet would keep the login lock while another one computes, and the lease would be lost."""
     with mine.session(60.0) as session:
         with monkeypatch.context() as patched:
-            patched.setattr("jobguard.session.green", lambda: True)
+            patched.setattr("jobguard.session.has_green_sockets", lambda: True)
             session._renewing_client = session._client_for_this_thread()
         forgotten(session._renewing_client)
         login, before = mine.endpoints.login, session.deadline
