@@ -19,7 +19,7 @@ SCENES = {
     "kill": _scene((611, "kill", 30), resumable=True, hosts=1),
     "edit": _scene((850, "edit", 3)),
     "old_times_fire_last": _scene((580, "edit", 200)),
-    "hang": _scene((603, "hang", 20)),
+    "hang": _scene((601, "hang", 16)),
     "kill_in_a_hang": _scene((603, "hang", 20), (619, "kill", 2), hosts=2),
     "no_standby": _scene((611, "kill", 2), stand_by=False),
     "pasted_advice": _scene((611, "kill", 2), (700, "paste", 0), hosts=1),

@@ -91,7 +91,7 @@ class Judge:
                 STOPPED=any(
                     e.act == "stop" and e.due == due and e.at > since - _EARLY_S for e in ledger.asks
                 ),
-                RESTORED=self._restored(since - 1, last + 2 * _SETTLES_S),
+                RESTORED=self._restored(since - 1, self._servers_back(last) + 2 * _SETTLES_S),
                 EDITED=is_unstarted and self._edited(due - 2, due + 1),
             ):
                 yield f"the work of {due}, which is owed since {since:.0f}, was not done"
@@ -120,7 +120,7 @@ class Judge:
                 NO_STANDBY=any(map(self._may_be_lost, calls)),
                 UNSAVED=any(map(self._has_no_checkpoint, calls)),
                 IN_DOUBT=self._restored(since, look.at),
-                NO_SUCCESSOR="No process has taken it up" in look.text and self._was_down_for_long(look.at),
+                NO_SUCCESSOR="to abandon the run" in look.text and self._was_down_for_long(look.at),
                 # Only the sender of alarms reaches the store in a hang, and it sees the hosts' leases end.
                 CUT_OFF=look.kind == "failure" and self._ledger.meets(look.at - _SETTLES_S, look.at, "hang"),
             ):
@@ -164,7 +164,7 @@ class Judge:
             if due is None or due != self._due_to_report(look.at - _ALARM_S) or self._has_open_alarm(look.at):
                 continue
             own = [call for call in self._between(-inf, look.at) if call.due == due]
-            is_by_deploy = all(self._is_shut_down(call) for call in own if call.how != "done")
+            is_by_deploy = not own or own[-1].how == "done" or self._is_shut_down(own[-1])
             has_gone_wrong_before = any(
                 call.how in ("failed", "killed")
                 for call in self._between(-inf, self._success_before(look.at))
@@ -275,6 +275,14 @@ class Judge:
         """Whether no server was up for most of two minutes, shortly before this time."""
         outages = [span for span in self._ledger.spans if span.what == "down" and span.until > at - PERIOD]
         return sum(min(span.until, at) - span.since for span in outages if span.since < at) > 100
+
+    def _servers_back(self, at: float) -> float:
+        """Return when servers were up again, if they were down at this time."""
+        outages = sorted((span.since, span.until) for span in self._ledger.spans if span.what == "down")
+        for since, until in outages:
+            if since - 1 < at < until:
+                at = until
+        return at
 
     def _edited(self, since: float, until: float) -> bool:
         return any(since < at < until for at, _ in self._ledger.moves[1:])
