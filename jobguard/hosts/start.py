@@ -54,7 +54,7 @@ from jobguard.runs import host_runs
 from jobguard.runs.keys import Keys, Occurrence, cluster_name, run_key
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.schedule import HOSTS
-from jobguard.session import Session, State, borrow, give_back
+from jobguard.session import Session, State, borrow, give_back, renew_when_lost
 from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.once")
@@ -428,6 +428,8 @@ class Turn:
         """
         start = self._start
         me = self._me
+        # A session soon stops renewing once its callbacks were called, but the body is still running.
+        renew_when_lost(self.session, True)
         with ExitStack() as sessions:
             while not ended.wait(_PAUSE_S):
                 with suppress(JobguardError):

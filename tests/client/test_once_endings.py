@@ -1,6 +1,7 @@
 """Each way to run a body under `client.once` takes its run and records its end alike."""
 
 import asyncio
+import math
 import signal
 import subprocess
 import sys
@@ -19,6 +20,7 @@ from jobguard.observe.facts.runs import runs
 from jobguard.once import Once, Turn
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.session import Session, borrow
+from tests.harness.stores import eventually
 
 pytestmark = pytest.mark.parametrize("kind", ["jobguard"], scope="session")
 
@@ -256,3 +258,12 @@ def test_the_end_of_a_run_is_recorded_when_a_full_store_has_room_again(
     with client.once("report", **YEARLY):
         monkeypatch.setattr(Transaction, "send", while_full)
     assert (refusals, verdicts(client)) == ([], ["ran"])
+
+
+def test_a_lost_lease_is_renewed_for_as_long_as_its_body_runs(client: Client) -> None:
+    is_lost = Event()
+    with client.once("report", **YEARLY) as turn:
+        turn.session.on_lost(is_lost.set)
+        turn.session._lose("no renewal succeeded in time")
+        assert is_lost.wait(60)
+        eventually(lambda: turn.session._renewals_end_at == math.inf)
