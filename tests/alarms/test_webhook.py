@@ -80,6 +80,25 @@ def test_a_failure_and_its_end_are_sent(desk: Desk, service: Receiver) -> None:
     assert list(failed) == ["namespace", "job", "state", "why", "since", "run_id"]
 
 
+@pytest.mark.parametrize(
+    ("error", "quoted"),
+    [
+        ("1 validation error for User\nemail\n  field required", None),
+        ("no route to " + "a far " * 40 + "host", None),
+        ("locked\n[SQL: SELECT 1]\n[parameters: ('zoe',)]", "locked\n[statement left out]"),
+    ],
+    ids=["several lines", "a long line", "a statement"],
+)
+def test_an_event_has_more_than_the_first_line_of_an_error(
+    desk: Desk, service: Receiver, error: str, quoted: str | None
+) -> None:
+    desk.add("digest")
+    desk.fail("digest", error=error)
+    work(desk.sender(webhook=service.url))
+    why = json.loads(service.requests[0].body)["data"]["why"]
+    assert why == f"{quoted or error}. It failed on worker-1 pid 4242 as attempt 1."
+
+
 def test_an_event_has_what_was_said_about_its_job(desk: Desk, service: Receiver) -> None:
     desk.add("digest", owner="ann", runbook="https://wiki.example.org/digest", alert_after=2)
     beat = desk.sender(webhook=service.url, ui_url="https://jobs.example.org/")
