@@ -301,6 +301,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
                 if inspect.isgenerator(result) or inspect.isasyncgen(result):
                     raise TypeError("the job is a generator, so calling it does not run its body")
                 return self._await(result) if inspect.iscoroutine(result) else result
+            # This is reached only if `Body` has swallowed an error, because the run is to be tried again.
             due.is_over = False
         except SystemExit as ending:
             if not is_clean_exit(ending):

@@ -161,7 +161,10 @@ def _text(trigger: Any) -> str:
 def changes_to_align(
     job: Any, trigger: Any, timetable: Timetable, fired: datetime | None, now: datetime
 ) -> dict[str, Any]:
-    """Return the changes that put an interval on its common times, but keep a time that the program chose."""
+    """Return the changes that put an interval on its common times, but keep a time that the program chose.
+
+    `trigger` is the aligned one. `fired` is when the job last fired here, or None if it has not yet.
+    """
     changes = {} if trigger is job.trigger else {"trigger": trigger}
     # A paused job has no next run time.
     if job.next_run_time is None:

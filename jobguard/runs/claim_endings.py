@@ -99,45 +99,52 @@ def finish(
     With `held`, from `held_open`, that record is written instead of the verdict, and the run stays open.
     `account` says which subtasks the task has sent.
     """
-    late = done if counts_late else _without_claim(done)
-    kept = with_output
+    late_verdict = done if counts_late else _without_claim(done)
+    attempt_record = with_output
     if attempt and traceback:
-        kept = msgspec.structs.replace(kept or attempt, traceback=traceback)
+        attempt_record = msgspec.structs.replace(attempt_record or attempt, traceback=traceback)
     active = keys.active(occurrence)
-    ended = put_verdict(keys, occurrence, done)
+    writes = put_verdict(keys, occurrence, done)
     waiting = held.waiting if held else None
     if held and waiting and attempt:
         outcome = Outcome.REPLACED if waiting.workflow else Outcome.RETURNED
-        kept = msgspec.structs.replace(kept or attempt, outcome=outcome, ended=done.finished)
-        ended = (put_op(keys.open(occurrence), encode(held)),)
-        ended += () if waiting.subtasks else (delete_op(keys.running(occurrence)),)
+        attempt_record = msgspec.structs.replace(
+            attempt_record or attempt, outcome=outcome, ended=done.finished
+        )
+        writes = (put_op(keys.open(occurrence), encode(held)),)
+        writes += () if waiting.subtasks else (delete_op(keys.running(occurrence)),)
     # If subtasks fail, a repeat must send them again, and not resume after them.
     if has_checkpoint and done.verdict is Verdict.RAN and not (waiting and waiting.workflow):
-        ended += (delete_op(keys.checkpoint(occurrence)),)
-    ended += put_attempt(keys, occurrence, kept)
-    ended += (put_op(keys.open_account(occurrence), encode(account)),) if account else ()
-    ended_late = ended if counts_late else put_verdict(keys, occurrence, late)
-    without_lease = (_without_lease(keys, occurrence, attempt, ended_late),) if attempt else ()
-    own = (get_op(keys.attempt(occurrence, done.n, done.r)),) if held else ()
+        writes += (delete_op(keys.checkpoint(occurrence)),)
+    writes += put_attempt(keys, occurrence, attempt_record)
+    writes += (put_op(keys.open_account(occurrence), encode(account)),) if account else ()
+    late_writes = writes if counts_late else put_verdict(keys, occurrence, late_verdict)
+    without_lease = (_without_lease(keys, occurrence, attempt, late_writes),) if attempt else ()
+    read_attempt = (get_op(keys.attempt(occurrence, done.n, done.r)),) if held else ()
 
     def read(answer: TxnResponse) -> Written | ClaimGone:
         if answer.succeeded:
             return Written(answer.revision)
-        if own and kept and (stored := first(answer, -1)) and stored.value == encode(kept):
+        if (
+            read_attempt
+            and attempt_record
+            and (stored := first(answer, -1))
+            and stored.value == encode(attempt_record)
+        ):
             return Written(stored.mod_revision)
         verdict = see(first(answer, 0), Done)
         holder = see(first(answer, 1), Active)
         if verdict and verdict.record.nonce == done.nonce and verdict.record.verdict is done.verdict:
             return Written(verdict.mod_revision)
         written = answer.responses[2].response_txn if attempt else None
-        if written and written.succeeded and late.verdict is done.verdict:
+        if written and written.succeeded and late_verdict.verdict is done.verdict:
             return Written(answer.revision)
         return ClaimGone(holder.record if holder else None, verdict.record if verdict else None)
 
     return Transaction(
         compare=(compare_created(active, token),),
-        success=(delete_op(active), *ended),
-        failure=(get_op(keys.done(occurrence)), get_op(active), *without_lease, *own),
+        success=(delete_op(active), *writes),
+        failure=(get_op(keys.done(occurrence)), get_op(active), *without_lease, *read_attempt),
         read=read,
         likely=True,
     )
@@ -208,7 +215,7 @@ def retry(
     another continues in the same way, but the run is not retrying then.
 
     If the worker's lease has expired, the retry is opened nevertheless, as long as the attempt has not been
-    recorded as lost or released. If it has, the result is Gone, and the store rejects the retry's message.
+    recorded as lost or released. If it has, the result is `ClaimGone`, and the store rejects the retry.
     """
     following = next_retry(record, ended.r + 1, due=eta, own_call=own_call)
     before = record.retries

@@ -33,6 +33,7 @@ def following(before: Failover | None, new: Failover, *, has_led: bool) -> Failo
     # Some records may still name the earlier clusters, so remember that their claims are intact.
     if before.is_replayed:
         return replace(new, intact=before.formers[-_INTACT_MAX:])
+    # A beat that has led has already given the runs of the earlier losses their verdicts.
     return new if has_led else replace(new, losses=before.losses + new.losses, intact=before.intact)
 
 
@@ -56,12 +57,17 @@ def _has_worked_elsewhere(failover: Failover, journal: Coverage) -> bool:
 
 
 def _is_covered(loss: Loss, replayed: Collection[Coverage]) -> bool:
-    whole = (report for report in replayed if report.forgotten <= loss.kept)
-    joins = [join for report in whole for join in report.joins]
+    """Whether every worker that may have claimed a run in the lost writes has replayed a whole journal.
+
+    Those are the workers that the store still lists, and those that joined after its last kept write. Joins
+    are numbered, so the latter are all there if no number is missing.
+    """
+    whole_journals = (report for report in replayed if report.forgotten <= loss.kept)
+    joins = [join for report in whole_journals for join in report.joins]
     numbers = {join.number for join in joins if join.cluster == loss.cluster}
     latest = max((report.latest_joins.get(loss.cluster, 0) for report in replayed), default=0)
-    has_listed = {*loss.leases} <= {join.lease for join in joins}
-    return has_listed and {*range(loss.joins + 1, latest + 1)} <= numbers
+    has_listed_workers = {*loss.leases} <= {join.lease for join in joins}
+    return has_listed_workers and {*range(loss.joins + 1, latest + 1)} <= numbers
 
 
 def replay_claim(

@@ -115,7 +115,7 @@ def is_redone(reader: Reader, run: Occurrence, repeat: Occurrence) -> bool:
     tallies = dict(
         _tallies(reader, [RangeRequest(key=reader.keys.subtasks(occurrence)) for occurrence in (run, repeat)])
     )
-    undone = problems.undone(run.nominal, tallies.get(run, Tally()), run.nominal)
+    undone = problems.describe_failures(run.nominal, tallies.get(run, Tally()), run.nominal)
     return not problems.left_undone(undone, tallies.get(repeat, Tally()), is_repeat=True)
 
 
@@ -155,8 +155,8 @@ def _shown(tally: Tally, now: datetime) -> RunSubtasks:
         incomplete=tally.cut,
         last_ended_at=tally.last_ended,
         errors=counting.reasons(tally),
-        why_not_reported=problems.unreported(now, tally, now).error if tally.unreported else "",
-        repeat_warning="" if is_done else repeat_warning(problems.undone(now, tally, now)),
+        why_not_reported=problems.describe_unreported(now, tally, now).error if tally.unreported else "",
+        repeat_warning="" if is_done else repeat_warning(problems.describe_failures(now, tally, now)),
         retrying=longest.retries if longest else None,
         retrying_task=longest.task if longest else "",
     )

@@ -59,7 +59,12 @@ class Join(msgspec.Struct, frozen=True):
 
 
 class Coverage(Record, frozen=True, kw_only=True):
-    """Which claims a worker's journal has. It is stored under replayed/<cluster>/ after the replay."""
+    """Which claims a worker's journal has. It is stored under replayed/<cluster>/ after the replay.
+
+    - `joins` are those of this worker.
+    - `latest_joins` has the highest number of any worker's join that it has seen, by cluster.
+    - `forgotten` is the revision up to which the journal may lack claims.
+    """
 
     joins: tuple[Join, ...] = ()
     latest_joins: dict[str, int] = {}

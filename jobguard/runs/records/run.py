@@ -190,7 +190,7 @@ class Active(Record, frozen=True, kw_only=True):
 
 
 class Outcome(StrEnum):
-    """How an attempt ended, if its task had not finished by then.
+    """How an attempt ended, if the run's verdict does not say so.
 
     - LOST: its process died, or its lease expired. The leading beat decides what follows.
     - RELEASED: an operator took the run from its worker.

@@ -419,7 +419,8 @@ class Control(Record, frozen=True, kw_only=True):
 class Cursor(Record, frozen=True, kw_only=True):
     """The time up to which all runs of a job are planned, stored under cursors/<job>.
 
-    It is never deleted, so that no run is planned again after its own records were deleted.
+    It outlives its job, so that no run is planned again after its own records were deleted. Only the cursor
+    of a one-off job that has run is deleted in the end.
 
     - `nonce` lets a beat recognise its own write after a lost answer.
     - `cluster` is where the cursor was written. In any other cluster, it comes from a backup.

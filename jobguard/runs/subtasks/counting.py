@@ -6,8 +6,8 @@ tally must still say "3 of 412 subtasks failed".
 A worker gives each subtask that it sends a number in a series, and puts both into the message. The tally has
 a bit for each number and each way to end. The worker that runs a subtask reports by setting these bits.
 
-Invariant: the counts are the same if reports are repeated or arrive in another order. So no numbered subtask
-counts twice, even if the broker delivers it twice.
+Invariant: the counts of numbered subtasks are the same if reports are repeated or arrive in another order. So
+none of them counts twice, even if the broker delivers it twice.
 """
 
 import zlib
@@ -77,7 +77,7 @@ class SubtaskReport:
     - `workflow` is the subtask that has ended the run's workflow.
     - `retries` says when the latest retry of each series is due.
     - `retrying` is keyed by a series and a number.
-    - `doubts` has each series' `doubt`.
+    - `doubts` says, by series, why some of its subtasks may have been finished without a report.
     - `callbacks` has the digests of the callbacks that were sent.
     - `holders` has None for a worker that holds no subtask any more.
     """
@@ -204,11 +204,15 @@ def _latest_workflow(known: WorkflowEnd | None, end: SubtaskEnd | None) -> Workf
 
 
 def with_series(tally: Tally, senders: dict[str, Series]) -> Tally:
+    """Put new series into a tally, and count its lost and unreported subtasks again.
+
+    If a step of a chain is lost, its later steps are never sent. These `lost_steps` count as sent and lost.
+    """
     lost = sum(silent(series, series.lost) for series in senders.values())
     unreported = sum(silent(series, series.unreported) for series in senders.values())
     steps = sum(silent(series, series.lost) * series.steps_after for series in senders.values())
     if not all(series.began for series in senders.values()):
-        # A worker that never reported has sent subtasks, which may be these very steps.
+        # A series without `began` comes from a worker that never reported. It may have these very steps.
         steps = 0
     sent = tally.sent - tally.lost_steps + steps
     return replace(
@@ -257,8 +261,8 @@ def _with_chords(known: Mapping[str, str], report: SubtaskReport) -> dict[str, s
         if digest in chords or len(chords) < CHORDS_MAX:
             chords[digest] = ""
     for end in report.ended:
-        # Failed parts get more room. Their callback is never sent, so the limit cannot have dropped a report
-        # that it was.
+        # A full table drops the news that a callback was sent, so a new entry could wrongly look unsent.
+        # After a failed part, the callback is really never sent. So these parts get more room.
         if end.callback and len(chords) < (2 * CHORDS_MAX if end.error else CHORDS_MAX):
             chords.setdefault(*end.callback)
     return chords

@@ -8,7 +8,9 @@ is stored as a `Failing` record. Any of these ends it:
 - `send_mail` succeeds in Tuesday's run, and that run has no problem itself.
 - An operator closes the problem.
 
-Invariant: only a success of the same task cures a failure. So a run that sends nothing cures nothing.
+Workers of 0.3.0 do not name a subtask's task, so their subtasks count under the task "", which matches any.
+
+Invariant: only a success of a matching task cures a failure. So a run that sends nothing cures nothing.
 """
 
 from collections.abc import Callable, Sequence
@@ -48,7 +50,7 @@ _RUNS_MAX = 20
 _NEVER = datetime.max.replace(tzinfo=UTC)
 
 
-def undone(nominal: datetime, tally: Tally, now: datetime) -> Undone:
+def describe_failures(nominal: datetime, tally: Tally, now: datetime) -> Undone:
     """Describe the failed and lost subtasks of a run, as noticed `now`."""
     stays_until = now + STAYS
     timeout = timedelta(seconds=tally.timeout_s)
@@ -63,17 +65,18 @@ def undone(nominal: datetime, tally: Tally, now: datetime) -> Undone:
     return replace(run, stays_until=stays_until, is_loss=has_lost, cause=cause, dead_queue=next(queues, ""))
 
 
-def continued(was: Failing | None, run: Undone) -> Undone:
-    """Let expired subtasks continue the kind of problem that their job has, so that no second alarm comes.
+def with_kind_of_problem(was: Failing | None, run: Undone) -> Undone:
+    """Let expired subtasks count as lost or as failed, whichever the job's present problem is.
 
-    Otherwise they would count as lost or as failed merely by whether a worker saw their messages.
+    Say that a queue has no worker. Monday's subtasks expire unseen, and are lost. A worker comes back and
+    discards Tuesday's, so those have failed. That is one problem, and must not raise a second alarm.
     """
     if was is None or run.cause != Cause.EXPIRED:
         return run
     return replace(run, is_loss=foremost(runs_of(was)).is_loss)
 
 
-def unreported(nominal: datetime, tally: Tally, now: datetime) -> Undone:
+def describe_unreported(nominal: datetime, tally: Tally, now: datetime) -> Undone:
     """Describe the subtasks of a run of which it is unknown whether they were done."""
     whys = (series.why for series in tally.senders.values() if silent(series, series.unreported))
     run = _described(
@@ -143,7 +146,9 @@ def foremost(runs: Sequence[Undone]) -> Undone:
     return max(runs, key=lambda run: (not run.is_loss, run.nominal))
 
 
-def entered(was: Failing | None, run: Undone, *, is_first: bool, succeeded_at: datetime | None) -> Failing:
+def with_worse_run(
+    was: Failing | None, run: Undone, *, is_first: bool, succeeded_at: datetime | None
+) -> Failing:
     """Return the record after more of a run's subtasks have gone wrong. `is_first` if the run was fine."""
     if was is None:
         new = Failing(nominal=run.nominal, sent=0, failed=0, error="", since=run.at, at=run.at)
@@ -154,7 +159,7 @@ def entered(was: Failing | None, run: Undone, *, is_first: bool, succeeded_at: d
     return _with_runs(replace(was, in_a_row=was.in_a_row + is_another), runs)
 
 
-def updated(was: Failing | None, nominal: datetime, run: Undone | None) -> Failing | None:
+def with_present_counts(was: Failing | None, nominal: datetime, run: Undone | None) -> Failing | None:
     """Return the record with a run's present counts, or without that run if it is no problem any more."""
     if was is None or all(known.nominal != nominal for known in runs_of(was)):
         return was
@@ -190,8 +195,9 @@ def cured(was: Failing | None, nominal: datetime, tally: Tally) -> Failing | Non
 def left_undone(run: Undone, later: Tally, *, is_repeat: bool) -> dict[str, int]:
     """Return the tasks of a run's problem for which a later run has no successes to show.
 
-    A repeat must do as much as was left undone. If it skips calls that have succeeded before, it never gets
-    to the subtasks that those calls had sent, and its successes of the same task are other work.
+    A repeat must do as much as was left undone. Say that `charge` has the option `once`, and has sent a
+    `send_receipt` that failed. A repeat skips that `charge`, so it never sends this receipt. Its successes of
+    `send_receipt` are other customers' receipts, and do not count.
     """
     counts = by_task(later)
     unnamed = counts.get("", Counts()).succeeded
@@ -205,7 +211,7 @@ def left_undone(run: Undone, later: Tally, *, is_repeat: bool) -> dict[str, int]
     return {task: count for task, count in run.tasks.items() if not is_done(task, count)}
 
 
-def recorded(
+def with_setback_of(
     recent: Recent | None, run: Occurrence, before: Tally, tally: Tally, now: datetime, *, fails_itself: bool
 ) -> Recent:
     """Return the job's recent record with the present count of a run's failed and lost subtasks.
@@ -252,7 +258,7 @@ def _without(recent: Recent, setback: Setback | None) -> Recent:
     return replace(recent, setbacks=[known for known in recent.setbacks if known is not setback])
 
 
-def recorded_success(
+def with_success_of(
     recent: Recent | None, run: Occurrence, tally: Tally, failing: Failing | None, now: datetime
 ) -> Recent | None:
     """Return the job's recent record after a run's account was settled without too many failures."""

@@ -183,10 +183,10 @@ def _recent(
     recent = seen.days.record.recent if seen.days else None
     if tally.is_problem or before.is_problem:
         fails_itself = _fails_itself(seen, origin)
-        recent = problems.recorded(recent, run, before, tally, seen.now, fails_itself=fails_itself)
+        recent = problems.with_setback_of(recent, run, before, tally, seen.now, fails_itself=fails_itself)
     has_ended_well = not (tally.is_problem or tally.waiting or seen.is_open)
     if has_ended_well and (seen.account or tally != before):
-        recent = problems.recorded_success(recent, run, tally, failing, seen.now)
+        recent = problems.with_success_of(recent, run, tally, failing, seen.now)
     return recent
 
 
@@ -242,24 +242,26 @@ def _failing(seen: Stored, nominal: datetime, before: Tally, tally: Tally, *, is
     """Return the job's record of failed subtasks, with this run's present counts."""
     record = _record(seen.failing)
     if not is_bad:
-        return problems.updated(record, nominal, None)
-    undone = problems.continued(record, problems.undone(nominal, tally, seen.now))
+        return problems.with_present_counts(record, nominal, None)
+    undone = problems.with_kind_of_problem(record, problems.describe_failures(nominal, tally, seen.now))
     has_grown = tally.failed + tally.lost > before.failed + before.lost
     if before.is_problem and not has_grown:
-        return problems.updated(record, nominal, undone)
-    return problems.entered(record, undone, is_first=not before.is_problem, succeeded_at=seen.succeeded_at)
+        return problems.with_present_counts(record, nominal, undone)
+    return problems.with_worse_run(
+        record, undone, is_first=not before.is_problem, succeeded_at=seen.succeeded_at
+    )
 
 
 def _unreported(seen: Stored, nominal: datetime, before: Tally, tally: Tally) -> Failing | None:
     """Return the job's record of unreported subtasks, with this run's present counts."""
     record = _record(seen.unreported)
     if not (tally.unreported or tally.cut):
-        return problems.updated(record, nominal, None)
-    unknown = problems.unreported(nominal, tally, seen.now)
+        return problems.with_present_counts(record, nominal, None)
+    unknown = problems.describe_unreported(nominal, tally, seen.now)
     has_grown = tally.unreported > before.unreported or tally.cut > before.cut
     if not has_grown:
-        return problems.updated(record, nominal, unknown)
-    return problems.entered(record, unknown, is_first=True, succeeded_at=seen.succeeded_at)
+        return problems.with_present_counts(record, nominal, unknown)
+    return problems.with_worse_run(record, unknown, is_first=True, succeeded_at=seen.succeeded_at)
 
 
 def _counted_by_day(seen: Stored, tally: Tally, *, fails_itself: bool) -> tuple[SubtaskSummary | None, Tally]:

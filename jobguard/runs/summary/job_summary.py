@@ -339,7 +339,7 @@ def _quantile(took: dict[int, int], part: float) -> float | None:
 
 
 def usual(took: Sequence[float]) -> float | None:
-    """Return the median of some durations, in seconds."""
+    """Return the upper median of some durations, in seconds."""
     return sorted(took)[len(took) // 2] if took else None
 
 

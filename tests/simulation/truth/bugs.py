@@ -28,7 +28,7 @@ _REGRESSIONS = [
             "A dead queue gets a worker, which discards the expired subtasks. That raises a second alarm.",
             "",
             "jobguard.runs.subtasks.problems",
-            "continued",
+            "with_kind_of_problem",
             r"""
 -    return replace(run, is_loss=foremost(runs_of(was)).is_loss)
 +    return run
@@ -194,7 +194,7 @@ _REGRESSIONS = [
             "Two overlapping runs fail in turn, and reach an alert_after of 3.",
             _ACCOUNTS,
             "jobguard.runs.subtasks.problems",
-            "entered",
+            "with_worse_run",
             r"""
 -    is_another = is_first and len(others) == len(runs_of(was))
 +    is_another = run.nominal != was.nominal
