@@ -170,7 +170,10 @@ def changes_to_align(
     if job.next_run_time is None:
         return changes
     next_run = job.next_run_time.astimezone(UTC)
-    is_in_place = not changes if fired is None else not timetable.jitter and timetable.planned(next_run)
+    if fired is None:
+        is_in_place = trigger is job.trigger
+    else:
+        is_in_place = not timetable.jitter and timetable.planned(next_run) is not None
     since_anchor = next_run - (fired or job.trigger.start_date).astimezone(UTC) + _ROUNDING
     is_from_trigger = (
         since_anchor >= timedelta() and since_anchor % trigger.interval <= timetable.jitter + 2 * _ROUNDING

@@ -279,12 +279,9 @@ class Start(ABC):
                     self.joined = other_run
                     me = self._candidate(me.lease, me.seen)
                     continue
-                if self._was_cut_off.is_set() and situation.lapsed not in ("", self.former, me.nonce):
-                    # The store may have hung for all. Give a running function time to claim its run again.
-                    if situation.has_open(me.nominal):
-                        host_runs.stand_by(self.keys, me).send(self.client)
-                    self._was_cut_off.clear()
-                    time.sleep(0 if self.started_by == "command" else self.ttl / 2)
+                has_other_host_lapsed = situation.lapsed not in ("", self.former, me.nonce)
+                if self._was_cut_off.is_set() and has_other_host_lapsed:
+                    self._let_holder_return(situation, me)
                     continue
                 holder = msgspec.structs.replace(me.holder, since=self.client.store_time())
                 me = replace(me, seen=me.seen or situation.has_open(me.nominal), holder=holder)
@@ -293,9 +290,7 @@ class Start(ABC):
                     self.former = me.nonce
                     me = replace(me, token=step.token, holder=situation.holder_of(me.nominal) or holder)
                     return Turn(self, me, session, step.token, found=situation)
-                self.stood_by |= situation.holder_of(me.nominal) is not None
-                self.began = self.began or situation.began(me.nominal)
-                self.other_work = situation.other_work(me)
+                self._note_other_hosts(situation, me)
                 match step:
                     case host_runs.Leave():
                         return self._ended(step)
@@ -317,6 +312,19 @@ class Start(ABC):
                 log.info("%s: waiting for the store: %s", self.name, error)
                 time.sleep(_PAUSE_S)
         return Ended("the wait was cancelled")
+
+    def _let_holder_return(self, situation: host_runs.Situation, me: host_runs.Candidate) -> None:
+        """Give a running function time to claim its run again, because the store may have hung for all."""
+        if situation.has_open(me.nominal):
+            host_runs.stand_by(self.keys, me).send(self.client)
+        self._was_cut_off.clear()
+        time.sleep(0 if self.started_by == "command" else self.ttl / 2)
+
+    def _note_other_hosts(self, situation: host_runs.Situation, me: host_runs.Candidate) -> None:
+        """Remember what other hosts have done with the run, to say later why this one did not run it."""
+        self.stood_by |= situation.holder_of(me.nominal) is not None
+        self.began = self.began or situation.began(me.nominal)
+        self.other_work = situation.other_work(me)
 
     def _wait_for_change(self, revision: int, session: Session) -> None:
         """Wait until something has changed about the job since `revision`. The caller reads it again."""

@@ -60,6 +60,9 @@ from jobguard.runs.transaction_parts import (
     see,
 )
 
+# These are the places in the answer to a `finish` whose claim was gone.
+_VERDICT, _HOLDER, _LATE_WRITE = range(3)
+
 
 @dataclass(frozen=True, slots=True)
 class ClaimGone:
@@ -104,15 +107,15 @@ def finish(
     if attempt and traceback:
         attempt_record = msgspec.structs.replace(attempt_record or attempt, traceback=traceback)
     active = keys.active(occurrence)
-    writes = put_verdict(keys, occurrence, done)
     waiting = held.waiting if held else None
     if held and waiting and attempt:
         outcome = Outcome.REPLACED if waiting.workflow else Outcome.RETURNED
         attempt_record = msgspec.structs.replace(
             attempt_record or attempt, outcome=outcome, ended=done.finished
         )
-        writes = (put_op(keys.open(occurrence), encode(held)),)
-        writes += () if waiting.subtasks else (delete_op(keys.running(occurrence)),)
+        writes = _keep_open(keys, occurrence, held, counts_as_running=waiting.subtasks)
+    else:
+        writes = put_verdict(keys, occurrence, done)
     # If subtasks fail, a repeat must send them again, and not resume after them.
     if has_checkpoint and done.verdict is Verdict.RAN and not (waiting and waiting.workflow):
         writes += (delete_op(keys.checkpoint(occurrence)),)
@@ -125,21 +128,13 @@ def finish(
     def read(answer: TxnResponse) -> Written | ClaimGone:
         if answer.succeeded:
             return Written(answer.revision)
-        if (
-            read_attempt
-            and attempt_record
-            and (stored := first(answer, -1))
-            and stored.value == encode(attempt_record)
-        ):
+        # The run has no verdict if it was kept open. Then only its attempt shows an earlier success.
+        stored = first(answer, -1) if read_attempt else None
+        if stored and attempt_record and stored.value == encode(attempt_record):
             return Written(stored.mod_revision)
-        verdict = see(first(answer, 0), Done)
-        holder = see(first(answer, 1), Active)
-        if verdict and verdict.record.nonce == done.nonce and verdict.record.verdict is done.verdict:
-            return Written(verdict.mod_revision)
-        written = answer.responses[2].response_txn if attempt else None
-        if written and written.succeeded and late_verdict.verdict is done.verdict:
-            return Written(answer.revision)
-        return ClaimGone(holder.record if holder else None, verdict.record if verdict else None)
+        return _read_without_claim(
+            answer, done, counts=bool(attempt) and late_verdict.verdict is done.verdict
+        )
 
     return Transaction(
         compare=(compare_created(active, token),),
@@ -148,6 +143,27 @@ def finish(
         read=read,
         likely=True,
     )
+
+
+def _keep_open(
+    keys: Keys, occurrence: Occurrence, record: Open, *, counts_as_running: bool
+) -> tuple[RequestOp, ...]:
+    """Return the writes for a run whose task has ended, and which waits for the work that it has sent."""
+    write = put_op(keys.open(occurrence), encode(record))
+    return (write,) if counts_as_running else (write, delete_op(keys.running(occurrence)))
+
+
+def _read_without_claim(answer: TxnResponse, done: Done, *, counts: bool) -> Written | ClaimGone:
+    """Read the answer to a `finish` whose claim was gone. `counts` says that a late write has our verdict."""
+    verdict = see(first(answer, _VERDICT), Done)
+    holder = see(first(answer, _HOLDER), Active)
+    if verdict and verdict.record.nonce == done.nonce and verdict.record.verdict is done.verdict:
+        # An earlier sending had succeeded.
+        return Written(verdict.mod_revision)
+    late_write = answer.responses[_LATE_WRITE].response_txn if counts else None
+    if late_write and late_write.succeeded:
+        return Written(answer.revision)
+    return ClaimGone(holder.record if holder else None, verdict.record if verdict else None)
 
 
 def held_open(record: Open, waiting: Waiting, now: datetime) -> Open:

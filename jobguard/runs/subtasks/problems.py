@@ -46,6 +46,8 @@ RETIRED_FOR = timedelta(days=1)
 """How long a bad run stays a problem if it ended after its job was removed or disabled."""
 STAYS = timedelta(seconds=20)
 """A failure stays a problem for this long, so that its alarm is sent even if the next run succeeds."""
+# The leading beat gets this long to give up a dead worker's other subtasks.
+_TO_GIVE_UP = 3 * STAYS
 _RUNS_MAX = 20
 _NEVER = datetime.max.replace(tzinfo=UTC)
 
@@ -58,7 +60,8 @@ def describe_failures(nominal: datetime, tally: Tally, now: datetime) -> Undone:
         # Keep the problem open for longer, because a dead worker's other subtasks may turn out to be lost,
         # too. That must not be a second incident.
         stays_until = max(stays_until, max(now, tally.redelivered_by or now) + timeout)
-        stays_until += 3 * STAYS * bool(tally.waiting and tally.redelivered_by)
+        if tally.waiting and tally.redelivered_by:
+            stays_until += _TO_GIVE_UP
     error, cause = next(((reason.error, reason.cause) for reason in reasons(tally)), ("", ""))
     queues = (series.queue for series in tally.senders.values() if series.cause == cause == Cause.NO_WORKER)
     run = _described(nominal, tally, lambda counts: counts.undone, error, now)
@@ -183,7 +186,9 @@ def cured(was: Failing | None, nominal: datetime, tally: Tally) -> Failing | Non
         left = left_undone(bad_run, tally, is_repeat=is_repeat)
         has_succeeded |= left != bad_run.tasks and tally.last_ended > was.at
         # The run itself is no cure, and neither is a backfill of an earlier day.
-        if nominal <= bad_run.nominal or not (is_repeat or tally.last_ended >= bad_run.stays_until):
+        is_later = nominal > bad_run.nominal
+        can_cure = is_later and (is_repeat or tally.last_ended >= bad_run.stays_until)
+        if not can_cure:
             runs.append(bad_run)
         elif left:
             runs.append(replace(bad_run, tasks=left))

@@ -211,8 +211,8 @@ _REGRESSIONS = [
             "jobguard.runs.subtasks.problems",
             "cured",
             r"""
--        if nominal <= bad_run.nominal or not (is_repeat or tally.last_ended >= bad_run.stays_until):
-+        if nominal <= bad_run.nominal:
+-        can_cure = is_later and (is_repeat or tally.last_ended >= bad_run.stays_until)
++        can_cure = is_later
 """,
         ),
         "failure-and-later-runs",
