@@ -25,6 +25,8 @@ DELAY_MAX_S = 0.5
 T = TypeVar("T")
 
 _pid = os.getpid()
+# This counts the forks that have led to this process. A pid would not do, as it may be a dead ancestor's.
+_generation = 0
 _after_fork: list[Callable[[], None]] = []
 
 
@@ -33,13 +35,19 @@ _after_fork: list[Callable[[], None]] = []
 
 def this_process() -> int:
     """Return the pid. In a new process, the first call runs the functions of `after_fork`."""
-    global _pid
+    global _pid, _generation
     pid = os.getpid()
     if pid != _pid:
+        _generation += 1
         _pid = pid
         for function in _after_fork:
             function()
     return pid
+
+
+def _this_generation() -> int:
+    this_process()
+    return _generation
 
 
 def after_fork(function: Callable[[], None]) -> Callable[[], None]:
@@ -53,21 +61,22 @@ class PerProcess(Generic[T]):
 
     def __init__(self, make: Callable[[], T]) -> None:
         self._make = make
-        self._by_pid: dict[int, T] = {}
+        self._values: dict[int, T] = {}
 
     def __reduce__(self) -> tuple[Any, ...]:
         return PerProcess, (self._make,)
 
     def get(self) -> T:
-        pid = this_process()
-        if pid not in self._by_pid:
+        generation = _this_generation()
+        if generation not in self._values:
             # If two threads get here, both use the first value.
-            self._by_pid.setdefault(pid, self._make())
-        return self._by_pid[pid]
+            self._values.setdefault(generation, self._make())
+        return self._values[generation]
 
     def pop_inherited(self) -> list[T]:
         """Remove and return the values of this process's ancestors."""
-        return [self._by_pid.pop(pid) for pid in list(self._by_pid) if pid != this_process()]
+        own = _this_generation()
+        return [self._values.pop(generation) for generation in list(self._values) if generation != own]
 
 
 # --- delaying a fork ----------------------------------------------------------------------------------------

@@ -9,12 +9,14 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
+from types import ModuleType
 from typing import Any
 
 log = logging.getLogger("jobguard.client")
 
 _IMPORTED_BY = os.getpid()
+_in_workers: set[Callable[[], None]] = set()
 
 
 def _server() -> Any:
@@ -36,19 +38,26 @@ def is_loading_site() -> bool:
 def call_in_workers(function: Callable[[], None]) -> None:
     """Have each worker call `function` at its start, after the site's own hook."""
     server = _server()
-    earlier = getattr(server, "post_fork_hook", None)
-    if getattr(earlier, "calls", None) is function:
-        return
+    _in_workers.add(function)
+    if not isinstance(server, _ModuleThatKeepsOurHook):
+        server.__class__ = _ModuleThatKeepsOurHook
+        server.post_fork_hook = getattr(server, "post_fork_hook", None)
 
-    def hook() -> None:
-        try:
-            if earlier is not None:
-                earlier()
-        finally:
+
+class _ModuleThatKeepsOurHook(ModuleType):
+    """uWSGI has only one hook, which a site may replace later. Importing `uwsgidecorators` does so."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, partial(_start_worker, value) if name == "post_fork_hook" else value)
+
+
+def _start_worker(sites_hook: Callable[[], None] | None) -> None:
+    try:
+        if sites_hook is not None:
+            sites_hook()
+    finally:
+        for function in _in_workers:
             function()
-
-    hook.calls = function  # type: ignore[attr-defined]
-    server.post_fork_hook = hook
 
 
 @cache

@@ -49,6 +49,10 @@ with stock:
     assert flags[f"loaded by {os.getpid()}"]
 database = client.config("db", Database)
 database.on_change(note_host)
+uwsgi: Any = sys.modules.get("uwsgi")
+if uwsgi and uwsgi.masterpid():
+    # Importing `uwsgidecorators` replaces the hook in this way.
+    uwsgi.post_fork_hook = lambda: None
 
 
 @contextmanager

@@ -13,7 +13,7 @@ import traceback
 import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
+from types import ModuleType
 from typing import Any
 from unittest.mock import Mock
 
@@ -99,12 +99,36 @@ def test_a_child_that_was_forked_without_hooks_has_its_own_connections(store: Cl
     subprocess.run([sys.executable, "-c", program, *store.endpoints], check=True, timeout=100)
 
 
+def test_a_process_with_the_pid_of_a_dead_ancestor_inherits_no_lock() -> None:
+    """A daemon's first process ends at once, and the system gives its pid to a worker some day."""
+    program = """if True:
+        import os, signal
+        from jobguard.system.struct_types import build_decoders
+
+        def continue_in_child():
+            if child := os.fork():
+                os._exit(os.waitpid(child, 0)[1] != 0)
+
+        first_pid = os.getpid()
+        continue_in_child()
+        real_getpid = os.getpid
+        daemon_pid = os.getpid()
+        os.getpid = lambda: daemon_pid if real_getpid() == daemon_pid else first_pid
+        continue_in_child()
+        signal.alarm(20)
+        build_decoders(int)
+    """
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
+
+
+@pytest.mark.parametrize("sets_hook_late", [False, True])
 def test_uwsgi_never_forks_beside_a_thread_of_the_configuration(
-    client: Client, other: Client, monkeypatch: pytest.MonkeyPatch
+    client: Client, other: Client, monkeypatch: pytest.MonkeyPatch, sets_hook_late: bool
 ) -> None:
     """A worker would hang if that thread had the GIL. Without a master, the loading process is worker 1."""
     own_hook = Mock()
-    server = SimpleNamespace(worker_id=lambda: 0, masterpid=os.getpid, has_threads=1, post_fork_hook=own_hook)
+    server: Any = ModuleType("uwsgi")
+    vars(server).update(worker_id=lambda: 0, masterpid=os.getpid, has_threads=1, post_fork_hook=own_hook)
     monkeypatch.setitem(sys.modules, "uwsgi", server)
     monkeypatch.setattr("jobguard.mirror._AFTER_FORK_S", 0.0)
     monkeypatch.setattr("jobguard.mirror.RETRY_S", 0.0)
@@ -113,11 +137,14 @@ def test_uwsgi_never_forks_beside_a_thread_of_the_configuration(
     hosts: list[str] = []
     config["host"] = "db1"
     config.on_change(lambda name, value: hosts.append(value))
+    if sets_hook_late:
+        # Importing `uwsgidecorators` does this.
+        server.post_fork_hook = own_hook
     other.put(config.key("host"), "db2")
     assert config["host"] == "db2"
     assert set(threading.enumerate()) <= threads
     server.worker_id = lambda: 1
-    server.post_fork_hook()
+    vars(server)["post_fork_hook"]()
     eventually(lambda: hosts == ["db2"])
     own_hook.assert_called_once()
     config.close()
