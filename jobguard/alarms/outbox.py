@@ -1,4 +1,4 @@
-"""Deliver what waits in the store for one receiver, and try again until it is accepted.
+"""Deliver what waits in the store for one receiver, and try again for up to a day.
 
 Say that Slack is down for ten minutes. The alarm about the digest stays in the store meanwhile, and is tried
 again and again. It is deleted when Slack has accepted it.

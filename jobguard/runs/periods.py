@@ -60,7 +60,10 @@ def is_repeat_of(nominal: datetime, earlier: datetime) -> bool:
 
 
 def is_by_operator(nominal: datetime) -> bool:
-    """Whether a planned time is that of a triggered run or a repeat. Crontabs are due at whole seconds."""
+    """Whether a planned time is that of a triggered run or a repeat.
+
+    Crontabs are due at whole seconds. The runs of an interval such as 1/3 s are mistaken for an operator's.
+    """
     return nominal.microsecond != 0
 
 

@@ -1,7 +1,7 @@
 """The parts from which the transactions of runs are built, and how their answers are read.
 
-The functions in this package send nothing. Each returns a `Transaction`, which has what to compare, what to
-write, and a function that reads the answer. For example, `claim` builds one, and a pool process sends
+Each step of a run is built as a `Transaction`, which has what to compare, what to write, and a function that
+reads the answer. Only its `send` reaches the store. For example, `claim` builds one, and a pool process sends
 it and gets a `Claimed` or a `Rejected`. So a test can play a run's whole life without a store's process.
 """
 

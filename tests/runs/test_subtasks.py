@@ -28,7 +28,7 @@ from jobguard.runs.subtasks.counting import (
     has_too_many_failed,
     text,
 )
-from jobguard.runs.subtasks.patience import Sight, given_up, looked
+from jobguard.runs.subtasks.patience import Sight, give_up_overdue, updated_lookout
 from jobguard.runs.subtasks.transactions import with_report
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -171,12 +171,12 @@ def test_an_older_worker_may_have_sent_a_callback_unseen() -> None:
     ],
 )
 def test_patience_begins_when_a_subtask_is_due_or_one_has_reported(tally: Tally, ends_s: int) -> None:
-    assert given_up(tally, SERVED, after(ends_s - 1)) == tally
-    assert given_up(tally, SERVED, after(ends_s)).lost == tally.waiting
+    assert give_up_overdue(tally, SERVED, after(ends_s - 1)) == tally
+    assert give_up_overdue(tally, SERVED, after(ends_s)).lost == tally.waiting
 
 
 def test_the_steps_after_a_lost_step_are_lost_until_it_reports() -> None:
-    tally = given_up(sent(1, "2", steps_after=2), SERVED, after(3600))
+    tally = give_up_overdue(sent(1, "2", steps_after=2), SERVED, after(3600))
     assert (text(tally), has_too_many_failed(tally)) == ("3 of 3 subtasks were lost", True)
     assert text(reported(tally, ended=[outcome(0)])) == "1 of 1 subtask succeeded"
     assert (
@@ -186,7 +186,10 @@ def test_the_steps_after_a_lost_step_are_lost_until_it_reports() -> None:
 
 def test_a_distant_subtask_hides_no_lost_one() -> None:
     tally = reported(sent(), sent={"later": series(5, due=after(86400))})
-    assert text(given_up(tally, SERVED, after(3600))) == "3 of 8 subtasks were lost, and 5 are outstanding"
+    assert (
+        text(give_up_overdue(tally, SERVED, after(3600)))
+        == "3 of 8 subtasks were lost, and 5 are outstanding"
+    )
 
 
 @pytest.mark.parametrize(
@@ -196,12 +199,26 @@ def test_a_distant_subtask_hides_no_lost_one() -> None:
         ({}, Sight(CALM, lengths={"mail": 3}), True, "no worker consumes queue 'mail'"),
         ({"expires": after(60)}, Sight(CALM, lengths={"mail": 0}), True, "expired"),
         ({}, Sight(CALM, lengths={"mail": 0}), False, "cannot see"),
-        ({}, Sight(looked(CALM, ["mail"], START), lengths={"mail": 3}), False, "may be consuming"),
-        ({}, changed(SERVED, lookout=looked(CALM, [""], START)), False, "may be consuming"),
-        ({}, changed(SERVED, lookout=looked(CALM, ["other"], START)), True, "finished the work"),
-        ({"queue": ""}, changed(SERVED, lookout=looked(CALM, ["other"], START)), False, "its queue"),
-        ({}, changed(SERVED, lookout=looked(looked(CALM, ["mail"], after(-9)), [], after(9))), False, "was"),
-        ({}, changed(SERVED, lookout=looked(looked(CALM, ["mail"], after(-9)), [], after(-5))), True, "no"),
+        ({}, Sight(updated_lookout(CALM, ["mail"], START), lengths={"mail": 3}), False, "may be consuming"),
+        ({}, changed(SERVED, lookout=updated_lookout(CALM, [""], START)), False, "may be consuming"),
+        ({}, changed(SERVED, lookout=updated_lookout(CALM, ["other"], START)), True, "finished the work"),
+        ({"queue": ""}, changed(SERVED, lookout=updated_lookout(CALM, ["other"], START)), False, "its queue"),
+        (
+            {},
+            changed(
+                SERVED, lookout=updated_lookout(updated_lookout(CALM, ["mail"], after(-9)), [], after(9))
+            ),
+            False,
+            "was",
+        ),
+        (
+            {},
+            changed(
+                SERVED, lookout=updated_lookout(updated_lookout(CALM, ["mail"], after(-9)), [], after(-5))
+            ),
+            True,
+            "no",
+        ),
         ({}, changed(SERVED, lookout=replace(CALM, since=after(9))), False, "before a beat began"),
         ({"began": None}, SERVED, False, "older jobguard"),
     ],
@@ -209,7 +226,7 @@ def test_a_distant_subtask_hides_no_lost_one() -> None:
 def test_a_silent_subtask_is_lost_only_if_no_worker_could_have_done_it_unseen(
     fields: dict[str, Any], sight: Sight, is_lost: bool, why: str
 ) -> None:
-    tally = given_up(sent(**fields), sight, after(3600))
+    tally = give_up_overdue(sent(**fields), sight, after(3600))
     assert (tally.lost, tally.unreported) == ((3, 0) if is_lost else (0, 3))
     assert why in tally.senders["a"].why
     late = reported(tally, ended=[outcome(0), outcome(1), outcome(2, "boom")])
@@ -219,12 +236,12 @@ def test_a_silent_subtask_is_lost_only_if_no_worker_could_have_done_it_unseen(
 def test_expiry_proves_nothing_about_a_subtask_that_a_dead_worker_may_have_finished() -> None:
     holding = Holding(worker="w1", running=(("a", 0),), task_ids=("x",), acks_late=("send_mail",))
     tally = reported(sent(1, expires=after(30)), holders={"w": holding})
-    tally = given_up(tally, changed(SERVED, dead={"w"}), after(45))
-    assert tally.waiting == given_up(tally, SERVED, after(3645)).unreported == 1
+    tally = give_up_overdue(tally, changed(SERVED, dead={"w"}), after(45))
+    assert tally.waiting == give_up_overdue(tally, SERVED, after(3645)).unreported == 1
 
 
 def test_a_subtask_that_its_worker_cannot_follow_is_not_lost() -> None:
-    tally = given_up(reported(sent(), doubts={"a": "it runs in batches"}), SERVED, after(3600))
+    tally = give_up_overdue(reported(sent(), doubts={"a": "it runs in batches"}), SERVED, after(3600))
     assert (tally.lost, tally.unreported, tally.senders["a"].why) == (0, 3, "it runs in batches")
 
 
@@ -235,9 +252,9 @@ def test_a_dead_worker_loses_only_what_the_broker_does_not_deliver_again(acks_la
         worker="w1", running=(("a", 0), ("a", 1)), task_ids=("x", "y"), acks_late=late, redelivery_s=3600
     )
     tally = reported(sent(), holders={"w": holding}, ended=[outcome(1)])
-    tally = given_up(tally, changed(SERVED, dead={"w"}), after(40))
+    tally = give_up_overdue(tally, changed(SERVED, dead={"w"}), after(40))
     assert (tally.lost, tally.waiting) == ((0, 2) if acks_late else (1, 1))
     assert [each.task_ids for each in counting.reasons(tally)] == ([] if acks_late else [["x"]])
-    assert given_up(tally, SERVED, after(7239)) == tally
-    tally = given_up(tally, SERVED, after(7240))
+    assert give_up_overdue(tally, SERVED, after(7239)) == tally
+    tally = give_up_overdue(tally, SERVED, after(7240))
     assert (tally.lost, tally.unreported) == ((0, 2) if acks_late else (2, 0))

@@ -1,7 +1,8 @@
 """Build the transactions of a process that has a run: it ends the run, keeps it, or leaves it to others.
 
-For example, the backup fails on web1 with `--tries 3`. `end` then leaves the run open for the next try. Only
-a success or the third failure writes a verdict. If web1 has lost the run meanwhile, `end` writes nothing.
+For example, the backup fails on web1 with `--tries 3`. `end` then leaves the run open for the next try. A
+success or the third failure writes a verdict. So does an earlier failure if no process is there to try again.
+If web1 has lost the run meanwhile, `end` writes nothing.
 """
 
 from dataclasses import dataclass
@@ -54,6 +55,7 @@ def end(
     run = stored.runs[0] if stored and stored.runs else OnceRun(nominal=me.nominal)
     if stored is None or (run.nominal, run.holder) != (me.nominal, me.nonce):
         return None
+    # An earlier sending of this ending has already left the run to the next try.
     if run.gave_up:
         return HostEnding(None, again=True)
     # If the lease has ended and nobody has taken the run since, it is still this process's to end.

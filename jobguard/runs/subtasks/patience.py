@@ -6,6 +6,10 @@ have sent them in silence. Then they have only *not reported*.
 
 A lost subtask wakes a person. So the leading beat says "lost" only with evidence that no other worker has
 done the work: it has watched the workers since the send, and all that consumed the queue would have reported.
+
+A run's `Tally` has a `Series` for the subtasks that one worker has sent to one queue. Here, `name` is always
+that of a series, and `bits` has one bit for each of its subtasks. A `Holding` says which subtasks a worker
+has. The `Lookout` says which queues had workers that cannot report.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Set
@@ -51,7 +55,7 @@ class Sight:
     missing: Set[str] = frozenset()
 
 
-def looked(before: Lookout, present: Collection[str], now: datetime) -> Lookout:
+def updated_lookout(before: Lookout, present: Collection[str], now: datetime) -> Lookout:
     """Update the lookout. `present` has the queues that now have a worker which cannot report subtasks."""
     until = before.until | {queue: now for queue in before.present if queue not in present}
     if len(until) > _QUEUES_MAX:
@@ -79,10 +83,10 @@ def is_overdue(tally: Tally, now: datetime) -> bool:
     return bool(tally.waiting) and all(until <= now for _, _, until in deadlines(tally))
 
 
-def given_up(tally: Tally, sight: Sight, now: datetime) -> Tally:
+def give_up_overdue(tally: Tally, sight: Sight, now: datetime) -> Tally:
     """Give up the subtasks that a dead worker was running, and those whose patience has ended."""
-    for name in sorted(sight.dead & tally.holders.keys()):
-        tally = _after_death(tally, name, now)
+    for worker in sorted(sight.dead & tally.holders.keys()):
+        tally = _after_death(tally, worker, now)
     # Wait for a missing worker. If it turns out to be dead, the broker delivers its messages again.
     if not sight.missing.isdisjoint(tally.holders):
         return tally
@@ -94,10 +98,10 @@ def given_up(tally: Tally, sight: Sight, now: datetime) -> Tally:
     return with_series(tally, senders)
 
 
-def _after_death(tally: Tally, name: str, now: datetime) -> Tally:
+def _after_death(tally: Tally, worker: str, now: datetime) -> Tally:
     holders = dict(tally.holders)
-    holding = holders.pop(name)
-    senders = {key: _without_worker(key, series, holding) for key, series in tally.senders.items()}
+    holding = holders.pop(worker)
+    senders = {name: _without_worker(name, series, holding) for name, series in tally.senders.items()}
     back_by = latest(tally.redelivered_by, now + timedelta(seconds=holding.redelivery_s))
     return with_series(replace(tally, holders=holders, redelivered_by=back_by), senders)
 
@@ -120,6 +124,11 @@ def _lost_on(holding: Holding, name: str, series: Series, why: str, cause: Cause
 def _after_patience(
     name: str, series: Series, runs_on: Holding | None, sight: Sight, now: datetime
 ) -> Series:
+    """Give up the waiting subtasks of a series. `runs_on` is a worker that is still running one of them.
+
+    A reason why another worker may have done the work comes before a reason to call it lost. Only messages
+    that are still in a queue without a worker are lost whatever has happened before.
+    """
     bits = waiting_bits(series)
     queue = f"queue {series.queue!r}" if series.queue else "its queue"
     has_expired = series.expires is not None and series.expires <= now and not (runs_on or series.doubt)
@@ -134,6 +143,7 @@ def _after_patience(
         return _lost(series, bits, EXPIRED, Cause.EXPIRED)
     if runs_on:
         why = f"{runs_on.worker} was still at work when subtasks_timeout had passed"
+        # The running subtasks keep their task ids. Then the others of the series are given up, too.
         return _lost(_lost_on(runs_on, name, series, why, Cause.STILL_RUNNING), bits, why)
     if series.doubt and is_served:
         return _unreported(series, bits, series.doubt)

@@ -21,7 +21,7 @@ from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.subtasks import Failing, OpenAccount, Origin, SubtaskSummary, Tally
 from jobguard.runs.subtasks import problems, retries
 from jobguard.runs.subtasks.counting import SubtaskReport, added, concluded, has_too_many_failed, text
-from jobguard.runs.subtasks.patience import Sight, deadlines, given_up
+from jobguard.runs.subtasks.patience import Sight, deadlines, give_up_overdue
 from jobguard.runs.summary.job_summary import DAYS, Totals, with_retried
 from jobguard.runs.summary.setbacks import Recent
 from jobguard.runs.transaction_parts import Fence, R, Seen, Transaction, first, kvs, only_if, see
@@ -165,7 +165,7 @@ def _record(seen: Seen[R] | None) -> R | None:
 def _up_to_date(seen: Stored, before: Tally, report: SubtaskReport, sight: Sight | None) -> Tally:
     tally = with_report(before, report, _record(seen.account), seen.now)
     if sight:
-        tally = given_up(tally, sight, seen.now)
+        tally = give_up_overdue(tally, sight, seen.now)
     tally = retries.followed(tally, report.retrying.values(), seen.now)
     return concluded(tally, has_task_ended=seen.has_task_ended, now=seen.now)
 

@@ -54,7 +54,7 @@ BUGS = dict(
         _bug(
             "killed_subtask",
             "status_fails",
-            "runs.subtasks.patience given_up",
+            "runs.subtasks.patience give_up_overdue",
             "sorted(sight.dead & tally.holders.keys())",
             "()",
         ),

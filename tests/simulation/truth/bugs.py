@@ -13,7 +13,7 @@ _REGRESSIONS = [
             "Patience ends just after a worker was killed. Subtasks that the broker delivers again are lost.",
             "",
             "jobguard.runs.subtasks.patience",
-            "given_up",
+            "give_up_overdue",
             r"""
 -    if not sight.missing.isdisjoint(tally.holders):
 +    if False:

@@ -22,7 +22,7 @@ from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.subtasks import Lookout, OpenAccount, Tally
 from jobguard.runs.records.worker import Worker
-from jobguard.runs.subtasks.patience import ALL_QUEUES, Sight, looked
+from jobguard.runs.subtasks.patience import ALL_QUEUES, Sight, updated_lookout
 from jobguard.runs.transaction_parts import only_if
 
 logger = get_logger("jobguard.beat")
@@ -134,7 +134,7 @@ class WorkerWatch:
         self._census = self._counted(answers)
         self._lengths = {}
         self._has_failed = False
-        lookout = self._lookout = looked(self._lookout, self._census.others, store.clock())
+        lookout = self._lookout = updated_lookout(self._lookout, self._census.others, store.clock())
         written = self._written
         is_stale = (
             not written or replace(written, at=lookout.at) != lookout or now - written.at >= _WRITE_EVERY

@@ -190,7 +190,19 @@ class JobFacts:
     - `left_by_hosts` is the planned time of a run that no host had started when a beat took the job over.
     - `runs` are the job's open runs.
     - `late` has its late runs, those furthest behind first.
+    - `attended`: the job's hosts keep looking for runs to take up, as an APScheduler process does.
     - `usual_zone` is the zone that most jobs have.
+    - `sent_by_other`: a beat without jobguard sent the runs up to this time, so they have no verdicts.
+
+    About the job's subtasks:
+
+    - `failing` has the runs whose subtasks have failed or are lost.
+    - `unreported` has the runs of whose subtasks it is not known whether they were done.
+    - `accounts` has the runs whose subtasks have not all ended.
+    - `closed` says when an operator last closed a problem of the subtasks.
+    - `of_subtasks` has their recent setbacks and failures.
+    - `totals` says how long runs took with their subtasks.
+    - `all_skipped` is set while a lock skips all of them.
     """
 
     job: str
