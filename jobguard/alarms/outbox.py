@@ -12,7 +12,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
-from itertools import chain
 from typing import Generic, TypeVar
 
 from jobguard.alarms.call_url import NotTaken
@@ -155,24 +154,24 @@ class Outbox(Generic[Item]):
             write(self._client, fence, *deletes[start : start + TOGETHER], *also)
 
     def _capped(self, due: Iterator[Item]) -> Iterator[tuple[Item, Sequence[Item]]]:
-        """Yield each message to send, with the stored messages that it stands for."""
+        """Yield each message to send, with the stored messages that it stands for.
+
+        After a burst, all the rest is summed up in one message, or waits until such a message is due.
+        """
         for item in due:
             now = time.monotonic()
-            window_s = BURST_WINDOW.total_seconds()
-            if (
-                self._combine is None
-                or sum(now - accepted_at < window_s for accepted_at in self._accepted_at) < BURST
-            ):
+            if self._combine is None or self._has_room(now):
                 yield item, [item]
                 continue
             if now - self._combined_at >= _COMBINED_EVERY_S:
-                items = list(chain([item], due))
+                rest: list[Item] = [item, *due]
                 self._combined_at = now
-                listed = [item for item in items if not _is_report(item)]
-                if listed:
-                    yield self._combine(listed) if listed[1:] else listed[0], listed
-                yield from ((item, [item]) for item in items if _is_report(item))
+                yield from _summed_up(rest, self._combine)
             return
+
+    def _has_room(self, now: float) -> bool:
+        """Whether the receiver has lately accepted fewer messages than make a burst."""
+        return sum(now - at < BURST_WINDOW.total_seconds() for at in self._accepted_at) < BURST
 
     def _due(self) -> Iterator[Item]:
         """Yield each subject's messages in their order. A message that is refused delays no other subject."""
@@ -220,6 +219,17 @@ class Outbox(Generic[Item]):
         if self._failure is None:
             logger.warning("jobguard: %s is not accepting alarms: %s", self.name, error)
         self._failure = Receipt(at=self._failure.at if self._failure else now, error=str(error))
+
+
+def _summed_up(
+    items: Sequence[Item], combine: Callable[[Sequence[Item]], Item]
+) -> Iterator[tuple[Item, Sequence[Item]]]:
+    """Yield one message that stands for all alarms among these, and then each report by itself."""
+    alarms = [item for item in items if not _is_report(item)]
+    if alarms:
+        yield (combine(alarms) if len(alarms) > 1 else alarms[0]), alarms
+    for report in filter(_is_report, items):
+        yield report, [report]
 
 
 def _is_report(item: JobEvent | Message) -> bool:

@@ -8,7 +8,7 @@ there are fewer than are known, some were deleted. Counting the keys part by par
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -29,6 +29,13 @@ NEWER_MAX = 3000
 """How many later verdicts count. In a burst, the leading beat's summaries are up to eight seconds behind."""
 
 
+class _UpTo(NamedTuple):
+    """All changes in this `cluster` are known up to this `revision`."""
+
+    cluster: int
+    revision: int
+
+
 class RecordsByJob(Generic[R]):
     """The records under one prefix, such as schedules/<job>, as of the last reading."""
 
@@ -43,8 +50,7 @@ class RecordsByJob(Generic[R]):
         # `records` lacks the records that cannot be read, whereas `revisions` has them all.
         self.records: dict[str, R] = {}
         self.revisions: dict[str, int] = {}
-        # All changes are known in this cluster, up to this revision.
-        self._known = (0, 0)
+        self._known = _UpTo(cluster=0, revision=0)
         # This range has not been read yet.
         self._rest: RangeRequest | None = self._all
         self._has_deleted = False
@@ -58,25 +64,28 @@ class RecordsByJob(Generic[R]):
         """Ask for the next page of the first reading, or else for what has changed since the last one."""
         if self._rest is not None:
             return msgspec.structs.replace(self._rest, limit=int64(PAGE))
-        return msgspec.structs.replace(self._all, min_mod_revision=int64(self._known[1] + 1))
+        return msgspec.structs.replace(self._all, min_mod_revision=int64(self._known.revision + 1))
 
     def learn(self, kvs: Sequence[KeyValue], count: int, cluster: int, revision: int) -> bool:
-        """Add what a reading has brought. Return whether this is now all that there is at that revision."""
-        known_cluster, known_revision = self._known
+        """Add what a reading has brought. Return False if the caller must read again to be up to date."""
+        known = self._known
         # A single node may be behind the one that answered before.
-        if known_revision and (cluster != known_cluster or revision < known_revision):
+        if known.revision and (cluster != known.cluster or revision < known.revision):
             self.forget()
             return False
         for kv in kvs:
             self._add(kv)
-        if self._rest is not None:
-            # Keep the first page's revision, so that the next reading finds what changed while the rest was
-            # read.
-            self._known = (cluster, known_revision or revision)
-            more = count > len(kvs)
-            self._rest = msgspec.structs.replace(self._rest, key=kvs[-1].key + b"\0") if more else None
-            return not more and self._known[1] == revision
-        self._known = (cluster, revision)
+        if self._rest is None:
+            return self._learn_changes(count, _UpTo(cluster, revision))
+        # Keep the first page's revision, so that the next reading finds what has changed since.
+        self._known = _UpTo(cluster, known.revision or revision)
+        has_more = count > len(kvs)
+        self._rest = msgspec.structs.replace(self._rest, key=kvs[-1].key + b"\0") if has_more else None
+        return not has_more and self._known.revision == revision
+
+    def _learn_changes(self, count: int, read_at: _UpTo) -> bool:
+        """Start again if the store counts more records than are known. If it counts fewer, some are gone."""
+        self._known = read_at
         if len(self.revisions) < count:
             self.forget()
             return False
@@ -96,7 +105,7 @@ class RecordsByJob(Generic[R]):
         gone: set[bytes] = set()
         for part in (part for part, count in zip(parts, counts, strict=True) if count != len(part)):
             reading = reader.read(_spanning(part, keys_only=True))
-            if reading.cluster == self._known[0] and reading.revision >= self._known[1]:
+            if reading.cluster == self._known.cluster and reading.revision >= self._known.revision:
                 gone |= {*part} - {kv.key for kv in reading.ranges[0]}
         for key in gone:
             del self.revisions[jobs[key]]
@@ -171,7 +180,9 @@ class JobSummaries:
 
     def learn(self, ended: Iterable[KeyValue], cluster: int, revision: int) -> bool:
         """Keep the verdicts of an answer. Return False to ask again, after a restore or a node that lags."""
-        follows = self._known is not None and self._known[0] == cluster and self._known[1] <= revision
+        follows = (
+            self._known is not None and self._known[0] == cluster and self._known[1] <= revision
+        )
         # Keep the verdicts whenever the revision advances, because no later reading brings them again.
         if follows:
             self._later.update((kv.key, kv) for kv in ended)

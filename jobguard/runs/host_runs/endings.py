@@ -59,19 +59,20 @@ def end(
     if run.gave_up:
         return HostEnding(None, again=True)
     # If the lease has ended and nobody has taken the run since, it is still this process's to end.
-    left = delete_op(holder_key(keys, stored.job))
+    release = delete_op(holder_key(keys, stored.job))
     rest = stored.runs[1:]
-    if error and not final and run.tries + 1 < me.tries and (stays or do_others_wait(situation, me)):
+    has_try_left = not final and run.tries + 1 < me.tries
+    if error and has_try_left and (stays or do_others_wait(situation, me)):
         failed = msgspec.structs.replace(run, gave_up=True, failed=run.failed + 1, error=error, ground=ground)
         changed = msgspec.structs.replace(stored, runs=(failed, *rest))
-        return HostEnding(change_job(keys, situation, changed, left), again=True)
+        return HostEnding(change_job(keys, situation, changed, release), again=True)
     verdict = Verdict.FAILED if error else Verdict.RAN
     how = {"n": run.tries + 1, "lost": run.lost, "token": me.token, "error": error, "output": output}
     how |= {"retryable": bool(error) and not final, "work": me.work, "ground": ground, "failed_in": failed_in}
     done = put_verdict(keys, me.job, run.nominal, verdict, me.nonce, at, **how, **ran_on(me.holder))
     spent = () if error else (delete_op(keys.checkpoint(Occurrence(stored.job, run.nominal))),)
     changed = msgspec.structs.replace(stored, runs=rest)
-    return HostEnding(change_job(keys, situation, changed, left, done, *spent), again=False)
+    return HostEnding(change_job(keys, situation, changed, release, done, *spent), again=False)
 
 
 def reclaim(keys: Keys, situation: Situation, me: Candidate, lease: int) -> Transaction[bool]:

@@ -49,7 +49,7 @@ class Facts:
         return max(
             [
                 run.returned,
-                *(end if end < inf else latest for end, latest in zip(ends, give_up_overdue, strict=True)),
+                *(end if end < inf else latest for end, latest in zip(ends, given_up, strict=True)),
             ]
         )
 
