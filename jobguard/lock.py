@@ -48,7 +48,7 @@ class Lock(Places):
         super().__init__(client, name, ttl, timeout)
 
     def __repr__(self) -> str:
-        holds = self._meant()
+        holds = self._meant_holds()
         return f"<Lock {self.name!r} {'held' if holds and not holds[0].place.is_lost else 'not held'}>"
 
     def _contender(self) -> Contender:
@@ -83,40 +83,40 @@ class Lock(Places):
 
     def is_valid(self) -> bool:
         """Whether the caller holds the lock, as of the last renewal. Does not ask the store."""
-        holds = self._meant()
+        holds = self._meant_holds()
         return bool(holds) and not holds[0].place.report_loss()
 
     def check(self) -> None:
         """Raise LockLost if the lock may be lost, NotHolder if it was not taken. Does not ask the store."""
-        if (place := self._held()[0].place).report_loss():
+        if (place := self._meant_holds_or_raise()[0].place).report_loss():
             raise LockLost(f"lock {self.name!r} (token {place.create_revision}) is lost: {place.why_lost}")
 
     def _is_released(self) -> bool:
         """Whether an operator has taken the lock from the caller."""
-        return self._held()[0].place.why_lost == RELEASED
+        return self._meant_holds_or_raise()[0].place.why_lost == RELEASED
 
     @property
     def fencing_token(self) -> int:
         """A number larger than the token of every earlier holder, for jobguard.fencing or your own checks."""
         # Both holders may be asking. If both got the lost token, fencing would refuse neither.
-        if len(self._holds) > 1 and not self._own():
+        if len(self._holds) > 1 and not self._callers_holds():
             self.check()
-        return self._held()[0].place.create_revision
+        return self._meant_holds_or_raise()[0].place.create_revision
 
     @property
     def cluster_id(self) -> int:
         """The id of the cluster that issued the fencing token. Only tokens of one cluster can be compared."""
-        holds = self._meant()
+        holds = self._meant_holds()
         return holds[0].place.cluster_id if holds else self._client.cluster_id()
 
     @property
     def guard(self) -> Compare:
         """A compare for your own transactions in the store, true while the caller holds the lock."""
-        return self._held()[0].place.guard
+        return self._meant_holds_or_raise()[0].place.guard
 
     def seconds_left(self) -> float:
         """Return in how many seconds the lease expires unless it is renewed; 0 if the lock is not held."""
-        holds = self._meant()
+        holds = self._meant_holds()
         return holds[0].place.session.seconds_left() if holds else 0.0
 
 

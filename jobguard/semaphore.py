@@ -56,11 +56,11 @@ class Semaphore(Places):
 
     def is_valid(self) -> bool:
         """Whether the caller has a place and has lost none. Does not ask the store."""
-        holds = self._meant()
+        holds = self._meant_holds()
         return bool(holds) and not any(hold.place.report_loss() for hold in holds)
 
     def check(self) -> None:
         """Raise LockLost if the caller may have lost a place, and NotHolder if it has none."""
-        for hold in self._held():
+        for hold in self._meant_holds_or_raise():
             if hold.place.report_loss():
                 raise LockLost(f"a place of semaphore {self.name!r} is lost: {hold.place.why_lost}")

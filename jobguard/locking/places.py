@@ -69,25 +69,25 @@ class Places(Block):
     def _gate(self) -> Gate:
         return self._gates.get()
 
-    def _own(self) -> list[HeldPlace]:
+    def _callers_holds(self) -> list[HeldPlace]:
         """Return the holds that are known to be the caller's, newest first."""
         holds = self._holds.copy()
         if self._copied_for in holds:
             return [self._copied_for]
         return [held for held in callers_holds() if held in holds]
 
-    def _meant(self) -> list[HeldPlace]:
+    def _meant_holds(self) -> list[HeldPlace]:
         """Return the holds that the caller means, the likeliest first."""
-        return self._own() or sorted(self._holds, key=lambda held: not held.place.is_lost)
+        return self._callers_holds() or sorted(self._holds, key=lambda held: not held.place.is_lost)
 
-    def _held(self) -> list[HeldPlace]:
-        if holds := self._meant():
+    def _meant_holds_or_raise(self) -> list[HeldPlace]:
+        if holds := self._meant_holds():
             return holds
         raise NotHolder(f"{self._title} is not held by this object")
 
     def _sessions(self) -> Iterable[Session]:
         # A new holder must not hear of a place that a stuck thread had lost before.
-        meant = self._meant()
+        meant = self._meant_holds()
         return [held.place.session for held in self._holds.copy() if held in meant or not held.place.is_lost]
 
     # --- taking ---
@@ -123,6 +123,7 @@ class Places(Block):
         return hold is not None
 
     def _take(self, wait: Wait, frame: FrameType | None = None) -> HeldPlace | None:
+        # A waiter inside the process gives the one ahead of it this long to hear from the store.
         answer_s = 2 * self._client.timeout
         is_admitted = is_half_green() or self._gate.pass_through(wait, answer_s)
         place = is_admitted and take_turn(self._client, self._contender(), self.ttl, wait)
@@ -139,7 +140,7 @@ class Places(Block):
         # The frames differ if the block is in an ExitStack, or if it has released and acquired again.
         own = [held for held in self._holds[::-1] if held.frame is frame]
         try:
-            self._give_back(own or self._held())
+            self._give_back(own or self._meant_holds_or_raise())
         except (Unavailable, OutcomeUnknown) as error:
             log.warning("%s was not released, and expires within %d s: %s", self._title, self.ttl, error)
         except LockLost as error:
@@ -150,7 +151,7 @@ class Places(Block):
 
     def _release(self) -> None:
         # A block gives its place back itself, so a place from `acquire` comes first.
-        self._give_back(sorted(self._held(), key=lambda held: held.frame is not None))
+        self._give_back(sorted(self._meant_holds_or_raise(), key=lambda held: held.frame is not None))
 
     def _give_back(self, holds: list[HeldPlace]) -> None:
         """Give back the first of these holds that no other thread has given back meanwhile."""

@@ -180,9 +180,7 @@ class JobSummaries:
 
     def learn(self, ended: Iterable[KeyValue], cluster: int, revision: int) -> bool:
         """Keep the verdicts of an answer. Return False to ask again, after a restore or a node that lags."""
-        follows = (
-            self._known is not None and self._known[0] == cluster and self._known[1] <= revision
-        )
+        follows = self._known is not None and self._known[0] == cluster and self._known[1] <= revision
         # Keep the verdicts whenever the revision advances, because no later reading brings them again.
         if follows:
             self._later.update((kv.key, kv) for kv in ended)
