@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 from typing import Generic, TypeVar
 
 from jobguard.alarms.call_url import NotTaken
@@ -164,7 +165,7 @@ class Outbox(Generic[Item]):
                 yield item, [item]
                 continue
             if now - self._combined_at >= _COMBINED_EVERY_S:
-                rest: list[Item] = [item, *due]
+                rest = list(chain([item], due))
                 self._combined_at = now
                 yield from _summed_up(rest, self._combine)
             return
