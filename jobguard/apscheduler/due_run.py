@@ -82,8 +82,12 @@ class DueRun(Start):
 
     @property
     def can_be_recorded_as_missed(self) -> bool:
-        """Whether the run expires, and has not begun. A run at start-up may have begun under another time."""
-        return self._grace < REMEMBERED and not (self._at_start_up or self.former or self.seen)
+        """Whether the run expires, and has not begun.
+
+        A run at start-up may have begun under another time, and the store may have forgotten an old one.
+        """
+        may_have_begun = self._at_start_up or self.former or self.seen or self.lateness >= REMEMBERED
+        return self._grace < REMEMBERED and not may_have_begun
 
     def record_if_first(self) -> bool:
         """Record this dropped run as missed if the store did not know its job. False if it is too early."""

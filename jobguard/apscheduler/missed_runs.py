@@ -104,6 +104,9 @@ def too_late_until(at: datetime, timetable: Timetable, grace: timedelta) -> date
 
 def _expired(stored: OnceJob, timetable: Timetable, grace: timedelta | None, at: datetime) -> Expired | None:
     """Return the oldest times that may need a verdict. None if the record is up to date."""
+    # A job that has reached its end_date owes nothing until it runs again.
+    if not stored.attended:
+        return None
     until = stored.refuses_until
     if grace is not None:
         until = max(until, too_late_until(at, timetable, grace))
@@ -143,8 +146,8 @@ def _expired_since_latest_run(stored: OnceJob, timetable: Timetable, until: date
 def _between(timetable: Timetable, first: datetime, last: datetime) -> tuple[list[datetime], datetime | None]:
     """Return the oldest planned times from `first` to `last`, and the time that follows them."""
     times: list[datetime] = []
-    following = timetable.after(first - timedelta.resolution)
+    following = timetable.owed_after(first - timedelta.resolution)
     while following and following <= last and len(times) < _TIMES_MAX:
         times.append(following)
-        following = timetable.after(following)
+        following = timetable.owed_after(following)
     return times, following

@@ -10,9 +10,11 @@ import re
 from collections.abc import Iterator
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 from random import random
 from typing import Any
 
+from apscheduler.triggers.cron import CronTrigger
 from apscheduler.triggers.date import DateTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
@@ -80,6 +82,7 @@ class Timetable:
 
     def __init__(self, trigger: Any, now: datetime) -> None:
         self._trigger = deepcopy(anchored(trigger, now))
+        self._made_at = now
         self.is_one_off = is_date_trigger(trigger)
         self.jitter = timedelta()
         for part in _parts(self._trigger):
@@ -125,6 +128,28 @@ class Timetable:
         while fires and fires.astimezone(UTC) < since:
             fires = self._trigger.get_next_fire_time(fires, since)
         return fires.astimezone(UTC) if fires else None
+
+    def owed_after(self, moment: datetime) -> datetime | None:
+        """Return the first time after `moment` at which a job that has run before owes a run.
+
+        A start holds only for times that were still ahead when this process saw it. By default, an interval
+        starts anew in each process, which would hide the runs that were due during a restart.
+        """
+        if moment < self._made_at:
+            earlier = self._since_1970.after(moment)
+            if earlier and earlier < self._made_at:
+                return earlier
+        return self.after(moment)
+
+    @cached_property
+    def _since_1970(self) -> "Timetable":
+        extended = deepcopy(self)
+        for part in _parts(extended._trigger):
+            if isinstance(part, IntervalTrigger):
+                part.start_date = UNIX_EPOCH + (part.start_date - UNIX_EPOCH) % part.interval
+            elif isinstance(part, CronTrigger):
+                part.start_date = None
+        return extended
 
     def without_start(self, planned: datetime) -> datetime:
         """Return the earlier or equal time that this run has in processes whose interval counts from 1970."""

@@ -34,6 +34,7 @@ from tests.apscheduler.test_executor import processes as processes
 from tests.harness.stores import eventually
 
 MINUTE = timedelta(minutes=1)
+HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
 
 
@@ -129,6 +130,36 @@ def test_a_run_that_the_next_one_has_passed_over_is_missed_without_an_alarm(
     assert problem(processes.client, start + 10 * MINUTE) == (Kind.NO_HOST, None)
 
 
+@pytest.mark.parametrize("is_passed_over", [False, True])
+def test_runs_are_missed_although_a_restart_gives_their_interval_a_new_start(
+    processes: Processes, is_passed_over: bool
+) -> None:
+    latest = now().replace(minute=0, second=0, microsecond=0)
+    first = latest - 2 * HOUR
+    Server(processes, first, HOUR, misfire_grace_time=None).fire(first)
+    # An interval without a `start_date` gets such a start in each new process.
+    new = Server(processes, latest + 2 * HOUR, HOUR)
+    if is_passed_over:
+        new.fire(latest + 2 * HOUR)
+    new.look(latest + HOUR)
+    assert processes.verdicts() == ["ran", "missed", "missed"] + ["ran"] * is_passed_over
+
+
+def test_a_job_whose_start_is_postponed_misses_no_run(processes: Processes, start: datetime) -> None:
+    Server(processes, start, DAY).fire(start)
+    Server(processes, start + 30 * DAY, DAY).look(start + 3 * DAY)
+    assert processes.verdicts() == ["ran"]
+    assert problem(processes.client, start + 3 * DAY) == (None, None)
+
+
+def test_a_job_misses_no_run_between_its_end_and_a_new_beginning(
+    processes: Processes, start: datetime
+) -> None:
+    Server(processes, start, DAY, end_date=start + HOUR).fire(start)
+    Server(processes, start, DAY).look(start + 3 * DAY + HOUR)
+    assert processes.verdicts() == ["ran"]
+
+
 def test_jitter_gives_no_missed_run_a_second_verdict(processes: Processes, start: datetime) -> None:
     server = Server(processes, start, DAY, jitter=30)
     for days in (0, 3):
@@ -205,6 +236,17 @@ def test_a_first_run_that_is_dropped_is_missed(processes: Processes, start: date
         assert processes.verdicts() == verdicts
     assert [event.code for event in processes.events] == [MISSED]
     assert problem(processes.client, start + 10 * MINUTE) == (Kind.MISSED, None)
+
+
+def test_a_past_one_off_job_that_the_store_may_have_forgotten_is_not_missed(processes: Processes) -> None:
+    server = Server(processes, now() + DAY, DAY)
+    server.executor._started_at -= 10 * DAY
+    for days in (1, 8):
+        run_date = now() - days * DAY
+        server.scheduler.add_job(work, "date", run_date=run_date, id=f"ago-{days}", misfire_grace_time=1)
+    eventually(lambda: len(processes.events) == 2)
+    server.executor._record_first_runs()
+    assert [(run.job, run.verdict) for run in runs(processes.client).items] == [("ago-1", "missed")]
 
 
 # --- runs that a deploy ends ---
