@@ -29,9 +29,12 @@ R = TypeVar("R")
 class Wait:
     """A wait for a turn, which another thread or a signal handler may cancel.
 
-    A gate completes `admitted` when the waiter may ask the store. The waiter then calls `on_entry` with the
-    store's error, or None. After None, each wait behind it `is_patient`: it outlasts an outage, unless it has
-    a timeout.
+    The waiters of one lock first queue inside their process, at its `Gate` (gate.py):
+
+    1. The gate completes `admitted` when this waiter may ask the store.
+    2. The waiter asks, and calls `on_entry` with the store's error, or with None.
+    3. After None, the gate sets `is_patient` on the waits behind it. Those then outlast an outage, unless
+       they have a timeout.
     """
 
     def __init__(self, timeout: float | None = None, on_entry: Callable[[Any], None] | None = None) -> None:

@@ -143,7 +143,7 @@ class Kind(StrEnum):
 
     @property
     def is_verdict(self) -> bool:
-        """Whether it is about a run that is over, and not about one that waits or runs."""
+        """Whether it is about a run that is over or abandoned, and not about one that waits or runs."""
         return self.state in _VERDICTS or self in (Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST, Kind.AFTER_KILL)
 
     # fmt: off

@@ -105,14 +105,21 @@ class Backlog:
         return self._behind(ahead, run, expires or _in_a_day(run, now), is_patient=is_patient)
 
     def _behind(self, ahead: _Ahead, run: Open, waits_until: datetime, *, is_patient: bool) -> Open | None:
-        """Decide about a run whose policy is to skip it if another run is in its way."""
+        """Decide about a run whose policy is to skip it if another run is in its way.
+
+        Return `run` to send it now, a copy that takes turns to let it wait, or None to skip it.
+        """
+        # No beat publishes a run that waits, so it has no `planner` until its turn comes.
         lined_up = replace(run, overlap="wait", planner="")
+        # A run with a long `expires` would have waited in the queue under plain Celery, too.
         if is_patient and (ahead.is_backlog or ahead.waiting) and not ahead.overruns():
             return lined_up
         if ahead.has_room and self._is_worth_waiting(run, ahead):
             if run.deadline is None or self.start_deadline_s is not None:
                 return lined_up
+            # The default deadline of one period could end before the run's turn has come.
             return replace(lined_up, deadline=run.expires or waits_until)
+        # Send it. The worker's claim skips it if another run is still running by then.
         if not ahead.is_backlog or self._may_pass(run):
             return run
         # If the backlog only lacks a worker, the run waits for as long as it would have in the queue.

@@ -94,6 +94,7 @@ def follow(trail: Trail | None, look: MessageSearchResult) -> Trail:
     if look.held or begun.is_too_early:
         # A worker may return the message to its queue, so the count starts again.
         return begun
+    # This counts the messages that may still be ahead of ours. It is infinite while nothing is known.
     ahead = 0.0 if look.length == 0 else inf
     if trail is not None and ahead:
         before = trail.last.taken
@@ -102,6 +103,7 @@ def follow(trail: Trail | None, look: MessageSearchResult) -> Trail:
         # then include messages that had left the queue before this look.
         if trail.last.length and not trail.last.held and not trail.is_too_early:
             ahead = min(ahead, _DISORDER * trail.last.length)
+    # The message may still be in its queue, unless the broker has never said how long that is.
     if ahead > 0 and (look.length is not None or ahead < inf):
         return Trail(begun.since, look, ahead)
     missing_since = look.at if trail is None or trail.missing_since is None else trail.missing_since

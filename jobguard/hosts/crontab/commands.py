@@ -64,7 +64,7 @@ def without_input(line: str) -> tuple[str, str]:
 
 
 def in_foreground(command: str, shell: str) -> str:
-    """Return the command without a last &, because a run ends with its command. Raises _NotConverted."""
+    """Return the command without a last &, because a run ends with its command. Raises NotConverted."""
     bare = _syntax_only(command)
     if "&>" in bare.replace("&&", "") and PurePath(shell).name in ("sh", "dash"):
         raise NotConverted("&> puts the command in the background if sh is dash: write >FILE 2>&1")

@@ -106,7 +106,7 @@ def _converted(
     daemon: Daemon,
     users: bool,
 ) -> list[str]:
-    """Return a line's replacement, or nothing if it has `jobguard run` already. Raises _NotConverted."""
+    """Return a line's replacement, or nothing if it has `jobguard run` already. Raises NotConverted."""
     user = ""
     command = line["command"]
     if users:

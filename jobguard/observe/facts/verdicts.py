@@ -159,9 +159,11 @@ class ByPlannedTime:
     def _latest_first(self, position: tuple[datetime, str] | None, size: int) -> Iterator[Done]:
         """Yield the verdicts that follow `position`. Read only as far as the next `size` of them require."""
         end = min(self.until, position[0] + _INSTANT) if position else self.until
+        # For each job, this is the key before which it has not been read yet.
         unread = dict.fromkeys(self.jobs, _key_end(end - _INSTANT + _SECOND))
         waiting: list[Done] = []
         while unread or waiting:
+            # The first `size` verdicts are certain once no job has an unread one that could come before them.
             edge = _key_end(waiting[size - 1].nominal) if len(waiting) >= size else b""
             if behind := [job for job, before in unread.items() if before > edge]:
                 more = self._read_on(behind, unread, size)

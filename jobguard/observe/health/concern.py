@@ -5,7 +5,8 @@ failed with an OperationalError" is one, and so is "No beat leads". An operator 
 the others that it is being worked on.
 
 Invariant: an acknowledgement ends with its problem. If the same cause comes back, it does not apply any more,
-even if no process was there to delete it.
+even if no process was there to delete it. A concern without jobs cannot tell that it has come back, so its
+acknowledgement simply lasts a day.
 """
 
 from collections.abc import Mapping, Sequence
@@ -133,7 +134,10 @@ FINISHED_BY_RERUNS = digest(Kind.UNDONE_RUNS.value, "rerun")
 def with_acknowledgements(
     reader: Reader, concerns: Sequence[Concern], jobs: Sequence[JobHealth]
 ) -> list[Concern]:
-    """Return the concerns, each with its acknowledgement if that still applies."""
+    """Return the concerns, each with its acknowledgement if that still applies.
+
+    Warnings that end with their acknowledgement are left out.
+    """
     kvs = reader.read_one(reader.part("acknowledged")) if concerns else ()
     stored = readable_by_name(reader.keys, kvs, Acknowledgement)
     by_name = {job.job: job for job in jobs} if stored else {}

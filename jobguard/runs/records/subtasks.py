@@ -4,6 +4,9 @@ A digest sends 412 mails as tasks. Each message gets a `Subtask` header with a n
 `Tally`, in which a `Series` has a bit for each number, so a million subtasks need no million keys. If three
 mails fail, the job gets a `Failing` record until that is put right.
 
+A subtask that stays silent for too long is *given up*. It is *lost* if no worker can have done it unseen, and
+*unreported* otherwise. A run's account is *settled* when the run has ended, and it waits for no subtask.
+
 A worker of 0.3.0 that changes one of these records drops the fields that it does not know. So the default of
 each later field must mean "unknown", and must never lead to an alarm.
 """
