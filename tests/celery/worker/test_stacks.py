@@ -39,7 +39,7 @@ assert gc.isenabled()
 OFFERS_ITS_STACK = """
 from pathlib import Path
 from jobguard.body.stacks import Call
-from jobguard.celery.task import stacks
+from jobguard.celery.task.pool import stacks
 from jobguard.celery.task.pool.shared_files import WorkerDirectory
 
 def handled():
