@@ -78,7 +78,7 @@ class MissedRuns:
         step.send(self._client)
 
     def _ended(self, job: str, times: list[datetime], jitter: timedelta) -> set[datetime]:
-        """Return those of these planned times that have a verdict.
+        """Return the planned times among `times` that have a verdict.
 
         The start of a much later run records the record's next time as missed, which includes the jitter.
         """

@@ -133,7 +133,7 @@ class Timetable:
         """Return the first time after `moment` at which a job that has run before owes a run.
 
         A start holds only for times that were still ahead when this process saw it. By default, an interval
-        starts anew in each process, which would hide the runs that were due during a restart.
+        starts again in each process, which would hide the runs that were due during a restart.
         """
         if moment < self._made_at:
             earlier = self._since_1970.after(moment)

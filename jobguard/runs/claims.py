@@ -197,7 +197,7 @@ def _compare_open(
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """What a claim has asked for, which is needed to read the store's answer. `claim` explains the fields."""
+    """The arguments of a `claim`, kept for reading the answer of the store."""
 
     keys: Keys
     occurrence: Occurrence

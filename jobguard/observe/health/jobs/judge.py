@@ -30,7 +30,7 @@ from jobguard.runs.summary.setbacks import Setback
 
 
 class _Weight(IntEnum):
-    """What a problem leads to, the least first."""
+    """The rank of a problem by its consequences, the mildest first."""
 
     ADVICE = 0
     # This is advice, too, but it is about the present run.
