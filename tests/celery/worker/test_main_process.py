@@ -526,6 +526,19 @@ def test_only_the_outcome_of_this_attempt_is_delivered_again(
     assert reaper.free_claim(main.shared, delivery(SOME_RUN), dead, Verdict.LOST, "killed")[0] is death
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ending", "death"), [(Verdict.FAILED, Death.AFTER_VERDICT), (Verdict.LOST, Death.OTHERWISE)]
+)
+def test_the_verdict_that_frees_a_dead_claim_is_the_outcome_of_its_attempt(
+    bench: Bench, main: MainProcess, report: ReportFile, ending: Verdict, death: Death
+) -> None:
+    """A hard time limit fails the run, whereas another death only loses the attempt."""
+    run = claim(bench, main, report)
+    dead = ActivityReport("", Activity.STOPPABLE, "a" * 32, main.shared.lease.id)
+    assert reaper.free_claim(main.shared, delivery(run), dead, ending, "killed")[0] is death
+
+
 def test_a_retry_that_no_beat_can_send_goes_out_again_if_it_died_in_an_unguarded_body(
     bench: Bench, main: MainProcess
 ) -> None:
