@@ -226,7 +226,7 @@ def test_all_threads_have_ended_when_the_interpreter_ends() -> None:
         from jobguard.system import threads
         from jobguard.system.threads import native_thread
 
-        threads._PATIENCE_AT_EXIT_S = 60
+        threads._WAIT_AT_EXIT_S = 60
         begun, stopping = Event(), Event()
 
         def target():
@@ -247,7 +247,7 @@ def test_a_forked_child_waits_for_no_thread_of_its_parent() -> None:
         from threading import Event
         from jobguard.system import threads
 
-        threads._PATIENCE_AT_EXIT_S = 1000
+        threads._WAIT_AT_EXIT_S = 1000
         begun, stopping = Event(), Event()
 
         def target():
