@@ -30,7 +30,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots bench failover isolation scale lock-crowd viewers subtasks footprint rows schedules database release clean
+.PHONY: help demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery chaos-network hosts late-writers sim fuzz parity check docs screenshots bench failover isolation scale lock-crowd viewers subtasks footprint rows schedules database release clean
 
 help:
 	@echo "Try it"
@@ -123,6 +123,9 @@ chaos: $(READY)
 
 chaos-celery: $(READY)
 	@$(BIN)/python -m tests.celery.ledger --seconds $(SECONDS) $(ARGS)
+
+chaos-network: $(READY)
+	@$(SCRIPT) -m tests.processes.network $(ARGS)
 
 hosts: $(READY)
 	@$(BIN)/python -m tests.processes.once --seconds $(SECONDS) $(ARGS)
