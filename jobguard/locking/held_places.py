@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FrameType
+from typing import Any
 
 from jobguard.etcd.client import EtcdClient
 from jobguard.locking.lock_queue import Kind, Place, root
@@ -28,6 +29,10 @@ class HeldPlace:
     frame: FrameType | None = None
     task: object = None
     has_ended: bool = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Become None in a pickle or a deep copy, because a lock that is copied in that way holds nothing."""
+        return type(None), ()
 
     def give_to_caller(self) -> None:
         self.task = _running_task()

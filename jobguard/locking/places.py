@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from functools import partial
 from types import FrameType
-from typing import Any, ClassVar, Self
+from typing import ClassVar, Self
 
 from jobguard.errors import LockLost, NotAcquired, NotHolder, OutcomeUnknown, Unavailable
 from jobguard.etcd.client import EtcdClient
@@ -49,9 +49,6 @@ class Places(Block):
         self._holds_by_process: PerProcess[list[HeldPlace]] = PerProcess(list)
         self._gates = PerProcess(partial(Gate, most))
         self._copied_for: HeldPlace | None = None
-
-    def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_copied_for": None}
 
     @abstractmethod
     def _contender(self) -> Contender:

@@ -1,6 +1,7 @@
 """At most so many holders have a semaphore at a time, in the order in which they came."""
 
 import math
+import pickle
 import re
 import threading
 from collections.abc import Callable
@@ -14,6 +15,7 @@ from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, LockLost, NotAcquired, NotHolder
 from jobguard.lock import holders
+from jobguard.semaphore import Semaphore
 from tests.client.test_fork import in_child
 from tests.harness.stores import eventually
 
@@ -44,6 +46,21 @@ def test_a_limit_below_one_is_an_error(client: Client) -> None:
 
 
 @pytest.mark.slow
+class LabelledSemaphore(Semaphore):
+    __slots__ = ("label",)
+    label: str
+
+
+def test_the_copy_for_a_second_holder_keeps_the_slots_of_a_subclass(client: Client) -> None:
+    semaphore = LabelledSemaphore(client, "api", limit=2)
+    semaphore.label = "geocoder"
+    with semaphore, semaphore as second:
+        assert second.label == "geocoder"
+        unpickled = pickle.loads(pickle.dumps(second))
+        assert unpickled.label == "geocoder"
+        assert not unpickled.is_valid()
+
+
 def test_never_too_many_threads_are_inside_and_all_get_their_turn(client: Client, other: Client) -> None:
     """Twelve threads share two objects, each of which has several places then."""
     shared = client.semaphore("api", 3), other.semaphore("api", 3)
