@@ -29,7 +29,7 @@ class Semaphore(Places):
     def __init__(
         self, client: EtcdClient, name: str, limit: int, ttl: float = 15.0, *, timeout: float | None = None
     ) -> None:
-        super().__init__(client, name, ttl, timeout, most=limit)
+        super().__init__(client, name, ttl, timeout)
         if not isinstance(limit, int) or limit < 1:
             raise ConfigurationError(f"semaphore {name!r}: a limit of 1 or more is needed, not {limit!r}")
         self.limit = limit

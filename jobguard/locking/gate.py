@@ -21,18 +21,20 @@ _HAND_OVER_S = 0.5
 class Gate:
     """The waiters of one object, oldest first. The store's answer to one of them counts for all."""
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    def __init__(self) -> None:
+        self._limit = 1
         self._store_answers = False
         self.holders: set[Place] = set()
         self._line: dict[Wait, None] = {}
         self._changed = threading.Condition()
 
     @contextmanager
-    def line(self, timeout: float | None) -> Iterator[Wait]:
+    def line(self, timeout: float | None, limit: int) -> Iterator[Wait]:
+        """Add a waiter to the line. Each waiter brings the `limit`, because a program may change it."""
         wait = Wait(timeout, self._note_answer)
         try:
             with self._changed:
+                self._limit = limit
                 self._store_answers &= bool(self._line)
                 wait.is_patient = self._store_answers and len(self._line) >= self._limit
                 self._line[wait] = None

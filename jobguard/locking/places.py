@@ -5,7 +5,6 @@ from abc import abstractmethod
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
-from functools import partial
 from types import FrameType
 from typing import ClassVar, Self
 
@@ -36,9 +35,7 @@ class Places(Block):
     _WHAT: ClassVar[str]
     _BUSY: ClassVar[str]
 
-    def __init__(
-        self, client: EtcdClient, name: str, ttl: float, timeout: float | None, most: int = 1
-    ) -> None:
+    def __init__(self, client: EtcdClient, name: str, ttl: float, timeout: float | None) -> None:
         check_arguments(self._WHAT, name, ttl, timeout)
         super().__init__()
         self.name = name
@@ -47,7 +44,7 @@ class Places(Block):
         self._timeout = timeout
         # The holds are oldest first. A forked child holds nothing.
         self._holds_by_process: PerProcess[list[HeldPlace]] = PerProcess(list)
-        self._gates = PerProcess(partial(Gate, most))
+        self._gates = PerProcess(Gate)
         self._copied_for: HeldPlace | None = None
 
     @abstractmethod
@@ -95,7 +92,9 @@ class Places(Block):
     def _new_wait(self, timeout: float | None = None) -> AbstractContextManager[Wait]:
         timeout = self._timeout if timeout is None else timeout
         # The gate would block a greenlet's whole thread, and with it the greenlet that holds the lock.
-        return nullcontext(Wait(timeout)) if is_half_green() else self._gate.line(timeout)
+        if is_half_green():
+            return nullcontext(Wait(timeout))
+        return self._gate.line(timeout, limit=self._contender().most)
 
     def _enter(self, wait: Wait, frame: FrameType) -> HeldPlace:
         if hold := self._take(wait, frame):

@@ -62,11 +62,11 @@ def test_a_stuck_holder_that_was_released_delays_no_other(
 
 
 def test_an_outage_refuses_only_those_who_came_while_the_store_did_not_answer() -> None:
-    gate, down = Gate(1), Unavailable("no node answers")
-    with gate.line(None) as first, gate.line(None) as early:
+    gate, down = Gate(), Unavailable("no node answers")
+    with gate.line(None, limit=1) as first, gate.line(None, limit=1) as early:
         first.on_entry(None)
         first.on_entry(down)
-        with gate.line(None) as late:
+        with gate.line(None, limit=1) as late:
             first.on_entry(down)
             with pytest.raises(Unavailable, match="no node answers"):
                 gate.pass_through(late, answer_s=0)

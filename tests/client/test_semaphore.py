@@ -46,6 +46,22 @@ def test_a_limit_below_one_is_an_error(client: Client) -> None:
 
 
 @pytest.mark.slow
+def test_a_raised_limit_lets_more_threads_in_without_delay(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.locking.gate._HAND_OVER_S", 3600.0)
+    semaphore = client.semaphore("api", limit=1, timeout=20)
+    semaphore.limit = 3
+    all_inside = threading.Barrier(3, timeout=10)
+
+    def work(_: int) -> None:
+        with semaphore:
+            all_inside.wait()
+
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(work, range(3)))
+
+
 class LabelledSemaphore(Semaphore):
     __slots__ = ("label",)
     label: str
