@@ -6,14 +6,13 @@ All clients with the same endpoints share what they have heard, also across fork
 while the store grows, but its worker's main process keeps renewing a lease.
 """
 
-import mmap
 from collections.abc import Sequence
 from contextlib import suppress
-from zlib import crc32
 
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.http import Endpoint
 from jobguard.inputs.urls import is_loopback
+from jobguard.system.shared_bytes import SharedBytes
 
 _BYTES_MAX = 4096
 
@@ -23,23 +22,17 @@ class Announcement:
 
     def __init__(self, own: Sequence[str]) -> None:
         self._own = own
-        # A killed process would never release a lock, so a checksum shows whether a write was whole.
-        self._shared = mmap.mmap(-1, _BYTES_MAX)
+        self._header = SharedBytes(_BYTES_MAX)
 
     def hear(self, header: bytes) -> None:
-        known = self._read()
+        known = self._header.read()
         # A lone node announces no address. Keep the known addresses then, because one may lead to that node.
         if header not in (known, known.partition(b" ")[0]):
-            line = b"%08x%b\n" % (crc32(header), header)
-            self._shared[: len(line)] = line[:_BYTES_MAX]
-
-    def _read(self) -> bytes:
-        line = self._shared[: max(self._shared.find(b"\n", 0), 0)]
-        return line[8:] if line[:8] == b"%08x" % crc32(line[8:]) else b""
+            self._header.write(header)
 
     def others(self) -> list[tuple[str, Endpoint]]:
         """Return the addresses that a client may use besides its own, each with the cluster to expect."""
-        cluster, *urls = self._read().decode("latin-1").split(" ")
+        cluster, *urls = self._header.read().decode("latin-1").split(" ")
         has_tls = any(url.startswith("https:") for url in self._own)
         is_local = any(map(is_loopback, self._own))
         announced = []
