@@ -8,7 +8,8 @@ A forked child begins with its parent's copy, and catches up in the same way. It
 by itself if the program has added callbacks.
 
 While uWSGI loads a site, no thread may follow the store. Each read then asks the store, once a second at
-most, and the callbacks are left to the workers.
+most, and the callbacks are left to the workers. The master's copy gets old, so the workers keep theirs in
+shared memory. A new worker begins with that copy, which matters if the store is down.
 
 Invariant: the mapping always shows one revision, never half of a transaction. Each change makes a new dict,
 so readers need no lock.
@@ -22,9 +23,10 @@ from weakref import WeakValueDictionary, finalize
 
 from jobguard.errors import Compacted, JobguardError, Unavailable
 from jobguard.etcd.client import EtcdClient
-from jobguard.etcd.wire import KeyValue
+from jobguard.etcd.wire import KeyValue, RangeResponse, decode, encode
 from jobguard.system import uwsgi
 from jobguard.system.forks import after_fork, this_process
+from jobguard.system.shared_bytes import SharedBytes
 from jobguard.system.threads import call_later, is_half_green, write_log
 from jobguard.watch import Batch, PulsedWatch, Watch
 
@@ -38,6 +40,8 @@ _CATCH_UP_S = 1.0
 """How long the first read in a forked child waits for the store, before it uses the parent's copy."""
 _AFTER_FORK_S = 1.0
 """How long a forked child leaves the store alone. A daemon first closes all files, and many children exit."""
+_SHARED_BYTES_MAX = 4 * 2**20
+"""The largest copy that uWSGI's workers share. Only the pages that it fills take memory."""
 
 OnChange = Callable[[bytes, KeyValue | None], None]
 
@@ -150,6 +154,21 @@ def _abandon(followers: dict[int, "_Follower"]) -> None:
         follower.abandoned = True
 
 
+class _WorkersCopy:
+    """The items that any of uWSGI's workers has read last."""
+
+    def __init__(self) -> None:
+        self._shared = SharedBytes(_SHARED_BYTES_MAX)
+
+    def keep(self, items: dict[bytes, KeyValue]) -> None:
+        # All workers write a change at about the same time. Sorting lets them write the same bytes.
+        self._shared.write(encode(RangeResponse(kvs=tuple(items[key] for key in sorted(items)))))
+
+    def read(self) -> dict[bytes, KeyValue] | None:
+        kept = self._shared.read()
+        return {kv.key: kv for kv in decode(kept, RangeResponse).kvs} if kept else None
+
+
 class _Follower:
     """One process's copy of the prefix, and the thread that keeps it up to date."""
 
@@ -157,6 +176,11 @@ class _Follower:
         self, client: EtcdClient, prefix: str | bytes, callbacks: list[OnChange], parents: "_Follower | None"
     ) -> None:
         self.items: dict[bytes, KeyValue] = parents.items if parents else {}
+        self._workers_copy: _WorkersCopy | None = parents._workers_copy if parents else None
+        if self._workers_copy is None and uwsgi.is_loading_site():
+            self._workers_copy = _WorkersCopy()
+        if self._workers_copy and (newer := self._workers_copy.read()) is not None:
+            self.items = newer
         # The callbacks have heard of all changes up to these items.
         self._reported: dict[bytes, KeyValue] = parents._reported if parents else {}
         # A copy that no thread has followed may be very old.
@@ -268,6 +292,8 @@ class _Follower:
                 return
             except JobguardError as error:
                 log.warning("mirror of %r cannot be read: %s", self._prefix, error)
+                # A new worker of uWSGI may have begun with newer items than its callbacks know.
+                self._report_differences()
                 self._closed.wait(RETRY_S)
 
     def _read_all(self) -> None:
@@ -280,6 +306,9 @@ class _Follower:
     def _load(self) -> None:
         self._read_all()
         self._has_loaded.set()
+        self._report_differences()
+
+    def _report_differences(self) -> None:
         gone = [(key, None) for key in self._reported if key not in self.items]
         new = [(key, kv) for key, kv in self.items.items() if self._reported.get(key) != kv]
         self._call_back([*gone, *new])
@@ -299,6 +328,8 @@ class _Follower:
         self._call_back(changes)
 
     def _publish(self, items: dict[bytes, KeyValue], revision: int) -> None:
+        if self._workers_copy:
+            self._workers_copy.keep(items)
         with self._changed:
             self.items = items
             self._revision = revision

@@ -297,6 +297,35 @@ def test_a_child_that_begins_in_an_outage_has_its_parents_configuration(own_stor
         plain.close()
 
 
+def test_a_uwsgi_worker_that_begins_in_an_outage_has_its_predecessors_configuration(
+    own_store: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """uWSGI's master does not follow the store, so its own copy is as old as the deploy."""
+    server: Any = ModuleType("uwsgi")
+    master = os.getpid()
+    vars(server).update(worker_id=lambda: int(os.getpid() != master), masterpid=lambda: master, has_threads=1)
+    monkeypatch.setitem(sys.modules, "uwsgi", server)
+    with Client(own_store.endpoints, timeout=30) as client:
+        plain = jobguard.Config("db", client)
+        plain["host"] = "db1"
+        typed = client.config("db", Database)
+        hosts: list[str] = []
+        typed.on_change(lambda database: hosts.append(database.host))
+
+        def first_worker() -> None:
+            typed.update(host="db2")
+            eventually(lambda: (plain["host"], hosts) == ("db2", ["db2"]))
+
+        def next_worker() -> None:
+            client.timeout = 0.1
+            assert (plain["host"], typed.value.host) == ("db2", "db2")
+            eventually(lambda: hosts == ["db2"])
+
+        in_child(first_worker)
+        own_store.crash()
+        in_child(next_worker)
+
+
 def test_the_first_read_of_a_child_has_what_has_changed_since_the_fork(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
