@@ -155,6 +155,8 @@ class KnownJobs:
             return
         known.work = JobCall(job).digest
         times = timetable.text if job.next_run_time else ""
+        if known.timetable:
+            timetable.take_over_from(known.timetable)
         known.timetable = timetable
         known.grace = timedelta(seconds=job.misfire_grace_time) if job.misfire_grace_time else None
         if known.times != times:

@@ -82,7 +82,7 @@ class Timetable:
 
     def __init__(self, trigger: Any, now: datetime) -> None:
         self._trigger = deepcopy(anchored(trigger, now))
-        self._made_at = now
+        self._starts_seen_at = now
         self.is_one_off = is_date_trigger(trigger)
         self.jitter = timedelta()
         for part in _parts(self._trigger):
@@ -135,11 +135,16 @@ class Timetable:
         A start holds only for times that were still ahead when this process saw it. By default, an interval
         starts again in each process, which would hide the runs that were due during a restart.
         """
-        if moment < self._made_at:
+        if moment < self._starts_seen_at:
             earlier = self._since_1970.after(moment)
-            if earlier and earlier < self._made_at:
+            if earlier and earlier < self._starts_seen_at:
                 return earlier
         return self.after(moment)
+
+    def take_over_from(self, former: "Timetable") -> None:
+        """Keep the time at which this process first saw the job's starts, unless they have changed."""
+        if _starts(self._trigger) == _starts(former._trigger):
+            self._starts_seen_at = former._starts_seen_at
 
     @cached_property
     def _since_1970(self) -> "Timetable":
@@ -168,6 +173,10 @@ def _parts(trigger: Any) -> Iterator[Any]:
     yield trigger
     for part in getattr(trigger, "triggers", ()):
         yield from _parts(part)
+
+
+def _starts(trigger: Any) -> list[Any]:
+    return [getattr(part, "start_date", None) for part in _parts(trigger)]
 
 
 def _text(trigger: Any) -> str:

@@ -152,6 +152,19 @@ def test_a_job_whose_start_is_postponed_misses_no_run(processes: Processes, star
     assert problem(processes.client, start + 3 * DAY) == (None, None)
 
 
+def test_a_postponed_job_has_missed_no_run_once_it_has_started(processes: Processes, start: datetime) -> None:
+    Server(processes, start, 10 * SECOND).fire(start)
+    postponed = start + 30 * SECOND
+    new = Server(processes, postponed, 10 * SECOND)
+    new.fire(postponed)
+    # The process reads its job again at each run, and before it records missed runs.
+    with patch("jobguard.apscheduler.known_jobs.datetime") as clock:
+        clock.now.return_value = postponed
+        new.executor._jobs.present("sync")
+    new.look(postponed + MINUTE)
+    assert processes.verdicts() == ["ran", "ran"]
+
+
 def test_a_job_misses_no_run_between_its_end_and_a_new_beginning(
     processes: Processes, start: datetime
 ) -> None:
