@@ -26,6 +26,7 @@ import jobguard
 from jobguard import mirror
 
 FOLDER = Path(os.environ["SITE_FOLDER"])
+LOADED_BY = os.getpid()
 # A request lasts this long, so that concurrent requests overlap, and reach all workers.
 WORK_S = 0.02
 
@@ -64,11 +65,22 @@ def alone(name: str) -> Iterator[None]:
     (FOLDER / name).unlink()
 
 
+def wait_for_the_sale() -> None:
+    """Wait if this process already follows the flags, whose watch may lag behind that of `database`.
+
+    A forked worker does not wait, because its first read must be current.
+    """
+    deadline = time.monotonic() + 30
+    while os.getpid() == LOADED_BY and "sale" not in flags and time.monotonic() < deadline:
+        time.sleep(WORK_S)
+
+
 def answer(path: str, lock: jobguard.Lock = stock) -> bytes:
     """Answer a request. Only the path /use uses jobguard."""
     facts: dict[str, object] = {"pid": os.getpid()}
     time.sleep(WORK_S)
     if path == "/use":
+        wait_for_the_sale()
         facts |= {"sale": flags["sale"], "host": database.value.host}
         own = secrets.token_hex(8)
         client.put(client.key(own), own)
