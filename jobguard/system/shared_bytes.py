@@ -12,7 +12,7 @@ _HEAD = Struct("II")
 
 
 class SharedBytes:
-    """The value that any of those processes has written last."""
+    """Bytes in shared memory. A reader gets the value that was written last, by any process."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max

@@ -66,8 +66,9 @@ def alone(name: str) -> Iterator[None]:
 
 
 def wait_for_the_sale() -> None:
-    """Wait if this process already follows the flags, whose watch may lag behind that of `database`.
+    """Wait until the flag "sale" has arrived, if this process has loaded the site.
 
+    `flags` and `database` each have their own watch, so their changes may arrive in either order.
     A forked worker does not wait, because its first read must be current.
     """
     deadline = time.monotonic() + 30

@@ -21,7 +21,7 @@ TABLE_HEAD = _ROW.format("fault", "writers waited", "stale configuration", "lock
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """What a client has reported. `subject` is a key or a lock, and `at` is on the monotonic clock."""
+    """One line of a client's report. `subject` is a key or a lock, and `at` is on the monotonic clock."""
 
     client: str
     kind: Kind

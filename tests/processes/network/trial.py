@@ -33,7 +33,7 @@ JOBS = {"work": 3.0}
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """What a fault must cause. The clients of the `hit` nodes wait, and the `down` nodes serve nothing."""
+    """The expected effect of a fault. Clients of the `hit` nodes wait, and `down` nodes are unhealthy."""
 
     hit: Sequence[Node]
     down: Sequence[Node]
