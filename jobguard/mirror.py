@@ -23,10 +23,10 @@ from weakref import WeakValueDictionary, finalize
 
 from jobguard.errors import Compacted, JobguardError, Unavailable
 from jobguard.etcd.client import EtcdClient
-from jobguard.etcd.wire import KeyValue, RangeResponse, decode, encode
+from jobguard.etcd.wire import KeyValue
+from jobguard.etcd.workers_copy import WorkersCopy
 from jobguard.system import uwsgi
 from jobguard.system.forks import after_fork, this_process
-from jobguard.system.shared_bytes import SharedBytes
 from jobguard.system.threads import call_later, is_half_green, write_log
 from jobguard.watch import Batch, PulsedWatch, Watch
 
@@ -40,8 +40,6 @@ _CATCH_UP_S = 1.0
 """How long the first read in a forked child waits for the store, before it uses the parent's copy."""
 _AFTER_FORK_S = 1.0
 """How long a forked child leaves the store alone. A daemon first closes all files, and many children exit."""
-_SHARED_BYTES_MAX = 4 * 2**20
-"""The largest copy that uWSGI's workers share. Only the pages that it fills take memory."""
 
 OnChange = Callable[[bytes, KeyValue | None], None]
 
@@ -111,12 +109,17 @@ class Mirror(Mapping[bytes, KeyValue]):
         return self._follower().wait_for(revision, timeout)
 
     def _follower(self) -> "_Follower":
+        follower = self._own_follower()
+        follower.start()
+        return follower
+
+    def _own_follower(self) -> "_Follower":
+        """Return this process's follower, without starting it."""
         follower = self._followers.get(this_process())
         if follower is None:
             parents = next(reversed(list(self._followers.values())), None)
             new = _Follower(self._client, self._prefix, self._callbacks, parents)
             follower = self._followers.setdefault(this_process(), new)
-        follower.start()
         return follower
 
 
@@ -154,21 +157,6 @@ def _abandon(followers: dict[int, "_Follower"]) -> None:
         follower.abandoned = True
 
 
-class _WorkersCopy:
-    """The items that any of uWSGI's workers has read last."""
-
-    def __init__(self) -> None:
-        self._shared = SharedBytes(_SHARED_BYTES_MAX)
-
-    def keep(self, items: dict[bytes, KeyValue]) -> None:
-        # All workers write a change at about the same time. Sorting lets them write the same bytes.
-        self._shared.write(encode(RangeResponse(kvs=tuple(items[key] for key in sorted(items)))))
-
-    def read(self) -> dict[bytes, KeyValue] | None:
-        kept = self._shared.read()
-        return {kv.key: kv for kv in decode(kept, RangeResponse).kvs} if kept else None
-
-
 class _Follower:
     """One process's copy of the prefix, and the thread that keeps it up to date."""
 
@@ -176,9 +164,9 @@ class _Follower:
         self, client: EtcdClient, prefix: str | bytes, callbacks: list[OnChange], parents: "_Follower | None"
     ) -> None:
         self.items: dict[bytes, KeyValue] = parents.items if parents else {}
-        self._workers_copy: _WorkersCopy | None = parents._workers_copy if parents else None
+        self._workers_copy: WorkersCopy | None = parents._workers_copy if parents else None
         if self._workers_copy is None and uwsgi.is_loading_site():
-            self._workers_copy = _WorkersCopy()
+            self._workers_copy = WorkersCopy()
         if self._workers_copy and (newer := self._workers_copy.read()) is not None:
             self.items = newer
         # The callbacks have heard of all changes up to these items.

@@ -297,14 +297,22 @@ def test_a_child_that_begins_in_an_outage_has_its_parents_configuration(own_stor
         plain.close()
 
 
+@pytest.fixture
+def uwsgi(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Make this process uWSGI's master, and its children the workers. Returns uWSGI's module."""
+    server = ModuleType("uwsgi")
+    master = os.getpid()
+    vars(server).update(
+        worker_id=lambda: int(os.getpid() != master), masterpid=lambda: master, has_threads=1, opt={}
+    )
+    monkeypatch.setitem(sys.modules, "uwsgi", server)
+    return server
+
+
 def test_a_uwsgi_worker_that_begins_in_an_outage_has_its_predecessors_configuration(
-    own_store: Cluster, monkeypatch: pytest.MonkeyPatch
+    own_store: Cluster, uwsgi: Any
 ) -> None:
     """uWSGI's master does not follow the store, so its own copy is as old as the deploy."""
-    server: Any = ModuleType("uwsgi")
-    master = os.getpid()
-    vars(server).update(worker_id=lambda: int(os.getpid() != master), masterpid=lambda: master, has_threads=1)
-    monkeypatch.setitem(sys.modules, "uwsgi", server)
     with Client(own_store.endpoints, timeout=30) as client:
         plain = jobguard.Config("db", client)
         plain["host"] = "db1"
