@@ -20,6 +20,7 @@ import secrets
 import socket
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Generic, TypeVar, get_origin
 from weakref import WeakKeyDictionary
@@ -30,6 +31,7 @@ from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_mod, name_of, put_op, segment
 from jobguard.etcd.wire import KeyValue
+from jobguard.etcd.workers_copy import WorkersCopy
 from jobguard.inputs.harmful_text import encode_json
 from jobguard.inputs.masking import kept_text
 from jobguard.mirror import Mirror
@@ -38,6 +40,7 @@ from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit, RefusedConfig
 from jobguard.runs.transaction_parts import audited_change
 from jobguard.session import Session
+from jobguard.system import uwsgi
 from jobguard.system.forks import this_process
 from jobguard.system.struct_types import build_decoders
 
@@ -74,6 +77,7 @@ class TypedConfig(Generic[T]):
         self._follows = False
         # This is the last object that fitted the type.
         self._value: T | None = None
+        self._workers_last_good = WorkersCopy() if uwsgi.is_loading_site() else None
         self._after_fork()
 
     def __repr__(self) -> str:
@@ -168,15 +172,31 @@ class TypedConfig(Generic[T]):
             before = self._refused
             self._refused = ""
             try:
-                value = self._validated(self._read(items))
-                if value != self._value:
-                    self._value = value
+                self._replace_value(items)
+                if self._workers_last_good:
+                    self._workers_last_good.keep(items)
             except ConfigurationError as error:
                 self._refused = kept_text(str(error))
+                if self._seen is None:
+                    self._inherit_last_good()
             self._seen = items
         if self._refused and self._refused != before and self._value is not None:
             log.warning("%s keeps its last good values: %s", self._title, self._refused)
         self._report.say(self._refused)
+
+    def _replace_value(self, items: Mapping[bytes, KeyValue]) -> None:
+        value = self._validated(self._read(items))
+        # An equal object is not replaced, because a new object would make `on_change` call back.
+        if value != self._value:
+            self._value = value
+
+    def _inherit_last_good(self) -> None:
+        """Take the last good values of uWSGI's other workers. The master's are as old as the deploy."""
+        items = self._workers_last_good.read() if self._workers_last_good else None
+        if items is not None:
+            # The type's own check may refuse them by now, for example because a file is gone.
+            with suppress(ConfigurationError):
+                self._replace_value(items)
 
     def _read(self, items: Mapping[bytes, KeyValue]) -> dict[str, Any]:
         """Return the values by their names, without those of longer paths such as db/replica/host."""

@@ -334,6 +334,23 @@ def test_a_uwsgi_worker_that_begins_in_an_outage_has_its_predecessors_configurat
         in_child(next_worker)
 
 
+def test_a_new_uwsgi_worker_has_its_predecessors_last_good_configuration(client: Client, uwsgi: Any) -> None:
+    key = client.key("config", "db", "host")
+    client.put(key, "db1")
+    database = client.config("db", Database)
+    assert database.value.host == "db1"
+
+    def worker() -> None:
+        assert database.value.host == "db2"
+
+    client.put(key, "db2")
+    in_child(worker)
+    client.put(key, "3")
+    in_child(worker)
+    # The worker that refused the number has not passed it on.
+    in_child(worker)
+
+
 def test_the_first_read_of_a_child_has_what_has_changed_since_the_fork(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
