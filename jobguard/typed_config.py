@@ -182,7 +182,9 @@ class TypedConfig(Generic[T]):
             self._seen = items
         if self._refused and self._refused != before and self._value is not None:
             log.warning("%s keeps its last good values: %s", self._title, self._refused)
-        self._report.say(self._refused)
+        # uWSGI's master does not follow the store, so its report would never end.
+        if not uwsgi.is_loading_site():
+            self._report.say(self._refused)
 
     def _replace_value(self, items: Mapping[bytes, KeyValue]) -> None:
         value = self._validated(self._read(items))

@@ -351,6 +351,29 @@ def test_a_new_uwsgi_worker_has_its_predecessors_last_good_configuration(client:
     in_child(worker)
 
 
+def test_only_the_workers_of_uwsgi_report_that_they_refuse_a_configuration(
+    client: Client, uwsgi: Any
+) -> None:
+    """The master would never see the correction, and its lease's thread could hang new workers."""
+    database = client.config("db", Database)
+    threads_before = set(threading.enumerate())
+    database.on_change(lambda value: None)
+    assert set(threading.enumerate()) <= threads_before
+
+    def refusing_pids() -> list[int]:
+        reports = client.prefix(Keys(client.namespace).key("refused-config")).kvs
+        return [msgspec.json.decode(report.value)["pid"] for report in reports]
+
+    def worker() -> None:
+        with pytest.raises(jobguard.ConfigurationError, match="host"):
+            _ = database.value
+        eventually(lambda: refusing_pids() == [os.getpid()])
+        database.update(host="db1")
+        eventually(lambda: refusing_pids() == [])
+
+    in_child(worker)
+
+
 def test_the_first_read_of_a_child_has_what_has_changed_since_the_fork(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
