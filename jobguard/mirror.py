@@ -9,7 +9,8 @@ by itself if the program has added callbacks.
 
 While uWSGI loads a site, no thread may follow the store. Each read then asks the store, once a second at
 most, and the callbacks are left to the workers. The master's copy gets old, so the workers keep theirs in
-shared memory. A new worker begins with that copy, which matters if the store is down.
+shared memory. A new worker begins with that copy, which matters if the store is down. If the copy differs
+from the master's, the worker waits briefly for its callbacks before it serves.
 
 Invariant: the mapping always shows one revision, never half of a transaction. Each change makes a new dict,
 so readers need no lock.
@@ -37,7 +38,7 @@ RETRY_S = 1.0
 _ABANDONED_S = 10.0
 """How long a thread may follow the store after its mirror was garbage-collected."""
 _CATCH_UP_S = 1.0
-"""How long the first read in a forked child waits for the store, before it uses the parent's copy."""
+"""How long a forked child's first read waits for the store, and a new uWSGI worker for its callbacks."""
 _AFTER_FORK_S = 1.0
 """How long a forked child leaves the store alone. A daemon first closes all files, and many children exit."""
 
@@ -72,7 +73,7 @@ class Mirror(Mapping[bytes, KeyValue]):
         """Call `callback(key, record)` in a thread after each change. The record of a deleted key is None."""
         _with_callbacks[id(self)] = self
         if uwsgi.is_loading_site():
-            uwsgi.call_in_workers(_follow_soon)
+            uwsgi.call_in_workers(_start_uwsgi_worker)
         self._while_followed(callback)
 
     def _while_followed(self, callback: OnChange) -> None:
@@ -127,6 +128,19 @@ class Mirror(Mapping[bytes, KeyValue]):
 _with_callbacks: WeakValueDictionary[int, Mirror] = WeakValueDictionary()
 
 
+def _start_uwsgi_worker() -> None:
+    """Let the callbacks catch up, or the first requests would get the values of the site's start."""
+    if uwsgi.will_patch_for_gevent():
+        # A follower that was made before the patch would have locks that block all greenlets.
+        _follow_soon()
+        return
+    followers = [mirror._own_follower() for mirror in list(_with_callbacks.values()) if mirror._followers]
+    threading.Thread(target=_follow_in_child, name="jobguard-mirror-start", daemon=True).start()
+    deadline = time.monotonic() + _CATCH_UP_S
+    for follower in followers:
+        follower.has_caught_up.wait(max(deadline - time.monotonic(), 0.0))
+
+
 @after_fork
 def _follow_soon() -> None:
     if any(mirror._followers for mirror in list(_with_callbacks.values())):
@@ -171,6 +185,10 @@ class _Follower:
             self.items = newer
         # The callbacks have heard of all changes up to these items.
         self._reported: dict[bytes, KeyValue] = parents._reported if parents else {}
+        # This is set once the callbacks know the items with which this process began, or newer ones.
+        self.has_caught_up = threading.Event()
+        if self._reported == self.items:
+            self.has_caught_up.set()
         # A copy that no thread has followed may be very old.
         self._catch_up_s = _CATCH_UP_S if parents and parents._thread else client.timeout
         self._next_look_at = 0.0
@@ -300,6 +318,7 @@ class _Follower:
         gone = [(key, None) for key in self._reported if key not in self.items]
         new = [(key, kv) for key, kv in self.items.items() if self._reported.get(key) != kv]
         self._call_back([*gone, *new])
+        self.has_caught_up.set()
 
     def _apply(self, batch: Batch) -> None:
         items = dict(self.items)

@@ -35,6 +35,11 @@ def is_loading_site() -> bool:
     return will_fork and threading.current_thread() is threading.main_thread()
 
 
+def will_patch_for_gevent() -> bool:
+    """Whether uWSGI has gevent patch each worker, which it does only after the worker's hooks."""
+    return "gevent-monkey-patch" in _server().opt
+
+
 def call_in_workers(function: Callable[[], None]) -> None:
     """Have each worker call `function` at its start, after the site's own hook."""
     server = _server()

@@ -129,6 +129,7 @@ def test_uwsgi_never_forks_beside_a_thread_of_the_configuration(
     own_hook = Mock()
     server: Any = ModuleType("uwsgi")
     vars(server).update(worker_id=lambda: 0, masterpid=os.getpid, has_threads=1, post_fork_hook=own_hook)
+    server.opt = {}
     monkeypatch.setitem(sys.modules, "uwsgi", server)
     monkeypatch.setattr("jobguard.mirror._AFTER_FORK_S", 0.0)
     monkeypatch.setattr("jobguard.mirror.RETRY_S", 0.0)
@@ -370,6 +371,77 @@ def test_only_the_workers_of_uwsgi_report_that_they_refuse_a_configuration(
         eventually(lambda: refusing_pids() == [os.getpid()])
         database.update(host="db1")
         eventually(lambda: refusing_pids() == [])
+
+    in_child(worker)
+
+
+@pytest.fixture
+def changed_config(client: Client, uwsgi: Any, monkeypatch: pytest.MonkeyPatch) -> jobguard.Config:
+    """A configuration whose host is "db1" in uWSGI's master, although a worker has seen "db2"."""
+    monkeypatch.setattr("jobguard.mirror._AFTER_FORK_S", 3600.0)
+    monkeypatch.setattr("jobguard.mirror._CATCH_UP_S", 30.0)
+    monkeypatch.setattr("jobguard.mirror.RETRY_S", 3600.0)
+    monkeypatch.setattr("jobguard.mirror._with_callbacks", {})
+    config = jobguard.Config("db", client)
+    config["host"] = "db1"
+    in_child(lambda: config.update(host="db2"))
+    return config
+
+
+@pytest.mark.parametrize("reads_in_its_hook", [False, True])
+def test_a_new_uwsgi_worker_calls_back_before_it_serves(
+    changed_config: jobguard.Config, uwsgi: Any, reads_in_its_hook: bool
+) -> None:
+    callers: dict[str, threading.Thread] = {}
+
+    @changed_config.on_change
+    def note_caller(name: str, value: str) -> None:
+        callers[changed_config["host"]] = threading.current_thread()
+
+    if reads_in_its_hook:
+        uwsgi.post_fork_hook = lambda: changed_config["host"]
+
+    def worker() -> None:
+        uwsgi.post_fork_hook()
+        assert list(callers) == ["db2"]
+        changed_config["host"] = "db3"
+        eventually(lambda: "db3" in callers)
+        assert callers["db2"] is callers["db3"]
+        # A thread that a callback starts inherits this, and would otherwise keep the worker from exiting.
+        assert callers["db2"].daemon
+
+    in_child(worker)
+
+
+def test_a_new_uwsgi_worker_serves_although_a_callback_hangs(
+    changed_config: jobguard.Config, uwsgi: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.mirror._CATCH_UP_S", 0.1)
+    serves = threading.Event()
+    was_serving: list[bool] = []
+    changed_config.on_change(lambda name, value: was_serving.append(serves.wait(30)))
+
+    def worker() -> None:
+        uwsgi.post_fork_hook()
+        serves.set()
+        eventually(lambda: was_serving)
+        assert was_serving == [True]
+
+    in_child(worker)
+
+
+def test_a_new_uwsgi_worker_does_not_follow_before_gevent_has_patched_it(
+    changed_config: jobguard.Config, uwsgi: Any
+) -> None:
+    uwsgi.opt["gevent-monkey-patch"] = True
+    hosts: list[str] = []
+    changed_config.on_change(lambda name, value: hosts.append(value))
+
+    def worker() -> None:
+        uwsgi.post_fork_hook()
+        assert hosts == []
+        assert changed_config["host"] == "db2"
+        eventually(lambda: hosts == ["db2"])
 
     in_child(worker)
 
