@@ -121,16 +121,25 @@ def test_a_process_with_the_pid_of_a_dead_ancestor_inherits_no_lock() -> None:
     subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
 
 
+@pytest.fixture
+def uwsgi(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Make this process uWSGI's master, and its children the workers. Returns uWSGI's module."""
+    server = ModuleType("uwsgi")
+    master = os.getpid()
+    vars(server).update(
+        worker_id=lambda: int(os.getpid() != master), masterpid=lambda: master, has_threads=1, opt={}
+    )
+    monkeypatch.setitem(sys.modules, "uwsgi", server)
+    return server
+
+
 @pytest.mark.parametrize("sets_hook_late", [False, True])
 def test_uwsgi_never_forks_beside_a_thread_of_the_configuration(
-    client: Client, other: Client, monkeypatch: pytest.MonkeyPatch, sets_hook_late: bool
+    client: Client, other: Client, uwsgi: Any, monkeypatch: pytest.MonkeyPatch, sets_hook_late: bool
 ) -> None:
     """A worker would hang if that thread had the GIL. Without a master, the loading process is worker 1."""
     own_hook = Mock()
-    server: Any = ModuleType("uwsgi")
-    vars(server).update(worker_id=lambda: 0, masterpid=os.getpid, has_threads=1, post_fork_hook=own_hook)
-    server.opt = {}
-    monkeypatch.setitem(sys.modules, "uwsgi", server)
+    uwsgi.post_fork_hook = own_hook
     monkeypatch.setattr("jobguard.mirror._AFTER_FORK_S", 0.0)
     monkeypatch.setattr("jobguard.mirror.RETRY_S", 0.0)
     threads = set(threading.enumerate())
@@ -140,12 +149,12 @@ def test_uwsgi_never_forks_beside_a_thread_of_the_configuration(
     config.on_change(lambda name, value: hosts.append(value))
     if sets_hook_late:
         # Importing `uwsgidecorators` does this.
-        server.post_fork_hook = own_hook
+        uwsgi.post_fork_hook = own_hook
     other.put(config.key("host"), "db2")
     assert config["host"] == "db2"
     assert set(threading.enumerate()) <= threads
-    server.worker_id = lambda: 1
-    vars(server)["post_fork_hook"]()
+    uwsgi.worker_id = lambda: 1
+    vars(uwsgi)["post_fork_hook"]()
     eventually(lambda: hosts == ["db2"])
     own_hook.assert_called_once()
     config.close()
@@ -296,18 +305,6 @@ def test_a_child_that_begins_in_an_outage_has_its_parents_configuration(own_stor
 
         in_child(work)
         plain.close()
-
-
-@pytest.fixture
-def uwsgi(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Make this process uWSGI's master, and its children the workers. Returns uWSGI's module."""
-    server = ModuleType("uwsgi")
-    master = os.getpid()
-    vars(server).update(
-        worker_id=lambda: int(os.getpid() != master), masterpid=lambda: master, has_threads=1, opt={}
-    )
-    monkeypatch.setitem(sys.modules, "uwsgi", server)
-    return server
 
 
 def test_a_uwsgi_worker_that_begins_in_an_outage_has_its_predecessors_configuration(
