@@ -38,7 +38,7 @@ help:
 	@echo "  make up            start the processes of the Procfile"
 	@echo ""
 	@echo "Change it"
-	@echo "  make test          test the whole product, after each change (ARGS=tests/raft for a part)"
+	@echo "  make test          test the whole product, after each change (ARGS=tests/store/raft for a part)"
 	@echo "  make check         check formatting, lint and types"
 	@echo "  make docs          write docs/api.md, and build the manual in build/site"
 	@echo "  make test-slow     run the tests that start processes or take long, as CI does"
@@ -107,7 +107,7 @@ test-all: test test-slow test-release setups
 
 test-postgres: all-programs
 	@for store in postgres pgbouncer; do \
-		JOBGUARD_TEST_STORE=$$store $(PYTEST) $(SIDE_BY_SIDE) $(or $(ARGS),tests/parity/test_postgres.py tests/client tests/celery) || exit; done
+		JOBGUARD_TEST_STORE=$$store $(PYTEST) $(SIDE_BY_SIDE) $(or $(ARGS),tests/parity/test_postgres.py $(addprefix tests/,client etcd locking system fencing body hosts celery doctor)) || exit; done
 
 systemd: $(READY)
 	@$(PYTEST) --capture=no tests/systemd/scenarios.py $(ARGS)
@@ -149,8 +149,8 @@ check: $(READY)
 
 docs: $(READY)
 	@$(BIN)/python -m tests.manual.reference
-	@rm -rf build/manual && mkdir -p build/manual/benchmarks
-	@cp -R *.md LICENSE docs examples build/manual && cp benchmarks/RESULTS.* build/manual/benchmarks
+	@rm -rf build/manual && mkdir -p build/manual/benchmarks build/manual/tests
+	@cp -R *.md LICENSE docs examples build/manual && cp benchmarks/RESULTS.* build/manual/benchmarks && cp tests/README.md build/manual/tests
 	@$(BIN)/mkdocs build
 	@echo "The manual is in build/site. To search it, serve it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 

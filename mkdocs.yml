@@ -69,4 +69,5 @@ nav:
       - docs/decisions/README.md
   - The project:
       - CONTRIBUTING.md
+      - tests/README.md
       - SECURITY.md

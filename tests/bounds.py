@@ -23,7 +23,7 @@ CELERY_TESTS = ("tests/celery",)
 TESTS = (
     "tests/released/test_surface.py",
     "tests/client",
-    "tests/api",
+    "tests/store/api",
     "tests/cli",
     "tests/webui",
     "tests/django",

@@ -70,7 +70,8 @@ def pytest_collection() -> Generator[None, object, object]:
 def _uses_postgres(item: pytest.Item) -> bool:
     if "postgres" in kinds_of(item) or item.path.name == "test_postgres.py":
         return True
-    if not IN_PLACE_OF_OURS or kinds_of(item) & OTHER_STORES or TESTS / "celery" not in item.path.parents:
+    is_of_plugin = {TESTS / "celery", TESTS / "doctor"} & {*item.path.parents}
+    if not IN_PLACE_OF_OURS or kinds_of(item) & OTHER_STORES or not is_of_plugin:
         return False
     return "store" in getattr(item, "fixturenames", ())
 

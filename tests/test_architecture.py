@@ -12,15 +12,9 @@ from pathlib import Path
 import pytest
 
 import jobguard
+from tests.harness.source_tree import MODULES, ROOT, SOURCES, within
 from tests.released import surface
 
-ROOT = Path(__file__).resolve().parent.parent
-SOURCES = {
-    "jobguard": ROOT / "jobguard",
-    "jobguard_store": ROOT / "store" / "jobguard_store",
-    "jobguard_webui": ROOT / "webui" / "jobguard_webui",
-    "jobguard_migrations": ROOT / "alembic" / "jobguard_migrations",
-}
 OURS = set(SOURCES)
 
 # A part imports only parts of lines below its own. A module belongs to the longest name that fits it.
@@ -144,15 +138,6 @@ SHARED_WITH_THE_STORE = (
 )
 
 
-def modules() -> dict[str, Path]:
-    found = {}
-    for package, folder in SOURCES.items():
-        for path in sorted(folder.rglob("*.py")):
-            parts = path.relative_to(folder).with_suffix("").parts
-            found[".".join((package, *(part for part in parts if part != "__init__")))] = path
-    return found
-
-
 @cache
 def imports(module: str) -> set[tuple[str, int]]:
     """Return what a module imports, with the lines: at import time, inside a function, or for types alone."""
@@ -168,13 +153,6 @@ def _imports(path: Path) -> Iterator[tuple[str, int]]:
             for alias in node.names:
                 name = f"{node.module}.{alias.name}"
                 yield name if name in MODULES else str(node.module), node.lineno
-
-
-MODULES = modules()
-
-
-def within(name: str, part: str) -> bool:
-    return name == part or name.startswith(part + ".")
 
 
 @pytest.mark.covers("R23", "S4")
@@ -251,6 +229,7 @@ def test_the_maps_name_every_folder() -> None:
         ("ARCHITECTURE.md", ("jobguard", "jobguard_webui")),
         ("store/README.md", ("jobguard_store",)),
         ("CONTRIBUTING.md", ()),
+        ("tests/README.md", ()),
     ],
 )
 def test_every_path_in_a_page_for_maintainers_exists(page: str, packages: tuple[str, ...]) -> None:
@@ -259,6 +238,17 @@ def test_every_path_in_a_page_for_maintainers_exists(page: str, packages: tuple[
     folders = [ROOT, *(SOURCES[each] for each in packages)]
     assert named
     assert [name for name in named if not any((folder / name).exists() for folder in folders)] == []
+
+
+def test_no_test_module_is_imported() -> None:
+    """A rig that several files need has a module of its own."""
+    statement = re.compile(r"^ *(?:from|import) tests\b[^(\n]*(?:\([^)]*)?", re.MULTILINE)
+    importers = [
+        str(path.relative_to(ROOT))
+        for path in ROOT.glob("tests/**/*.py")
+        if any(re.search(r"\btest_", found) for found in statement.findall(path.read_text()))
+    ]
+    assert importers == []
 
 
 def test_the_top_of_the_package_has_only_public_modules() -> None:

@@ -10,7 +10,7 @@ from jobguard.jobs.policy import Policy
 
 HERE = Path(__file__).resolve().parent
 KNOWN = re.findall(r"^(\w+) ", (HERE / "mistakes.txt").read_text(), re.MULTILINE)
-LISTS_OF_CASES = ("raft/scenarios/*.txt", "celery/scenarios/scenarios.py", "simulation/**/bugs.py")
+LISTS_OF_CASES = ("store/raft/scenarios/*.txt", "celery/scenarios/scenarios.py", "simulation/**/bugs.py")
 """Files with scenarios or planted bugs, which a test plays. Here a comment says what a case covers."""
 
 

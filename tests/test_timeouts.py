@@ -8,7 +8,7 @@ from importlib import import_module
 import pytest
 
 from jobguard.settings import Settings
-from tests.test_architecture import MODULES, ROOT, within
+from tests.harness.source_tree import MODULES, ROOT, within
 
 TABLE = (ROOT / "ARCHITECTURE.md").read_text().partition("## Timeouts")[2].partition("\n## ")[0]
 ROWS = [line.strip("| ").split(" | ") for line in TABLE.splitlines() if line.startswith("|")][2:]

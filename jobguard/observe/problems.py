@@ -2,7 +2,7 @@
 
 `jobguard status`, the doctor, the pages, the metrics, the alarms and the webhook all go by this table.
 
-To add a kind, add a row here, a case to tests/webui/test_problems.py, and a section to
+To add a kind, add a row here, a case to tests/observe/test_problems.py, and a section to
 docs/when-an-alarm-comes.md. Then find it in `jobs.judge` if it is a job's own, in
 `health.store_health` if it is the store's, or else in `health.attention`.
 

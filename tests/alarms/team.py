@@ -10,7 +10,7 @@ from jobguard.runs.records.run import Done, Verdict
 from tests.alarms.desk import Desk, chat_texts, chat_url, titles, work
 from tests.harness.receiver import Receiver
 from tests.harness.sample_records import ended
-from tests.runs.summary.test_setbacks import FAILED, RAN
+from tests.runs.summary.verdicts import FAILED, RAN
 
 ERRORS = {"x": "timed out", "y": "no such column"}
 

@@ -12,7 +12,7 @@ from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.summary.job_summary import JobSummary, add
 from jobguard.runs.summary.setbacks import Setback, What
 from jobguard.runs.summary.trimming import is_routine
-from tests.runs.summary.test_setbacks import DAY, FAILED, HOUR, RAN, at, repeat, run
+from tests.runs.summary.verdicts import DAY, FAILED, HOUR, RAN, at, repeat, run
 
 ENDS = {
     "worked": {"verdict": RAN},

@@ -21,7 +21,7 @@ from jobguard.runs.summary.setbacks import after_verdict
 from tests.alarms.desk import Desk, chat_texts
 from tests.alarms.team import ERRORS, Team
 from tests.harness.receiver import Receiver, receiver
-from tests.runs.summary.test_setbacks import DAY, FAILED, HOUR, RAN, at, run
+from tests.runs.summary.verdicts import DAY, FAILED, HOUR, RAN, at, run
 
 # --- the judge ---
 

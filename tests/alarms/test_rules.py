@@ -14,7 +14,7 @@ from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.ids import run_id
 from jobguard.observe.views.overview import Trouble
 from jobguard.runs.keys import Occurrence
-from tests.alarms.test_incidents import DAY, HOUR, NIGHT, Person, at, bad, system, well
+from tests.alarms.person import DAY, HOUR, NIGHT, Person, at, bad, system, well
 from tests.harness.forked import ROOT
 
 USUAL = Episode(since=NIGHT, failed=3, runs=20, is_routine=True)

@@ -12,8 +12,8 @@ from jobguard.observe.health.jobs.judge import judge
 from jobguard.runs.records.run import Ground, Verdict
 from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.summary.job_summary import JobSummary, add
-from tests.alarms.test_stopped_jobs import facts
-from tests.runs.summary.test_setbacks import at, run
+from tests.alarms.judged_jobs import facts
+from tests.runs.summary.verdicts import at, run
 
 WORKING = Worker(worker="w1", host="h", pid=1, since=at(0), queues=("celery",), tasks=task_digests(["t"]))
 FINISHING = replace(WORKING, queues=(), last_queues=("celery",), shutting_down=True)

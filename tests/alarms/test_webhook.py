@@ -1,7 +1,6 @@
 """Each event reaches a real receiver, also if that was down, or if the sender changed meanwhile."""
 
 import base64
-import hmac
 import json
 import logging
 from datetime import UTC, datetime, timedelta
@@ -18,18 +17,8 @@ from jobguard.observe.facts.alarms import alarms
 from jobguard.runs.keys import Keys
 from jobguard.settings import Settings
 from tests.alarms.desk import SECRET, TOKEN, Desk, work
-from tests.harness.receiver import Receiver, Request
-
-
-def told(request: Request) -> tuple[str, str]:
-    """Read an event as a receiver does, which first checks who sent it."""
-    headers = request.headers
-    to_sign = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + request.body
-    digest = hmac.digest(base64.b64decode(SECRET.removeprefix("whsec_")), to_sign, "sha256")
-    assert headers["webhook-signature"] == f"v1,{base64.b64encode(digest).decode()}"
-    message = json.loads(request.body)
-    assert message["id"] == headers["webhook-id"]
-    return message["data"]["job"], message["type"]
+from tests.alarms.webhook_events import told
+from tests.harness.receiver import Receiver
 
 
 class Clock:

@@ -9,7 +9,7 @@ import pytest
 
 from jobguard import Client, observe
 from tests.alarms.desk import SECRET, TOKEN, chat_texts, chat_url, titles
-from tests.alarms.test_webhook import told
+from tests.alarms.webhook_events import told
 from tests.harness import forked
 from tests.harness.mailbox import Mailbox
 from tests.harness.ports import free_ports

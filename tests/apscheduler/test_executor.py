@@ -6,27 +6,22 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from threading import Event, Thread, current_thread
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import msgspec
 import pytest
-from apscheduler import events
 from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
-from click.testing import CliRunner
 
 import jobguard
 from jobguard import schedules
-from jobguard.apscheduler import Interrupted, OnceExecutor
-from jobguard.apscheduler.attendance import Attendance
+from jobguard.apscheduler import Interrupted
 from jobguard.body import stacks
-from jobguard.cli import main
 from jobguard.client import Client
 from jobguard.errors import Unavailable
 from jobguard.history.one_offs import forget_ended_jobs
@@ -40,95 +35,30 @@ from jobguard.runs.host_runs import holder_key
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard_webui import create_app
+from tests.apscheduler.schedulers import (
+    DONE,
+    ERROR,
+    EXECUTED,
+    MISSED,
+    OURS,
+    SECOND,
+    SKIPPED,
+    YEARLY,
+    Processes,
+    fails,
+    gate,
+    held,
+    now,
+    processes,
+    work,
+)
 from tests.harness.ports import REFUSING
 from tests.harness.proxy import proxied
-from tests.harness.stores import Cluster, Kind, eventually
+from tests.harness.stores import eventually
 
-EXECUTED, ERROR, MISSED = events.EVENT_JOB_EXECUTED, events.EVENT_JOB_ERROR, events.EVENT_JOB_MISSED
-SKIPPED = events.EVENT_JOB_MAX_INSTANCES
-YEARLY = {"trigger": "cron", "month": 1}
-OURS = {"Sec-Fetch-Site": "same-origin"}
-SECOND = timedelta(seconds=1)
-DONE: list[jobguard.Run] = []
+__all__ = ["gate", "processes"]
+
 STEPS: list[int] = []
-
-
-def work(*_: object) -> str:
-    DONE.append(jobguard.current())
-    return "done"
-
-
-def now() -> datetime:
-    return datetime.now(UTC)
-
-
-class Processes:
-    """Makes schedulers, and collects how their runs end. Load does not make them miss a run."""
-
-    def __init__(self, client: Client) -> None:
-        self.client = client
-        self.schedulers: list[Any] = []
-        self.executors: list[OnceExecutor] = []
-        self.events: list[Any] = []
-
-    def new(self, kind: Any = BackgroundScheduler, client: Client | None = None, **how: Any) -> Any:
-        executor = OnceExecutor(client or self.client, how.pop("max_workers", 10))
-        scheduler = kind(timezone=UTC, job_defaults={"misfire_grace_time": 600}, **how)
-        scheduler.add_executor(executor)
-        scheduler.add_listener(self.events.append, EXECUTED | ERROR | MISSED | SKIPPED)
-        self.schedulers.append(scheduler)
-        self.executors.append(executor)
-        return scheduler
-
-    def with_job(self, function: Any = work, trigger: Any = None, count: int = 1, **how: Any) -> Any:
-        for _ in range(count):
-            scheduler = self.new()
-            job = scheduler.add_job(function, trigger, **how)
-            scheduler.start()
-        return job
-
-    def settle(self) -> list[int]:
-        """Wait until no job is due or running, and return the codes of all events."""
-
-        def is_idle() -> bool:
-            jobs = [job for each in self.schedulers if each.running for job in each.get_jobs()]
-            due = any(job.next_run_time and job.next_run_time <= now() for job in jobs)
-            return not due and not any(each._threads for each in self.executors)
-
-        eventually(is_idle)
-        return [event.code for event in self.events]
-
-    def stop(self) -> None:
-        for each in self.schedulers:
-            if each.running and isinstance(each, BackgroundScheduler):
-                each.shutdown()
-
-    def verdicts(self) -> list[str | None]:
-        return [run.verdict for run in sorted(runs(self.client).items, key=lambda run: run.nominal_time)]
-
-    def standing_by(self, job: str) -> int:
-        return len(self.client.prefix(Keys(self.client.namespace).prefix("once-hosts", job, "waiting")).kvs)
-
-
-@pytest.fixture
-def processes(stores: Callable[[Kind], Cluster], request: pytest.FixtureRequest) -> Iterator[Processes]:
-    DONE.clear()
-    with Client(stores("jobguard").endpoints, namespace=request.node.nodeid, timeout=30) as client:
-        processes = Processes(client)
-        yield processes
-        processes.stop()
-
-
-@pytest.fixture
-def gate(processes: Processes) -> Iterator[Event]:
-    gate = Event()
-    yield gate
-    gate.set()
-
-
-def held(gate: Event) -> None:
-    work()
-    assert gate.wait(60)
 
 
 @pytest.mark.slow
@@ -313,10 +243,6 @@ def test_the_work_of_submitting_jobs_makes_none_of_them_late(
         scheduler.add_job(work, "date", run_date=run_date, misfire_grace_time=1)
         codes = processes.settle()
     assert codes[3:] == [EXECUTED, MISSED]
-
-
-def fails() -> None:
-    raise ValueError("no paper")
 
 
 def generator() -> Iterator[None]:
@@ -599,94 +525,6 @@ def test_apscheduler_4_is_refused_in_a_sentence(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "import jobguard.apscheduler"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert "needs APScheduler 3" in ended.stderr.splitlines()[-1]
-
-
-# --- between a job's planned times ---
-
-
-@pytest.fixture
-def quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobguard.apscheduler.executor._ATTEND_S", 0.05)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("quick_looks")
-@pytest.mark.parametrize("way", ["command", "all of them", "page", "api"])
-def test_an_operator_repeats_a_failed_run_from_its_checkpoint(processes: Processes, way: str) -> None:
-    def fails_once() -> None:
-        if jobguard.current().last_checkpoint is None:
-            jobguard.current().checkpoint(1)
-            raise ValueError
-
-    client = processes.client
-    processes.with_job(fails_once, id="digest", next_run_time=now().replace(microsecond=0), count=2, **YEARLY)
-    assert processes.settle() == [ERROR]
-    (failed,), pages = runs(client).items, create_app(client, token="a token for tests").test_client()
-    if way == "page":
-        pages.post("/sign-in", data={"token": "a token for tests", "name": "ada"}, headers=OURS)
-        assert all("Run it again" in pages.get(each).text for each in ("/", f"/runs/{failed.id}"))
-        assert pages.post("/again/", data={"run": failed.id}, headers=OURS).status_code == 303
-    elif way == "api":
-        pages.environ_base["HTTP_AUTHORIZATION"] = "Bearer a token for tests"
-        answers = [pages.post(f"/api/v1/runs/{failed.id}/again", json={"reason": "fixed"}) for _ in range(2)]
-        assert len({each.json["run_id"] for each in answers}) == 1
-    else:
-        env = {"JOBGUARD_ENDPOINTS": ",".join(client.urls), "JOBGUARD_NAMESPACE": client.namespace}
-        which = "digest" if way == "command" else "--confirm=1"
-        answer = CliRunner().invoke(main, ["runs", "again", which], env=env)
-        assert answer.exit_code == 0, answer.output
-    eventually(lambda: processes.verdicts() == ["failed", "ran"])
-    assert (processes.settle(), status(client).attention) == ([ERROR, EXECUTED], [])
-
-
-@pytest.mark.slow
-def test_only_a_process_that_would_start_the_same_call_continues_it(
-    processes: Processes, gate: Event, caplog: pytest.LogCaptureFixture
-) -> None:
-    def catches_everything(_tenant: str) -> None:
-        with suppress(BaseException):
-            held(gate)
-            jobguard.current().checkpoint(jobguard.current().last_checkpoint)
-
-    def runs_found(tenant: str, *, paused: bool = False, **how: Any) -> int:
-        scheduler = processes.new()
-        scheduler.add_job(work, args=[tenant], id="digest", **YEARLY, **how)
-        with patch.object(OnceExecutor, "_attend"):
-            scheduler.start(paused=paused)
-        return len(list(Attendance(processes.client, processes.executors[-1]._jobs).look(())))
-
-    processes.with_job(catches_everything, args=["north"], id="digest", next_run_time=now(), **YEARLY)
-    eventually(lambda: DONE)
-    processes.schedulers[0].shutdown(wait=False)
-    gate.set()
-    assert (processes.settle(), processes.verdicts()) == ([], ["waiting"])
-    assert [each.levelname for each in caplog.records if "at a checkpoint" in each.message] == ["WARNING"]
-    # Release 0.7.0 reports an abandoned run only if it has had a holder.
-    assert b'"holder":' in processes.client.get(Keys(processes.client.namespace).once("digest")).value
-    assert (
-        runs_found("south")
-        == runs_found("north", paused=True)
-        == runs_found("north", next_run_time=None)
-        == 0
-    )
-    assert runs_found("north") == 1
-    assert status(processes.client).attention == []
-    with patch.object(Client, "store_time", return_value=now() + 200 * SECOND):
-        assert [each.kind for each in status(processes.client).attention] == ["abandoned"]
-
-
-def test_processes_with_other_times_do_not_take_turns(processes: Processes) -> None:
-    client = processes.client
-    with patch.object(OnceExecutor, "_attend"):
-        processes.with_job(id="digest", next_run_time=now(), **YEARLY)
-        processes.with_job(id="digest", trigger="cron", month=7)
-    processes.settle()
-    old, new = (Attendance(client, each._jobs) for each in processes.executors)
-    assert [*old.look(()), *new.look(())] == []
-    with patch.object(client, "txn", wraps=client.txn) as requests:
-        assert [*old.look(()), *new.look(()), *old.look(())] == []
-    assert requests.call_count == 3
-    assert b"month='7'" in client.get(Keys(client.namespace).once("digest")).value
 
 
 @pytest.mark.slow

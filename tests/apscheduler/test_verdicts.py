@@ -29,8 +29,8 @@ from jobguard.runs import host_runs
 from jobguard.runs.holds import Hold
 from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.records.encoding import encode
-from tests.apscheduler.test_executor import DONE, MISSED, SECOND, Processes, now, work
-from tests.apscheduler.test_executor import processes as processes
+from tests.apscheduler.schedulers import DONE, MISSED, SECOND, Processes, now, work
+from tests.apscheduler.schedulers import processes as processes
 from tests.harness.stores import eventually
 
 MINUTE = timedelta(minutes=1)

@@ -26,31 +26,17 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.settings import Settings
 from jobguard.testing import fake_run
-from tests.client.test_ten_servers import PROGRAMS as TEN_SERVERS
+from tests.celery.example_processes import running
 from tests.harness import forked
 from tests.harness.celery_command import CELERY
 from tests.harness.workers import Bench, until
+from tests.manual.ten_servers import PROGRAMS as TEN_SERVERS
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 # These pages' programs need processes of their own, or other libraries.
 WHOLE_PROGRAMS = ("other-schedulers.md", "tutorial.md", "containers.md", "first-project.md", "web-ui.md")
-
-
-@contextlib.contextmanager
-def running(folder: Path, environment: dict[str, str], *commands: list[str]) -> Iterator[None]:
-    """Each with a log of its own beside the others', and stopped by its own id."""
-    processes = []
-    try:
-        for number, command in enumerate(commands):
-            with Path(environment["TMPDIR"], f"example-{number}.log").open("wb") as log:
-                processes.append(forked.popen(command, cwd=folder, env=environment, stdout=log, stderr=log))
-        yield
-    finally:
-        for process in processes:
-            process.kill()
-            process.wait(60)
 
 
 @pytest.mark.slow

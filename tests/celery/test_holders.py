@@ -35,7 +35,7 @@ from jobguard.operate.release_holders import release
 from jobguard.session import Session, State
 from jobguard.settings import Settings
 from jobguard.system.threads import native_thread
-from tests.client.test_fork import in_child
+from tests.harness.child_process import in_child
 from tests.harness.proxy import Proxy, proxied
 from tests.harness.stores import eventually
 

@@ -16,9 +16,9 @@ from jobguard.etcd.client import STATUS
 from jobguard.etcd.endpoints import Node
 from jobguard.etcd.http import HttpAnswer
 from jobguard.etcd.login import DENIED
-from tests.client.test_keys_and_transactions import compact
 from tests.harness.accounts import PASSWORD, add_user, enable
 from tests.harness.beats import PATIENT, beats
+from tests.harness.compaction import compact
 from tests.harness.ports import free_ports
 from tests.harness.stores import make, running
 from tests.harness.workers import Bench, until

@@ -4,49 +4,18 @@ import os
 import signal
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
 
 import pytest
 from celery import Celery
 
-from jobguard import Client, observe, schedules
-from jobguard.operate.audited import Actor
-from jobguard.runs.keys import Occurrence, task_id
+from jobguard import Client
+from jobguard.runs.keys import task_id
 from jobguard.runs.records.run import Verdict
+from tests.celery.digest import APP, Digest
 from tests.harness.beats import beats
-from tests.harness.workers import PATIENCE_S, WORLDS, Bench, WorkerProcess, until
+from tests.harness.workers import PATIENCE_S, WORLDS, Bench, until
 
 pytestmark = pytest.mark.slow
-
-APP = "tests.celery.digest_app"
-
-
-@dataclass
-class Digest:
-    bench: Bench
-    client: Client
-
-    def trigger(self, *closed_gates: str) -> Occurrence:
-        for name in closed_gates:
-            self.bench.gate(name).touch()
-        return schedules.trigger(self.client, "digest", actor=Actor(by="ann", via="test", reason="now"))
-
-    def waits_at(self, gate: str) -> tuple[WorkerProcess, int]:
-        """Return the worker and the process whose body has come to this gate."""
-        pid = until(lambda: [each["pid"] for each in self.bench.journal() if each["event"] == gate], gate)[0]
-        alive = (each for each in self.bench.workers if each.process.poll() is None)
-        return next(each for each in alive if pid in (each.process.pid, *self.bench.children(each))), pid
-
-    def open(self, gate: str) -> None:
-        self.bench.gate(f"{gate}-entered").unlink()
-
-    def sent(self) -> list[tuple[int, int]]:
-        """Return the recipient and the attempt of each e-mail."""
-        return [(each["to"], each["attempt"]) for each in self.bench.journal() if each["event"] == "sent"]
-
-    def checkpoint(self, run: Occurrence) -> str | None:
-        progress = observe.run(self.client, observe.run_id(run)).progress
-        return progress.checkpoint if progress else None
 
 
 @pytest.fixture

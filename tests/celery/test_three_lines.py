@@ -9,7 +9,7 @@ import pytest
 
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
-from tests.celery.test_examples import running
+from tests.celery.example_processes import running
 from tests.harness.workers import Bench, until
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from jobguard.once import Turn
 from jobguard.runs.keys import Keys, stamp
 from jobguard.runs.records.run import Checkpoint, Verdict
 from tests.cli.conftest import Run
-from tests.cli.test_run_once import NIGHTLY, end_of, on_our_store
+from tests.cli.nightly_backup import NIGHTLY, end_of, on_our_store
 from tests.harness.commands import Start
 from tests.harness.forked import JOBGUARD
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put

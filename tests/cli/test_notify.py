@@ -7,7 +7,7 @@ import pytest
 from jobguard import Client, schedules
 from jobguard.observe.facts.alarms import alarms
 from tests.alarms.desk import SECRET, TOKEN, Desk, chat_url, titles
-from tests.alarms.test_webhook import told
+from tests.alarms.webhook_events import told
 from tests.cli.conftest import Run
 from tests.harness.receiver import receiver
 

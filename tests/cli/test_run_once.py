@@ -19,6 +19,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Ground
 from jobguard.runs.records.schedule import Control
+from tests.cli.nightly_backup import NIGHTLY, end_of, on_our_store
 from tests.harness.commands import Start, start
 from tests.harness.missing import HAS_PROC
 from tests.harness.ports import free_ports
@@ -27,9 +28,7 @@ from tests.harness.stores import eventually
 
 pytestmark = pytest.mark.slow
 
-NIGHTLY = ("--once", "backup", "--cron", "0 2 * * *", "--zone", "Europe/Berlin")
 
-on_our_store = pytest.mark.parametrize("kind", ["jobguard"], indirect=True)
 SHORT_TTL = ("--ttl", "5")
 """This lease survives a pause of 2 s. It is renewed after a third, and its command stopped at four fifths."""
 
@@ -38,11 +37,6 @@ def begun(process: subprocess.Popen[str]) -> subprocess.Popen[str]:
     assert process.stdout is not None
     assert process.stdout.readline() == "begun\n"
     return process
-
-
-def end_of(process: subprocess.Popen[str]) -> tuple[int, str, str]:
-    out, told = process.communicate(timeout=60)
-    return process.returncode, out, told
 
 
 def output(client: Client) -> str:

@@ -6,8 +6,18 @@ from pathlib import Path
 import pytest
 
 from jobguard.client import Client
+from tests.harness.certificates import Tls
 from tests.harness.clocks import VirtualTime
-from tests.harness.stores import CLIENTS_KINDS, SURVIVES_KILLS, Cluster, Kind, running
+from tests.harness.stores import CLIENTS_KINDS, KINDS, SURVIVES_KILLS, Cluster, Kind, running
+
+also_over_tls = pytest.mark.parametrize(
+    ("kind", "tls"),
+    [
+        *(pytest.param(kind, False, id=kind) for kind in CLIENTS_KINDS),
+        *(pytest.param(kind, True, id=f"{kind}-tls", marks=pytest.mark.slow) for kind in KINDS),
+    ],
+    indirect=True,
+)
 
 
 @pytest.fixture(scope="session", params=CLIENTS_KINDS)
@@ -15,10 +25,22 @@ def kind(request: pytest.FixtureRequest) -> Kind:
     return request.param  # type: ignore[no-any-return]
 
 
-@pytest.fixture(scope="session")
-def store(kind: Kind, stores: Callable[[Kind], Cluster]) -> Cluster:
-    """One node that all tests share, each in a namespace of its own."""
-    return stores(kind)
+@pytest.fixture
+def tls(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Tls | None:
+    """The certificates of a case that `also_over_tls` has added."""
+    return Tls.make(tmp_path_factory.mktemp("certificates")) if getattr(request, "param", False) else None
+
+
+@pytest.fixture
+def store(
+    kind: Kind, tls: Tls | None, stores: Callable[[Kind], Cluster], tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Cluster]:
+    """One node. Without TLS, all tests share it, each in a namespace of its own."""
+    if tls is None:
+        yield stores(kind)
+    else:
+        with running(kind, tmp_path_factory.mktemp(f"{kind}-tls"), tls=tls) as cluster:
+            yield cluster
 
 
 @pytest.fixture
@@ -34,15 +56,15 @@ def namespace(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def client(store: Cluster, namespace: str) -> Iterator[Client]:
-    with Client(store.endpoints, namespace=namespace, timeout=30) as client:
+def client(store: Cluster, namespace: str, tls: Tls | None) -> Iterator[Client]:
+    with Client(store.endpoints, namespace=namespace, timeout=30, **(tls.settings if tls else {})) as client:
         yield client
 
 
 @pytest.fixture
-def other(store: Cluster, namespace: str) -> Iterator[Client]:
+def other(store: Cluster, namespace: str, tls: Tls | None) -> Iterator[Client]:
     """A second client of the same namespace, like one on another host."""
-    with Client(store.endpoints, namespace=namespace, timeout=30) as client:
+    with Client(store.endpoints, namespace=namespace, timeout=30, **(tls.settings if tls else {})) as client:
         yield client
 
 

@@ -20,7 +20,7 @@ from jobguard.locking.blocks import Wait
 from jobguard.locking.lock_queue import Place
 from jobguard.session import Session, spare_sessions
 from jobguard.watch import Batch, Watch
-from tests.client.test_keys_and_transactions import compact
+from tests.harness.compaction import compact
 from tests.harness.ports import REFUSING
 from tests.harness.stores import eventually
 

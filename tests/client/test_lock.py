@@ -16,6 +16,7 @@ from jobguard.locking.lock_queue import Contender, Place, root
 from jobguard.session import spare_sessions
 from jobguard.system.clock import boottime
 from jobguard.watch import Watch
+from tests.client.conftest import also_over_tls
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
 
@@ -26,6 +27,7 @@ def waiters(client: Client) -> int:
     return sum(len(queue.waiters) for queue in holders(client))
 
 
+@also_over_tls
 def test_a_lock_has_one_holder_at_a_time(client: Client, other: Client) -> None:
     lock, rival = client.lock("l"), other.lock("l")
     assert lock.acquire()
@@ -113,6 +115,7 @@ def test_the_token_grows_from_holder_to_holder(client: Client, other: Client) ->
     assert tokens == sorted(set(tokens))
 
 
+@also_over_tls
 def test_waiters_get_the_lock_in_the_order_they_came(client: Client) -> None:
     order: list[int] = []
     first = client.lock("l")

@@ -16,7 +16,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, LockLost, NotAcquired, NotHolder
 from jobguard.lock import holders
 from jobguard.semaphore import Semaphore
-from tests.client.test_fork import in_child
+from tests.harness.child_process import in_child
 from tests.harness.stores import eventually
 
 

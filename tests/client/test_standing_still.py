@@ -21,7 +21,7 @@ from jobguard.lock import holders
 from jobguard.locking.lock_queue import Kind, Place, root
 from jobguard.session import Session, State
 from jobguard.system.clock import boottime
-from tests.client.test_transport import answering
+from tests.etcd.scripted_server import answering
 from tests.harness.stores import eventually
 
 PATIENCE_S = 20

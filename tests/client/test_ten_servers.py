@@ -1,13 +1,11 @@
 """The programs for ten servers in docs/locks.md, each started as a reader would, and checked by mypy."""
 
 import os
-import re
 import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 
 import pytest
 
@@ -15,11 +13,10 @@ from jobguard import Config
 from jobguard.client import Client, delete_op
 from jobguard.lock import holders
 from jobguard.system.clock import boottime
+from tests.harness.source_tree import ROOT
 from tests.harness.stores import Cluster, eventually
+from tests.manual.ten_servers import PROGRAMS
 
-ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "locks.md").read_text().partition("\n## Ten servers\n")[2].partition("\n## ")[0]
-PROGRAMS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 LEAD, ASK, CONNECT, REPORT, BACKUP = PROGRAMS
 # The programs use the default.
 TTL = 15

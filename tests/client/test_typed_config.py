@@ -13,7 +13,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
 from jobguard.typed_config import TypedConfig
-from tests.client.test_fork import in_child
+from tests.harness.child_process import in_child
 from tests.harness.stores import Cluster, eventually
 
 

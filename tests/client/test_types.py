@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.client.test_ten_servers import PROGRAMS
+from tests.manual.ten_servers import PROGRAMS
 
 pytestmark = pytest.mark.slow
 

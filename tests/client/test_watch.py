@@ -13,8 +13,9 @@ from jobguard.errors import Compacted, Unavailable
 from jobguard.etcd.wire import Event
 from jobguard.mirror import Mirror
 from jobguard.watch import PulsedWatch
-from tests.client.test_keys_and_transactions import compact
+from tests.client.conftest import also_over_tls
 from tests.harness.clocks import HOUR_S
+from tests.harness.compaction import compact
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, Kind, eventually
 
@@ -33,6 +34,7 @@ def test_a_watch_begins_with_the_next_change(client: Client) -> None:
         assert watch.poll(0.05) is None
 
 
+@also_over_tls
 def test_a_watch_can_begin_at_an_earlier_revision(client: Client) -> None:
     key = client.key("k")
     first = client.put(key, "1").revision
@@ -59,6 +61,7 @@ def test_a_transaction_comes_as_one_batch(client: Client) -> None:
         assert (batch.revision, told(batch.events)) == (done.revision, [("PUT", b"1"), ("PUT", b"2")])
 
 
+@also_over_tls
 def test_closing_from_another_thread_ends_it_at_once(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jobguard.watch.IDLE", 1000.0)
     watch = client.watch(client.key("k"))
@@ -177,6 +180,7 @@ def test_a_watch_leaves_out_other_keys(client: Client) -> None:
 # --- mirror ---
 
 
+@also_over_tls
 def test_a_mirror_follows_its_prefix(client: Client, other: Client) -> None:
     below = client.key("m", "")
     client.put(below + "a", "1")

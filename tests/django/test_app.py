@@ -21,7 +21,7 @@ from jobguard_webui import auth, create_app
 from tests.django.conftest import JOBS, PATIENT, ROWS, Browser, Server, Site
 from tests.harness.sample_records import NOT_SOON, done, ended, put
 from tests.harness.stores import eventually
-from tests.webui.test_schedule_pages import audits
+from tests.webui.stored_jobs import audits
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,6 @@ import shlex
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -14,23 +13,34 @@ from playwright.sync_api import Page, expect
 
 from tests.harness import postgres
 from tests.harness.browser import launched
-from tests.harness.mailbox import Mailbox, mailbox
-from tests.harness.pages import Shell, blocks, shows, steps
+from tests.harness.mailbox import mailbox
+from tests.harness.pages import Shell, blocks, shows
 from tests.harness.ports import free_ports
-from tests.harness.receiver import Receiver, receiver
+from tests.harness.receiver import receiver
 from tests.harness.redis_broker import running as redis
+from tests.harness.source_tree import ROOT
 from tests.harness.stores import eventually
-from tests.processes.test_django_guide import EXAMPLE, ROOT, answers
-from tests.processes.test_the_wheel import Environment, wheel  # noqa: F401 - a fixture
+from tests.harness.wheel import Environment, wheel  # noqa: F401
+from tests.manual.containers_guide import (
+    ALARM,
+    CHECKS,
+    HOLD,
+    INSTALL,
+    PAGE,
+    PROBE,
+    PROCFILE,
+    RELEASE,
+    REPOSITORY,
+    REQUIREMENT,
+    START,
+    Team,
+    append,
+)
+from tests.manual.example_site import EXAMPLE, answers
 
 pytestmark = pytest.mark.slow
 
-PAGE = (ROOT / "docs" / "containers.md").read_text()
-REQUIREMENT, ALARM, HOLD = blocks(PAGE, "text")
-(INSTALL, RELEASE, START), CHECKS, (PROBE,) = map(steps, blocks(PAGE, "console"))
 MOUNT = blocks((ROOT / "docs" / "web-ui.md").read_text(), "python")[:2]
-(PROCFILE,) = blocks(PAGE, "procfile")
-REPOSITORY = "git+https://git.example.org/jobguard.git@COMMIT"
 
 DATABASE = """
 INSTALLED_APPS.remove("jobguard.fencing.django")
@@ -78,44 +88,6 @@ def test_the_compose_file_has_the_procfiles_commands_and_the_probe() -> None:
     assert {name: each["command"] for name, each in services.items()} == commands
     assert {each["env_file"] for each in services.values()} == {".env"}
     assert services["beat"]["healthcheck"]["test"] == PROBE[0].replace("$", "$$")
-
-
-def append(path: Path, text: str) -> None:
-    with path.open("a") as file:
-        file.write(f"\n{text}")
-
-
-@dataclass
-class Team:
-    """A project on PostgreSQL that knows nothing of jobguard yet, and a shell in its folder."""
-
-    shop: Path
-    venv: Environment
-    shell: Shell
-    site: str
-    database_url: str
-    mail: Mailbox
-    monitor: Receiver
-
-    def run(self, command: str, *lines: str) -> str:
-        code, printed = self.shell.run(command)
-        assert code == 0
-        assert shows(printed, list(lines))
-        return printed
-
-    def wait_for(self, command: str, *lines: str) -> None:
-        def succeeds() -> bool:
-            code, printed = self.shell.run(command)
-            return code == 0 and shows(printed, list(lines))
-
-        eventually(succeeds, 180, f"{command} prints {lines}")
-
-    def mail_about(self, subject: str) -> str:
-        def found() -> list:
-            return [each for each in self.mail.mails if subject in each["Subject"]]
-
-        mail = eventually(found, 240, f"the mail {subject} arrives")[0]
-        return f"{mail['Subject']}\n{mail.get_body('plain').get_content()}"
 
 
 @pytest.fixture

@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.api.conftest import Inside
 from tests.harness.api_requests import RANGE, range_
 from tests.harness.gateway import Gateway
+from tests.store.api.conftest import Inside
 
 # Of silence, after which nothing more is expected: what we ask takes the node a few milliseconds.
 SILENCE_S = 0.02

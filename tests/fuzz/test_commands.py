@@ -10,7 +10,7 @@ from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import Origin, UnknownCommand
 from jobguard_store.raft.configuration import Configuration, Member
 from tests.fuzz.garbage import NUMBER_MAX, damaged, fuzzed
-from tests.machine.commands import TERM, histories
+from tests.store.machine.commands import TERM, histories
 
 numbers = st.one_of(st.integers(-2, 2), st.sampled_from([NUMBER_MAX, -NUMBER_MAX - 1, 2**64 - 1, 2**63]))
 shapes = st.recursive(

@@ -1,7 +1,6 @@
 """HTTP on our own socket: understood wherever it is cut, and garbage costs the connection it came on."""
 
 import json
-import re
 
 import pytest
 from hypothesis import given
@@ -10,11 +9,12 @@ from hypothesis import strategies as st
 from jobguard_store.api.fast_path import HEAD_BYTES_MAX
 from jobguard_store.api.grpc_clients import PREFACE, START_S
 from jobguard_store.api.server import PAGES
-from tests.api.test_grpc import PING, PLAIN, SETTINGS, headers, uninstall_grpcio
 from tests.fuzz.conftest import ANSWER_S, Victim
 from tests.fuzz.garbage import damaged, fuzzed, in_pieces
+from tests.fuzz.http_statuses import statuses
 from tests.harness.api_requests import KEEPALIVE, PUT, RANGE, put, range_
 from tests.harness.gateway import b64
+from tests.store.api.http2 import PING, PLAIN, SETTINGS, headers, uninstall_grpcio
 
 
 def request(path: str, message: object, *headers: str, method: str = "POST") -> bytes:
@@ -43,11 +43,6 @@ GOOD = [
     b"OPTIONS /v3/kv/put HTTP/1.1\r\nHost: x\r\n\r\n",
     b"\r\n\r\nGET /livez?verbose HTTP/1.1\r\nHost: x\r\n\r\n",
 ]
-STATUS = re.compile(rb"HTTP/1\.1 (\d{3}) ")
-
-
-def statuses(said: bytes) -> list[int]:
-    return [int(each) for each in STATUS.findall(said)]
 
 
 @pytest.mark.slow

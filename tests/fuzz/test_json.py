@@ -11,7 +11,7 @@ from jobguard_store.api.http_exchange import JsonSplitter
 from jobguard_store.api.routes import STREAMING, UNARY
 from tests.fuzz.conftest import Victim
 from tests.fuzz.garbage import ODD_VALUES, damaged, fuzzed, in_pieces, odd_documents
-from tests.fuzz.test_http import statuses
+from tests.fuzz.http_statuses import statuses
 from tests.harness.api_requests import (
     compare,
     create,

@@ -34,8 +34,8 @@ from jobguard_store.storage.meta import Life
 from jobguard_store.storage.snapshot import Unfit, stage
 from jobguard_store.storage.tables import metadata
 from tests.fuzz.garbage import damaged, fuzzed
-from tests.machine.digest import digest_of
-from tests.storage.member import TERM, Member, sql
+from tests.store.machine.digest import digest_of
+from tests.store.storage.member import TERM, Member, sql
 
 pytestmark = pytest.mark.slow
 

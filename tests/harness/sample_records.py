@@ -14,6 +14,7 @@ from jobguard import Client
 from jobguard.etcd.txn import put_op
 from jobguard.observe import JobHealth
 from jobguard.observe.problems import KINDS
+from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode
 from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
@@ -150,3 +151,5 @@ DUPLICATE_ROW = (
     "(Background on this error at: https://sqlalche.me/e/20/gkpj)"
 )
 """An error of several lines, as SQLAlchemy words it."""
+
+ANN = Actor(by="ann", via="test", reason="asked for")

@@ -1,8 +1,7 @@
 """What goes first when the history exceeds its budget, and what never goes."""
 
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime, timedelta
-from typing import Any
+from datetime import timedelta
 
 import pytest
 
@@ -17,50 +16,17 @@ from jobguard.operate.definition import Definition
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
-from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.records.schedule import Cursor
+from jobguard.runs.records.run import Verdict
 from jobguard.runs.summary.job_summary import JobSummary
 from jobguard.runs.summary.trimming import budget, weight
 from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind
-
-THEN = datetime(2020, 1, 1, tzinfo=UTC)
-MINUTE = timedelta(minutes=1)
+from tests.history.past_runs import MINUTE, THEN, ended, left, planned
 
 
 @pytest.fixture(params=PLUGINS_KINDS)
 def client(request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster]) -> Iterator[Client]:
     with Client(stores(request.param).endpoints, namespace=request.node.nodeid[-60:], timeout=30) as client:
         yield client
-
-
-def ended(client: Client, job: str, minutes: range, verdict: Verdict = Verdict.RAN, **facts: Any) -> None:
-    """Write the verdicts and attempts of runs that were due so many minutes after THEN."""
-    keys, writes = Keys(client.namespace), []
-    for minute in minutes:
-        at = THEN + minute * MINUTE
-        done = Done(job=job, nominal=at, verdict=verdict, nonce="x", finished=at, **facts)
-        writes += [
-            put_op(keys.done(done.occurrence), encode(done)),
-            put_op(keys.attempt(done.occurrence, 1), "{}"),
-        ]
-    for position in range(0, len(writes), 100):
-        client.txn(success=writes[position : position + 100])
-
-
-def planned(client: Client, job: str, until: int = 10_000, *, once_at: int | None = None) -> None:
-    keys = Keys(client.namespace)
-    times = Definition(task="t", every_seconds=60)
-    if once_at is not None:
-        times = Definition(task="t", at=THEN + once_at * MINUTE)
-    client.put(keys.schedule(job), encode(times.record(job, by="ada", since=THEN)))
-    client.put(keys.cursor(job), encode(Cursor(nominal=THEN + until * MINUTE, nonce="x")))
-
-
-def left(client: Client, job: str, part: str = "done") -> list[int]:
-    keys = Keys(client.namespace)
-    return [
-        (keys.occurrence(kv.key).nominal - THEN) // MINUTE for kv in client.prefix(keys.prefix(part, job)).kvs
-    ]
 
 
 def names(client: Client, part: str) -> list[str]:

@@ -13,7 +13,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.summary.job_summary import JobSummary
 from tests.harness.stores import Cluster, Kind
-from tests.history.test_shrink import MINUTE, THEN, ended, left
+from tests.history.past_runs import MINUTE, THEN, ended, left
 
 
 @pytest.fixture

@@ -22,8 +22,8 @@ from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.summary.job_summary import JobSummary, Summarised
 from jobguard.runs.transaction_parts import Fence
-from tests.history import test_shrink
-from tests.history.test_shrink import MINUTE, THEN, planned
+from tests.history import past_runs
+from tests.history.past_runs import MINUTE, THEN, planned
 
 START = datetime(2025, 3, 1, 2, tzinfo=UTC)
 ANN = Actor(by="ann", via="test", reason="asked for")
@@ -222,7 +222,7 @@ def test_a_beat_that_has_lost_the_lead_deletes_no_verdict(client: Client) -> Non
 
 def test_finished_one_offs_are_removed(client: Client) -> None:
     planned(client, "order", once_at=5)
-    test_shrink.ended(client, "order", range(5, 6))
+    past_runs.ended(client, "order", range(5, 6))
     trimmed(client)
     assert not client.get(Keys(client.namespace).schedule("order"))
 

@@ -445,3 +445,5 @@ writes = weighted(
     (3, _call("/v3/kv/put", put)), (2, _call("/v3/kv/deleterange", delete)), (2, _call("/v3/kv/txn", _txn(1)))
 ).map(lambda call: replace(call, message=_whenever(call.message)))
 BEFORE_THE_CROWD: list[Step] = [Call("/v3/lease/grant", {"ID": 12, "TTL": 600}), *_SEEDED]
+
+ALARM = "/v3/maintenance/alarm"

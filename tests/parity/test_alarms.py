@@ -23,10 +23,10 @@ from tests.harness.api_requests import (
 )
 from tests.harness.gateway import Gateway
 from tests.harness.stores import Node, etcd, nodes
+from tests.parity.requests import ALARM
 
 pytestmark = [pytest.mark.slow, pytest.mark.covers("E14", "E17", "E19")]
 
-ALARM = "/v3/maintenance/alarm"
 DEFRAGMENT = "/v3/maintenance/defragment"
 STATUS = "/v3/maintenance/status"
 LOCK, UNLOCK = "/v3/lock/lock", "/v3/lock/unlock"

@@ -27,7 +27,7 @@ from tests.harness.api_requests import (
 )
 from tests.harness.gateway import Gateway, b64
 from tests.harness.stores import CALM, etcd, eventually, leader_of, nodes
-from tests.parity.test_alarms import ALARM
+from tests.parity.requests import ALARM
 
 pytestmark = [pytest.mark.slow, pytest.mark.covers("E20")]
 

@@ -10,7 +10,7 @@ import pytest
 from tests.harness.api_requests import RANGE, range_
 from tests.harness.gateway import Gateway, unb64
 from tests.harness.stores import make
-from tests.processes.test_drills import flags_of, jobguard
+from tests.processes.operator_commands import flags_of, jobguard
 
 pytestmark = [pytest.mark.slow, pytest.mark.covers("E18")]
 

@@ -19,8 +19,8 @@ from tests.harness.postgres import PASSWORD, Postgres, pgbouncer
 from tests.harness.receiver import receiver
 from tests.harness.stores import running
 from tests.harness.workers import Bench, until
+from tests.postgres.commands import run
 from tests.postgres.conftest import let_the_wait_end
-from tests.postgres.test_operators import run
 
 __all__ = ["redis_url"]
 

@@ -15,7 +15,7 @@ from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.postgres.channel import next_pause_s
 from jobguard.postgres.link import Link
 from jobguard.postgres.schema import WRITE_LOCK
-from tests.client.test_fork import in_child
+from tests.harness.child_process import in_child
 from tests.harness.clocks import HOUR_S
 from tests.harness.postgres import Postgres, pgbouncer
 from tests.harness.proxy import proxied

@@ -9,8 +9,8 @@ import pytest
 from jobguard import Client, observe
 from jobguard.observe.health.concern import LASTS
 from tests.harness.postgres import Postgres, tool
+from tests.postgres.commands import run
 from tests.postgres.conftest import Admin
-from tests.postgres.test_operators import run
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import CliRunner
 
 from jobguard import Client
 from jobguard.cli import main
@@ -21,10 +21,10 @@ from tests.harness.certificates import Tls
 from tests.harness.ports import free_ports
 from tests.harness.postgres import PASSWORD, Postgres
 from tests.harness.stores import Kind, eventually, running
-from tests.history.test_shrink import ended, left, planned
+from tests.history.past_runs import ended, left, planned
+from tests.postgres.commands import OF_NODES, run
 from tests.webui.conftest import OURS, TOKEN
 
-OF_NODES = re.compile(r"\b(nodes?|members?|quorum|majority)\b", re.IGNORECASE)
 PAGES = ("/", "/cluster/", "/cluster/doctor", "/api/v1/status", "/api/v1/doctor", "/metrics", "/readyz")
 
 
@@ -43,13 +43,6 @@ def no_log_has_the_password(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     caplog.set_level(logging.DEBUG)
     yield
     assert all(PASSWORD not in caplog.handler.format(each) for each in caplog.get_records("call"))
-
-
-def run(url: str, line: str, timeout: str = "60") -> Result:
-    runner = CliRunner(env={"JOBGUARD_ENDPOINTS": url, "JOBGUARD_TIMEOUT": timeout})
-    result = runner.invoke(main, line, catch_exceptions=False)
-    assert PASSWORD not in result.output
-    return result
 
 
 def pages(client: Client) -> dict[str, tuple[int, str]]:

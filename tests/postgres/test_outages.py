@@ -14,8 +14,8 @@ from jobguard.hosts.start import Start
 from jobguard.observe.problems import STORE, Kind
 from tests.harness.postgres import Postgres, pgbouncer
 from tests.harness.stores import eventually
+from tests.postgres.commands import OF_NODES, run
 from tests.postgres.conftest import Admin, let_the_wait_end
-from tests.postgres.test_operators import OF_NODES, run
 
 TWO_HOURS_PASS = """
 UPDATE jobguard.leases SET expires = expires - interval '2 h';

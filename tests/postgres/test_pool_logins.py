@@ -13,10 +13,10 @@ from jobguard.errors import Unavailable
 from jobguard.observe.problems import Kind
 from jobguard.settings import Settings
 from jobguard.system.clock import boottime
-from tests.client.test_fork import in_child
+from tests.harness.child_process import in_child
 from tests.harness.clocks import HOUR_S
 from tests.harness.postgres import PASSWORD, Postgres
-from tests.postgres.test_operators import run
+from tests.postgres.commands import run
 
 pytestmark = pytest.mark.slow
 

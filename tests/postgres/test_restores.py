@@ -19,9 +19,9 @@ from jobguard_webui.app import alarm_senders
 from tests.harness.ports import REFUSING
 from tests.harness.postgres import Postgres, tool
 from tests.harness.stores import eventually
+from tests.postgres.commands import run
 from tests.postgres.conftest import Admin, connections, value
-from tests.postgres.test_operators import run
-from tests.postgres.test_upgrade import FUNCTIONS, OLD_PUT, create_as_0_4
+from tests.postgres.old_schema import FUNCTIONS, OLD_PUT, create_as_0_4
 
 
 def dump(url: str, *options: str) -> bytes:

@@ -23,7 +23,7 @@ from tests.harness import releases
 from tests.harness.postgres import Postgres
 from tests.harness.stores import eventually
 from tests.postgres.conftest import Admin, connections, value
-from tests.postgres.test_stalled_commits import set_standby
+from tests.postgres.standby import set_standby
 
 # A writer in a crowd puts the key "a", and dies before its second transaction.
 DYING_PUT = """

@@ -10,18 +10,13 @@ from jobguard.etcd.probe import probe_store
 from jobguard.etcd.txn import put_op
 from tests.harness.postgres import Postgres
 from tests.harness.stores import eventually
+from tests.postgres.commands import run
 from tests.postgres.conftest import value
-from tests.postgres.test_operators import run
+from tests.postgres.standby import set_standby
 
 pytestmark = pytest.mark.slow
 
 WAITING = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-
-
-def set_standby(server: Postgres, name: str) -> None:
-    with server.admin() as admin:
-        admin.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
-        admin.execute("SELECT pg_reload_conf()")
 
 
 @pytest.fixture

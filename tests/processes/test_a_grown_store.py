@@ -10,7 +10,7 @@ import pytest
 from tests.harness.patience import PATIENCE_S
 from tests.harness.redis_broker import running as redis
 from tests.harness.stores import eventually
-from tests.processes.test_production import HOSTS, Site, site
+from tests.manual.production_site import HOSTS, Site, site
 
 __all__ = ["site"]
 

@@ -10,9 +10,8 @@ from tests.harness.accounts import PASSWORD, ROOT_PASSWORD, add_user, as_, disab
 from tests.harness.api_requests import PUT, RANGE, WATCH, create, put, range_
 from tests.harness.gateway import Answer, Gateway, b64, unb64
 from tests.harness.stores import Cluster, Node, eventually, leader_of, make, running
-from tests.processes.test_catching_up import applied, leave_behind
-from tests.processes.test_drills import flags_of, jobguard
-from tests.processes.test_upgrade import newcomer
+from tests.processes.lagging_node import applied, leave_behind
+from tests.processes.operator_commands import flags_of, jobguard, newcomer
 
 pytestmark = [pytest.mark.slow, pytest.mark.covers("E23")]
 

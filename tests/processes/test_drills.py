@@ -18,7 +18,8 @@ from tests.harness import forked
 from tests.harness.api_requests import HASHKV, RANGE, WATCH, create, range_
 from tests.harness.ports import free_ports
 from tests.harness.stores import CALM, Cluster, Node, eventually, running
-from tests.processes.test_catching_up import applied, leader_last, writing
+from tests.processes.lagging_node import applied, leader_last, writing
+from tests.processes.operator_commands import flags_of, jobguard
 
 pytestmark = [pytest.mark.slow, pytest.mark.covers("E18")]
 
@@ -29,22 +30,6 @@ ADD = "/v3/cluster/member/add"
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with running("jobguard", tmp_path, 3, CALM) as cluster:
         yield cluster
-
-
-def jobguard(*words: str, code: int = 0) -> str:
-    """What `jobguard store …` says."""
-    command = [sys.executable, "-m", "jobguard_store", *words]
-    done = forked.run(command)
-    assert done.returncode == code, done.stderr + done.stdout
-    return done.stdout if code == 0 else done.stderr.splitlines()[-1]
-
-
-def flags_of(node: Node, *names: str) -> list[str]:
-    """Those of its start that its restore needs as well."""
-    found = []
-    for name in names:
-        found += [f"--{name}", node.command[node.command.index(f"--{name}") + 1]]
-    return found
 
 
 def read(node: Node, key: str, end: str = "") -> Any:

@@ -1,7 +1,7 @@
 """A client that hangs, asks for everything or sends half a request does not block the others.
 
-`make isolation` measures how much it delays them. tests/api/test_slices.py counts the turns that others get
-during a large answer.
+`make isolation` measures how much it delays them. tests/store/api/test_slices.py counts the turns
+that others get during a large answer.
 """
 
 import pytest

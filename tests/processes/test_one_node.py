@@ -14,7 +14,7 @@ from jobguard import observe
 from jobguard.inputs import config_dir
 from tests.harness.redis_broker import running as redis
 from tests.harness.stores import eventually
-from tests.processes.test_production import HOSTS, Site, site  # noqa: F401
+from tests.manual.production_site import HOSTS, Site, site  # noqa: F401
 
 pytestmark = pytest.mark.release
 

@@ -10,6 +10,7 @@ import pytest
 from jobguard_store.machine.commands import LEVEL
 from tests.harness.stores import Cluster, Node, eventually, make
 from tests.processes import older
+from tests.processes.operator_commands import newcomer
 
 # For word of a member that has just started a node waits three of these: enough for a busy host, too.
 FLAGS = ["--heartbeat-interval", "50", "--election-timeout", "2000", "--snapshot-count", "50"]
@@ -109,16 +110,3 @@ def test_what_is_new_waits_for_the_last_and_from_there_on_an_older_build_does_no
     upgrade(fourth)
     fourth.start()
     fourth.wait_until_ready()
-
-
-def newcomer(cluster: Cluster, directory: Path, flags: list[str]) -> tuple[Node, str]:
-    """A node that is to join, and where its peers will reach it; neither added nor started yet."""
-    (node,) = make("jobguard", directory / "newcomer", 1, flags).nodes
-    node.name, command = "s4", node.command
-    url = command[command.index("--listen-peer-urls") + 1]
-    others = cluster.nodes[0].command
-    together = f"{others[others.index('--initial-cluster') + 1]},s4={url}"
-    for flag, value in (("--name", "s4"), ("--initial-cluster", together)):
-        command[command.index(flag) + 1] = value
-    command += ["--initial-cluster-state", "existing"]
-    return node, url

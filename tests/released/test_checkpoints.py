@@ -16,7 +16,7 @@ from jobguard.runs.keys import task_id
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Verdict
 from tests.celery.conftest import bench, broker_url, redis_url, store
-from tests.celery.test_resume import APP, Digest
+from tests.celery.digest import APP, Digest
 from tests.harness import releases
 from tests.harness.beats import beats
 from tests.harness.workers import PATIENCE_S, Bench, CeleryProcess, until

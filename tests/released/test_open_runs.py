@@ -11,7 +11,7 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Open
 from tests.harness.beats import BeatProcess
 from tests.harness.stores import eventually
-from tests.released.test_upgrade import PATIENCE_S, TODAY, Project, node, project, released, store
+from tests.released.mixed_project import PATIENCE_S, TODAY, Project, node, project, released, store
 
 __all__ = ["node", "project", "released", "store"]
 

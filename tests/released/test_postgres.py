@@ -10,8 +10,8 @@ from jobguard import Client, observe
 from jobguard.postgres.schema import EDITION, schema_sql
 from tests.harness import postgres, releases
 from tests.harness.postgres import Postgres
-from tests.postgres.test_upgrade import create_as_0_4, edition
-from tests.released.test_upgrade import project_on, upgrade_and_roll_back
+from tests.postgres.old_schema import create_as_0_4, edition
+from tests.released.mixed_project import project_on, upgrade_and_roll_back
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from tests.harness.beats import BeatProcess
 from tests.harness.receiver import receiver
 from tests.harness.stores import eventually
 from tests.harness.workers import WorkerProcess
-from tests.released.test_upgrade import (
+from tests.released.mixed_project import (
     PATIENCE_S,
     TODAY,
     Project,

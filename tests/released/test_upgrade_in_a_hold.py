@@ -17,7 +17,7 @@ from tests.alarms.desk import chat_texts, chat_url, titles
 from tests.harness import releases
 from tests.harness.receiver import receiver
 from tests.harness.stores import eventually, running
-from tests.released.test_upgrade import PATIENCE_S, TODAY, Project, project_on, wait_until_it_leads
+from tests.released.mixed_project import PATIENCE_S, TODAY, Project, project_on, wait_until_it_leads
 
 pytestmark = pytest.mark.release
 

@@ -7,7 +7,7 @@ import pytest
 from tests.harness.seeds import SEED
 
 # None of them is that of a past bug, as a seed leads elsewhere once the code has changed: each bug that these
-# histories found has a test of its own in `tests/raft`, which says "Found by the simulation".
+# histories found has a test of its own in `tests/store/raft`, which says "Found by the simulation".
 FIXED = range(600)
 DRAWN = 500  # about twelve seconds
 

@@ -14,12 +14,12 @@ import pytest
 
 from jobguard_store.raft.core import DataGone, Raft
 from jobguard_store.raft.leader import Limits
-from tests.raft.test_scenarios import SCENARIOS, play
 from tests.simulation import bugs
 from tests.simulation.invariants import Broken
 from tests.simulation.node import Node
 from tests.simulation.temper import Temper
 from tests.simulation.world import World
+from tests.store.raft.scenario_files import SCENARIOS, play
 
 CALM = Temper(
     voters=3,

@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.harness import releases
 from tests.harness.pages import blocks, shows, steps
 from tests.harness.releases import ROOT
-from tests.processes.test_django_guide import EXAMPLE
+from tests.manual.example_site import EXAMPLE
 from tests.systemd.container import PATIENCE_S, Container
 
 FORMER = releases.RELEASES[-1]

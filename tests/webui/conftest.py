@@ -114,3 +114,10 @@ def served(app: Flask) -> Iterator[str]:
         server.shutdown()
         thread.join()
         server.server_close()
+
+
+def sign_in(app: Flask, token: str, name: str = "") -> FlaskClient:
+    browser = app.test_client()
+    answer = browser.post("/sign-in", data={"token": token, "name": name}, headers=OURS)
+    assert answer.status_code == 303
+    return browser

@@ -10,7 +10,7 @@ from flask.testing import FlaskClient
 from jobguard import Client
 from jobguard_webui import auth, create_app
 from tests.webui.conftest import OURS, TOKEN
-from tests.webui.test_schedule_pages import path_of, planned_by_hand
+from tests.webui.stored_jobs import path_of, planned_by_hand
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ import pytest
 from jobguard import Client
 from jobguard_webui import create_app
 from tests.harness.debian import NGINX, environment, program
+from tests.harness.nginx import MAIN
 from tests.harness.ports import free_ports
 from tests.harness.stores import Kind, eventually
 from tests.webui.conftest import TOKEN, served
@@ -19,22 +20,6 @@ from tests.webui.conftest import TOKEN, served
 pytestmark = pytest.mark.slow
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "web-ui.md").read_text()
-MAIN = """
-daemon off;
-master_process off;
-pid nginx.pid;
-error_log stderr;
-events {{}}
-http {{
-    access_log off;
-    client_body_temp_path body;
-    proxy_temp_path proxy;
-    fastcgi_temp_path fastcgi;
-    uwsgi_temp_path uwsgi;
-    scgi_temp_path scgi;
-    {server}
-}}
-"""
 
 
 @pytest.fixture(scope="session")

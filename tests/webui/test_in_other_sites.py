@@ -4,7 +4,6 @@ import re
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from threading import Thread
 from types import SimpleNamespace
 from typing import Any
@@ -19,15 +18,12 @@ from werkzeug.local import LocalProxy
 
 from jobguard import Client, observe
 from jobguard_webui import create_app
-from tests.harness.pages import blocks
 from tests.harness.stores import Kind
+from tests.manual.mounted_sites import FASTAPI, FLASK
 from tests.webui.conftest import OURS, TOKEN, served
-from tests.webui.test_run_page import add_job
+from tests.webui.stored_jobs import add_job
 
 pytestmark = pytest.mark.slow
-
-PAGE = (Path(__file__).parents[2] / "docs" / "web-ui.md").read_text()
-FASTAPI, FLASK = (each for each in blocks(PAGE, "python") if "create_app" in each)
 
 
 @pytest.fixture(scope="module")

@@ -27,8 +27,7 @@ from tests.harness import debian
 from tests.harness.ports import REFUSING, free_ports
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 from tests.harness.stores import eventually
-from tests.webui.conftest import TOKEN
-from tests.webui.test_openapi import served
+from tests.webui.conftest import TOKEN, served
 
 HERE = Path(__file__).parent
 EXAMPLES = HERE.parents[1] / "examples" / "prometheus"

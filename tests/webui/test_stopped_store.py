@@ -15,10 +15,10 @@ from jobguard import Client, cli, observe, schedules
 from jobguard.etcd.endpoints import Node
 from jobguard_webui import create_app
 from tests.harness.proxy import proxied
-from tests.harness.sample_records import NOT_SOON
+from tests.harness.sample_records import ANN, NOT_SOON
 from tests.harness.stores import Cluster, Kind, eventually, running
 from tests.webui.conftest import OURS, TOKEN
-from tests.webui.test_schedule_pages import ANN, path_of
+from tests.webui.stored_jobs import path_of
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from jobguard import Client
 from jobguard.runs.records.run import Verdict
 from tests.alarms.desk import SECRET
-from tests.alarms.test_webhook import told
+from tests.alarms.webhook_events import told
 from tests.harness.beats import beats
 from tests.harness.ports import free_ports
 from tests.harness.receiver import Receiver

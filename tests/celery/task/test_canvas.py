@@ -12,7 +12,7 @@ from celery.exceptions import ChordError, TaskRevokedError, WorkerLostError
 
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Attempt, Verdict
-from tests.celery.worker.claims.test_deaths import stopped
+from tests.celery.worker.faults import stopped
 from tests.harness.celery_version import needs_celery
 from tests.harness.workers import PATIENCE_S, Bench, until
 

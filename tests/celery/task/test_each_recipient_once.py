@@ -20,7 +20,7 @@ from jobguard.runs.keys import SUBTASKS_ONCE, Occurrence, run_key
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Open, Verdict
 from jobguard_webui import create_app
-from tests.celery.worker.test_subtasks import counted, shown
+from tests.celery.worker.subtask_counts import counted, shown
 from tests.harness.beats import beats
 from tests.harness.sample_records import NOW
 from tests.harness.workers import PATIENCE_S, Bench, until

@@ -35,7 +35,7 @@ from jobguard.settings import Settings
 from jobguard.system.clock import boottime
 from tests.celery.beat.each_second import assert_every_second_once, runs_per_occurrence
 from tests.celery.stage import START, Stage, operators, status_of
-from tests.celery.worker.claims.test_deaths import silent
+from tests.celery.worker.faults import silent
 from tests.harness.beats import beats
 from tests.harness.stores import Node, etcd
 from tests.harness.workers import Bench, until

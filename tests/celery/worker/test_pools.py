@@ -8,7 +8,7 @@ import pytest
 
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
-from tests.celery.worker.claims.test_deaths import ENDLESS
+from tests.celery.worker.faults import ENDLESS
 from tests.harness.celery_version import SPAWNED, needs_celery
 from tests.harness.redis_broker import is_running
 from tests.harness.workers import Bench, WorkerProcess, until

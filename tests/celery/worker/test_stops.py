@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from jobguard.runs.keys import Occurrence
-from tests.celery.worker.claims.test_deaths import freed, hanging
+from tests.celery.worker.faults import freed, hanging
 from tests.harness.celery_version import SPAWNED
 from tests.harness.clocks import HOUR_S
 from tests.harness.redis_broker import is_running

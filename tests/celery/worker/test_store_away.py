@@ -13,7 +13,7 @@ import pytest
 from jobguard import Client, schedules
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
-from tests.celery.worker.claims.test_deaths import silent
+from tests.celery.worker.faults import silent
 from tests.harness.beats import beats
 from tests.harness.redis_broker import is_running
 from tests.harness.stores import Node

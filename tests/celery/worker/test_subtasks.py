@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from jobguard import Client, observe, schedules
-from jobguard.observe.facts.subtasks import RunSubtasks
+from jobguard import Client, schedules
 from jobguard.operate.await_run import RunFailed, wait_for
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.subtasks.counting import NEVER_SENT
+from tests.celery.worker.subtask_counts import counted, shown
 from tests.harness.beats import BeatProcess, Beats
 from tests.harness.beats import beats as started_beats
 from tests.harness.workers import PATIENCE_S, Bench, WorkerProcess, directory_of, until
@@ -50,24 +50,6 @@ def start(bench: Bench, job: str, task: str, *args: Any) -> Occurrence:
     with Celery(broker=bench.broker, set_as_current=False) as app:
         app.send_task(task, args, task_id=its_id, headers={HEADER: ours})
     return run
-
-
-def shown(bench: Bench, run: Occurrence) -> observe.Run:
-    with Client([bench.store.url], namespace=bench.namespace) as client:
-        return observe.run(client, observe.run_id(run))
-
-
-def counted(
-    bench: Bench, run: Occurrence, *, succeeded: int, failed: int = 0, waiting: int = 0
-) -> RunSubtasks:
-    def reached() -> RunSubtasks | None:
-        found = shown(bench, run).subtasks
-        counts = found and (found.succeeded, found.failed, found.outstanding)
-        return found if counts == (succeeded, failed, waiting) else None
-
-    return until(
-        reached, f"{run.job} has {succeeded} good, {failed} failed and {waiting} outstanding subtasks"
-    )
 
 
 @pytest.mark.covers("subtasks")

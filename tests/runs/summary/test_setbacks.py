@@ -1,31 +1,14 @@
 """A job's recent record says what stays undone, whatever has succeeded since."""
 
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from functools import reduce
 from random import Random
-from typing import Any
 
 import msgspec
 
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.summary.setbacks import Recent, after_verdict, by_kind
-
-START = datetime(2026, 12, 21, tzinfo=UTC)
-HOUR, DAY = 60, 1440
-RAN, FAILED = Verdict.RAN, Verdict.FAILED
-
-
-def at(minute: float) -> datetime:
-    return START + timedelta(minutes=minute)
-
-
-def run(minute: float, verdict: Verdict = RAN, **fields: Any) -> Done:
-    fields = {"nominal": at(minute), "error": "timed out" * (verdict is FAILED)} | fields
-    return Done.new(job="poll", verdict=verdict, nonce="n", finished=at(minute + 0.1), **fields)
-
-
-def repeat(minute: float, of: float, verdict: Verdict = RAN) -> Done:
-    return run(minute, verdict, nominal=at(of) + timedelta.resolution, trigger="manual")
+from tests.runs.summary.verdicts import DAY, FAILED, HOUR, RAN, START, at, repeat, run
 
 
 def record(*runs: Done) -> Recent | None:

@@ -8,7 +8,15 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, expect
 
-from tests.django.test_containers_guide import (
+from tests.harness import postgres
+from tests.harness.mailbox import mailbox
+from tests.harness.pages import Shell, blocks, shows
+from tests.harness.ports import free_ports
+from tests.harness.receiver import receiver
+from tests.harness.redis_broker import running as redis
+from tests.harness.stores import eventually
+from tests.harness.wheel import Environment, wheel  # noqa: F401
+from tests.manual.containers_guide import (
     ALARM,
     CHECKS,
     PAGE,
@@ -20,16 +28,8 @@ from tests.django.test_containers_guide import (
     Team,
     append,
 )
-from tests.harness import postgres
-from tests.harness.mailbox import mailbox
-from tests.harness.pages import Shell, blocks, shows
-from tests.harness.ports import free_ports
-from tests.harness.receiver import receiver
-from tests.harness.redis_broker import running as redis
-from tests.harness.stores import eventually
-from tests.processes.test_django_guide import answers
-from tests.processes.test_the_wheel import Environment, wheel  # noqa: F401 - a fixture
-from tests.webui.test_in_other_sites import FASTAPI
+from tests.manual.example_site import answers
+from tests.manual.mounted_sites import FASTAPI
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 

@@ -5,8 +5,8 @@ from playwright.sync_api import Page, expect
 
 from jobguard import Client, observe
 from tests.harness.browser import overflow, violations
-from tests.webui.test_problems import Scene
-from tests.webui.test_subtasks import fan_out, report
+from tests.observe.fan_outs import fan_out, report
+from tests.observe.scene import Scene
 
 pytestmark = pytest.mark.slow
 

@@ -12,12 +12,12 @@ from celery.exceptions import WorkerLostError
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.runs.records.run import Verdict
-from tests.celery.task.options.test_call_limits_workers import PATIENCE_S, Fleet
+from tests.celery.task.options.fleet import Fleet
 from tests.harness.accounts import PASSWORD, ROOT_PASSWORD, add_user, as_, enable, token
 from tests.harness.certificates import Tls
 from tests.harness.gateway import b64, unb64
 from tests.harness.stores import Node, running
-from tests.harness.workers import Bench, until
+from tests.harness.workers import PATIENCE_S, Bench, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.covers("O6")]
 

@@ -8,10 +8,10 @@ from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostErr
 
 import jobguard
 from jobguard.runs.records.run import Verdict
-from tests.celery.task.options.test_call_limits_workers import PATIENCE_S, Fleet
+from tests.celery.task.options.fleet import Fleet
 from tests.harness.celery_version import needs_celery
 from tests.harness.stores import Node
-from tests.harness.workers import Bench, until
+from tests.harness.workers import PATIENCE_S, Bench, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.covers("O6")]
 

@@ -4,23 +4,19 @@ import itertools
 import os
 import signal
 from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
 
 import pytest
 import redis
-from celery import Celery, chain, chord
+from celery import chain, chord
 from celery.exceptions import ChordError, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
-from celery.result import AsyncResult
 
 import jobguard
-from jobguard import observe
-from jobguard.client import Client
 from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
+from tests.celery.task.options.fleet import Fleet
 from tests.harness.stores import etcd, nodes
-from tests.harness.workers import PATIENCE_S, Bench, WorkerProcess, until
+from tests.harness.workers import PATIENCE_S, Bench, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.covers("P15")]
 
@@ -28,42 +24,6 @@ TTL = 5.0  # longer than a host stands still: no body but where a test says so o
 HASTY = {"TEST_TTL": f"{TTL:.0f}", "TEST_CLAIM_TIMEOUT": "5", "TEST_TIMEOUT": "3"}
 
 _customers = itertools.count(1)
-
-
-class Fleet:
-    """One worker for the tests of this module. Each test has a customer of its own."""
-
-    def __init__(self, bench: Bench, worker: WorkerProcess, app: Celery, pool: str) -> None:
-        self.bench, self.worker, self.app, self.pool = bench, worker, app, pool
-        self.gates: list[Path] = []
-        self.client = Client([bench.store.url], namespace=bench.namespace, timeout=30)
-
-    def send(self, task: str, *args: Any, **options: Any) -> "AsyncResult[Any]":
-        return self.app.send_task(task, args, **options)
-
-    def gate(self) -> Path:
-        self.gates.append(self.bench.gate(str(len(self.gates))))
-        return self.gates[-1]
-
-    def lines(self, task: str, customer: int, event: str = "started") -> list[dict[str, Any]]:
-        name = f"{task}(customer={customer})"
-        return [line for line in self.bench.journal() if line["job"] == name and line["event"] == event]
-
-    def started(self, task: str, customer: int, times: int = 1) -> dict[str, Any]:
-        until(lambda: len(self.lines(task, customer)) >= times, f"{task} {customer} started {times} times")
-        return self.lines(task, customer)[times - 1]
-
-    def locks(self, task: str, customer: int) -> list[observe.Lock]:
-        return observe.locks(self.client, name=f"{task}(customer={customer})").items
-
-    def free(self, task: str, customer: int) -> None:
-        """Wait until the key is free, which must happen while its lease still lives."""
-        leases = [int(lock.lease_id, 16) for lock in self.locks(task, customer)]
-        until(lambda: not self.locks(task, customer), "the key is free")
-        assert all(self.client.time_to_live(lease).TTL >= 0 for lease in leases)
-
-    def said(self, text: str) -> None:
-        until(lambda: text in self.worker.log, f"the worker says {text!r}")
 
 
 @pytest.fixture(scope="module", params=["etcd-prefork", "jobguard-prefork", "etcd-threads"])

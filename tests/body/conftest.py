@@ -1,0 +1,5 @@
+"""These tests run on every store that the client's tests use."""
+
+from tests.client.conftest import client, kind, namespace, store, tls
+
+__all__ = ["client", "kind", "namespace", "store", "tls"]

@@ -1,9 +1,0 @@
-import pytest
-
-from tests.machine.started import Started
-
-
-@pytest.fixture
-def store() -> Started:
-    """Return a new store at revision 1."""
-    return Started()
