@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any, Protocol
 
 from jobguard.errors import ConfigurationError, JobguardError
+from jobguard.system.posix import require_posix
 
 # --- the types of tasks and requests, as far as jobguard uses them; Celery itself has none ---
 
@@ -247,11 +248,12 @@ _READ = {
 
 
 def check() -> None:
-    """Raise ConfigurationError if the installed Celery lacks a name that jobguard replaces or reads."""
+    """Raise ConfigurationError on Windows, or if Celery lacks a name that jobguard replaces or reads."""
     import celery.schedules
     from celery.worker import request, state
     from celery.worker.control import Panel
 
+    require_posix()
     owners = [(_owner(path), names) for path, names in (*REPLACED.items(), *_READ.items())]
     owners.append((celery.schedules.crontab(), (*_CRONTAB, "nowfun")))
     if celery.VERSION >= (5, 7):

@@ -21,6 +21,8 @@ from celery import Celery, signals
 from celery.app import utils
 from celery.utils.log import get_logger
 
+from jobguard.system.posix import IS_POSIX, NEEDS_POSIX
+
 STEPS = frozenset(("jobguard.celery.worker.boot:GuardTasks", "jobguard.celery.worker.boot:KeepLease"))
 
 _SPAWNED = "jobguard.celery.spawned"
@@ -32,6 +34,7 @@ def install(app: Celery) -> None:
     """Guard the tasks of `app` in every worker that boots with it. A second call changes nothing."""
     app.steps["worker"].update(STEPS)
     obey_setting()
+    signals.worker_init.connect(_refuse_windows, weak=False, dispatch_uid=f"{__name__}.windows")
     signals.beat_init.connect(_on_beat_init, weak=False, dispatch_uid=__name__)
     signals.beat_embedded_init.connect(_end_with_worker, weak=False, dispatch_uid=__name__)
     guard_if_spawned()
@@ -81,6 +84,12 @@ def _warn_of_typo(sender: Any, **_: object) -> None:
 
     if not sender.app.steps["worker"] >= STEPS and (wrong := typo_that_left_it_off(sender.app)):
         get_logger(__name__).warning("jobguard is not switched on, and has found an %s", wrong)
+
+
+def _refuse_windows(sender: Any, **_: object) -> None:
+    """End a guarded worker before it loads our boot steps, which cannot be imported on Windows."""
+    if not IS_POSIX and sender.app.steps["worker"] >= STEPS:
+        raise SystemExit(f"jobguard: {NEEDS_POSIX}")
 
 
 def _on_worker_init(sender: Any, **_: object) -> None:

@@ -12,6 +12,7 @@ import click
 
 from jobguard.inputs.harmful_text import escaped, escaped_output
 from jobguard.system.extras import OWN_VENV, install_command
+from jobguard.system.posix import IS_POSIX, NEEDS_POSIX
 
 # The sections of `jobguard --help`. Each command has its module, or None if an extra brings it, and its line.
 _BY_PURPOSE: dict[str, dict[str, tuple[str | None, str]]] = {
@@ -88,6 +89,8 @@ class Commands(click.Group):
             close = get_close_matches(args[0], COMMANDS, n=1)
             hint = f" Did you mean '{close[0]}'?" if close else ""
             ctx.fail(f"No such command '{args[0]}'.{hint}")
+        if not IS_POSIX:
+            raise click.ClickException(NEEDS_POSIX)
         if not ctx.resilient_parsing and args[0] not in _NOT_ESCAPED:
             ctx.with_resource(escaped_output())
         return super().resolve_command(ctx, args)

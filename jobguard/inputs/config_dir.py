@@ -9,7 +9,6 @@ Invariant: links are never resolved. Kubernetes renews a Secret by pointing a li
 """
 
 import os
-import pwd
 import tomllib
 from collections.abc import Collection
 from functools import cache
@@ -76,6 +75,9 @@ def _spelt_alike(urls: Collection[object]) -> set[str]:
 
 def _how_to_get_access(path: Path) -> str:
     """Advise chown only for a folder of root, because any other owner is a service that still needs it."""
+    # Windows lacks this module, and the settings are read there even while jobguard is off.
+    import pwd
+
     owner = next(ancestor.stat().st_uid for ancestor in (path, *path.parents) if os.path.exists(ancestor))
     if owner in (0, os.geteuid()):
         return "run this as root. If a service needs the folder, give it to that service's user with chown -R"

@@ -8,9 +8,7 @@ containers that share a folder may use the same ids, and the system gives the id
 another one.
 """
 
-import fcntl
 import os
-import pwd
 import tempfile
 import zlib
 from collections.abc import Sequence
@@ -23,6 +21,11 @@ import msgspec
 
 from jobguard.system.clock import boottime
 from jobguard.system.mapped_file import MappedRecord
+from jobguard.system.posix import IS_POSIX
+
+if IS_POSIX:
+    import fcntl
+    import pwd
 
 STALLED_S = 30.0
 """A beat that has finished no tick for so long hangs. If it leads, it gives up its leadership."""

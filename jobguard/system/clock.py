@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 from jobguard.errors import ConfigurationError
+from jobguard.system.posix import IS_POSIX, require_posix
 
 _LINK = Path("/etc/localtime")
 _NAME = Path("/etc/timezone")
@@ -15,12 +16,13 @@ _RULE = re.compile(r"(?:[A-Za-z]{3,}|<[\w+-]+>)(?P<west>[+-]?\d[\d:]*)(?P<summer
 
 _NAMED_RULES = re.compile(r"EST5EDT|CST6CDT|MST7MDT|PST8PDT|GMT[+-]?0|UTC[+-]\d\d:\d\d(:\d\d)?")
 
-CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC) if IS_POSIX else 0
 """The number of the leases' clock, for `time.clock_gettime`."""
 
 
 def boottime() -> float:
     """Read a clock that never jumps. On systems with CLOCK_BOOTTIME it also runs while the machine sleeps."""
+    require_posix()
     return time.clock_gettime(CLOCK)
 
 

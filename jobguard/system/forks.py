@@ -19,6 +19,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
+from jobguard.system.posix import IS_POSIX
+
 DELAY_MAX_S = 0.5
 """How long a fork waits for threads in a `no_fork` block. A longer block mostly waits for the network."""
 
@@ -147,4 +149,5 @@ def _in_parent() -> None:
     blocks.changed.release()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_in_parent, after_in_child=this_process)
+if IS_POSIX:
+    os.register_at_fork(before=_before_fork, after_in_parent=_in_parent, after_in_child=this_process)

@@ -11,7 +11,6 @@ Invariant: processes that change the same file, or change and remove it, hold `l
 """
 
 import errno
-import fcntl
 import hashlib
 import os
 import re
@@ -23,6 +22,11 @@ import zlib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import lru_cache
+
+from jobguard.system.posix import IS_POSIX
+
+if IS_POSIX:
+    import fcntl
 
 # A name has _ENTRY bytes in the index, and each copy of a file has _ROOM bytes.
 _ENTRY = 64

@@ -12,10 +12,12 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from jobguard.system.forks import PerProcess
+from jobguard.system.posix import IS_POSIX
 
 _alone = PerProcess(lambda: threading.Lock())
-# A child must not inherit a decoder that is half built.
-os.register_at_fork(before=lambda: _alone.get().acquire(), after_in_parent=lambda: _alone.get().release())
+if IS_POSIX:
+    # A child must not inherit a decoder that is half built.
+    os.register_at_fork(before=lambda: _alone.get().acquire(), after_in_parent=lambda: _alone.get().release())
 
 
 def build_decoders(*kinds: type) -> None:
