@@ -18,7 +18,7 @@ from jobguard.alarms.rules import Jobs, event_of, foretells
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.ids import occurrence_of
-from jobguard.observe.problems import DISMISSIBLE, STORE, Kind
+from jobguard.observe.problems import STORE, Kind, Trait, has_trait
 from jobguard.runs.keys import period_of
 from jobguard.runs.records.alarm import Alarm, Sighting
 
@@ -38,7 +38,7 @@ def endings(
     system = [
         concern
         for concern in alarming.values()
-        if not concern.is_about_jobs and concern.kind not in DISMISSIBLE
+        if not concern.is_about_jobs and not has_trait(concern.kind, Trait.DISMISSIBLE)
     ]
     over = []
     in_part = []
@@ -95,7 +95,9 @@ def _recoveries(over: Sequence[Alarm]) -> Iterator[AlarmChange]:
     covered: set[str] = set()
     for alarm in sorted(over, key=lambda ended: (len(ended.jobs), ended.at), reverse=True):
         # A dismissed warning gets no all-clear, because it ends whether or not anything was fixed.
-        is_news = alarm.state not in DISMISSIBLE and not (len(alarm.jobs) == 1 and covered >= {*alarm.jobs})
+        is_news = not has_trait(alarm.state, Trait.DISMISSIBLE) and not (
+            len(alarm.jobs) == 1 and covered >= {*alarm.jobs}
+        )
         covered |= {*alarm.jobs}
         yield AlarmChange(
             close=[alarm.cause], report=AllClear(_about(alarm, alarm.jobs)) if is_news else None

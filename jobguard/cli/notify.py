@@ -21,7 +21,7 @@ from jobguard.cli.schedule_options import read_end
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.observe.facts.alarms import alarms
-from jobguard.observe.problems import WITHDRAWN, Kind
+from jobguard.observe.problems import Kind, Trait, has_trait
 from jobguard.observe.wording import named
 from jobguard.operate import acknowledge as operations
 from jobguard.runs.keys import Keys
@@ -151,6 +151,8 @@ def acknowledge(
     if undo and concern.kind is Kind.SILENCED:
         call.answer(concern, f"Not silenced any more: {one_line(named(concern.jobs))}.")
         return
-    is_closed = close or concern.kind in (Kind.SUBTASKS_NOT_REPORTED, *WITHDRAWN)
+    is_closed = (
+        close or concern.kind is Kind.SUBTASKS_NOT_REPORTED or has_trait(concern.kind, Trait.WITHDRAWN)
+    )
     text = "Not acknowledged any more" if undo else "Closed" if is_closed else "Acknowledged"
     call.answer(concern, f"{text}: {one_line(concern.headline)}.")

@@ -30,7 +30,7 @@ from jobguard.observe.facts.cluster import MEMBER_ANSWER_S
 from jobguard.observe.facts.locks import leading_beat
 from jobguard.observe.health.concern import system_concern
 from jobguard.observe.health.store_health import etcd_room_commands, store_concerns
-from jobguard.observe.problems import DATA_LOST, RENEW, STORE, STORE_FIRST, Kind
+from jobguard.observe.problems import RENEW, STORE, STORE_FIRST, Kind, Trait, has_trait
 from jobguard.observe.reader import Reader, last_written
 from jobguard.observe.wording import duration, named
 from jobguard.runs.keys import Keys
@@ -341,7 +341,7 @@ def _check_problems(client: Client) -> Iterator[Finding]:
     concerns = [
         concern
         for concern in view.attention
-        if concern.kind.row.part is not STORE or concern.kind in DATA_LOST
+        if concern.kind.row.part is not STORE or has_trait(concern.kind, Trait.DATA_LOST)
     ]
     of_jobs = [concern for concern in concerns if concern.is_about_jobs]
     yield from map(

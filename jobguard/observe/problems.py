@@ -15,9 +15,6 @@ from dataclasses import dataclass
 from enum import Enum, Flag, StrEnum, auto
 from typing import Any, Self
 
-from jobguard.runs.records.run import Verdict
-
-_VERDICTS = frozenset(Verdict)
 ANY_APP = "celery -A proj "
 """Begins a command that needs the project's app. An alarm from a beat names the real app instead."""
 RENEW = (
@@ -69,6 +66,32 @@ class Outlet(Flag):
     REPORT = auto()
 
 
+class Trait(Flag):
+    """What the rules need to know about a kind of problem."""
+
+    NONE = 0
+    # It is about a run that is over or abandoned, and not about one that waits or runs.
+    VERDICT = auto()
+    # It is part of an episode, so it raises no alarm if the job usually recovers from it.
+    FAILURE = auto()
+    # Its text has figures that differ from job to job.
+    OWN_FIGURES = auto()
+    # It names jobs, but says nothing about their runs.
+    ABSENT = auto()
+    # Its jobs have left the schedule. An acknowledgement ends it.
+    WITHDRAWN = auto()
+    # An operator can close it, because its task may never be sent again.
+    CLOSABLE = auto()
+    # It also disappears if the work was not done, so its end is no recovery.
+    NEVER_RECOVERS = auto()
+    # No run can end it. It comes back if its acknowledgement is deleted.
+    ENDS_IF_ACKNOWLEDGED = auto()
+    # The store works. So it hides no other problem, and an operator can acknowledge it by its name.
+    DISMISSIBLE = auto()
+    # The store works again, but lacks records.
+    DATA_LOST = auto()
+
+
 ALARM, REPORT = Outlet
 JOB, STORE, BEATS, WORKERS, SCHEDULE, ALARMS, DATABASE = Part
 URGENT, UNDONE, ADVICE = Level
@@ -96,6 +119,7 @@ class KindRow:
     check: str = "jobs"
     state: str = ""
     told_by: Outlet | None = None
+    traits: Trait = Trait.NONE
 
     @property
     def outlet(self) -> Outlet:
@@ -117,9 +141,16 @@ class KindRow:
 
 
 def _job(
-    name: str, level: Level, event: str, headline: str, several: str, fix: str = "{repeat}", state: str = ""
+    name: str,
+    level: Level,
+    event: str,
+    headline: str,
+    several: str,
+    fix: str = "{repeat}",
+    state: str = "",
+    traits: Trait = Trait.NONE,
 ) -> KindRow:
-    return KindRow(name, JOB, level, headline, several, fix=fix, event=event, state=state)
+    return KindRow(name, JOB, level, headline, several, fix=fix, event=event, state=state, traits=traits)
 
 
 def _degraded(name: str, headline: str) -> KindRow:
@@ -141,11 +172,6 @@ class Kind(StrEnum):
     def state(self) -> str:
         return self.row.state or self.row.name
 
-    @property
-    def is_verdict(self) -> bool:
-        """Whether it is about a run that is over or abandoned, and not about one that waits or runs."""
-        return self.state in _VERDICTS or self in (Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST, Kind.AFTER_KILL)
-
     # fmt: off
     # --- a run has not ended
     HANGING = _job(
@@ -162,11 +188,13 @@ class Kind(StrEnum):
     RETRYING = _job(
         "retrying", ADVICE, "", "{job} is retrying", "{jobs} are retrying",
         fix="nothing yet, because a retry may succeed. You get an alarm if this lasts far longer than usual",
+        traits=Trait.OWN_FIGURES,
     )
     KEEPS_RETRYING = _job(
         "keeps retrying", URGENT, "hanging", "{job} keeps retrying", "{jobs} keep retrying",
         fix="fix the cause, and the next retry does the work. See the retries:\n  {show}\n"
         f"to abandon the run:{_STOP}",
+        traits=Trait.OWN_FIGURES,
     )
     SUBTASKS_KEEP_RETRYING = _job(
         "subtasks keep retrying", URGENT, "hanging", "Subtasks of {job} keep retrying",
@@ -174,6 +202,7 @@ class Kind(StrEnum):
         fix="fix the cause, and their next retries do the work. See the subtasks:\n  {show}\n"
         "if such retries are normal, raise the policy subtasks_timeout for later runs",
         state="keeps retrying",
+        traits=Trait.OWN_FIGURES,
     )
     CRASHING = _job(
         "crashing", URGENT, "lost", "A run of {job} keeps crashing", "Runs of {jobs} keep crashing",
@@ -217,66 +246,91 @@ class Kind(StrEnum):
         "abandoned", URGENT, "lost", "A run of {job} was lost", "Runs of {jobs} were lost for one reason",
         fix=f"{{again}}\nto abandon the run instead:{_STOP}",
         state="lost",
+        traits=Trait.VERDICT,
     )
 
     # --- a run has ended
-    FAILED = _job("failed", URGENT, "failed", "{job} failed{in_a_row}", "{jobs} failed for one reason")
+    FAILED = _job(
+        "failed", URGENT, "failed", "{job} failed{in_a_row}", "{jobs} failed for one reason",
+        traits=Trait.VERDICT | Trait.FAILURE,
+    )
     SUBTASKS_FAILED = _job(
         "subtasks failed", URGENT, "failed", "{job}: {subtasks}", "Subtasks of {jobs} failed for one reason",
         fix=f"{{repeat}}\n{_OR_CLOSE}",
+        traits=Trait.VERDICT | Trait.FAILURE | Trait.CLOSABLE,
     )
     SUBTASKS_LOST = _job(
         "subtasks lost", URGENT, "lost", "{job}: {subtasks}", "Subtasks of {jobs} were lost for one reason",
         fix=f"{{repeat}}\n{_OR_CLOSE}",
+        traits=Trait.VERDICT | Trait.FAILURE | Trait.CLOSABLE,
     )
     SUBTASKS_NOT_REPORTED = _job(
         "subtasks not reported", UNDONE, "", "It is unknown whether all subtasks of {job} ran",
         several="It is unknown whether all subtasks of {jobs} ran",
         fix="look in the workers' logs. If they ran, close this problem:\n  jobguard acknowledge --close "
         '{name}\nif they always run on workers without jobguard, set the policy "subtasks": "ignore"',
+        traits=Trait.CLOSABLE,
     )
     SUBTASKS_OUTSTANDING = _job(
         "subtasks outstanding", ADVICE, "", "Subtasks of {job} are outstanding",
         several="Subtasks of {jobs} are outstanding",
         fix="nothing yet, because they may be waiting or running; check that a worker consumes their queue",
     )
-    LOST = _job("lost", URGENT, "lost", "A run of {job} was lost", "Runs of {jobs} were lost for one reason")
-    LATE = _job("late", URGENT, "late", "{job} did not run", "{jobs} did not run")
+    LOST = _job(
+        "lost", URGENT, "lost", "A run of {job} was lost", "Runs of {jobs} were lost for one reason",
+        traits=Trait.VERDICT | Trait.FAILURE,
+    )
+    LATE = _job(
+        "late", URGENT, "late", "{job} did not run", "{jobs} did not run",
+        traits=Trait.VERDICT,
+    )
     REPLACED = _job(
         "replaced", UNDONE, "", "A run of {job} is undone, and a newer one follows",
         several="Runs of {jobs} are undone, and newer ones follow",
         fix="nothing yet, if the next run does the same work. You get an alarm if the job becomes overdue",
         state="late",
+        traits=Trait.VERDICT | Trait.OWN_FIGURES,
     )
     NEVER_SENT = _job(
         "never sent", URGENT, "late", "{job} did not run", "{jobs} did not run",
         fix=f"{_CHECK_THE_BROKER}\nthen {{again}}",
         state="late",
+        traits=Trait.VERDICT,
     )
-    MISSED = _job("missed", UNDONE, "missed", "{job} missed a run", "{jobs} were missed for one reason")
+    MISSED = _job(
+        "missed", UNDONE, "missed", "{job} missed a run", "{jobs} were missed for one reason",
+        traits=Trait.VERDICT,
+    )
     RESTORED = _job(
         "restored", URGENT, "missed", "The store was restored, and it is unknown whether {job} ran",
         several="The store was restored, and it is unknown whether {jobs} ran",
         fix="see the runs in doubt:\n  jobguard runs list --verdict missed\nlook in your own logs or data "
         f"whether a run took place; {_ONLY_IF_NOT}",
         state="missed",
+        traits=Trait.VERDICT | Trait.NEVER_RECOVERS,
     )
-    EXPIRED = _job("expired", UNDONE, "missed", "{job} did not run", "{jobs} did not run")
+    EXPIRED = _job(
+        "expired", UNDONE, "missed", "{job} did not run", "{jobs} did not run",
+        traits=Trait.VERDICT,
+    )
     UNCLAIMED = _job(
         "unclaimed", UNDONE, "missed", "It is unknown whether {job} ran", "It is unknown whether {jobs} ran",
         fix="this problem ends when a later run succeeds on a worker with jobguard. Look in the logs of "
         f"workers without jobguard whether this run took place; {_ONLY_IF_NOT}",
+        traits=Trait.VERDICT,
     )
     UNRECORDED = _job(
         "unrecorded", UNDONE, "lost", "{job} finished after it had lost its claim",
         several="{jobs} finished after they had lost their claims",
         fix="the work was done, so do not start it again. See the run:\n  {show}",
+        traits=Trait.VERDICT,
     )
     AFTER_KILL = _job(
         "ran after a kill", UNDONE, "lost", "{job} was killed, and its rerun may have done nothing",
         several="{jobs} were killed, and their reruns may have done nothing",
         fix="if the task takes a lock of its own, free it and check that the work was done. See the run:"
         "\n  {show}",
+        traits=Trait.VERDICT,
     )
     BLOCKED = _job(
         "blocked", URGENT, "missed", "All runs of {job} are skipped", "All runs of {jobs} are skipped",
@@ -286,6 +340,7 @@ class Kind(StrEnum):
     STOPPED = _job(
         "stopped", URGENT, "missed", "{job} no longer succeeds", "{jobs} no longer succeed",
         fix="see what has become of its runs:\n  jobguard jobs {name}\nif it should not run, pause it",
+        traits=Trait.OWN_FIGURES,
     )
     CLEAN_UP_IDLE = _job(
         "clean-up idle", ADVICE, "", "No worker runs Celery's clean-up job", "",
@@ -298,14 +353,17 @@ class Kind(StrEnum):
         fix="see the runs:\n  jobguard runs list --job {option}\nmore such failures go to the daily report. "
         "You get another alarm for a new error, or if the job stops succeeding",
         told_by=ALARM,
+        traits=Trait.OWN_FIGURES,
     )
     OVERLAPPING = _job(
         "overlapping", ADVICE, "", "{job} loses many runs to overlaps", "{jobs} lose many runs to overlaps",
         fix='nothing, if the next run does their work. Otherwise make it faster, or set the policy "overlap"',
+        traits=Trait.OWN_FIGURES,
     )
     SLOWER = _job(
         "slower", ADVICE, "", "{job} has become slower", "{jobs} have become slower",
         fix="the job's page in the web UI shows the last 90 days",
+        traits=Trait.OWN_FIGURES,
     )
 
     # --- the beats and the workers
@@ -382,6 +440,7 @@ class Kind(StrEnum):
         "runs are not sent again.",
         fix="look the runs up in that worker's log, and switch jobguard on for all workers. If they have "
         "no remote control, set JOBGUARD_ALL_WORKERS_GUARDED=1 afterwards",
+        traits=Trait.NEVER_RECOVERS,
     )
 
     # --- the schedule
@@ -411,6 +470,7 @@ class Kind(StrEnum):
         fix="check that a worker reads its queue; or bring the job back, if its arguments are not plain "
         "JSON; or end the run with:\n  jobguard runs stop {quoted}",
         check="entries",
+        traits=Trait.NEVER_RECOVERS,
     )
     ENDED_WITHOUT_JOB = KindRow(
         "ended without job", SCHEDULE, UNDONE, "Ended badly after the job was removed or disabled: {runs}",
@@ -418,6 +478,7 @@ class Kind(StrEnum):
         fix="if the work is still needed, do it by hand. See the run:\n  jobguard runs show {quoted} {due}\n"
         "to end this problem now, and not after a day:\n  jobguard acknowledge {cause}",
         check="entries",
+        traits=Trait.ENDS_IF_ACKNOWLEDGED | Trait.NEVER_RECOVERS,
     )
     HELD_UP = KindRow(
         "held up", SCHEDULE, ADVICE, "An outage of the store has delayed or dropped runs",
@@ -446,6 +507,7 @@ class Kind(StrEnum):
         fix="check the beats' app, settings and scheduler, or roll the deploy back. If you meant to remove "
         'all jobs:\n  jobguard acknowledge "all gone"',
         check="entries",
+        traits=Trait.WITHDRAWN | Trait.ABSENT | Trait.NEVER_RECOVERS,
     )
     GONE = KindRow(
         "gone", SCHEDULE, ADVICE, "{jobs_are} gone from the schedule",
@@ -453,11 +515,13 @@ class Kind(StrEnum):
         fix="if that was a mistake, undo it. This ends after a day, or with:\n  jobguard acknowledge gone",
         check="entries",
         told_by=REPORT,
+        traits=Trait.WITHDRAWN | Trait.ABSENT,
     )
     PAUSED = KindRow(
         "paused", SCHEDULE, ADVICE, "{jobs_are} paused",
         fix="when the pause is no longer needed:\n  jobguard resume {name}",
         told_by=REPORT,
+        traits=Trait.ABSENT,
     )
     HELD = KindRow(
         "held", SCHEDULE, ADVICE, "All jobs are held by user {by}",
@@ -470,6 +534,7 @@ class Kind(StrEnum):
         text="The hold by {who} ended at {end}, because {why}. Jobs have been starting again since then.",
         fix="check whether the deploy has finished. See the runs that may have met its migration:\n"
         "  jobguard runs list\nthis problem ends after a day, or with:\n  jobguard hold --end",
+        traits=Trait.NEVER_RECOVERS,
     )
     NOT_RESTARTED = KindRow(
         "not restarted", SCHEDULE, ADVICE, "Workers were not restarted after a migration",
@@ -481,6 +546,7 @@ class Kind(StrEnum):
         "silenced", SCHEDULE, ADVICE, "{jobs_are} silenced",
         fix="to get alarms again before then:\n  jobguard acknowledge --undo {name}",
         told_by=REPORT,
+        traits=Trait.ABSENT,
     )
     TOO_LARGE = KindRow("too large", SCHEDULE, ADVICE, "The schedule has {count:,} jobs", check="size")
     LONG_NAMES = KindRow(
@@ -553,6 +619,7 @@ class Kind(StrEnum):
         "docs/operations.md. To keep the new store, call `move` on each fencing guard, and run:\n"
         "  jobguard acknowledge emptied",
         check="data",
+        traits=Trait.DATA_LOST | Trait.DISMISSIBLE,
     )
     LOST_WRITES = KindRow(
         "lost writes", STORE, URGENT, "The database may have lost its last writes",
@@ -562,56 +629,25 @@ class Kind(StrEnum):
         fix="check your schedules and pauses, call `move` on each fencing guard, and run:\n"
         '  jobguard acknowledge "lost writes"\na synchronous standby loses nothing',
         check="data",
+        traits=Trait.DATA_LOST | Trait.ENDS_IF_ACKNOWLEDGED | Trait.DISMISSIBLE,
     )
 
     # --- the database's other tools
     BACKUP_ROLE = KindRow(
         "backup role", DATABASE, ADVICE, "The database's backups may fail on jobguard's schema",
         check="backups", told_by=ALARM,
+        traits=Trait.ENDS_IF_ACKNOWLEDGED | Trait.DISMISSIBLE,
     )
     PUBLICATION = KindRow(
         "publication", DATABASE, ADVICE, "The database's logical replicas may stop",
         check="replicas", told_by=ALARM,
+        traits=Trait.ENDS_IF_ACKNOWLEDGED | Trait.DISMISSIBLE,
     )
     # fmt: on
 
 
-DATA_LOST = (Kind.EMPTIED, Kind.LOST_WRITES)
-"""The problems of a store that works again, but lacks records."""
-
-NEIGHBOURS = (Kind.BACKUP_ROLE, Kind.PUBLICATION)
-"""What jobguard's schema may do to a database's other tools. Only a person knows whether it does."""
-
-END_IF_ACKNOWLEDGED = (Kind.ENDED_WITHOUT_JOB, Kind.LOST_WRITES, *NEIGHBOURS)
-"""The problems that no run can end. They come back if their acknowledgement is deleted."""
-
-DISMISSIBLE = (*DATA_LOST, *NEIGHBOURS)
-"""The problems of a store that works. They hide no other problem, and end by an acknowledgement."""
-
-WORST = (Kind.DOWN, Kind.SPLIT, *DATA_LOST, Kind.NO_LEADER, Kind.NO_BROKER, Kind.RESTORED)
+WORST = (Kind.DOWN, Kind.SPLIT, Kind.EMPTIED, Kind.LOST_WRITES, Kind.NO_LEADER, Kind.NO_BROKER, Kind.RESTORED)
 """The problems that are listed before all others, in this order."""
-
-FAILURES = (Kind.FAILED, Kind.LOST, Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST)
-"""The problems that make up an episode."""
-
-WITHDRAWN = (Kind.ALL_GONE, Kind.GONE)
-"""The problems about jobs that have left the schedule. An acknowledgement ends them."""
-
-ABSENT = (*WITHDRAWN, Kind.PAUSED, Kind.SILENCED)
-"""The concerns that name jobs, but say nothing about their runs."""
-
-CLOSABLE = (Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST, Kind.SUBTASKS_NOT_REPORTED)
-"""The problems that an operator can close, because their task may never be sent again."""
-
-NEVER_RECOVER = (
-    Kind.UNGUARDED,
-    Kind.WITHOUT_JOB,
-    Kind.ENDED_WITHOUT_JOB,
-    Kind.RESTORED,
-    Kind.ALL_GONE,
-    Kind.HOLD_EXPIRED,
-)
-"""The problems about runs that also disappear if the work was not done."""
 
 _WORDS = {"well": "healthy", "late": "dropped", "stopped": "no success"}
 
@@ -623,3 +659,8 @@ def word_for(state: str) -> str:
 
 KINDS = {kind.row.name: kind for kind in Kind}
 """Each kind by its name. Every `state` that a released build has stored is such a name."""
+
+
+def has_trait(kind: str | None, trait: Trait) -> bool:
+    """Whether the kind of this name has a trait. A name that only a newer build knows has none."""
+    return kind in KINDS and trait in KINDS[kind].row.traits

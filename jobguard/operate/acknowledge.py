@@ -14,7 +14,7 @@ from jobguard.observe.facts.schedules import no_such_job
 from jobguard.observe.health.absent_jobs import silenced
 from jobguard.observe.health.concern import LASTS, Acknowledged
 from jobguard.observe.health.store_health import store_concerns
-from jobguard.observe.problems import ABSENT, DISMISSIBLE, WITHDRAWN, Kind
+from jobguard.observe.problems import Kind, Trait, has_trait
 from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, commit
 from jobguard.operate.silence import check_note, end_silence, silence
@@ -58,7 +58,7 @@ def acknowledge(
     # This problem never ends by itself, so acknowledging it deletes it.
     if concern.kind is Kind.EMPTIED:
         writes = [delete_op(keys.emptied())]
-    if concern.kind in WITHDRAWN:
+    if has_trait(concern.kind, Trait.WITHDRAWN):
         writes = [delete_prefix_op(keys.prefix("gone"))]
     # `before` and `after` stay empty, because released builds read them as schedules for an unknown action.
     commit(client, actor.audit("acknowledge", concern.headline), (), writes)
@@ -135,8 +135,11 @@ def _find(concerns: Sequence[observe.Concern], problem: str) -> observe.Concern:
         concern
         for concern in concerns
         if problem == concern.cause
-        or (problem in concern.jobs and concern.kind not in ABSENT)
-        or (problem == concern.kind and concern.kind in (*DISMISSIBLE, *WITHDRAWN))
+        or (problem in concern.jobs and not has_trait(concern.kind, Trait.ABSENT))
+        or (
+            problem == concern.kind
+            and (has_trait(problem, Trait.DISMISSIBLE) or has_trait(problem, Trait.WITHDRAWN))
+        )
     ]
     if not matching:
         raise observe.NotFound(f"{problem!r} names no current problem, and no job that has one")

@@ -33,7 +33,7 @@ from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.ids import NotFound, occurrence_of
 from jobguard.observe.ids import run_id as id_of
-from jobguard.observe.problems import CLOSABLE, Kind
+from jobguard.observe.problems import Kind, Trait, has_trait
 from jobguard.observe.reader import Reader
 from jobguard.observe.views.run_in_full import latest_repeat
 from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
@@ -259,7 +259,8 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
         # A run that no host has started has no verdict yet, so it counts only if its job or problem is named.
         if job.kind is Kind.NO_HOST and job.by_hosts:
             return bool(self.job or self.problem)
-        return job.state in (*WENT_WRONG, *(CLOSABLE if self.job else _UNDONE_SUBTASKS))
+        by_subtasks = has_trait(job.state, Trait.CLOSABLE) if self.job else job.state in _UNDONE_SUBTASKS
+        return job.state in WENT_WRONG or by_subtasks
 
 
 class BadRun(msgspec.Struct, frozen=True, kw_only=True):

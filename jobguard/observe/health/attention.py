@@ -23,7 +23,7 @@ from jobguard.observe.health.jobs.job_health import JobHealth, need_beat
 from jobguard.observe.health.jobs.lesser_problems import failing_often
 from jobguard.observe.health.store_health import Cluster, store_concerns
 from jobguard.observe.health.undone import undone_runs
-from jobguard.observe.problems import ABSENT, BEATS, RESTORE_FIRST, STORE_FIRST, WORST, Kind
+from jobguard.observe.problems import BEATS, RESTORE_FIRST, STORE_FIRST, WORST, Kind, Trait, has_trait
 from jobguard.observe.wording import as_lines, clock, named, sentence, shell_word, what_outage_did
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.alarm import WEBHOOK
@@ -48,12 +48,6 @@ _AGAIN_ON_A_HOST = {
 }
 
 _WAIT_FOR_THE_OTHER = "another run is in progress, so wait for its result before you start one"
-
-# The texts of these problems have figures that differ from job to job.
-_OWN_FIGURES = (
-    *(Kind.SLOWER, Kind.FAILS_OFTEN, Kind.REPLACED, Kind.STOPPED, Kind.OVERLAPPING),
-    *(Kind.RETRYING, Kind.KEEPS_RETRYING, Kind.SUBTASKS_KEEP_RETRYING),
-)
 
 # Rejected messages are not listed, because each job's own problem has the error.
 _UNFIT = {
@@ -126,9 +120,9 @@ def _order(concern: Concern) -> tuple[bool, bool, bool, bool, bool, float]:
     return (
         not concern.urgent,
         not concern.needs_attention,
-        kind in ABSENT,
+        has_trait(kind, Trait.ABSENT),
         kind.row.part is not BEATS,
-        kind.is_verdict,
+        has_trait(kind, Trait.VERDICT),
         -since,
     )
 
@@ -360,7 +354,7 @@ def _in_the_way(route: Route) -> tuple[str, ...]:
 def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     """Return the concern of jobs with one cause. The first of them stands for all."""
     # Prefer a job whose run is still open.
-    first = min(jobs, key=lambda job: bool(job.kind and job.kind.is_verdict))
+    first = min(jobs, key=lambda job: has_trait(job.kind, Trait.VERDICT))
     assert first.kind
     alone = len(jobs) == 1
     text = f"For example {first.job}: {first.why}" if _differ(first, jobs) else first.why
@@ -410,7 +404,7 @@ def _differ(first: JobHealth, jobs: Sequence[JobHealth]) -> bool:
     details = {job.route.queue if job.route else job.detail for job in jobs}
     # The text about a run that no worker starts says when that run was due.
     names_a_run = bool(first.route) and len({job.nominal_time for job in jobs}) > 1
-    return first.kind in _OWN_FIGURES or names_a_run or bool(first.subtasks) or len(details) > 1
+    return has_trait(first.kind, Trait.OWN_FIGURES) or names_a_run or bool(first.subtasks) or len(details) > 1
 
 
 def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str, str]:

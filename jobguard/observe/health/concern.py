@@ -18,7 +18,14 @@ from msgspec.structs import replace
 
 from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.jobs.job_health import JobHealth
-from jobguard.observe.problems import CLOSABLE, END_IF_ACKNOWLEDGED, JOB, UNDONE, URGENT, Kind
+from jobguard.observe.problems import (
+    JOB,
+    UNDONE,
+    URGENT,
+    Kind,
+    Trait,
+    has_trait,
+)
 from jobguard.observe.reader import Reader, readable_by_name
 from jobguard.runs.records.alarm import Acknowledgement
 
@@ -85,7 +92,7 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def can_be_closed(self) -> bool:
-        return self.kind in CLOSABLE
+        return has_trait(self.kind, Trait.CLOSABLE)
 
     @property
     def needs_attention(self) -> bool:
@@ -147,7 +154,7 @@ def with_acknowledgements(
         if (record := stored.get(concern.cause)) and applies(record, concern, by_name, now)
         else concern
         for concern in concerns
-        if not (concern.kind in END_IF_ACKNOWLEDGED and concern.cause in stored)
+        if not (has_trait(concern.kind, Trait.ENDS_IF_ACKNOWLEDGED) and concern.cause in stored)
     ]
 
 
@@ -164,6 +171,6 @@ def applies(record: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHea
 
 def _has_lasted(job: JobHealth, since: datetime) -> bool:
     # Other runs may succeed next to one that hangs. And a run whose subtasks fail has succeeded by itself.
-    if job.state in (Kind.HANGING.state, Kind.KEEPS_RETRYING.state, *CLOSABLE):
+    if job.state in (Kind.HANGING.state, Kind.KEEPS_RETRYING.state) or has_trait(job.state, Trait.CLOSABLE):
         return job.since is not None and job.since <= since
     return job.kind is Kind.SLOWER or job.succeeded_at is None or job.succeeded_at <= since

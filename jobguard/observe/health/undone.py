@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from jobguard.inputs.excerpts import first_line
 from jobguard.observe.health.concern import FINISHED_BY_RERUNS, Concern, system_concern
 from jobguard.observe.health.jobs.job_health import JobHealth
-from jobguard.observe.problems import Kind
+from jobguard.observe.problems import Kind, Trait, has_trait
 from jobguard.observe.wording import as_lines, clock, named
 from jobguard.runs.summary.setbacks import Setback, What, by_kind
 
@@ -79,7 +79,7 @@ def _not_shown(job: JobHealth, now: datetime) -> list[Setback]:
     recent = [
         setback for setback in job.setbacks if now - setback.at < _SHOWN_FOR and setback.what not in _CHOSEN
     ]
-    if job.kind and job.kind.is_verdict and job.since:
+    if has_trait(job.kind, Trait.VERDICT) and job.since:
         return [
             setback for setback in recent if setback.at < job.since and setback.last_due != job.nominal_time
         ]

@@ -17,7 +17,7 @@ from jobguard.observe.facts.runs import Run, ended_runs, with_subtasks
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.jobs.check import HealthReport
 from jobguard.observe.health.jobs.job_health import JobHealth
-from jobguard.observe.problems import ABSENT
+from jobguard.observe.problems import Trait, has_trait
 from jobguard.observe.reader import Reader, last_keys
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
@@ -89,7 +89,9 @@ class LastHours(msgspec.Struct, frozen=True, kw_only=True):
 def last_hours(reader: Reader, concerns: Iterable[Concern], report: HealthReport, now: datetime) -> LastHours:
     """Read the recent runs of the jobs that `concerns` name, and of as many others as there is room for."""
     earliest = now - BEFORE
-    problems = [concern for concern in concerns if concern.jobs and concern.kind not in ABSENT][:_PROBLEMS]
+    problems = [
+        concern for concern in concerns if concern.jobs and not has_trait(concern.kind, Trait.ABSENT)
+    ][:_PROBLEMS]
     others = _others_that_ran(report, problems, earliest)
     chosen = [job.job for job in nlargest(_LANES - len(problems), others, key=_worth_a_lane)]
     names = {*chosen, *(name for concern in problems for name in concern.jobs[:_JOBS])}

@@ -18,7 +18,7 @@ from werkzeug.wrappers import Response
 from jobguard import observe
 from jobguard.cli import main
 from jobguard.observe.health.jobs.check import job_health
-from jobguard.observe.problems import ABSENT
+from jobguard.observe.problems import Trait, has_trait
 from jobguard_webui.formats import state_name
 from jobguard_webui.reading import expire_all
 from tests.harness.sample_records import NOW
@@ -177,7 +177,9 @@ class Operator:
             (name, json.loads(job), *rest) for name, job, *rest in _SAMPLE.findall(self._get("/metrics").text)
         ]
         problems = {job: state for name, job, state, _ in samples if name.endswith("trouble")}
-        assert problems.keys() == {job for state, jobs in causes if state not in ABSENT for job in jobs}
+        assert problems.keys() == {
+            job for state, jobs in causes if not has_trait(state, Trait.ABSENT) for job in jobs
+        }
         rows = re.findall(r'">([^<]+)</a></th>\s*<td class="lead">(.*)', self._get("/schedules/").text)
         badges = {unescape(job): re.findall(r"</svg>([^<]+)", cell) for job, cell in rows}
         assert badges.keys() == world.jobs or len(badges) == 50 < len(world.jobs)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from jobguard import observe
 from jobguard.errors import ConfigurationError
 from jobguard.observe.facts.locks import as_shown
-from jobguard.observe.problems import WITHDRAWN, Kind
+from jobguard.observe.problems import Kind, Trait, has_trait
 from jobguard.operate.acknowledge import acknowledge, close, unacknowledge
 from jobguard_webui.auth import by_form
 from jobguard_webui.formats import in_viewer_zone, viewer_zone
@@ -81,7 +81,7 @@ def take_on(cause: str) -> ResponseReturnValue:
         concern = acknowledge(store().client, cause, actor=by_form())
     except observe.NotFound:
         return _over()
-    if concern.kind in WITHDRAWN:
+    if has_trait(concern.kind, Trait.WITHDRAWN):
         return _back(f"Closed: {concern.headline}.", "good")
     return _back(f"Acknowledged: {concern.headline}. Its alarm is not repeated.", "good")
 

@@ -5,6 +5,7 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe
 from jobguard.observe.facts.locks import leading_beat
+from jobguard.observe.problems import Trait, has_trait
 from jobguard_webui.reading import first_page, late_runs, read
 
 bp = Blueprint("workers", __name__, url_prefix="/workers")
@@ -19,7 +20,7 @@ def index() -> ResponseReturnValue:
     stuck = [
         concern
         for concern in read(first_page).attention
-        if concern.route and (concern.route.problem or not concern.kind.is_verdict)
+        if concern.route and (concern.route.problem or not has_trait(concern.kind, Trait.VERDICT))
     ]
     return render_template(
         "workers/index.html",

@@ -19,7 +19,7 @@ from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.jobs.episode import Episode
 from jobguard.observe.health.jobs.lateness import Late
 from jobguard.observe.ids import run_id
-from jobguard.observe.problems import FAILURES, URGENT, Kind
+from jobguard.observe.problems import URGENT, Kind, Trait, has_trait
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.keys import Occurrence, period_of
 from jobguard.runs.records.alarm import Acknowledgement
@@ -159,7 +159,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
         This is false if `alert_after` is above 1, because that count then decides about the alarm.
         """
         is_routine = self.episode is not None and self.episode.is_routine
-        return is_routine and self.kind in FAILURES and self.about.alert_after == 1
+        return is_routine and has_trait(self.kind, Trait.FAILURE) and self.about.alert_after == 1
 
     def is_repeating(self, due: datetime) -> bool:
         """Whether a repeat of the run that was `due` then is waiting or running."""

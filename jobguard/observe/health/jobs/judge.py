@@ -20,7 +20,7 @@ from jobguard.observe.health.jobs.lesser_problems import lesser_problem
 from jobguard.observe.health.jobs.open_run_problems import is_overdue, problem_of_open_runs
 from jobguard.observe.health.jobs.retrying import retrying
 from jobguard.observe.health.jobs.stopped import Stopped, stopped
-from jobguard.observe.problems import ADVICE, CLOSABLE, Kind
+from jobguard.observe.problems import ADVICE, Kind, Trait, has_trait
 from jobguard.observe.wording import clock
 from jobguard.runs.periods import is_repeat
 from jobguard.runs.records.run import BY_HAND, Done, Verdict
@@ -47,7 +47,9 @@ def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
     overdue = [late for late in facts.late if is_overdue(late, about, find, facts)]
     job = _without_problem(facts, about, overdue, now)
     problems = (
-        replace(problem, episode=_episode_of_subtasks(facts, now)) if problem.kind in CLOSABLE else problem
+        replace(problem, episode=_episode_of_subtasks(facts, now))
+        if has_trait(problem.kind, Trait.CLOSABLE)
+        else problem
         for problem in filter(None, _problems(job, facts, overdue, find, now))
     )
     health = max(problems, key=_weight, default=job)
