@@ -13,11 +13,11 @@ from jobguard.alarms.reports import Jobs, Report
 from jobguard.inputs.excerpts import first_line
 from jobguard.jobs.time_zones import zone_or_utc
 from jobguard.observe.health.account import Account
-from jobguard.observe.health.attention import NAME_MAX, as_argument
+from jobguard.observe.health.attention import NAME_MAX
 from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.observe.health.undone import steps_to_repeat
 from jobguard.observe.problems import BEATS, SCHEDULE
 from jobguard.observe.wording import clock, some_of
-from jobguard.runs.keys import stamp
 from jobguard.runs.records.alarm import Alarm, Sighting
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.summary.setbacks import Setback, What
@@ -166,24 +166,5 @@ def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:
     if is_repeating:
         yield "A repeat has been requested, and has not ended yet."
     if left:
-        steps = _steps_to_repeat(left, is_one_job=len(undone) == 1)
+        steps = steps_to_repeat(left, is_one_job=len(undone) == 1)
         yield f"If later runs do not make up for it, {pasteable(steps)}"
-
-
-def _steps_to_repeat(left: Sequence[tuple[JobHealth, Setback]], *, is_one_job: bool) -> str:
-    if all(job.needs_a_call for job, _ in left):
-        return "start the work again on a host, a command with --again"
-    job, first = left[0]
-    name = as_argument(job.job)
-    if len(left) > 1 or not first.is_one:
-        name = name if is_one_job else "JOB"
-        may_have_run = any(setback.what == What.UNKNOWN for _, setback in left)
-        return (
-            f"find the runs, and repeat each{' that did not take place' if may_have_run else ''}:\n"
-            f"  jobguard runs list --job {name.removeprefix('-- ')}\n"
-            f"  jobguard runs again {name} DUE"
-        )
-    # Do not advise a repeat of these runs, because it could do some work twice.
-    if first.what in (What.SUBTASKS, What.UNKNOWN):
-        return f"see the details:\n  jobguard runs show {name} {stamp(first.due)}"
-    return f"start it again:\n  jobguard runs again {name} {stamp(first.due)}"

@@ -270,3 +270,7 @@ def _about_deadline(late: Done, zone: str) -> str:
     allowed = duration((late.deadline - late.nominal).total_seconds())
     workers = f" When it was dropped, {late.workers}." if late.workers else ""
     return f" Its deadline was {clock(late.deadline, zone)}, {allowed} after it was due.{workers}"
+
+
+def as_argument(job: str) -> str:
+    return "-- " * job.startswith("-") + shell_word(job)

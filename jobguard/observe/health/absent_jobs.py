@@ -13,11 +13,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobguard.observe.health.attention import as_argument
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import Kind
-from jobguard.observe.wording import as_lines, named
+from jobguard.observe.wording import as_argument, as_lines, named
 from jobguard.runs.records.schedule import CLEAN_UP, GONE_FOR, Gone
 
 FORGOTTEN_AFTER = timedelta(days=1)

@@ -24,7 +24,15 @@ from jobguard.observe.health.jobs.lesser_problems import failing_often
 from jobguard.observe.health.store_health import Cluster, store_concerns
 from jobguard.observe.health.undone import undone_runs
 from jobguard.observe.problems import BEATS, RESTORE_FIRST, STORE_FIRST, WORST, Kind, Trait, has_trait
-from jobguard.observe.wording import as_lines, clock, named, sentence, shell_word, what_outage_did
+from jobguard.observe.wording import (
+    as_argument,
+    as_lines,
+    clock,
+    named,
+    sentence,
+    shell_word,
+    what_outage_did,
+)
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.alarm import WEBHOOK
 from jobguard.runs.records.schedule import (
@@ -519,10 +527,6 @@ def _fix_route(route: Route, *, of_one_job: bool, is_urgent: bool) -> str:
             "add workers, or check that the broker delivers. See whether they are busy:\n  jobguard workers"
         )
     return "ask the workers for their queues and tasks:\n  celery -A proj jobguard doctor"
-
-
-def as_argument(job: str) -> str:
-    return "-- " * job.startswith("-") + shell_word(job)
 
 
 def _shortened(name: str) -> str:

@@ -13,7 +13,8 @@ from jobguard.inputs.excerpts import first_line
 from jobguard.observe.health.concern import FINISHED_BY_RERUNS, Concern, system_concern
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import Kind, Trait, has_trait
-from jobguard.observe.wording import as_lines, clock, named
+from jobguard.observe.wording import as_argument, as_lines, clock, named
+from jobguard.runs.keys import stamp
 from jobguard.runs.summary.setbacks import Setback, What, by_kind
 
 _SHOWN_FOR = timedelta(days=1)
@@ -58,6 +59,25 @@ def _advice(undone: Sequence[tuple[JobHealth, list[Setback]]]) -> Concern:
         text += f"\nAlso: {named(others, 10)}."
     concern = system_concern(Kind.UNDONE_RUNS, text=text)
     return replace(concern, fix=_ON_A_HOST) if all(job.needs_a_call for job, _ in undone) else concern
+
+
+def steps_to_repeat(left: Sequence[tuple[JobHealth, Setback]], *, is_one_job: bool) -> str:
+    if all(job.needs_a_call for job, _ in left):
+        return "start the work again on a host, a command with --again"
+    job, first = left[0]
+    name = as_argument(job.job)
+    if len(left) > 1 or not first.is_one:
+        name = name if is_one_job else "JOB"
+        may_have_run = any(setback.what == What.UNKNOWN for _, setback in left)
+        return (
+            f"find the runs, and repeat each{' that did not take place' if may_have_run else ''}:\n"
+            f"  jobguard runs list --job {name.removeprefix('-- ')}\n"
+            f"  jobguard runs again {name} DUE"
+        )
+    # Do not advise a repeat of these runs, because it could do some work twice.
+    if first.what in (What.SUBTASKS, What.UNKNOWN):
+        return f"see the details:\n  jobguard runs show {name} {stamp(first.due)}"
+    return f"start it again:\n  jobguard runs again {name} {stamp(first.due)}"
 
 
 def _good_news(finished: Sequence[tuple[JobHealth, Setback]]) -> Concern:
