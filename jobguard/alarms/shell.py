@@ -6,7 +6,6 @@ Invariant: nothing here holds a password. It also holds no database URL with par
 """
 
 import os
-import pwd
 import socket
 import sys
 import sysconfig
@@ -20,6 +19,10 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.config_dir import VARIABLE, absolute
 from jobguard.settings import Settings
+from jobguard.system.posix import IS_POSIX
+
+if IS_POSIX:
+    import pwd
 
 _FILES = ("cacert", "cert", "key", "password_file")
 

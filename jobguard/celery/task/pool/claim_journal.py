@@ -9,7 +9,6 @@ It does not outlive the host, whose disk could lack the last writes, too.
 Invariant: no body starts before its claim is in the journal, or the journal is marked as incomplete.
 """
 
-import fcntl
 import hashlib
 import os
 import re
@@ -25,6 +24,10 @@ from celery.utils.log import get_logger
 
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.failover import Coverage, JournalEntry
+from jobguard.system.posix import IS_POSIX
+
+if IS_POSIX:
+    import fcntl
 
 logger = get_logger(__name__)
 

@@ -7,7 +7,6 @@ Invariant: this process connects to the store, and starts a thread, only when th
 process forked from it uses none of its objects.
 """
 
-import fcntl
 import math
 import os
 import signal
@@ -49,7 +48,11 @@ from jobguard.settings import Settings
 from jobguard.system.clock import boottime
 from jobguard.system.exits import note_signals
 from jobguard.system.forks import after_fork
+from jobguard.system.posix import IS_POSIX
 from jobguard.system.with_blocks import around_block
+
+if IS_POSIX:
+    import fcntl
 
 T = TypeVar("T")
 logger = get_logger(__name__)
