@@ -27,6 +27,7 @@ from jobguard.etcd.txn import (
 from jobguard.inputs import config_dir
 from jobguard.inputs.variables import variable
 from jobguard.lock import Lock
+from jobguard.locking.late_settings import note_origin
 from jobguard.semaphore import Semaphore
 from jobguard.session import Session, close_spare
 from jobguard.settings import Settings
@@ -239,11 +240,14 @@ class Client(EtcdClient):
         return Election(self, name, ttl)
 
     def config(self, prefix: str, kind: type[T]) -> TypedConfig[T]:
-        """Return the live configuration below `prefix` as an object of type `kind`, a msgspec.Struct.
+        """Return the live configuration below `prefix` as an object of type `kind`.
 
-        Each call returns the same TypedConfig, whose `value` is read from memory.
+        That is a frozen dataclass or a msgspec.Struct. Each call returns the same TypedConfig, whose `value`
+        is read from memory.
 
-        >>> class Mail(msgspec.Struct, frozen=True):
+        >>> from dataclasses import dataclass
+        >>> @dataclass(frozen=True)
+        ... class Mail:
         ...     host: str
         ...     port: int = 25
         >>> client.config("mail", Mail).update(host="mx1")
@@ -270,7 +274,9 @@ def shared() -> Client:
 
 @cache
 def _shared(settings: Settings) -> Client:
-    return Client.from_settings(settings)
+    client = Client.from_settings(settings)
+    note_origin(client, settings)
+    return client
 
 
 class _CallableModule(ModuleType):

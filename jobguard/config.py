@@ -4,8 +4,9 @@ Values are stored as JSON. Anything else, such as bare text written with `etcdct
 may be a path such as "db/host".
 """
 
-from collections.abc import Callable, Iterator, MutableMapping
-from typing import Any
+from collections.abc import Callable, Hashable, Iterator, MutableMapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
 from urllib.parse import unquote
 
 import msgspec
@@ -15,10 +16,25 @@ from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import segment
 from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.harmful_text import TooDeep, encode_json, read_json
+from jobguard.locking.late_settings import store_choice
 from jobguard.mirror import Mirror
-from jobguard.typed_config import read_value, root_key, trimmed_prefix
+from jobguard.typed_config import explained_limits, read_value, root_key, trimmed_prefix
 
-OnChange = Callable[[str, Any], None]
+OnChange = TypeVar("OnChange", bound=Callable[[str, Any], object])
+
+
+@dataclass(frozen=True, slots=True)
+class _Values:
+    """A configuration's values in one store and namespace. Their keys begin with `root`."""
+
+    root: str
+    mirror: Mirror
+
+    def key(self, name: str) -> str:
+        return self.root + "/".join(segment(part) for part in name.split("/"))
+
+    def name(self, key: bytes) -> str:
+        return unquote(key.decode(errors="replace").removeprefix(self.root))
 
 
 class Config(MutableMapping[str, Any]):
@@ -31,8 +47,9 @@ class Config(MutableMapping[str, Any]):
     def __init__(self, prefix: str, client: Client | None = None) -> None:
         self.prefix = trimmed_prefix(prefix)
         self._given_client = client
-        # Mirrors are kept by their key prefix, which depends on the client's namespace.
-        self._mirrors: dict[str, Mirror] = {}
+        self._by_store_and_root: dict[tuple[tuple[str, ...], str], _Values] = {}
+        # This spares each read the reading of all settings.
+        self._by_choice: dict[Hashable, _Values] = {}
 
     def __repr__(self) -> str:
         return f"Config({self.prefix!r})"
@@ -44,11 +61,12 @@ class Config(MutableMapping[str, Any]):
 
     def key(self, name: str) -> str:
         """Return the store's key for the value called `name`."""
-        return self._root() + "/".join(segment(part) for part in name.split("/"))
+        return self._values().key(name)
 
     def __getitem__(self, name: str) -> Any:
+        values = self._values()
         try:
-            return read_value(self._live()[self.key(name).encode()].value)
+            return read_value(values.mirror[values.key(name).encode()].value)
         except KeyError:
             raise KeyError(name) from None
 
@@ -56,52 +74,66 @@ class Config(MutableMapping[str, Any]):
         """Write a value. After Unavailable or OutcomeUnknown it is safe to write the same again."""
         if not name:
             raise KeyError("a configuration value needs a name")
-        mirror = self._live()
-        answer = self.client.put(self.key(name), write_value(value))
-        mirror.wait_for(answer.revision, self.client.timeout)
+        client, values = self._look_up()
+        with explained_limits(f"{self.prefix}/{name}".lstrip("/")):
+            answer = client.put(values.key(name), write_value(value))
+        values.mirror.wait_for(answer.revision, client.timeout)
 
     def __delitem__(self, name: str) -> None:
-        mirror = self._live()
-        answer = self.client.delete(self.key(name))
+        client, values = self._look_up()
+        answer = client.delete(values.key(name))
         if not answer.deleted:
             raise KeyError(name)
-        mirror.wait_for(answer.revision, self.client.timeout)
+        values.mirror.wait_for(answer.revision, client.timeout)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(sorted(self._name(key) for key in self._live().snapshot()))
+        values = self._values()
+        return iter(sorted(map(values.name, values.mirror.snapshot())))
 
     def __len__(self) -> int:
-        return len(self._live())
+        return len(self._values().mirror)
 
     def on_change(self, callback: OnChange) -> OnChange:
         """Call `callback(name, value)` after each change by any host. The value is None if it was deleted.
 
-        One thread makes all the calls, one after the other. A forked child makes them, too.
-        `on_change` can be used as a decorator.
+        One thread makes all the calls, one after the other. A forked child makes them, too. An `async def`
+        runs on the event loop that added it. `on_change` can be used as a decorator.
         """
+        values = self._values()
 
-        def changed(key: bytes, kv: KeyValue | None) -> None:
-            callback(self._name(key), None if kv is None else read_value(kv.value))
+        def changed(key: bytes, kv: KeyValue | None) -> object:
+            return callback(values.name(key), None if kv is None else read_value(kv.value))
 
-        self._live().on_change(changed)
+        values.mirror.on_change(changed)
         return callback
 
     def close(self) -> None:
         """Stop following the store until the next use."""
-        for mirror in self._mirrors.values():
-            mirror.close()
+        self._by_choice.clear()
+        for values in self._by_store_and_root.values():
+            values.mirror.close()
 
-    def _live(self) -> Mirror:
-        root = self._root()
-        if root not in self._mirrors:
-            self._mirrors.setdefault(root, Mirror(self.client, root))
-        return self._mirrors[root]
+    def _choice(self) -> Hashable:
+        # A subclass may choose the client itself, for example by tenant.
+        if self._given_client is None and type(self).client is Config.client:
+            return self.prefix, store_choice()
+        client = self.client
+        return self.prefix, client.urls, client.namespace
 
-    def _root(self) -> str:
-        return root_key(self.client, self.prefix)
+    def _values(self) -> _Values:
+        return self._by_choice.get(self._choice()) or self._look_up()[1]
 
-    def _name(self, key: bytes) -> str:
-        return unquote(key.decode(errors="replace").removeprefix(self._root()))
+    def _look_up(self) -> tuple[Client, _Values]:
+        """Read all settings, and have later reads use the store and the namespace that they name."""
+        # The choice comes first, so that a change by another thread is noticed at the next read.
+        choice = self._choice()
+        client = self.client
+        root = root_key(client, self.prefix)
+        where = (client.urls, root)
+        if where not in self._by_store_and_root:
+            self._by_store_and_root.setdefault(where, _Values(root, Mirror(client, root)))
+        self._by_choice[choice] = values = self._by_store_and_root[where]
+        return client, values
 
 
 def write_value(value: Any) -> bytes:

@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from types import FrameType
 
 from jobguard.errors import Compacted, NotHolder
@@ -12,6 +12,7 @@ from jobguard.etcd.wire import Compare
 from jobguard.lock import Seat
 from jobguard.locking.blocks import Block, Wait, check_arguments
 from jobguard.locking.held_places import HeldPlace, refuse_endless_wait
+from jobguard.locking.late_settings import warn_if_made_too_early
 from jobguard.locking.lock_queue import Contender, Place, root
 from jobguard.locking.waiting import take_turn
 from jobguard.session import Session
@@ -50,6 +51,10 @@ class Election(Block):
         if not self.is_leader():
             refuse_endless_wait(self._client, "election", self.name)
 
+    def _new_wait(self, timeout: float | None = None) -> AbstractContextManager[Wait]:
+        warn_if_made_too_early(self._client, f"election {self.name!r}")
+        return nullcontext(Wait(timeout))
+
     def _enter(self, wait: Wait, frame: FrameType) -> HeldPlace:
         if not self._campaign("", wait) or (place := self._elected) is None:
             raise NotHolder(f"not the leader of {self.name!r}: resign() was called during the campaign")
@@ -83,7 +88,8 @@ class Election(Block):
         """
         if timeout is None:
             self._before_block()
-        return self._campaign(value, Wait(timeout))
+        with self._new_wait(timeout) as wait:
+            return self._campaign(value, wait)
 
     def _campaign(self, value: str, wait: Wait) -> bool:
         self._after_fork()

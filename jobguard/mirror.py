@@ -27,6 +27,7 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
 from jobguard.etcd.workers_copy import WorkersCopy
 from jobguard.system import uwsgi
+from jobguard.system.event_loops import AwaitedCallback
 from jobguard.system.forks import after_fork, this_process
 from jobguard.system.threads import call_later, is_half_green, write_log
 from jobguard.watch import Batch, PulsedWatch, Watch
@@ -42,7 +43,7 @@ _CATCH_UP_S = 1.0
 _AFTER_FORK_S = 1.0
 """How long a forked child leaves the store alone. A daemon first closes all files, and many children exit."""
 
-OnChange = Callable[[bytes, KeyValue | None], None]
+OnChange = Callable[[bytes, KeyValue | None], object]
 
 
 class Mirror(Mapping[bytes, KeyValue]):
@@ -74,7 +75,7 @@ class Mirror(Mapping[bytes, KeyValue]):
         _with_callbacks[id(self)] = self
         if uwsgi.is_loading_site():
             uwsgi.call_in_workers(_start_uwsgi_worker)
-        self._while_followed(callback)
+        self._while_followed(AwaitedCallback(callback))
 
     def _while_followed(self, callback: OnChange) -> None:
         """Add a callback for which a forked child need not follow the store before it reads."""

@@ -18,6 +18,7 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Callable
 from enum import Enum
+from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from jobguard.errors import JobguardError, LeaseExpired
@@ -26,12 +27,14 @@ from jobguard.etcd.wire import Compare
 from jobguard.postgres.repeats import one_look
 from jobguard.system import uwsgi
 from jobguard.system.clock import boottime
+from jobguard.system.event_loops import AwaitedCallback
 from jobguard.system.forks import this_process
 from jobguard.system.threads import has_green_sockets, native_thread, write_log
 
 log = logging.getLogger("jobguard.session")
 
-Callback = Callable[[], None]
+Callback = Callable[[], object]
+C = TypeVar("C", bound=Callback)
 
 REPLACED = "the store has been replaced"
 RELEASED = "an operator has released it"
@@ -142,17 +145,17 @@ class Session:
         if self.state is State.LOST:
             raise LeaseExpired(f"lease {self.lease_id:x} has ended, or may have")
 
-    def on_suspect(self, callback: Callback) -> Callback:
+    def on_suspect(self, callback: C) -> C:
         """Call `callback` in a new thread each time half a TTL has passed without a renewal."""
         with self._registering:
-            self._on_suspect.append(callback)
+            self._on_suspect.append(AwaitedCallback(callback))
             self._start_watching()
         return callback
 
-    def on_lost(self, callback: Callback) -> Callback:
+    def on_lost(self, callback: C) -> C:
         """Call `callback` once, in a new thread, if the lease ends in any way but `close()`."""
         with self._registering:
-            self._on_lost.append(callback)
+            self._on_lost.append(AwaitedCallback(callback))
             self._start_watching()
         return callback
 

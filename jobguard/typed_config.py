@@ -1,6 +1,7 @@
 """Live configuration as one validated object, which is replaced when its values change.
 
-    class Database(msgspec.Struct, frozen=True):
+    @dataclass(frozen=True)
+    class Database:
         host: str
         port: int = 5432
 
@@ -14,26 +15,28 @@ the last good object, and `jobguard config get` names them.
 Invariant: an object has the values of one revision, so never half of a change.
 """
 
+import dataclasses
 import logging
 import os
 import secrets
 import socket
 import threading
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Any, Generic, TypeVar, get_origin
 from weakref import WeakKeyDictionary
 
 import msgspec
 
-from jobguard.errors import ConfigurationError, JobguardError
+from jobguard.errors import ConfigurationError, JobguardError, ServerError
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_mod, name_of, put_op, segment
 from jobguard.etcd.wire import KeyValue
 from jobguard.etcd.workers_copy import WorkersCopy
 from jobguard.inputs.harmful_text import encode_json
 from jobguard.inputs.masking import kept_text
+from jobguard.locking.late_settings import warn_if_made_too_early
 from jobguard.mirror import Mirror
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
@@ -46,7 +49,20 @@ from jobguard.system.struct_types import build_decoders
 
 log = logging.getLogger("jobguard.config")
 
-T = TypeVar("T", bound=msgspec.Struct)
+T = TypeVar("T")
+R = TypeVar("R")
+
+_TOO_MANY = "one change can have 64 values, and a type that uses `update` 127 fields. Change fewer at a time"
+_TOO_LARGE = (
+    "the values of one change can have about 450 kB, because the history keeps the old and the new ones. "
+    "jobguard.Config keeps no history, and can write or delete a value of 1.5 MB"
+)
+# The store's refusals have no codes of their own. Their texts are part of etcd's API.
+_LIMITS = {
+    "etcdserver: too many operations": _TOO_MANY,
+    "etcdserver: request is too large": _TOO_LARGE,
+    "message larger than max": _TOO_LARGE,
+}
 
 
 class TypedConfig(Generic[T]):
@@ -54,7 +70,9 @@ class TypedConfig(Generic[T]):
 
     Reads come from memory, also while the store cannot be reached.
 
-    >>> class Mail(msgspec.Struct, frozen=True):
+    >>> from dataclasses import dataclass
+    >>> @dataclass(frozen=True)
+    ... class Mail:
     ...     host: str
     ...     port: int = 25
     >>> mail = client.config("mail", Mail)
@@ -72,7 +90,7 @@ class TypedConfig(Generic[T]):
         self.kind = kind
         self._client = client
         self._root = root_key(client, self.prefix)
-        self._stored_names = {field.name: field.encode_name for field in msgspec.structs.fields(kind)}
+        self._stored_names = _stored_names(kind)
         self._mirror = Mirror(client, self._root)
         self._follows = False
         # This is the last object that fitted the type.
@@ -108,7 +126,7 @@ class TypedConfig(Generic[T]):
         returns, `value` has the change. After Unavailable or OutcomeUnknown it is safe to write the same
         again.
         """
-        given = {} if new is None else msgspec.structs.asdict(new)
+        given = {} if new is None else {name: getattr(new, name) for name in _stored_names(type(new))}
         given |= fields
         if unknown := given.keys() - self._stored_names.keys():
             raise ConfigurationError(f"{self.kind.__name__} has no field {min(unknown)!r}")
@@ -119,20 +137,22 @@ class TypedConfig(Generic[T]):
         if revision:
             self._mirror.wait_for(revision, self._client.timeout)
 
-    def on_change(self, callback: Callable[[T], None]) -> Callable[[T], None]:
+    def on_change(self, callback: Callable[[T], R]) -> Callable[[T], R]:
         """Call `callback(value)` after each change by any host, once for values that changed together.
 
         One thread makes all the calls, one after the other. Read `value` only after adding the callback, or a
-        change in between may be missed. A forked child makes the calls, too. `on_change` can be a decorator.
+        change in between may be missed. A forked child makes the calls, too. An `async def` runs on the event
+        loop that added it. `on_change` can be a decorator.
         """
         reported = self._latest()
 
-        def changed(key: bytes, kv: KeyValue | None) -> None:
+        def changed(key: bytes, kv: KeyValue | None) -> R | None:
             nonlocal reported
             value = self._latest()
-            if value is not None and value is not reported:
-                reported = value
-                callback(value)
+            if value is None or value is reported:
+                return None
+            reported = value
+            return callback(value)
 
         self._mirror.on_change(changed)
         return callback
@@ -153,6 +173,7 @@ class TypedConfig(Generic[T]):
             self._after_fork()
         if not self._follows:
             self._follows = True
+            warn_if_made_too_early(self._client, self._title)
             # Check each change at once, so that a refusal is reported even if the program does not read.
             self._mirror._while_followed(self._check_change)
         if self._mirror.snapshot() is not self._seen:
@@ -189,7 +210,7 @@ class TypedConfig(Generic[T]):
     def _replace_value(self, items: Mapping[bytes, KeyValue]) -> None:
         value = self._validated(self._read(items))
         # An equal object is not replaced, because a new object would make `on_change` call back.
-        if value != self._value:
+        if _contents(value) != _contents(self._value):
             self._value = value
 
     def _inherit_last_good(self) -> None:
@@ -248,10 +269,44 @@ class TypedConfig(Generic[T]):
             [compare_mod(self._key(name), kv.mod_revision if kv else 0) for name, kv in seen.items()],
             [put_op(self._key(name), wanted[name]) for name in changed],
         )
-        return step.send(self._client) or None
+        with explained_limits(self._title):
+            return step.send(self._client) or None
 
     def _key(self, name: str) -> bytes:
         return (self._root + segment(name)).encode()
+
+
+def _is_usable(kind: object) -> bool:
+    plain = get_origin(kind) or kind
+    if not isinstance(plain, type):
+        return False
+    options = getattr(plain, "__dataclass_params__", None)
+    return issubclass(plain, msgspec.Struct) or bool(options and options.frozen)
+
+
+def _stored_names(kind: Any) -> dict[str, str]:
+    """Return the name in the store for each field of a type. A Struct may rename its fields."""
+    plain = get_origin(kind) or kind
+    if dataclasses.is_dataclass(plain):
+        return {field.name: field.name for field in dataclasses.fields(plain)}
+    return {field.name: field.encode_name for field in msgspec.structs.fields(kind)}
+
+
+def _contents(value: Any) -> object:
+    """Return what to compare. A dataclass's own `==` may ignore a field, such as a password."""
+    return dataclasses.astuple(value) if dataclasses.is_dataclass(type(value)) else value
+
+
+@contextmanager
+def explained_limits(what: str) -> Iterator[None]:
+    """Explain why a change is too large. The store decides that, because its limits can be raised."""
+    try:
+        yield
+    except ServerError as error:
+        for refusal, limit in _LIMITS.items():
+            if refusal in error.text:
+                raise ServerError(error.code, f"{what} was not changed: {limit}") from error
+        raise
 
 
 def trimmed_prefix(prefix: str) -> str:
@@ -279,10 +334,10 @@ _configs: WeakKeyDictionary[EtcdClient, dict[tuple[str, type[Any]], TypedConfig[
 
 def config_of(client: EtcdClient, prefix: str, kind: type[T]) -> TypedConfig[T]:
     """Return the client's only TypedConfig for these values, so that asking for it again costs nothing."""
-    struct = get_origin(kind) or kind
-    if not isinstance(struct, type) or not issubclass(struct, msgspec.Struct):
+    if not _is_usable(kind):
         raise ConfigurationError(
-            f"the configuration {prefix!r} needs a subclass of msgspec.Struct as its type, not {kind!r}"
+            f"the configuration {prefix!r} needs a subclass of msgspec.Struct or a frozen dataclass as its "
+            f"type, not {kind!r}"
         )
     configs = _configs.setdefault(client, {})
     key = (trimmed_prefix(prefix), kind)

@@ -12,7 +12,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from functools import partial, wraps
 from types import FrameType
@@ -20,7 +20,8 @@ from typing import Any, ParamSpec, Self, TypeVar, cast
 
 from jobguard.errors import ConfigurationError
 from jobguard.locking.held_places import HeldPlace
-from jobguard.session import Callback, Session
+from jobguard.session import C, Callback, Session
+from jobguard.system.event_loops import AwaitedCallback
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -139,8 +140,9 @@ class Block(ABC):
     def _before_block(self) -> None:
         """Prepare a wait, or raise if the caller must not wait. This runs in the caller's own thread."""
 
-    def _new_wait(self) -> AbstractContextManager[Wait]:
-        return nullcontext(Wait())
+    @abstractmethod
+    def _new_wait(self, timeout: float | None = None) -> AbstractContextManager[Wait]:
+        """Begin a wait, in the caller's own thread. None means the object's default timeout."""
 
     @abstractmethod
     def _enter(self, wait: Wait, frame: FrameType) -> HeldPlace:
@@ -206,28 +208,28 @@ class Block(ABC):
         async with self:
             return await body
 
-    def on_suspect(self, callback: Callback) -> Callback:
+    def on_suspect(self, callback: C) -> C:
         """Call `callback` in a new thread each time half a TTL has passed without a renewal.
 
         Do not start new work after that. The callback also applies to later `with` blocks of this object.
         """
-        self._on_suspect.append(callback)
+        self._on_suspect.append(AwaitedCallback(callback))
         for session in self._sessions():
             session.on_suspect(callback)
         return callback
 
-    def on_lost(self, callback: Callback) -> Callback:
+    def on_lost(self, callback: C) -> C:
         """Call `callback` in a new thread if the lease ends, or an operator releases it, during the block.
 
         Use it to stop the work that relies on the lease. The callback applies to all blocks of this object,
-        also to later ones. In asyncio, notify the event loop: `loop.call_soon_threadsafe(task.cancel)`.
+        also to later ones. An `async def` runs on the event loop that added it, so it may cancel a task.
         A lost lease is renewed for at most two more TTLs, and then the next holder may start.
 
         >>> with client.lock("reports") as lock:
         ...     stop = threading.Event()
         ...     _ = lock.on_lost(stop.set)
         """
-        self._on_lost.append(callback)
+        self._on_lost.append(AwaitedCallback(callback))
         for session in self._sessions():
             session.on_lost(callback)
         return callback

@@ -12,6 +12,7 @@ from jobguard.operate.audited import Actor, commit, commit_all
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import NAME_BYTES_MAX
+from jobguard.typed_config import explained_limits
 
 
 class ValueChanged(JobguardError):
@@ -50,7 +51,9 @@ def put_config(
     replaced = before.value.decode(errors="replace") if before else ""
     audit = actor.audit("config", key, before=replaced, after=write_value(value).decode())
     seen = [] if revision is None else [compare_mod(full, revision)]
-    if not commit(client, audit, seen, [put_op(full, write_value(value))]):
+    with explained_limits(key):
+        is_set = commit(client, audit, seen, [put_op(full, write_value(value))])
+    if not is_set:
         raise ValueChanged(observe.config_value(client, key))
     return audit
 
@@ -62,7 +65,9 @@ def delete_config(client: Client, key: str, *, actor: Actor) -> Audit:
     if before is None:
         raise observe.NotFound(f"{key} is not set")
     audit = actor.audit("config", key, before=before.value.decode(errors="replace"))
-    if not commit(client, audit, [compare_mod(full, before.mod_revision)], [delete_op(full)]):
+    with explained_limits(key):
+        is_deleted = commit(client, audit, [compare_mod(full, before.mod_revision)], [delete_op(full)])
+    if not is_deleted:
         raise ValueChanged(observe.config_value(client, key))
     return audit
 
@@ -84,7 +89,9 @@ def roll_back_config(
         seen = [compare_mod(config_key(keys, change.key), change.revision) for change in differences]
         earlier = {config_key(keys, change.key): change.then for change in differences}
         writes = [put_op(full, value) if value else delete_op(full) for full, value in earlier.items()]
-        if not commit_all(client, audits, seen, writes):
+        with explained_limits(key or "the configuration"):
+            is_rolled_back = commit_all(client, audits, seen, writes)
+        if not is_rolled_back:
             raise _first_changed(client, differences)
     return differences
 

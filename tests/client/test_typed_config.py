@@ -1,6 +1,7 @@
 """Values that belong together are one validated object, and a program keeps the last good one."""
 
 import threading
+from dataclasses import dataclass, field, make_dataclass
 
 import msgspec
 import pytest
@@ -8,7 +9,7 @@ import pytest
 from jobguard import observe
 from jobguard.client import Client
 from jobguard.config import Config
-from jobguard.errors import ConfigurationError
+from jobguard.errors import ConfigurationError, ServerError
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
@@ -191,3 +192,52 @@ def test_closing_the_client_ends_its_threads_until_the_next_read(client: Client)
     client.close()
     assert not database._mirror._followers
     assert database.value == Database("db1")
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    user: str
+    password: str = field(default="", compare=False)
+    ports: Range = field(default_factory=Range)
+
+    def __post_init__(self) -> None:
+        if self.user == "root":
+            raise ValueError("root may not log in")
+
+
+def test_a_frozen_dataclass_is_written_read_and_checked(client: Client) -> None:
+    login = client.config("login", Login)
+    login.update(Login("shop", ports=Range(1, 2)))
+    assert login.value == Login("shop", ports=Range(1, 2))
+    login.update(password="new")
+    assert login.value.password == "new"
+    with pytest.raises(ConfigurationError, match="root may not log in"):
+        login.update(user="root")
+    with pytest.raises(ConfigurationError, match="Expected `str`, got `int`"):
+        login.update(user=5)
+    with pytest.raises(ConfigurationError, match="or a frozen dataclass"):
+        client.config("login", make_dataclass("Mutable", ["user"]))
+
+
+def test_a_change_of_too_many_values_is_refused_with_the_limit(client: Client) -> None:
+    names = [f"flag{number}" for number in range(127)]
+    flags = client.config("flags", msgspec.defstruct("Flags", [(name, bool, False) for name in names]))
+    with pytest.raises(ServerError, match="Flags was not changed: one change can have 64 values"):
+        flags.update(**dict.fromkeys(names[:65], True))
+    flags.update(**dict.fromkeys(names[:64], True))
+    assert sum(msgspec.structs.astuple(flags.value)) == 64
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("too_large", [600_000, 3_000_000])
+def test_a_change_of_too_many_bytes_is_refused_with_the_limit(client: Client, too_large: int) -> None:
+    database = client.config("db", Database)
+    database.update(host="a" * 450_000)
+    database.update(host="b" * 450_000)
+    with pytest.raises(ServerError, match="about 450 kB"):
+        database.update(host="c" * too_large)
+    untyped = Config("db", client)
+    untyped["host"] = "d" * 1_500_000
+    with pytest.raises(ServerError, match=r"db/host was not changed: .* 1.5 MB"):
+        untyped["host"] = "e" * 1_600_000
+    untyped.close()

@@ -264,8 +264,8 @@ def test_configuration_is_followed_in_the_child_too(client: Client) -> None:
         assert config["a"] == 2
 
     in_child(work)
-    with config._live()._follower()._changed:
-        config._live()._follower()._changed.wait_for(lambda: config["a"] == 2, 30)
+    with config._values().mirror._follower()._changed:
+        config._values().mirror._follower()._changed.wait_for(lambda: config["a"] == 2, 30)
     assert config["a"] == 2
     config.close()
 

@@ -1,0 +1,136 @@
+"""Notice that a program has named another store or namespace, without reading all settings again.
+
+In a Django site, reading the settings takes milliseconds. `store_choice` takes microseconds, so a caller can
+keep what it has read for as long as that result stays the same.
+
+A lock that was made before the Celery app keeps the environment's namespace. To move it would let old and new
+processes hold it together during an upgrade. So it stays, and warns.
+
+Invariant: this module never makes a Celery app load its configuration. During an import that is too early,
+and the handlers of `on_after_configure` that are connected later would never be called.
+"""
+
+import logging
+import os
+import sys
+from collections.abc import Hashable
+from copy import copy
+from dataclasses import dataclass, field
+from functools import cache
+from types import SimpleNamespace
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from jobguard.etcd.client import EtcdClient
+from jobguard.inputs.django_tests import in_django_tests
+from jobguard.settings import Settings
+
+log = logging.getLogger("jobguard.client")
+
+_VARIABLES = ("JOBGUARD_CONFIG_DIR", "JOBGUARD_ENDPOINTS", "JOBGUARD_NAMESPACE")
+
+
+def store_choice() -> Hashable:
+    """Return a value that changes when the program changes what selects its store and its namespace."""
+    return in_django_tests(), *map(os.environ.get, _VARIABLES), *map(_choice_of, _apps())
+
+
+def _apps() -> list[Any]:
+    """Return the Celery apps whose settings may apply, beginning with the current and the default one."""
+    state = sys.modules.get("celery._state")
+    if state is None:
+        return []
+    chosen = filter(None, (getattr(state._tls, "current_app", None), state.default_app))
+    return list(dict.fromkeys((*chosen, *(app for app in list(state._apps) if app.set_as_current))))
+
+
+def _choice_of(app: Any) -> Hashable:
+    layers = app.conf.maps if app.configured else [app._preconf]
+    return id(app), id(app._config_source), repr([_written(name, app, layers) for name in _VARIABLES])
+
+
+def _written(variable: str, app: Any, layers: list[Any]) -> list[Any]:
+    """Return all values that these layers of an app's configuration have for a setting."""
+    # `conf.get` is too slow. It derives four keys from each spelling, and raises an exception for each.
+    values = [layer.get(key) for key in _spellings(variable, app.namespace) for layer in layers]
+    return [value for value in values if value is not None]
+
+
+@cache
+def _spellings(variable: str, celery_namespace: str | None) -> tuple[str, ...]:
+    prefix = f"{(celery_namespace or 'CELERY').rstrip('_')}_"
+    in_its_case = str.upper if prefix.isupper() else str.lower
+    keys = (variable.lower(), in_its_case(prefix + variable), variable, f"CELERY_{variable}")
+    return tuple(dict.fromkeys(keys))
+
+
+# --- clients that were made too early -----------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _Origin:
+    """The settings from which a client was made, and the results of `store_choice` compared with them."""
+
+    settings: Settings
+    compared: set[Hashable] = field(default_factory=set)
+
+
+_origins: WeakKeyDictionary[EtcdClient, _Origin] = WeakKeyDictionary()
+
+
+def note_origin(client: EtcdClient, settings: Settings) -> None:
+    """Note that the program expects `client` to use the store that its settings name."""
+    _origins[client] = _Origin(settings)
+
+
+def warn_if_made_too_early(client: EtcdClient, title: str) -> None:
+    """Warn, once for each client, if the settings now name another store or namespace than it uses."""
+    origin = _origins.get(client)
+    if origin is None:
+        return
+    try:
+        choice = store_choice()
+        if choice in origin.compared:
+            return
+        origin.compared.add(choice)
+        now = _settings_so_far()
+    except Exception as error:  # noqa: BLE001 - a configuration is the project's code, which no lock needs
+        log.debug("%s cannot be compared with the settings: %r", title, error)
+        return
+    difference = _difference(origin.settings, now) if now else ""
+    if difference and _origins.pop(client, None):
+        log.warning(
+            "%s %s, so other processes may not share it. Configure your Celery app before you call "
+            "jobguard.client(), or set the store and the namespace in the environment",
+            *(title, difference),
+        )
+
+
+def _difference(then: Settings, now: Settings) -> str:
+    if set(then.endpoints).isdisjoint(now.endpoints):
+        return "stays in its store, but the settings now name another one"
+    if then.namespace != now.namespace:
+        return f"stays in the namespace {then.namespace!r}, but the settings now name {now.namespace!r}"
+    return ""
+
+
+def _settings_so_far() -> Settings | None:
+    """Return the settings, or None if only loading several Celery apps would show which of them applies."""
+    apps = _apps()
+    if all(app.configured for app in apps):
+        return Settings.current()
+    # This leaves out Celery's stand-in for a missing app.
+    own = [app for app in apps if app.set_as_current or app.fixups]
+    return Settings.from_app(_preview(own[0])) if len(own) == 1 else None
+
+
+def _preview(app: Any) -> Any:
+    """Return an object whose `conf` has the store and the namespace that the app has been given so far."""
+    if app.configured:
+        return app
+    loader = copy(app.loader)
+    if app._config_source:
+        loader.config_from_object(app._config_source)
+    layers = [layer for layer in (app._preconf, loader.conf) if layer is not None]
+    written = {name: _written(name, app, layers) for name in _VARIABLES}
+    return SimpleNamespace(conf={name: values[0] for name, values in written.items() if values})

@@ -1,0 +1,126 @@
+"""A program may name its store after it has made a lock or a configuration."""
+
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+from weakref import WeakSet
+
+import pytest
+from celery import Celery, _state
+
+import jobguard
+from jobguard import Client, Config, Settings
+from tests.harness.stores import Cluster
+
+USES: dict[str, Callable[[Client], Any]] = {
+    "lock": lambda client: client.lock("x"),
+    "semaphore": lambda client: client.semaphore("x", 2),
+    "election": lambda client: client.election("x"),
+    "once": lambda client: client.once("x", every="1d"),
+}
+
+
+@pytest.fixture
+def early(store: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    """The client of a process that has no Celery app yet."""
+    monkeypatch.setattr(_state, "_apps", WeakSet())
+    monkeypatch.setattr(_state, "default_app", None)
+    monkeypatch.setattr(_state._tls, "current_app", None)
+    monkeypatch.setenv("JOBGUARD_ENDPOINTS", ",".join(store.endpoints))
+    monkeypatch.setenv("JOBGUARD_NAMESPACE", namespace)
+    with jobguard.client() as client:
+        yield client
+
+
+@pytest.mark.parametrize("use", USES)
+def test_what_was_made_before_the_app_warns_once(
+    early: Client, use: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    work = USES[use](early)(lambda: early.prefix(early.key("")).count)
+    Celery("shop").conf.jobguard_namespace = "shop"
+    assert work() > 0
+    work()
+    warning = f"{use} 'x' stays in the namespace {early.namespace!r}, but the settings now name 'shop'"
+    assert caplog.text.count(warning) == 1
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize(
+    ("name", "value", "warns"),
+    [("ENDPOINTS", "http://127.0.0.1:1", True), ("TIMEOUT", 7, False), ("TYPO", 7, False)],
+)
+def test_only_another_store_is_worth_a_warning_and_the_app_is_not_loaded_for_it(
+    early: Client, caplog: pytest.LogCaptureFixture, name: str, value: object, warns: bool, is_loaded: bool
+) -> None:
+    app = Celery("shop")
+    app.config_from_object(SimpleNamespace(**{f"CELERY_JOBGUARD_{name}": value}), namespace="CELERY")
+    if is_loaded:
+        app.conf.get("timezone")
+    with early.lock("x"):
+        assert app.configured is is_loaded
+    assert ("the settings now name" in caplog.text) is warns
+
+
+@pytest.mark.usefixtures("early")
+def test_a_client_with_its_own_endpoints_never_warns(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    Celery("shop").conf.jobguard_namespace = "shop"
+    with client.lock("x"):
+        assert not caplog.text
+
+
+@pytest.mark.parametrize("where", ["environment", "app", "settings module", "defaults", "new app"])
+def test_reads_skip_the_settings_until_the_program_changes_them(
+    early: Client, monkeypatch: pytest.MonkeyPatch, where: str
+) -> None:
+    module = SimpleNamespace()
+    app = Celery("shop")
+    app.config_from_object(module, namespace="SHOP")
+    later = f"{early.namespace}-later"
+    changes: dict[str, Callable[[], object]] = {
+        "environment": lambda: monkeypatch.setenv("JOBGUARD_NAMESPACE", later),
+        "app": lambda: app.conf.update(jobguard_namespace=later),
+        "settings module": lambda: setattr(module, "SHOP_JOBGUARD_NAMESPACE", later),
+        "defaults": lambda: app.add_defaults({"jobguard_namespace": later}),
+        "new app": lambda: Celery("billing", changes={"jobguard_namespace": later}),
+    }
+    with closing(Config("flags")) as flags:
+        flags["sale"] = True
+        assert flags["sale"]
+        monkeypatch.setattr(Settings, "current", read := Mock(wraps=Settings.current))
+        assert dict(flags) == {"sale": True}
+        read.assert_not_called()
+        changes[where]()
+        assert dict(flags) == {}
+    jobguard.client().close()
+
+
+@pytest.mark.usefixtures("early")
+def test_a_typo_that_is_saved_in_the_folder_breaks_no_running_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "settings.toml").touch()
+    monkeypatch.setenv("JOBGUARD_CONFIG_DIR", str(tmp_path))
+    with jobguard.client(), closing(Config("flags")) as flags:
+        flags["sale"] = True
+        (tmp_path / "settings.toml").write_text("timeuot = 3")
+        assert flags["sale"]
+
+
+def test_a_subclass_chooses_the_client_for_each_read(client: Client, other: Client) -> None:
+    other.namespace += "-other"
+    tenant = client
+
+    class OfTenant(Config):
+        @property
+        def client(self) -> Client:
+            return tenant
+
+    with closing(OfTenant("flags")) as flags:
+        flags["sale"] = True
+        tenant = other
+        assert "sale" not in flags
