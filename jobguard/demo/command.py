@@ -58,7 +58,7 @@ def demo(kill: bool, broker: str | None, keep: bool) -> None:
     system = DemoSystem(folder=folder, broker=broker, web_token=token)
     failed = True
     try:
-        with stopped_at_the_end(system):
+        with stopped_at_the_end(system.processes):
             failed = not run(system, say, kill)
     except KeyboardInterrupt:
         failed = kill

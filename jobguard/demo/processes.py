@@ -11,7 +11,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -150,17 +150,6 @@ class DemoSystem:
         self.launch(name)
         return f"{name:9} pid {self.processes[name].pid:<8} {details}"
 
-    def stop(self) -> None:
-        deadline = time.monotonic() + STOP_SECONDS
-        for names in ((*BEATS, *WORKERS, "web"), STORES, ("broker",)):
-            group = [self.processes[name] for name in names if name in self.processes]
-            for process in group:
-                if process.runs():
-                    # Only the main process gets the signal, because it stops its pool processes itself.
-                    os.kill(process.pid, signal.SIGTERM)
-            for process in group:
-                process.stop(deadline)
-
     def kill(self, name: str) -> None:
         """Kill a process and its pool processes at once, as if its host had lost power."""
         killed = self.processes[name]
@@ -254,19 +243,31 @@ class DemoSystem:
             time.sleep(0.1)
 
 
+def _stop_in_order(processes: Mapping[str, DemoProcess]) -> None:
+    deadline = time.monotonic() + STOP_SECONDS
+    for names in ((*BEATS, *WORKERS, "web"), STORES, ("broker",)):
+        group = [processes[name] for name in names if name in processes]
+        for process in group:
+            if process.runs():
+                # Only the main process gets the signal, because it stops its pool processes it
+                os.kill(process.pid, signal.SIGTERM)
+        for process in group:
+            process.stop(deadline)
+
+
 @contextmanager
-def stopped_at_the_end(system: DemoSystem) -> Iterator[DemoSystem]:
-    """Stop every process of `system` when the `with` block ends, also after an error or a signal."""
+def stopped_at_the_end(processes: Mapping[str, DemoProcess]) -> Iterator[None]:
+    """Stop the processes when the `with` block ends, also after an error or a signal."""
     # SIGTERM and SIGHUP end the demonstration as Ctrl-C does.
     also = (signal.SIGTERM, signal.SIGHUP)
     previous = {number: signal.signal(number, signal.default_int_handler) for number in also}
     try:
-        yield system
+        yield
     finally:
         for number in (signal.SIGINT, *also):
             # A second Ctrl-C must not leave processes behind.
             signal.signal(number, signal.SIG_IGN)
-        system.stop()
+        _stop_in_order(processes)
         for number, handler in {**previous, signal.SIGINT: signal.default_int_handler}.items():
             signal.signal(number, handler)
 

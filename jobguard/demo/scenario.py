@@ -4,7 +4,6 @@ Invariant: the check does not rely on what the scenario remembers. It reads from
 and from the outbox which e-mails were sent.
 """
 
-import json
 import os
 import signal
 import time
@@ -20,9 +19,9 @@ from celery import Celery
 from jobguard import observe
 from jobguard.client import Client
 from jobguard.config import Config
-from jobguard.demo import outbox
+from jobguard.demo import leaders, outbox
 from jobguard.demo.outbox import RECIPIENTS
-from jobguard.demo.processes import BEATS, STORES, WORKERS, DemoError, DemoSystem
+from jobguard.demo.processes import BEATS, WORKERS, DemoError, DemoSystem
 from jobguard.demo.report import Say, title
 from jobguard.demo.stuck_lock import release_a_stuck_lock
 from jobguard.errors import JobguardError
@@ -214,20 +213,10 @@ class Scenario:
         return [decode(kv.value, Done) for kv in self.client.prefix(self.keys.prefix("done", JOB)).kvs]
 
     def leading_beat(self) -> str | None:
-        candidates = self.client.prefix(self.keys.prefix("elections", "beat")).kvs
-        if not candidates:
-            return None
-        # The beat with the oldest election key leads.
-        leader = min(candidates, key=lambda kv: kv.create_revision)
-        return self.system.name_of(json.loads(leader.value)["pid"])
+        return leaders.leading_beat(self.system, self.client)
 
     def store_leader(self) -> str | None:
-        """Return the store node that all running nodes call their leader; None if they do not agree."""
-        running = {s: self.system.endpoints[s] for s in STORES if self.system.processes[s].runs()}
-        statuses = {store: self.client.status(url) for store, url in running.items()}
-        ids = {status.header.member_id: store for store, status in statuses.items() if status.header}
-        named = {ids.get(status.leader) for status in statuses.values()}
-        return named.pop() if len(named) == 1 else None
+        return leaders.store_leader(self.system, self.client)
 
     def kill(self, name: str, why: str) -> datetime:
         pid = self.system.processes[name].pid
