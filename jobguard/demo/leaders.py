@@ -23,3 +23,10 @@ def store_leader(system: DemoSystem, client: Client) -> str | None:
     ids = {status.header.member_id: store for store, status in statuses.items() if status.header}
     named = {ids.get(status.leader) for status in statuses.values()}
     return named.pop() if len(named) == 1 else None
+
+
+def who_leads(system: DemoSystem, client: Client) -> str | None:
+    """Name both leaders in a line. Return None until both are running processes."""
+    beat = leading_beat(system, client)
+    node = store_leader(system, client)
+    return f"LEADERS: {beat} leads the beats, and {node} leads the store" if beat and node else None

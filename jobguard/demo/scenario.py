@@ -88,6 +88,7 @@ class Scenario:
     def play(self) -> Result:
         self.say("step 1: everything runs; the first digest goes out")
         self.digest_after(datetime.min.replace(tzinfo=UTC))
+        self.say_who_leads()
         self.deliver_it_twice()
         self.kill_the_worker_in_mid_body()
         self.kill_the_leading_beat()
@@ -225,8 +226,12 @@ class Scenario:
         self.say(f"        killed {name} (pid {pid}): {why}")
         return datetime.now(UTC)
 
+    def say_who_leads(self) -> None:
+        self.say(self.until(lambda: leaders.who_leads(self.system, self.client), "a beat and a node to lead"))
+
     def restart_killed_process(self) -> None:
         assert self.killed is not None
+        self.say_who_leads()
         self.system.launch(self.killed)
         self.say(f"        {self.killed} is started again")
         self.killed = None

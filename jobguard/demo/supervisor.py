@@ -1,13 +1,15 @@
-"""Restart each process of the demonstration that the user kills, and say when the jobs have recovered."""
+"""Restart each process of the demonstration that the user kills, and say who leads and what is wrong."""
 
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from threading import Event, Thread
 
 from kombu.exceptions import OperationalError
 
 from jobguard import observe
 from jobguard.client import Client
+from jobguard.demo.leaders import who_leads
 from jobguard.demo.processes import DemoSystem
 from jobguard.demo.report import Say
 from jobguard.demo.scenario import deliver_again
@@ -28,21 +30,36 @@ class Supervisor:
         self._restart_at: dict[str, float] = {}
         self._status_at = 0.0
         self._last_status: list[str] = []
+        self._last_leaders: str | None = None
+        self._has_delivered_twice = False
+        self._ended = Event()
 
     def run(self) -> None:
-        has_delivered_twice = False
-        while True:
-            self._restart_killed_processes()
-            # The user may have killed the store or the broker, and waiting for them would delay a restart.
-            if not self._restart_at:
-                with suppress(JobguardError, OperationalError):
-                    has_delivered_twice = has_delivered_twice or bool(
-                        deliver_again(self._system, self._client)
-                    )
-                    # Until a digest runs, the beats and workers are still starting.
-                    if has_delivered_twice:
-                        self._say_new_status()
-            time.sleep(_ROUND_S)
+        # The user may have killed the store or the broker, and waiting for them must not delay a restart.
+        Thread(target=self._comment, name="commentary", daemon=True).start()
+        try:
+            while True:
+                self._restart_killed_processes()
+                time.sleep(_ROUND_S)
+        finally:
+            self._ended.set()
+
+    def _comment(self) -> None:
+        while not self._ended.wait(_ROUND_S):
+            with suppress(JobguardError):
+                self._say_new_leaders()
+            with suppress(JobguardError, OperationalError):
+                # Until a digest runs, the beats and workers are still starting, so only a kill is news.
+                if self._has_delivered_twice or self._restart_at:
+                    self._say_new_status()
+                else:
+                    self._has_delivered_twice = bool(deliver_again(self._system, self._client))
+
+    def _say_new_leaders(self) -> None:
+        leaders = who_leads(self._system, self._client)
+        if leaders and leaders != self._last_leaders:
+            self._last_leaders = leaders
+            self._say(leaders)
 
     def _restart_killed_processes(self) -> None:
         for name, process in self._system.processes.items():
@@ -53,6 +70,7 @@ class Supervisor:
                 self._system.kill(name)
                 self._restart_at[name] = time.monotonic() + RESTART_AFTER_S
                 self._say(f"{name} was killed; its supervisor starts it again in {RESTART_AFTER_S} s")
+                self._last_leaders = None
             elif time.monotonic() >= self._restart_at[name]:
                 del self._restart_at[name]
                 self._system.launch(name)
@@ -64,7 +82,7 @@ class Supervisor:
             return
         self._status_at = time.monotonic() + _STATUS_EVERY_S
         lines = list(status_lines(observe.status(self._client), self._system.web_url))
-        if lines != self._last_status:
+        if lines != self._last_status and not self._ended.is_set():
             self._last_status = lines
             for line in lines:
                 self._say(line)

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -96,6 +97,11 @@ def test_a_worker_that_starts_after_the_sender_was_changed_has_the_new_one(
         assert outbox.workers_that_saw(tx, "new@example.org") == {"worker2"}
 
 
+def read_until(process: "subprocess.Popen[str]", pattern: str) -> re.Match[str]:
+    assert process.stdout is not None
+    return next(filter(None, (re.search(pattern, line) for line in process.stdout)))
+
+
 @pytest.fixture
 def running() -> Iterator["subprocess.Popen[str]"]:
     process = subprocess.Popen(COMMAND, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
@@ -111,19 +117,30 @@ def running() -> Iterator["subprocess.Popen[str]"]:
 def test_after_the_kill_of_a_busy_worker_the_demo_says_that_all_is_well(
     running: "subprocess.Popen[str]",
 ) -> None:
-    assert running.stdout is not None
-    lines = running.stdout
-
-    def read_until(pattern: str) -> re.Match[str]:
-        return next(filter(None, (re.search(pattern, line) for line in lines)))
-
-    pids = dict(re.findall(r"(\w+) (\d+)", read_until("whatever you like: (.*)")[1]))
-    read_until("STATUS: ")
-    worker = read_until(r"digest \S+  claimed by (\w+)")[1]
+    pids = dict(re.findall(r"(\w+) (\d+)", read_until(running, "whatever you like: (.*)")[1]))
+    read_until(running, "STATUS: ")
+    worker = read_until(running, r"digest \S+  claimed by (\w+)")[1]
     os.kill(int(pids[worker]), signal.SIGKILL)
-    read_until(f"{worker} is started again, with pid")
-    read_until("STATUS: All is well")
-    read_until("A rerun has finished the interrupted run of digest")
+    read_until(running, f"{worker} is started again, with pid")
+    read_until(running, "STATUS: All is well")
+    read_until(running, "A rerun has finished the interrupted run of digest")
+
+
+@pytest.mark.release
+def test_the_demo_names_each_new_leader_and_a_lost_node(running: "subprocess.Popen[str]") -> None:
+    leaders = r"(beat\d) leads the beats, and (store\d) leads the store"
+    pids = dict(re.findall(r"(\w+) (\d+)", read_until(running, "whatever you like: (.*)")[1]))
+    beat, _ = read_until(running, leaders).groups()
+    os.kill(int(pids[beat]), signal.SIGKILL)
+    read_until(running, f"{beat} was killed")
+    successor, node = read_until(running, leaders).groups()
+    assert successor != beat
+
+    os.kill(int(pids[node]), signal.SIGKILL)
+    assert running.stdout is not None
+    before_restart = "".join(takewhile(lambda line: f"{node} is started again" not in line, running.stdout))
+    assert re.findall(leaders, before_restart)[-1][1] != node
+    assert f"has lost {node}" in before_restart
 
 
 @pytest.mark.release
