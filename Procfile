@@ -1,4 +1,4 @@
-broker: .venv/bin/python -m valkeylite --port 6390
+broker: .venv/bin/redis-server --port 6390 --bind 127.0.0.1 --save "" --dir .demo
 store1: .venv/bin/jobguard store --name s1 --data-dir .demo/s1.jobguard --listen-client-urls http://127.0.0.1:2379 --listen-peer-urls http://127.0.0.1:2380 --initial-cluster s1=http://127.0.0.1:2380,s2=http://127.0.0.1:2382,s3=http://127.0.0.1:2384
 store2: .venv/bin/jobguard store --name s2 --data-dir .demo/s2.jobguard --listen-client-urls http://127.0.0.1:2381 --listen-peer-urls http://127.0.0.1:2382 --initial-cluster s1=http://127.0.0.1:2380,s2=http://127.0.0.1:2382,s3=http://127.0.0.1:2384
 store3: .venv/bin/jobguard store --name s3 --data-dir .demo/s3.jobguard --listen-client-urls http://127.0.0.1:2383 --listen-peer-urls http://127.0.0.1:2384 --initial-cluster s1=http://127.0.0.1:2380,s2=http://127.0.0.1:2382,s3=http://127.0.0.1:2384

@@ -33,11 +33,11 @@ def main() -> int:
     measured = compare(options.rounds)
     ratios = {kind: ratios_of(times) for kind, times in measured.items()}
     print(f"99th percentile of {PUTS} puts, in ms: median (least – most) of {options.rounds}\n")
-    print("| beside | etcd 3.5.1 | × | jobguard store | × |")
+    print("| beside | etcd | × | jobguard store | × |")
     print("|---|---|---|---|---|")
     for name in NEIGHBOURS:
         columns = [
-            f"{spell(measured[kind][name])} | {ratios[kind][name]:.2f}" for kind in ("etcd", "jobguard")
+            f"{spell(measured[kind][name])} | {ratios[kind][name]:.2f}" for kind in ("etcd-now", "jobguard")
         ]
         print(f"| {name} | {' | '.join(columns)} |")
     missed = [name for name, ratio in ratios["jobguard"].items() if ratio > RATIO_MAX]

@@ -52,7 +52,7 @@ def report(loads: dict[tuple[str, int], Turns]) -> str:
         (
             *load,
             *(turns.median(kind, "rate") for kind in KINDS),
-            turns.ratio("jobguard", "etcd", "rate"),
+            turns.ratio("jobguard", "etcd-now", "rate"),
             *(turns.median(kind, "cpu") for kind in KINDS),
         )
         for load, turns in loads.items()

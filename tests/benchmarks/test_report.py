@@ -50,7 +50,7 @@ def test_tasks_are_compared_with_plain_celery() -> None:
 
 
 def test_noise_is_not_published_as_a_ratio() -> None:
-    rates = {"etcd": (440.0, 440.0), "jobguard": (220.0, 880.0)}
+    rates = {"etcd-now": (440.0, 440.0), "jobguard": (220.0, 880.0)}
     turns = Turns({kind: [{"rate": each} for each in turns] for kind, turns in rates.items()})
     lines = requests.report({("put", 1): turns}).splitlines()
     assert "| put | 1 | 550 | 440 | too noisy (0.50 to 2.00) | – | – |" in lines

@@ -14,14 +14,16 @@ from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
 from jobguard.observe import Cluster, Member
 from jobguard.operate import members as membership
+from tests.harness import debian
 from tests.harness.ports import REFUSING, free_ports
-from tests.harness.stores import BIN, Kind, Node, eventually, running
 from tests.harness.stores import Cluster as Store
+from tests.harness.stores import Kind, Node, eventually, running
 
-PROGRAM = {
-    "jobguard": [sys.executable, "-m", "jobguard_store"],
-    "etcd": [str(BIN / "etcd"), "--log-level", "warn"],
-}
+
+def program_of(kind: Kind) -> list[str]:
+    if kind == "jobguard":
+        return [sys.executable, "-m", "jobguard_store"]
+    return [str(debian.program(*debian.ETCD_NOW)), "--log-level", "warn"]
 
 
 @pytest.fixture
@@ -83,7 +85,7 @@ def moved(store: Store, heir: str) -> bool:
 def newcomer(store: Store, command: list[str], directory: Path) -> Node:
     flags = command[2:]
     url = flags[flags.index("--listen-client-urls") + 1]
-    program = [*PROGRAM[store.kind], *flags, "--data-dir", str(directory / "new")]
+    program = [*program_of(store.kind), *flags, "--data-dir", str(directory / "new")]
     return Node("s4", url, program, directory / "new.log")
 
 

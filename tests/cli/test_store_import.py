@@ -19,7 +19,7 @@ from tests.harness.stores import Cluster, Kind
 @pytest.fixture
 def source(kind: Kind, stores: Callable[[Kind], Cluster]) -> Iterator[Client]:
     """The store of the other kind."""
-    with Client(stores("etcd" if kind == "jobguard" else "jobguard").endpoints, timeout=30) as source:
+    with Client(stores("etcd-now" if kind == "jobguard" else "jobguard").endpoints, timeout=30) as source:
         yield source
 
 

@@ -32,6 +32,7 @@ BUSYBOX = ("busybox", "usr", _STABLE)  # that of Debian 12 has no crond
 FAKEROOT = ("fakeroot", "usr")
 CURL = ("curl", "usr/bin/curl")
 POSTGRESQL = ("postgresql", "usr/lib/postgresql")
+REDIS = ("redis-server", "usr/bin/redis-server")
 PGBOUNCER = ("pgbouncer", "usr/sbin/pgbouncer")
 MARIADB = ("mariadb-server-core", "usr")
 NSPAWN = ("systemd-container", "usr/bin/systemd-nspawn")
@@ -56,6 +57,7 @@ _WITH_ALL_DEPENDENCIES = {
         "nginx",
         "pgbouncer",
         "postgresql",
+        "redis-server",
         "systemd",
         "systemd-container",
     ),
@@ -98,7 +100,7 @@ def mirror() -> str:
 def _fetch(package: str, folder: Path, suite: str) -> None:
     if shutil.which("apt-get") is None:
         raise OSError("this machine has no apt-get")
-    print(f"Fetching Debian's package {package}, which the tests need (once)", flush=True)
+    print(f"Fetching Debian's package {package} (once)", flush=True)
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".fetching-") as workplace:
         unpacked = Path(workplace, "unpacked")

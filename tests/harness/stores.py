@@ -27,12 +27,12 @@ from tests.harness.gateway import Gateway, b64
 from tests.harness.patience import ANSWER_S, OutOfTime
 from tests.harness.ports import free_ports
 
+# "etcd34" and "etcd-now" are Debian's builds. "etcd" is 3.5.1, and is only for tests/parity, which says why.
 Kind = Literal["jobguard", "etcd", "etcd34", "etcd-now", "postgres"]
-KINDS: tuple[Kind, ...] = ("jobguard", "etcd")
-# The plugin's tests pause stores, which etcd 3.5.1 may not survive: see `etcd`.
-PLUGINS_KINDS: tuple[Kind, ...] = ("jobguard", "etcd-now")
-# The client promises to work also with etcd 3.4, as Debian has it, and with the newest etcd.
-CLIENTS_KINDS: tuple[Kind, ...] = (*KINDS, "etcd34", "etcd-now", "postgres")
+KINDS: tuple[Kind, ...] = ("jobguard", "etcd-now")
+PLUGINS_KINDS = KINDS
+# The client promises to work also with etcd 3.4.
+CLIENTS_KINDS: tuple[Kind, ...] = (*KINDS, "etcd34", "postgres")
 CHAOS_STORES = ("jobguard", "postgres", "pgbouncer")
 # With "postgres" or "pgbouncer", the plugin's tests use that in place of our store: see `make test-postgres`.
 IN_PLACE_OF_OURS = os.environ.get("JOBGUARD_TEST_STORE", "")

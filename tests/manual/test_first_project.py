@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness import redis_program
 from tests.harness.pages import Shell, blocks, shows, steps
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
@@ -51,6 +52,7 @@ def test_a_flask_project_gets_three_nodes_two_beats_and_a_released_lock(tmp_path
     (tmp_path / "shop.py").write_text(*blocks(page, "python"))
     (tmp_path / "Procfile").write_text(*blocks(page, "procfile"))
     _, start, look, release, stop = blocks(page, "console")
+    redis_program.program()
     with closing(Shell(tmp_path)) as shell:
         # A busy machine must not look like an outage.
         shell.run("set -m; export JOBGUARD_SESSION_TTL=120 JOBGUARD_TIMEOUT=60")

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import postgres
+from tests.harness import postgres, redis_program
 from tests.harness.pages import Shell, steps
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
@@ -119,6 +119,7 @@ def page(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
 @pytest.mark.release
 @pytest.mark.timeout(1500)
 def test_a_reader_sees_what_the_tutorial_shows(page: str, tmp_path: Path) -> None:
+    redis_program.program()
     with closing(Reader(tmp_path)) as reader:
         reader.follow(page)
         eventually(lambda: not reader.shell.running(), 240, "the last step ends every process")

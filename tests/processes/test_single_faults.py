@@ -368,7 +368,7 @@ def test_certificates_are_named_a_month_before_they_expire(
         says(store.endpoints, "doctor", "fix: renew the certificate", **tls.environment)
 
 
-@pytest.mark.parametrize("kind", ["jobguard", "etcd"])
+@pytest.mark.parametrize("kind", ["jobguard", "etcd-now"])
 def test_the_doctor_warns_of_users_without_peer_certificates(kind: Kind, tmp_path: Path) -> None:
     with running(kind, tmp_path) as store, store.nodes[0].gateway() as gateway:
         assert " access " not in told(store.endpoints, "doctor").stdout  # loopback alone is not open

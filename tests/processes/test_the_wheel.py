@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.harness import redis_broker
 from tests.harness.gateway import Gateway
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
@@ -65,10 +66,11 @@ def test_with_the_extra_redis_celery_can_use_one(wheel: Path, environment: Envir
 
 
 def test_the_demo_kills_worker_beat_and_store_and_each_run_is_once_only(
-    wheel: Path, environment: Environment
+    wheel: Path, environment: Environment, tmp_path: Path
 ) -> None:
-    environment.install(f"{wheel}[demo]")
-    printed = environment.run("jobguard", "demo", "--exit")
+    environment.install(f"{wheel}[store,ui,redis]")
+    with redis_broker.running(tmp_path) as broker:
+        printed = environment.run("jobguard", "demo", "--exit", "--broker", broker.url)
     assert "Once-only:" in printed
     for step in (
         "rejected attempt 1: already",
