@@ -7,12 +7,11 @@ PYTHON ?= $(shell $(SYSTEM) -c 'import ensurepip' 2>/dev/null && echo $(SYSTEM) 
 ON     :=
 VENV   := .venv$(if $(ON),/$(ON))
 BIN    := $(VENV)/bin
-# Each of these files says that an extra of pyproject.toml, or honcho, is installed.
+# Each of these files says that an extra of pyproject.toml is installed.
 DEMO   := $(VENV)/.demo
 TEST   := $(VENV)/.test
 READY  := $(VENV)/.dev
 PACK   := $(VENV)/.release
-HONCHO := $(VENV)/.honcho
 SCRIPT := $(BIN)/python -m tests.harness.process_tree $(BIN)/python
 PYTEST := $(SCRIPT) -m pytest
 # More would starve the real leases and timeouts of a machine with two cores.
@@ -79,13 +78,8 @@ redis: | $(VENV)/pyvenv.cfg
 demo: $(DEMO) redis
 	@PATH="$$PATH:$(CURDIR)/$(BIN)" $(BIN)/jobguard demo $(ARGS)
 
-$(HONCHO): $(DEMO)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt honcho
-	@touch $@
-
-up: $(HONCHO) redis
-	@mkdir -p .demo
-	@PYTHONUNBUFFERED=1 $(BIN)/honcho start
+up: $(DEMO) redis
+	@$(BIN)/python -m jobguard.demo.procfile
 
 # The order of a set must not decide a result. tests/harness/seeds.py seeds the rest.
 test test-slow test-release test-postgres bounds: export PYTHONHASHSEED = 0

@@ -246,7 +246,8 @@ class DemoSystem:
 
 def _stop_in_order(processes: Mapping[str, DemoProcess]) -> None:
     deadline = time.monotonic() + STOP_SECONDS
-    for names in ((*BEATS, *WORKERS, "web"), STORES, ("broker",)):
+    clients = [name for name in processes if name not in (*STORES, "broker")]
+    for names in (clients, STORES, ("broker",)):
         group = [processes[name] for name in names if name in processes]
         for process in group:
             if process.runs():
