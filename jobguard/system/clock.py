@@ -53,5 +53,6 @@ def same_zone(one: str, other: str) -> bool:
 
 
 def _name_of(file: Path) -> str:
-    name = str(file.resolve()).partition("zoneinfo/")[2]
+    # On some Macs, the folder is called zoneinfo.default.
+    name = str(file.resolve()).replace("zoneinfo.default/", "zoneinfo/").partition("zoneinfo/")[2]
     return "UTC" if _UTC.fullmatch(name) else name
