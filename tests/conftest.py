@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import cache, partialmethod
 from inspect import iscoroutinefunction, signature
 from pathlib import Path
@@ -34,7 +34,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # Dozens of processes share the processors, and inherit these. A process that wakes does not interrupt another
 # one, and a real etcd does not keep a second thread spinning. Both would cost more than the work itself.
 if sys.platform == "linux":
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    # The C library musl refuses this call.
+    with suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 os.environ.setdefault("GOMAXPROCS", "1")
 os.environ.setdefault("GOGC", "400")
 prefer_memory()

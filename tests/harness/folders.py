@@ -6,6 +6,7 @@ same in both places. `TMPDIR=/tmp make test` uses the disk all the same.
 
 import os
 import tempfile
+from functools import cache
 from pathlib import Path
 
 IN_MEMORY = Path("/dev/shm")
@@ -22,3 +23,13 @@ def prefer_memory() -> None:
     memory = os.statvfs(IN_MEMORY)
     if memory.f_bavail * memory.f_frsize >= _ENOUGH and not memory.f_flag & os.ST_NOEXEC:
         os.environ["TMPDIR"] = tempfile.tempdir = str(IN_MEMORY)
+
+
+@cache
+def fastest() -> Path:
+    """Return where a simulation keeps its few small files: in memory, if a folder can be made there."""
+    try:
+        os.rmdir(tempfile.mkdtemp(dir=IN_MEMORY))
+    except OSError:
+        return ON_DISK
+    return IN_MEMORY

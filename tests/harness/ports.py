@@ -12,6 +12,7 @@ from itertools import islice
 from pathlib import Path
 
 _SPANS = range(11_000, 31_000, 200)
+_refusing: set[int] = set()
 
 
 def free_ports(count: int) -> list[int]:
@@ -28,9 +29,12 @@ def free_ports(count: int) -> list[int]:
 
 
 def refusing_port() -> int:
-    """Return a port that refuses connections until this process ends, which holds it without listening."""
+    """Return a port that refuses connections until this process ends, because no server is given it.
+
+    It is not bound, because macOS lets a connection to a bound port time out if nothing listens there.
+    """
     (port,) = free_ports(1)
-    assert _taken(port)
+    _refusing.add(port)
     return port
 
 
@@ -48,7 +52,7 @@ def _in_turn() -> Iterator[int]:
     span = next(span for span in _SPANS if _taken(span))
     while True:
         for port in range(span + 1, span + _SPANS.step):
-            if _is_free(port):
+            if port not in _refusing and _is_free(port):
                 yield port
 
 

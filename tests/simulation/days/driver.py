@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from tests.simulation.cores import CORES
 from tests.simulation.days.regression import Regression
 from tests.simulation.fleet import histories
 from tests.simulation.fleet.histories import Told
@@ -70,7 +71,7 @@ class Check(Generic[Script]):
         add("--count", type=int, help="so many histories, however long that takes")
         add("--first", type=int, help="the seed to begin with; else any")
         add("--event", default="", choices=self.events, metavar="NAME", help="only histories with it")
-        add("--cores", type=int, default=len(os.sched_getaffinity(0)), help="to use at once")
+        add("--cores", type=int, default=CORES, help="to use at once")
         add("--seed", type=int, help="replay this history, and show all of it")
         add("--scene", choices=("all", *self.scenes), metavar="NAME", help="one of scenes.py, or `all`")
         add("--bug", choices=("all", *self.bugs), metavar="NAME", help="plant one of bugs.py, or find `all`")

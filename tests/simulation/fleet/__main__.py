@@ -7,6 +7,7 @@ the command that replays it. Ctrl-C ends a run as if its time were over.
 import os
 import sys
 
+from tests.simulation.cores import CORES
 from tests.simulation.fleet import standard_library
 
 if os.environ.get("PYTHONHASHSEED") != "0":  # Celery iterates over sets of strings
@@ -34,7 +35,6 @@ from tests.simulation.fleet.temper import ANY, STORM, Temper  # noqa: E402
 TOLD_EVERY_S = 10.0
 BROKEN_MAX = 100  # then a run ends, because more would tell nothing new
 MANY = 5000  # full histories, in which even the rarest refusal comes dozens of times
-CORES = len(os.sched_getaffinity(0))
 
 
 def simulate(first: int, seconds: float, enough: float, temper: Temper) -> str:

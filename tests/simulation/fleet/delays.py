@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from tests.harness.folders import fastest
 from tests.simulation.fleet import standard_library
 
 standard_library.install()
@@ -261,7 +262,7 @@ def main() -> None:
     gc.freeze()
     tries = [(name, number) for name, event in EVENTS.items() for number in range(event.tries)]
     for name, number in tries:
-        with tempfile.TemporaryDirectory(prefix="fleet-", dir="/dev/shm") as folder:
+        with tempfile.TemporaryDirectory(prefix="fleet-", dir=fastest()) as folder:
             if os.fork() == 0:
                 try:
                     told = {"seconds": try_once(EVENTS[name], number, Path(folder))}

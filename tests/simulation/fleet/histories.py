@@ -31,6 +31,7 @@ from jobguard.celery.task import rejected
 from jobguard.runs import claims, recovery
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.run import Verdict
+from tests.harness.folders import fastest
 from tests.harness.missing import HAS_PROC
 from tests.simulation.fleet import bugs, fleet, standard_library
 from tests.simulation.fleet.ledger import Broken
@@ -40,7 +41,7 @@ from tests.simulation.fleet.world import LINES_KEPT, World
 
 FULL = 300  # transactions that write, deliveries and faults of a history that counts
 _LONGEST_S = 60  # of processor time; a history takes about 1 s
-_FOLDER = "/dev/shm/jobguard-fleet-"
+_FOLDER = f"{fastest()}/jobguard-fleet-"
 _STEPS = ("publish", "send again", "ask workers", "note unguarded", "rerun", "end")
 
 
@@ -254,7 +255,7 @@ def _answer(pipe: int, live: Callable[[], list[Told]], bug: bugs.Bug | None, fol
 
 
 def _new_folder() -> Path:
-    """Return a folder in memory for the files of the workers. Removes those of runs that were killed."""
+    """Return a new folder for the files of the workers. Removes those of runs that were killed."""
     for left in Path(_FOLDER).parent.glob(f"{Path(_FOLDER).name}*"):
         if HAS_PROC and not Path("/proc", left.name.split("-")[2]).exists():
             shutil.rmtree(left, ignore_errors=True)

@@ -19,6 +19,7 @@ from dataclasses import astuple
 from pathlib import Path
 from typing import Any
 
+from tests.harness.folders import fastest
 from tests.simulation.fleet import standard_library
 
 standard_library.install()
@@ -161,7 +162,7 @@ class Log(logging.Handler):
 
 def run(kind: str, ttl_s: int, scenario: Scenario) -> dict[str, object]:
     """Play one scenario in this process, which can play no other afterwards."""
-    folder = Path(tempfile.mkdtemp(prefix="fleet-", dir="/dev/shm"))
+    folder = Path(tempfile.mkdtemp(prefix="fleet-", dir=fastest()))
     tempfile.tempdir = str(folder)
     project.hold_at_moments(folder)
     place = Simulated(kind, ttl_s, folder)

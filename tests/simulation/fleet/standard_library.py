@@ -361,6 +361,8 @@ def install() -> None:
     queue.SimpleQueue = queue._PySimpleQueue  # type: ignore[attr-defined,misc]
     time.monotonic = time.perf_counter = _monotonic
     time.time, time.sleep, time.clock_gettime = _time, _sleep, _clock_gettime
+    # The simulated hosts run Linux, whatever this machine runs.
+    time.CLOCK_BOOTTIME = getattr(time, "CLOCK_BOOTTIME", -1)  # type: ignore[misc]
     time.thread_time = lambda: 0.0  # work takes no virtual time
     os.getpid, os.urandom = _getpid, _urandom
     os.register_at_fork = lambda **_: None  # only whole histories really fork, and must not notice
