@@ -14,11 +14,14 @@ spec:
         spec:
           restartPolicy: Never
           terminationGracePeriodSeconds: 30
+          # For Pod Security "restricted". Set runAsUser to the user of your image.
+          securityContext: {runAsNonRoot: true, runAsUser: 10001, seccompProfile: {type: RuntimeDefault}}
           containers:
             - name: backup
               image: registry.example.org/backup   # your image, with jobguard installed
               command: [jobguard, run, --once, backup, --cron, "0 4 * * *", --zone, Europe/Berlin, --]
               args: [/usr/local/bin/backup, --all]
+              securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
               env:
                 - name: JOBGUARD_ENDPOINTS
                   value: http://jobguard-0.example.org:2379,http://jobguard-1.example.org:2379

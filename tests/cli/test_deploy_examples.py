@@ -1,6 +1,7 @@
 """The files in examples/deploy are understood by the programs that read them, and name real options."""
 
 import re
+import shutil
 import subprocess
 import tomllib
 from collections.abc import Iterator
@@ -67,6 +68,16 @@ def test_helm_accepts_the_chart_and_kubernetes_knows_each_field(values: dict[str
 def test_the_chart_refuses_wrong_values(values: dict[str, Any], said: str) -> None:
     with pytest.raises(RuntimeError, match=said):
         helm.render(**values)
+
+
+def test_a_parent_chart_switches_the_chart_on_and_off(tmp_path: Path) -> None:
+    shutil.copytree(helm.CHART, tmp_path / "charts" / "jobguard")
+    dependency = {"name": "jobguard", "version": "*", "condition": "jobguard.enabled"}
+    parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}
+    (tmp_path / "Chart.yaml").write_text(yaml.safe_dump(parent))
+    template = ("template", "any-name", tmp_path, f"--set=jobguard.image={helm.IMAGE}")
+    assert helm.by_name(helm.run(*template, "--set=jobguard.enabled=true")) == helm.render()
+    assert helm.run(*template, "--set=jobguard.enabled=false").strip() == ""
 
 
 def test_the_chart_has_the_version_of_the_package() -> None:

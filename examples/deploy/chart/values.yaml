@@ -1,7 +1,6 @@
 # The chart needs the Secrets from `jobguard cluster init`: jobguard-app, and jobguard-0 and so on for the nodes.
 # Its names are fixed, because the certificates contain them. So install it once in a Kubernetes namespace.
-# To adopt a store from the manifests of 0.2.0, install with --take-ownership. With Helm 4, add --server-side=false,
-# or upgrades will conflict with the fields that kubectl has set.
+# As a subchart, it takes these values below `jobguard`, and accepts `condition: jobguard.enabled`.
 
 # Required: your build of examples/deploy/Containerfile, with its tag.
 image: ""
