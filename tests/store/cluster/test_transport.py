@@ -84,6 +84,7 @@ async def test_writing_to_a_closed_connection_raises_a_connection_error() -> Non
     server.close()
 
 
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="only Linux has these socket options")
 def test_a_silent_connection_is_probed_by_the_kernel() -> None:
     """When a follower lost power, its leader once waited five minutes for an answer to a snapshot."""
     with socket.socket() as connection:
