@@ -29,7 +29,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help redis demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery chaos-network hosts late-writers sim fuzz parity check docs screenshots bench failover isolation scale lock-crowd viewers subtasks footprint rows schedules database release clean
+.PHONY: help redis demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery chaos-network hosts late-writers sim fuzz parity check docs screenshots bench failover isolation scale lock-crowd config-reads viewers subtasks footprint rows schedules database release clean
 
 help:
 	@echo "Try it"
@@ -175,6 +175,9 @@ scale: $(READY)
 
 lock-crowd: $(READY)
 	@$(BIN)/python -m benchmarks.lock_crowd $(ARGS)
+
+config-reads: $(READY)
+	@$(BIN)/python -m benchmarks.config_reads $(ARGS)
 
 viewers: $(READY)
 	@$(BIN)/python -m benchmarks.viewers $(ARGS)

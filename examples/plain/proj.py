@@ -34,7 +34,7 @@ def send_digest():
     """Send the digest of this run. If an earlier attempt died half-way, do only what is left."""
     run = jobguard.current()
     with outbox().begin() as tx:
-        # Before the first read: from here on, an earlier attempt that still runs cannot write any more.
+        # First in the transaction: from here on, an earlier attempt that still runs cannot write any more.
         fence(tx, "digest", run)
         tx.execute(
             text("insert or ignore into outbox values (:occurrence, :worker)"),

@@ -104,6 +104,14 @@ def test_the_readmes_figures_are_the_manuals() -> None:
     assert claim in (DOCS / "performance.md").read_text()
 
 
+def test_the_figures_name_the_release_that_was_measured() -> None:
+    (release,) = re.findall(
+        r"packages \| jobguard ([\d.]+)", (ROOT / "benchmarks" / "RESULTS.md").read_text()
+    )
+    assert f"Measured with {release} " in (ROOT / "README.md").read_text()
+    assert f"are from {release}" in (DOCS / "performance.md").read_text()
+
+
 def test_every_page_is_in_the_index() -> None:
     table = (DOCS / "index.md").read_text().partition("\n## ")[0]
     assert [page.name for page in DOCS.glob("*.md") if f"({page.name})" not in table] == ["index.md"]

@@ -15,6 +15,6 @@ def send_digest():
     """Send the digest of this run, once."""
     run = jobguard.current()
     with transaction.atomic():
-        # Before the first read: from here on, an earlier attempt that still runs cannot write any more.
+        # First in the transaction: from here on, an earlier attempt that still runs cannot write any more.
         fence("digest", run)
         Sent.objects.get_or_create(occurrence=run.nominal_time, defaults={"worker": os.uname().nodename})
