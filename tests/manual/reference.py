@@ -209,10 +209,16 @@ def _prose(thing: Any) -> str:
             paragraphs.append(_code(each, "pycon"))
         elif each.startswith("    "):
             paragraphs.append(_code(dedent(each)))
+        elif each.startswith("- "):
+            paragraphs.append("\n".join(map(_one_line, re.split(r"\n(?=- )", each))))
         else:
-            pieces = _CODE.split(" ".join(each.split()))
-            paragraphs.append("".join(it if it[:1] == "`" else _escaped(it) for it in pieces))
+            paragraphs.append(_one_line(each))
     return "\n\n".join(paragraphs)
+
+
+def _one_line(text: str) -> str:
+    pieces = _CODE.split(" ".join(text.split()))
+    return "".join(piece if piece[:1] == "`" else _escaped(piece) for piece in pieces)
 
 
 def _escaped(text: str) -> str:
