@@ -19,6 +19,7 @@ import msgspec
 from celery import Celery
 from celery.utils.time import maybe_make_aware
 
+from jobguard.celery.beat.schedule.former_beat import TakeoverNote
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.any_scheduler import name_of
@@ -246,7 +247,9 @@ def _stock_beat_wrote(app: Celery, facts: Facts) -> Iterator[Finding]:
     if facts.kept:
         return
     path = Path(app.conf.beat_schedule_filename)
-    times = [file.stat().st_mtime for file in path.parent.glob(f"{path.name}*") if not _is_from_reading(file)]
+    times = [
+        file.stat().st_mtime for file in path.parent.glob(f"{path.name}*") if not _is_from_our_beat(file)
+    ]
     if times and (age := time.time() - max(times)) < _FRESH_S:
         yield _trace(
             f"a stock beat wrote {path} {age:.0f} s ago",
@@ -256,9 +259,10 @@ def _stock_beat_wrote(app: Celery, facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _is_from_reading(file: Path) -> bool:
-    """Whether SQLite makes this file for a mere reader of the schedule, such as jobguard's beat."""
-    return file.name.endswith("-shm") or (file.name.endswith("-wal") and not file.stat().st_size)
+def _is_from_our_beat(file: Path) -> bool:
+    """Whether jobguard's beat leaves this file: its note, or what SQLite makes for a mere reader."""
+    is_empty_log = file.name.endswith("-wal") and not file.stat().st_size
+    return is_empty_log or file.name.endswith(("-shm", TakeoverNote.SUFFIX))
 
 
 def _trace(text: str, at: datetime, guarded_since: datetime | None, fix: str) -> Finding:

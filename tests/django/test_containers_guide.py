@@ -37,6 +37,7 @@ from tests.manual.containers_guide import (
     append,
 )
 from tests.manual.example_site import EXAMPLE, answers
+from tests.manual.first_switch import run_former_beat
 
 pytestmark = pytest.mark.slow
 
@@ -109,6 +110,7 @@ def team(tmp_path: Path) -> Iterator[Team]:
         team = Team(shop, venv, shell, f"http://127.0.0.1:{port}", database.url, mail, monitor)
         team.run(f"export PATH={venv.bin}:$PATH REDIS_URL={broker.url} PORT={port} TMPDIR={tmp_path}")
         team.run(f"python manage.py migrate -v0 && python manage.py shell -c {shlex.quote(FILL)}")
+        run_former_beat(shell, "celery -A shop")
         yield team
         # honcho must end its own processes, because they have left the shell's session.
         shell.run("kill $(jobs -p); wait")

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 import jobguard
 from jobguard import schedules
 from jobguard.alarms.outbox import JobEvent
+from jobguard.celery.beat.schedule.former_beat import TakeoverNote
 from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.cli import main
 from jobguard.client import Client
@@ -395,6 +396,13 @@ def test_a_schedule_made_at_run_time_where_the_clocks_change(bench: Bench, app: 
 
 
 # --- other schedulers ---------------------------------------------------------------------------
+
+
+def test_the_note_of_our_own_beat_is_no_trace_of_a_stock_beat(bench: Bench, app: Celery) -> None:
+    note = TakeoverNote(app.conf.beat_schedule_filename, {"digest": datetime.now(UTC)})
+    note.write()
+    assert note.exists()
+    assert [finding.status for finding in find(app, bench)["schedulers"]] == ["pass"]
 
 
 def test_a_stock_beat_and_a_redbeat_beside_ours(bench: Bench, app: Celery) -> None:

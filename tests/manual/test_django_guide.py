@@ -24,6 +24,7 @@ from tests.harness.redis_broker import running as redis
 from tests.harness.source_tree import ROOT
 from tests.harness.stores import eventually
 from tests.manual.example_site import EXAMPLE, answers
+from tests.manual.first_switch import run_former_beat, see_the_doctor
 
 _, TRY, BOTH_STORES, WEB_UI, EVERY_DAY, _ = (ROOT / "docs" / "django.md").read_text().split("\n## ")
 PRODUCTION = re.sub(r"### With PostgreSQL.*?(?=###)", "", BOTH_STORES, flags=re.DOTALL)
@@ -62,6 +63,7 @@ class Server:
         self.shell = Shell(self.project)
         self.run(f"export REDIS_URL={broker}")
         self.run("python manage.py migrate", "Applying shop.0002")
+        run_former_beat(self.shell, "celery -A shop")
 
     def moved(self, text: str) -> str:
         for there, here in {
@@ -138,6 +140,7 @@ def test_the_first_section_leads_to_a_guarded_run(server: Server) -> None:
     server.run(f"export JOBGUARD_ENDPOINTS={clients} JOBGUARD_STORE_LISTEN_CLIENT_URLS={clients}")
     server.run(f"export JOBGUARD_STORE_LISTEN_PEER_URLS={peers}")
     server.follow("".join(blocks(TRY, "console")))
+    see_the_doctor(server.shell, "JOBGUARD_ENABLED=1 celery -A shop")
 
 
 @pytest.mark.release

@@ -13,6 +13,7 @@ from tests.harness import redis_program
 from tests.harness.pages import Shell, blocks, shows, steps
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
+from tests.manual.first_switch import see_the_doctor
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -59,6 +60,7 @@ def test_a_flask_project_gets_three_nodes_two_beats_and_a_released_lock(tmp_path
         for block in (start, look, release):
             follow(shell, block)
         eventually(lambda: "LockLost" in (tmp_path / "import.log").read_text(), 240, "the import ends")
+        see_the_doctor(shell, "celery -A shop:celery_app")
         kill_the_leading_beat(shell)
         follow(shell, stop)
         eventually(lambda: not shell.running(), 240, "the last step ends every process")

@@ -18,15 +18,18 @@ from tests.harness.mailbox import Mailbox, mailbox
 from tests.harness.pages import Shell, blocks, shows, steps
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
+from tests.manual.first_switch import run_former_beat, see_the_doctor
 
 pytestmark = pytest.mark.timeout(900)
 
 ROOT = Path(__file__).resolve().parents[2]
 APP = """
+import os
 from celery import Celery
 
 app = Celery("proj", broker="{broker}")
-app.conf.beat_schedule = {{"digest": {{"task": "proj.digest", "schedule": 365 * 86400}}}}
+every = int(os.environ.get("EVERY", 365 * 86400))
+app.conf.beat_schedule = {{"digest": {{"task": "proj.digest", "schedule": every}}}}
 
 @app.task
 def digest():
@@ -126,6 +129,7 @@ def test_a_reader_gets_the_mail_and_the_page(
         paste(shell, "python3 -m venv venv && . venv/bin/activate && pip install 'celery[redis]'", [])
     else:
         (tmp_path / "jobguard-venv").symlink_to(sys.prefix)
+    run_former_beat(shell, "EVERY=1 celery -A proj --broker memory://", until="proj.digest sent")
     section = readme.partition("## Add it to your project")[2].partition("\n## ")[0]
     for block in blocks(section, "console"):
         for command, *shown in steps(block):
@@ -136,6 +140,9 @@ def test_a_reader_gets_the_mail_and_the_page(
     ((address, print_token),) = re.findall(r"Open <(.+?)>.*?`(.+?)`", section)
     eventually(lambda: shell.says("cat web.log", [address]), 240, "the web UI listens")
     assert "All is well" in first_page(address, shell.run(print_token)[1].strip())
+
+    assert (tmp_path / "celerybeat-schedule.taken-over").exists()
+    see_the_doctor(shell, "celery -A proj")
 
     shell.run("jobguard trigger digest")
     eventually(lambda: "jobguard: digest failed" in inbox.subjects, 240, "the alarm")

@@ -17,6 +17,7 @@ from tests.harness.pages import Shell, blocks, steps
 from tests.harness.postgres import PASSWORD, Postgres
 from tests.harness.redis_broker import running as redis
 from tests.harness.stores import eventually
+from tests.manual.first_switch import run_former_beat, see_the_doctor
 
 ROOT = Path(__file__).resolve().parents[2]
 SET_UP = (ROOT / "docs" / "postgresql.md").read_text().partition("## Set it up\n")[2].partition("\n## ")[0]
@@ -70,12 +71,15 @@ def test_the_steps_lead_to_a_guarded_run_and_an_alarm(own_server: Postgres, tmp_
         assert database.execute(SPECIAL_RIGHTS).fetchone() == (False, False, False)
         assert shell.says("python manage.py migrate", ["Applying shop.0002"])
         variables.write_text(f"REDIS_URL={broker.url}\nDATABASE_URL=postgres://{ours}\n")
+        celery = f"env $(cat {variables}) celery -A shop"
+        run_former_beat(shell, celery)
         page = SET_UP.replace("relay.example.org:25", f"127.0.0.1:{mail.port}")
         follow(page.replace("/etc/shop.env", str(variables)), shell, variables)
         assert mail.mails, "the test alarm"
 
         runs = f"env $(cat {variables}) jobguard runs list"
         eventually(lambda: shell.says(runs, ["Ran on celery@"]), 240, "a guarded run")
+        see_the_doctor(shell, celery)
         database.execute("DROP TABLE shop_sent")
         cause = 'relation "shop_sent" does not exist'
         eventually(lambda: any(cause in each.get_content() for each in mail.mails), 240, "the alarm")

@@ -55,8 +55,10 @@ class TakeoverNote:
     It has the time of that run. So it no longer applies once that beat has sent another one.
     """
 
+    SUFFIX = ".taken-over"
+
     def __init__(self, schedule_filename: str, sent: Mapping[str, datetime]) -> None:
-        self._file = Path(f"{schedule_filename}.taken-over")
+        self._file = Path(f"{schedule_filename}{self.SUFFIX}")
         self._text = f"jobguard has taken over after the run of {max(sent.values()).isoformat()}\n".encode()
 
     def exists(self) -> bool:
