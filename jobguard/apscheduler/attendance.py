@@ -79,7 +79,11 @@ class Attendance:
         ):
             return
         timetable = Timetable(job.trigger, at)
-        if following := timetable.after(max(at, stored.latest_run)):
+        following = timetable.after(max(at, stored.latest_run))
+        # An interval that has just got a start does not run again in the period of its latest run.
+        if following and timetable.without_start(following) == stored.latest_run:
+            following = timetable.after(following)
+        if following:
             fingerprint = At(following + timetable.jitter).fingerprint
             missed = due if due < min(known.since, at) else None
             if missed and not may_record(situation, at):

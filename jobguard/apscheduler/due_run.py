@@ -47,6 +47,7 @@ class DueRun(Start):
         self.job_id = job.id
         self.jobstore = job._jobstore_alias
         self.fired = fired
+        self.outlives_process = known.outlives_process
         self.call = partial(job.func, *job.args, **job.kwargs)
         self.following = None if timetable.is_one_off else timetable.after(planned)
         self._timetable = timetable
@@ -90,7 +91,7 @@ class DueRun(Start):
         return self._grace < REMEMBERED and not may_have_begun
 
     def record_if_first(self) -> bool:
-        """Record this dropped run as missed if the store did not know its job. False if it is too early."""
+        """Record this dropped run as missed if the store did not expect it. False if it is too early."""
         at = self.client.store_time()
         if self.planned > too_late_until(at, self._timetable, self._grace):
             return False

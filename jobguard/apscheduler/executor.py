@@ -241,8 +241,10 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         if isinstance(outcome, Turn) and self._is_shutting_down:
             due.note_shutdown(time.monotonic() + _NOTE_SHUTDOWN_S)
         is_dropped = due.is_late or isinstance(outcome, Unavailable | OutcomeUnknown)
-        # A run from before this process's start may have taken place without jobguard.
-        if is_dropped and due.can_be_recorded_as_missed and due.fired >= self._started_at:
+        # A run from before this process's start may have taken place without jobguard. But a one-off job
+        # would then have left its job store.
+        is_owed = due.fired >= self._started_at or due.outlives_process
+        if is_dropped and is_owed and due.can_be_recorded_as_missed:
             self._dropped.setdefault(due.name, due)
         conclude = partial(self._conclude, due, outcome)
         if not isinstance(outcome, Turn):

@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from apscheduler import events
+from apscheduler.jobstores.memory import MemoryJobStore
 from apscheduler.schedulers.base import STATE_RUNNING
 from apscheduler.triggers.interval import IntervalTrigger
 
@@ -49,6 +50,7 @@ class KnownJob:
     - `is_stored` says that these times have reached the store.
     - `work` is the digest of its arguments.
     - `grace` is its misfire_grace_time, and is None if its runs are never too late.
+    - `outlives_process`: it is a one-off job that a later process finds in the job store, by the same name.
     """
 
     name: str
@@ -60,6 +62,7 @@ class KnownJob:
     work: str = ""
     timetable: Timetable | None = None
     grace: timedelta | None = None
+    outlives_process: bool = False
 
     def run_of(self, fired: datetime, timetable: Timetable, *, catches_up: bool) -> tuple[datetime, bool]:
         """Return the planned time of the run that has `fired`, and whether it is an extra run at start-up.
@@ -105,7 +108,10 @@ class KnownJobs:
             )
         known = KnownJob(name.text, job.next_run_time)
         # A one-off job is not remembered, because in a shared job store another process may remove it.
-        if not is_date_trigger(job.trigger):
+        if is_date_trigger(job.trigger):
+            job_store = self._scheduler._lookup_jobstore(job._jobstore_alias)
+            known.outlives_process = not (isinstance(job_store, MemoryJobStore) or name.is_guess)
+        else:
             self._by_id[job.id] = known
         return known
 

@@ -13,7 +13,7 @@ Invariant: no run ends as missed while a process may still start it, by its grac
 
 from collections.abc import Container
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
@@ -32,6 +32,8 @@ from jobguard.runs.keys import Keys, Occurrence, cluster_name
 _TIMES_MAX = 1000
 # Processes that wait in a hold get this long to start their runs. That ends before they are reported as late.
 _AFTER_HOLD = holds.MARGIN / 2
+# A working scheduler submits a due job within this time. That ends well before the run is missed.
+_FIRES_WITHIN = CLOCK_OFF_MAX / 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +66,11 @@ class MissedRuns:
         if expired is None or any((job_id, planned) in joined for planned in expired.times):
             return
         # Another process may have changed the job in a shared job store.
-        if self._jobs.present(job_id) is None or known.times != stored.text:
+        job = self._jobs.present(job_id)
+        if job is None or known.times != stored.text:
+            return
+        # The scheduler's thread may have died. Verdicts would then keep the job from being reported as late.
+        if job.next_run_time < datetime.now(UTC) - _FIRES_WITHIN:
             return
         situation = read_situation(self._client, known.name, min(expired.times, default=at))
         if situation.job is None or situation.job.record != stored or not may_record(situation, at):

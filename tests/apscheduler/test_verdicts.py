@@ -6,11 +6,14 @@ The schedulers here fire only when a test says so, and the tests move the store'
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
+from pathlib import Path
 from threading import Event
 from typing import Any
 from unittest.mock import patch
 
 import pytest
+from apscheduler.jobstores.memory import MemoryJobStore
+from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
 from click.testing import CliRunner
 
 import jobguard
@@ -260,6 +263,49 @@ def test_a_past_one_off_job_that_the_store_may_have_forgotten_is_not_missed(proc
     eventually(lambda: len(processes.events) == 2)
     server.executor._record_first_runs()
     assert [(run.job, run.verdict) for run in runs(processes.client).items] == [("ago-1", "missed")]
+
+
+def test_a_job_whose_scheduler_has_died_is_late_and_raises_an_alarm(
+    processes: Processes, start: datetime
+) -> None:
+    server = Server(processes, start, MINUTE)
+    server.fire(start)
+    later = start + 4 * MINUTE
+    # The process's own clock has passed the job's next time, and its scheduler has not fired.
+    with patch("jobguard.apscheduler.missed_runs.datetime") as clock:
+        clock.now.return_value = later
+        server.look(later)
+    assert problem(processes.client, later) == (Kind.NO_HOST, None)
+
+
+def start_after(processes: Processes, run_date: datetime, job_store: Any, **job: Any) -> None:
+    """Start a process whose job store has a one-off job that is too late."""
+    server = Server(processes, now() + DAY, DAY)
+    server.scheduler.add_jobstore(job_store, "own")
+    before = len(processes.events)
+    server.scheduler.add_job(work, "date", run_date=run_date, jobstore="own", misfire_grace_time=1, **job)
+    eventually(lambda: len(processes.events) > before)
+    server.executor._record_first_runs()
+
+
+def test_a_stored_one_off_job_that_a_restart_drops_is_missed_once_for_each_date(
+    processes: Processes, tmp_path: Path
+) -> None:
+    first = now() - 2 * HOUR
+    for run_date, count in ((first, 1), (first, 1), (first + HOUR, 2)):
+        start_after(processes, run_date, SQLAlchemyJobStore(f"sqlite:///{tmp_path}/jobs.db"), id="remind")
+        assert processes.verdicts() == ["missed"] * count
+        job = health_of(processes.client, "remind")
+        assert (job.kind, excuse(job, job.kind)) == (Kind.MISSED, None)
+
+
+def test_a_past_date_is_not_missed_if_the_job_is_in_memory_or_has_no_lasting_name(
+    processes: Processes, tmp_path: Path
+) -> None:
+    past = now().replace(microsecond=0) - HOUR
+    start_after(processes, past, MemoryJobStore(), id="launch")
+    start_after(processes, past, SQLAlchemyJobStore(f"sqlite:///{tmp_path}/jobs.db"), args=[past])
+    assert processes.verdicts() == []
 
 
 # --- runs that a deploy ends ---

@@ -69,9 +69,17 @@ def record_missed(
 
 
 def record_first_missed(keys: Keys, situation: Situation, me: Candidate) -> Transaction[bool] | None:
-    """End a run as missed that was due before the store knew its job. None if that is not needed."""
+    """End a run as missed that the store did not expect. None if that is not needed.
+
+    Either the store did not know the job yet, or the job had ended, and its id has got a new date.
+    """
     job = situation.job.record if situation.job else me.job
-    was_known = situation.job and job.since <= me.nominal
-    if was_known or situation.done or situation.has_open(me.nominal) or situation.is_planned:
+    was_expected = situation.job and job.since <= me.nominal
+    if job.next_due is None and not job.attended and job.latest_run < me.nominal:
+        job = msgspec.structs.replace(
+            job, text=me.job.text, fingerprint=me.job.fingerprint, latest=me.nominal, attended=me.job.attended
+        )
+        was_expected = False
+    if was_expected or situation.done or situation.has_open(me.nominal) or situation.is_planned:
         return None
     return record_missed(keys, situation, job, [me.nominal], me.holder.since, in_doubt=False)

@@ -11,6 +11,7 @@ from typing import Any
 
 from apscheduler.schedulers.background import BackgroundScheduler
 from apscheduler.triggers.cron import CronTrigger
+from apscheduler.triggers.interval import IntervalTrigger
 
 import jobguard
 from jobguard.apscheduler import OnceExecutor
@@ -21,8 +22,9 @@ from tests.simulation.days.simulated import Stage
 from tests.simulation.fleet import store
 from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.processes import SimProcess
+from tests.simulation.owed.hosts.reminder import add_reminder, serve_reminders
 from tests.simulation.owed.hosts.script import PIECE_S, PIECES, Script
-from tests.simulation.owed.ledger import Call, Ledger, Span, due_of, now
+from tests.simulation.owed.ledger import Call, Ledger, Span, due_of, now, utc
 
 JOB = "digest"
 
@@ -53,6 +55,7 @@ class Application:
         self._stage.system.start(self.host, "line", partial(self._call, again=again))
 
     def kill(self, process: SimProcess) -> None:
+        self._ledger.spans.append(Span("server ends", now(), now()))
         process.signal(signal.SIGKILL)
         self._note_death(process)
 
@@ -66,11 +69,15 @@ class Application:
     def _serve(self, stop: threading.Event) -> None:
         scheduler = BackgroundScheduler(timezone=UTC)
         scheduler.add_executor(OnceExecutor(Client([store.URL]), ttl=15, stand_by=self._script.stand_by))
-        trigger = CronTrigger(minute=f"{self.minute}-59/10", timezone=UTC)
-        scheduler.add_job(self._work, trigger, id=JOB, misfire_grace_time=self._script.grace)
+        scheduler.add_job(self._work, self._trigger(), id=JOB, misfire_grace_time=self._script.grace)
+        if self._script.reminder:
+            serve_reminders(scheduler)
+            if self._script.adds_again or now() < 0:
+                add_reminder(scheduler, self._script.reminder)
         scheduler.start()
         self.schedulers.append(scheduler)
         stop.wait()
+        self._ledger.spans.append(Span("server ends", now(), now()))
         self.schedulers.remove(scheduler)
         process = self._stage.system.running
         self._shutting_down.add(process)
@@ -78,6 +85,13 @@ class Application:
         if process in self.hasty:
             self._note_death(process)
             os.kill(os.getpid(), signal.SIGKILL)
+
+    def _trigger(self) -> Any:
+        if self._script.trigger == "cron":
+            return CronTrigger(minute=f"{self.minute}-59/10", timezone=UTC)
+        # Without a start, an interval counts from 1970.
+        start = utc(60 * self.minute) if self.minute else None
+        return IntervalTrigger(minutes=10, start_date=start, timezone=UTC)
 
     def _call(self, *, again: bool) -> None:
         # The line exits with an error.

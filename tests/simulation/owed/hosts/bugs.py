@@ -12,6 +12,9 @@ def _scene(*steps: tuple[int, str, int], **options: Any) -> Script:
 
 
 SCENES = {
+    "interval_gets_a_start": _scene((619, "edit", 3), trigger="interval"),
+    "dropped_reminder": _scene((850, "deploy", 40), reminder=865, trigger="interval"),
+    "reminder_added_again": _scene((850, "deploy", 40), (1450, "deploy", 2), reminder=865, adds_again=True),
     "deploy": _scene((611, "deploy", 40), resumable=True),
     "repeat_during_a_deploy": _scene((611, "deploy", 40), (630, "repeat", 0), resumable=True),
     "due_just_after_a_restore": _scene((611, "restore", 580)),
@@ -44,6 +47,7 @@ _RUNS = "runs.host_runs"
 _SPEAKS = "runs.periods speaks_for_job"
 # Each row has a scene, the rule that breaks, a function, its right text, and the wrong one.
 _ROWS = [
+    ("dropped_reminder", "one_off", "apscheduler.executor OnceExecutor._run", "or due.outlives_process", ""),
     (
         "deploy",
         "work_is_done",

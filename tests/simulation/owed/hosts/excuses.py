@@ -22,3 +22,6 @@ class Excuse(Enum):
     ROUTINE = "the job has recovered from such failures before"
     EDITED = "during the deploy that sets it"
     OLD_CHECKPOINT = "A checkpoint lasts until the job's next run starts."
+    ENDS_SOON = "It gets no verdict if the process that dropped it ends before it has recorded that."
+    SAME_PERIOD = "a period that has had its run gets no second one"
+    NEXT_LOOK = "Every five seconds, each process asks the store what has changed"

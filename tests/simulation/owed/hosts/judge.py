@@ -8,6 +8,7 @@ from math import inf
 
 from tests.simulation.owed.hosts.application import JOB
 from tests.simulation.owed.hosts.excuses import Excuse
+from tests.simulation.owed.hosts.reminder import SENT_AT
 from tests.simulation.owed.hosts.script import PERIOD, PIECES, REPORT_AT, Script
 from tests.simulation.owed.ledger import AGAIN, Call, Ledger, Said, due_of
 
@@ -20,9 +21,11 @@ _ALARM_S = 135
 
 
 class Judge:
-    def __init__(self, script: Script, ledger: Ledger, dues: list[int]) -> None:
-        self._script, self._ledger, self._calls, self._dues = script, ledger, ledger.calls, dues
+    def __init__(self, script: Script, ledger: Ledger, dues: list[int], reminder_verdicts: list[str]) -> None:
+        self._reminder_verdicts = reminder_verdicts
+        self._script, self._ledger, self._calls = script, ledger, ledger.calls
         self.excuses: set[Excuse] = set()
+        self._dues = [due for due in dues if not self._excused(SAME_PERIOD=self._has_had_its_run(due))]
 
     def breaks(self) -> Iterator[str]:
         rules = (
@@ -39,6 +42,7 @@ class Judge:
             self.calm_deploys,
             self.one_alarm,
             self.report_adds_up,
+            self.one_off,
         )
         return (f"{rule.__name__}: {found}" for rule in rules if (found := next(rule(), None)))
 
@@ -235,6 +239,22 @@ class Judge:
         if reported < len(undone) and not self._excused(RESTORED=self._restored(REPORT_AT - PERIOD, inf)):
             yield f"{sorted(undone)} are undone, but the report says {text!r}"
 
+    def one_off(self) -> Iterator[str]:
+        """A stored one-off job runs once or is missed, and has one verdict that says which."""
+        due = self._script.reminder
+        if due is None or self._script.starter != "apscheduler":
+            return
+        verdicts = self._reminder_verdicts
+        if (len(SENT_AT), verdicts) in ((1, ["ran"]), (0, ["missed"])):
+            return
+        is_unknown = not (SENT_AT or verdicts)
+        recorded_by = max(due + _REPORTED_S, self._servers_back(due) + _SETTLES_S)
+        if not self._excused(
+            ENDS_SOON=is_unknown and self._ledger.meets(due - 1, recorded_by, "server ends"),
+            IN_DOUBT=len(SENT_AT) <= 1 and self._ledger.meets(due, recorded_by, "restore"),
+        ):
+            yield f"the reminder of {due} was sent at {SENT_AT}, and is listed as {verdicts}"
+
     # --- facts ---
 
     def _due_to_report(self, at: float) -> float | None:
@@ -249,6 +269,7 @@ class Judge:
         failed_at = min((call.ended for call in own if call.how == "failed"), default=at)
         is_excused = self._excused(
             PAUSED=ledger.meets(due - 1, due + 1, "pause") or ledger.meets(at - 1, at, "pause"),
+            NEXT_LOOK=own and self._script.resumable and ledger.meets(at - 6, at, "pause"),
             OVERLAP=not own and self._between(due - _SETTLES_S, due + _SETTLES_S),
             STOPPED=self._asked(due - _EARLY_S, failed_at, "stop"),
             # A claim in the backup looks alive until its lease ends.
@@ -257,6 +278,12 @@ class Judge:
             EDITED=not own and self._edited(due - 2, due + 1),
         )
         return None if is_excused else due
+
+    def _has_had_its_run(self, due: int) -> bool:
+        """Whether an interval has left out a run, because that period had one before it got its start."""
+        is_interval = (self._script.starter, self._script.trigger) == ("apscheduler", "interval")
+        known = {run.due for run in self._ledger.listed} | {call.due for call in self._calls}
+        return is_interval and due not in known and due - due % PERIOD in known
 
     def _alarms(self) -> list[Said]:
         return [mail for mail in self._ledger.mails if mail.kind == "failure" and JOB in mail.text]

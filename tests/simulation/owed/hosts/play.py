@@ -7,6 +7,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib import import_module
+from math import inf
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -40,7 +41,7 @@ def live(script_of: Callable[[int], Script], seeds: Sequence[int], _: object, wh
         play.log.lines = deque()
     try:
         play.run()
-        judge = Judge(play.script, play.ledger, play.team.dues)
+        judge = Judge(play.script, play.ledger, play.team.dues, play.team.reminder_verdicts)
         told.failure = "".join(f"{each}\n" for each in judge.breaks())
         told.named = {each.name: 1 for each in judge.excuses}
     except Exception:  # noqa: BLE001 - any error is told
@@ -86,11 +87,15 @@ class Play(Stage):
             if self._code.at_work:
                 self._idle.real_time()
             # Stop at each minute, because a process with old times may be due then.
-            elif self._idle.skip(now() // 60 * 60 + 60):
+            elif self._idle.skip(min(now() // 60 * 60 + 60, self._next_reminder())):
                 for scheduler in self._code.schedulers:
                     scheduler.wakeup()
         if mistakes := [each for each in self.log.mistakes if "failed; trying again" not in each]:
             raise RuntimeError(mistakes[0])
+
+    def _next_reminder(self) -> float:
+        due = self.script.reminder
+        return due if due and now() < due + 1 else inf
 
     def _live(self) -> None:
         self.team = Team(self, self.script, self._code, self.ledger, self._idle)

@@ -33,7 +33,8 @@ class Script:
     """A step is a time, an act and its argument. After an edit, the steps move with the job's times.
 
     If the job `is_rare`, jobguard takes its next run for far away, as with a nightly job. `grace` is
-    APScheduler's misfire_grace_time.
+    APScheduler's misfire_grace_time, and `trigger` is cron or interval. `reminder` is the time of a one-off
+    job, if there is one. With `adds_again`, each server adds that job when it starts.
     """
 
     steps: tuple[tuple[int, str, int], ...]
@@ -43,6 +44,9 @@ class Script:
     hosts: int = 2
     is_rare: bool = False
     grace: int | None = 1
+    trigger: str = "cron"
+    reminder: int | None = None
+    adds_again: bool = False
 
     def __repr__(self) -> str:
         return repr(asdict(self))
@@ -69,4 +73,7 @@ def draw(seed: int) -> Script:
         hosts=chance.choice((1, 2, 2, 3)),
         is_rare=chance.random() < 0.5,
         grace=chance.choice((1, 1, 1, 200, None)),
+        trigger=chance.choice(("cron", "interval")),
+        reminder=chance.choice(times) + chance.choice((1, 15)),
+        adds_again=chance.random() < 0.3,
     )

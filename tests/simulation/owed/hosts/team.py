@@ -17,6 +17,7 @@ from tests.simulation.days.simulated import Stage
 from tests.simulation.fleet import store
 from tests.simulation.fleet.backups import backup_of
 from tests.simulation.owed.hosts.application import JOB, Application
+from tests.simulation.owed.hosts.reminder import reminders_client
 from tests.simulation.owed.hosts.script import Script
 from tests.simulation.owed.idle_time import IdleTime
 from tests.simulation.owed.ledger import AGAIN, Ask, Ledger, Listed, Said, due_of, now, utc
@@ -35,6 +36,7 @@ class Team:
         # Two acts of one kind take turns. Commands wait for a hang's end, and no restore undoes a pause.
         self._deploys, self._store, self._pauses = threading.Lock(), threading.Lock(), threading.Lock()
         self.dues: list[int] = []
+        self.reminder_verdicts: list[str] = []
 
     def look(self) -> None:
         """Note the job's problems, as `status` and the sender of alarms see them."""
@@ -46,6 +48,7 @@ class Team:
     def list_runs(self) -> None:
         runs = observe.runs(self._client, limit=100).items[::-1]
         self._ledger.listed = [Listed(due_of(each.nominal_time), each.shown_as, each.why) for each in runs]
+        self.reminder_verdicts = [run.verdict for run in observe.runs(reminders_client()).items]
 
     def deploy(self, seconds: int) -> None:
         """Stop all servers, and start new ones after so long."""
