@@ -5,6 +5,8 @@ worker takes a message from its queue and does not know the task, it throws the 
 
 Invariant: every question goes through `ask`, which sends nothing where there is no remote control. On SQS, a
 question would create queues in the user's account.
+Invariant: a question's connection has timeouts. Celery's own have none, and would wait forever for a Redis
+master that has frozen, even after Sentinel has replaced it.
 """
 
 from bisect import bisect
@@ -15,9 +17,11 @@ from typing import Any
 
 from celery import Celery
 from celery.exceptions import QueueNotFound
+from kombu import pools
 from kombu.exceptions import ContentDisallowed, OperationalError
 from kombu.transport import virtual
 
+from jobguard.celery.compat import control_without_pool
 from jobguard.inputs.masking import error_text
 
 WORKER_ANSWER_S = 1.0
@@ -37,6 +41,10 @@ SPARED = "jobguard_spared"
 PROMISE = "jobguard_promise"
 CLOCK = "jobguard_clock"
 """Two commands and an argument of `ping`, for bodies that outlive their lease: see spared_time.py."""
+
+_BROKER_ANSWER_S = 5.0
+# These are the transport options that limit a wait. The client of SQS has limits by default.
+_TIMEOUTS = {"redis": ("socket_timeout", "socket_connect_timeout"), "amqp": ("read_timeout", "write_timeout")}
 
 _VISIBILITY_S = {"sqs": 1800.0, "amqp": 0.0}
 _REDIS_VISIBILITY_S = 3600.0
@@ -190,7 +198,8 @@ def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **argumen
     """Send a remote-control command to these nodes, or to all workers. Return the answers by node name."""
     if (nodes is not None and not nodes) or not can_be_asked(app):
         return {}
-    answers = app.control.broadcast(
+    answers = broadcast(
+        app,
         command,
         arguments=arguments,
         destination=nodes,
@@ -204,6 +213,17 @@ def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **argumen
         before = by_node.get(node)
         by_node[node] = before + answer if isinstance(before, list) and isinstance(answer, list) else answer
     return {node: answer for node, answer in by_node.items() if not _is_error(answer)}
+
+
+def broadcast(app: Celery, command: str, **how: Any) -> Any:
+    """Do what `app.control.broadcast` does, on a pooled connection that has timeouts."""
+    with pools.connections[connection_with_timeouts(app)].acquire(block=True) as connection:
+        try:
+            return control_without_pool(app).broadcast(command, connection=connection, **how)
+        except Exception:
+            # Let the next question connect again, perhaps to another server.
+            connection.collect()
+            raise
 
 
 def _is_error(answer: object) -> bool:
@@ -221,11 +241,18 @@ def task_names(tasks: Iterable[str]) -> frozenset[str]:
 # --- the broker ---
 
 
+def connection_with_timeouts(app: Celery) -> Any:
+    """Return an unopened connection that gives up on a silent broker. The app's own timeouts come first."""
+    chosen = app.conf.broker_transport_options or {}
+    timeouts = {name: chosen.get(name) or _BROKER_ANSWER_S for name in _TIMEOUTS.get(broker_kind(app), ())}
+    return app.connection_for_write(transport_options=timeouts)
+
+
 def connection_error(app: Celery) -> Exception | None:
     """Return why a new connection does not reach the broker, or None if the broker answers."""
     # With predefined queues, kombu calls SQS only to use one of them.
     predefined = (app.conf.broker_transport_options or {}).get("predefined_queues") or ()
-    with app.connection_for_write() as connection:
+    with connection_with_timeouts(app) as connection:
         try:
             connection.ensure_connection(max_retries=0)
         except Exception as error:  # noqa: BLE001 - a refused login is no connection error for kombu
@@ -239,7 +266,7 @@ def connection_error(app: Celery) -> Exception | None:
 
 def queue_lengths(app: Celery, queues: Iterable[str | None]) -> dict[str | None, int | None]:
     """Return how many messages wait in each queue, at any priority; None if the broker does not say."""
-    with app.connection_for_write() as connection:
+    with connection_with_timeouts(app) as connection:
         connection.ensure_connection(max_retries=0)
         return {queue: _length(connection, queue) for queue in queues}
 

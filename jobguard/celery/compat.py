@@ -4,6 +4,7 @@ import pkgutil
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from copy import copy
 from functools import cache, partial
 from inspect import isgenerator, signature
 from operator import attrgetter
@@ -199,6 +200,14 @@ def give_up_answers(app: Any) -> None:
     mailbox = app.control.mailbox
     briefly = {"max_retries": 2, "interval_start": 0, "interval_step": 0.2}
     mailbox._publish_reply = partial(mailbox._publish_reply, retry_policy=briefly)
+
+
+def control_without_pool(app: Any) -> Any:
+    """Return a remote control that publishes on the connection it is given, and not by the app's pool."""
+    control = copy(app.control)
+    control.mailbox = copy(control.mailbox)
+    control.mailbox.producer_pool = None
+    return control
 
 
 def wrap_command(name: str, wrapper: Callable[..., Any]) -> None:

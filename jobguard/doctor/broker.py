@@ -9,7 +9,13 @@ from celery import Celery
 from celery.backends.base import DisabledBackend
 from celery.exceptions import ImproperlyConfigured
 
-from jobguard.celery.ask_workers import WorkerNode, redelivery_s, route_of, task_names
+from jobguard.celery.ask_workers import (
+    WorkerNode,
+    connection_with_timeouts,
+    redelivery_s,
+    route_of,
+    task_names,
+)
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.task.options.call_limit_option import OPTION
 from jobguard.doctor.findings import Finding, failed, passed, warned
@@ -26,7 +32,7 @@ _ENOUGH = 2.0
 def broker(app: Celery) -> Finding:
     where = "the broker"
     try:
-        with app.connection_for_write() as connection:
+        with connection_with_timeouts(app) as connection:
             where = connection.as_uri()
             connection.ensure_connection(max_retries=1, interval_start=0, timeout=3)
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
@@ -61,6 +67,8 @@ def messages(app: Celery, planned: Mapping[str, str], longest: Mapping[str, floa
     if "amqp" in transport:
         yield from _confirm(app)
         yield from _countdown(app)
+    if transport == "sentinel":
+        yield from _silent_master(app)
 
 
 def _acks_late(app: Celery, task: str) -> bool:
@@ -164,6 +172,15 @@ def _confirm(app: Celery) -> Iterator[Finding]:
             "confirm",
             "confirm_publish is off, so a message that RabbitMQ lost counts as sent until it is sent again",
             'set broker_transport_options = {"confirm_publish": True}',
+        )
+
+
+def _silent_master(app: Celery) -> Iterator[Finding]:
+    if not (app.conf.broker_transport_options or {}).get("socket_timeout"):
+        yield warned(
+            "sentinel",
+            "socket_timeout is not set, so Celery keeps waiting for a frozen master after a failover",
+            'add "socket_timeout": 5 to broker_transport_options',
         )
 
 

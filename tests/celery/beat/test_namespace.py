@@ -139,7 +139,7 @@ def namespace_owner(
     stage: Stage, app: str, broker: str, workers: Workers, *jobs: str, queue: str = "celery"
 ) -> NamespaceOwner:
     celery = Celery(app, broker=broker)
-    celery.control = SimpleNamespace(broadcast=workers.broadcast)
+    celery.control.broadcast = workers.broadcast
     settings = Settings(endpoints=stage.client.urls, namespace=stage.keys.namespace)
     sent = {"queue": queue}
     known = {name: replace(job(name), plain=PlainMessage(options=sent), options=sent) for name in jobs}
@@ -517,7 +517,7 @@ def test_a_site_or_a_command_can_tell_that_the_jobs_are_another_environments(
     app, client = Celery("shop", broker=broker, set_as_current=False), copy(stage.client)
     client.namespace = stage.keys.namespace
     workers = Workers(**{node: ({"celery"}, None) for node in answering.split()})
-    app.control = SimpleNamespace(broadcast=workers.broadcast)
+    app.control.broadcast = workers.broadcast
     led_by(stage, "shop", A, "orders")
     assert namespace.another_environment(client, app) == "", "without workers, the broker may have moved"
     guards(stage, "w1", A)

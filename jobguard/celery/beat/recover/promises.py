@@ -11,7 +11,7 @@ from contextlib import suppress
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.ask_workers import CLOCK, PROMISE, ask, can_be_asked
+from jobguard.celery.ask_workers import CLOCK, PROMISE, ask, broadcast, can_be_asked
 from jobguard.celery.beat.election import beat_name
 from jobguard.errors import ServerError
 
@@ -55,4 +55,4 @@ class Promises:
         if clocks := {worker: answer[CLOCK] for worker, answer in answers.items() if CLOCK in answer}:
             self._promised_at = time.monotonic()
             arguments = {"beat": beat_name(), "clocks": clocks}
-            self._app.control.broadcast(PROMISE, arguments=arguments, destination=sorted(clocks))
+            broadcast(self._app, PROMISE, arguments=arguments, destination=sorted(clocks))
