@@ -2,9 +2,15 @@
 
 `jobguard status`, the doctor, the pages, the metrics, the alarms and the webhook all go by this table.
 
-To add a kind, add a row here, a case to tests/observe/test_problems.py, and a section to
-docs/when-an-alarm-comes.md. Then find it in `jobs.judge` if it is a job's own, in
-`health.store_health` if it is the store's, or else in `health.attention`.
+To add a kind:
+
+1. Add its row, with each `Trait` that applies.
+2. Find it in `jobs.judge` if it is a job's own, in `health.store_health` if it is the store's, or else in
+   `health.attention`.
+3. Decide what the daily report says. It names an open problem whose row has the outlet REPORT. But it counts
+   runs by their verdicts, and not by this table. To list a run there, give it a `What` in
+   runs/summary/setbacks.py, and words in alarms/undone_text.py and health/undone.py.
+4. Add a case to tests/observe/problem_cases.py, and a section to docs/when-an-alarm-comes.md.
 
 Invariant: decisions go by a problem's kind and its facts. Sentences are made last, and are never read again.
 Invariant: in a `fix`, a command stands alone on an indented line, below the line that says what it is for.
@@ -26,8 +32,6 @@ RESTORE_FIRST = (
     "the database has none of jobguard's tables. If you are about to restore it, start nothing until that is "
     "done. Otherwise start a beat with JOBGUARD_ENABLED=1"
 )
-# The placeholders stay, so that pasting this command starts nothing.
-_ONLY_IF_NOT = "only if it did not:\n  jobguard runs again JOB DUE"
 _OR_CLOSE = (
     "this problem also ends when the same task succeeds in a later run{not_before}. If nothing is left to "
     "do, close it now:\n  jobguard acknowledge --close {name}"
@@ -72,6 +76,10 @@ class Trait(Flag):
     NONE = 0
     # It is about a run that is over or abandoned, and not about one that waits or runs.
     VERDICT = auto()
+    # Its runs add to the job's `failed_in_a_row`, so its alarm waits for `alert_after` of them. A success
+    # resets that count. So with this trait, a problem of successful runs would never raise an alarm.
+    COUNTED = auto()
+    BAD_RUN = VERDICT | COUNTED
     # It is part of an episode, so it raises no alarm if the job usually recovers from it.
     FAILURE = auto()
     # Its text has figures that differ from job to job.
@@ -229,7 +237,7 @@ class Kind(StrEnum):
     )
     WAITING = _job(
         "waiting", ADVICE, "", "{job} waits for a worker", "{jobs} wait for a worker",
-        fix="nothing yet, because the run can still start. To start it sooner: {route}",
+        fix="{while_waiting}",
     )
     STRANDED = _job(
         "stranded", URGENT, "late", "{job} is late", "{jobs} have lost the message of a retry",
@@ -246,23 +254,23 @@ class Kind(StrEnum):
         "abandoned", URGENT, "lost", "A run of {job} was lost", "Runs of {jobs} were lost for one reason",
         fix=f"{{again}}\nto abandon the run instead:{_STOP}",
         state="lost",
-        traits=Trait.VERDICT,
+        traits=Trait.BAD_RUN,
     )
 
     # --- a run has ended
     FAILED = _job(
         "failed", URGENT, "failed", "{job} failed{in_a_row}", "{jobs} failed for one reason",
-        traits=Trait.VERDICT | Trait.FAILURE,
+        traits=Trait.BAD_RUN | Trait.FAILURE,
     )
     SUBTASKS_FAILED = _job(
         "subtasks failed", URGENT, "failed", "{job}: {subtasks}", "Subtasks of {jobs} failed for one reason",
         fix=f"{{repeat}}\n{_OR_CLOSE}",
-        traits=Trait.VERDICT | Trait.FAILURE | Trait.CLOSABLE,
+        traits=Trait.BAD_RUN | Trait.FAILURE | Trait.CLOSABLE,
     )
     SUBTASKS_LOST = _job(
         "subtasks lost", URGENT, "lost", "{job}: {subtasks}", "Subtasks of {jobs} were lost for one reason",
         fix=f"{{repeat}}\n{_OR_CLOSE}",
-        traits=Trait.VERDICT | Trait.FAILURE | Trait.CLOSABLE,
+        traits=Trait.BAD_RUN | Trait.FAILURE | Trait.CLOSABLE,
     )
     SUBTASKS_NOT_REPORTED = _job(
         "subtasks not reported", UNDONE, "", "It is unknown whether all subtasks of {job} ran",
@@ -278,52 +286,52 @@ class Kind(StrEnum):
     )
     LOST = _job(
         "lost", URGENT, "lost", "A run of {job} was lost", "Runs of {jobs} were lost for one reason",
-        traits=Trait.VERDICT | Trait.FAILURE,
+        traits=Trait.BAD_RUN | Trait.FAILURE,
     )
     LATE = _job(
         "late", URGENT, "late", "{job} did not run", "{jobs} did not run",
-        traits=Trait.VERDICT,
+        traits=Trait.BAD_RUN,
     )
     REPLACED = _job(
         "replaced", UNDONE, "", "A run of {job} is undone, and a newer one follows",
         several="Runs of {jobs} are undone, and newer ones follow",
         fix="nothing yet, if the next run does the same work. You get an alarm if the job becomes overdue",
         state="late",
-        traits=Trait.VERDICT | Trait.OWN_FIGURES,
+        traits=Trait.BAD_RUN | Trait.OWN_FIGURES,
     )
     NEVER_SENT = _job(
         "never sent", URGENT, "late", "{job} did not run", "{jobs} did not run",
         fix=f"{_CHECK_THE_BROKER}\nthen {{again}}",
         state="late",
-        traits=Trait.VERDICT,
+        traits=Trait.BAD_RUN,
     )
     MISSED = _job(
         "missed", UNDONE, "missed", "{job} missed a run", "{jobs} were missed for one reason",
-        traits=Trait.VERDICT,
+        traits=Trait.BAD_RUN,
     )
     RESTORED = _job(
         "restored", URGENT, "missed", "The store was restored, and it is unknown whether {job} ran",
         several="The store was restored, and it is unknown whether {jobs} ran",
         fix="see the runs in doubt:\n  jobguard runs list --verdict missed\nlook in your own logs or data "
-        f"whether a run took place; {_ONLY_IF_NOT}",
+        "whether a run took place; {only_if_not}",
         state="missed",
-        traits=Trait.VERDICT | Trait.NEVER_RECOVERS,
+        traits=Trait.BAD_RUN | Trait.NEVER_RECOVERS,
     )
     EXPIRED = _job(
         "expired", UNDONE, "missed", "{job} did not run", "{jobs} did not run",
-        traits=Trait.VERDICT,
+        traits=Trait.BAD_RUN,
     )
     UNCLAIMED = _job(
         "unclaimed", UNDONE, "missed", "It is unknown whether {job} ran", "It is unknown whether {jobs} ran",
         fix="this problem ends when a later run succeeds on a worker with jobguard. Look in the logs of "
-        f"workers without jobguard whether this run took place; {_ONLY_IF_NOT}",
-        traits=Trait.VERDICT,
+        "workers without jobguard whether this run took place; {only_if_not}",
+        traits=Trait.BAD_RUN,
     )
     UNRECORDED = _job(
         "unrecorded", UNDONE, "lost", "{job} finished after it had lost its claim",
         several="{jobs} finished after they had lost their claims",
         fix="the work was done, so do not start it again. See the run:\n  {show}",
-        traits=Trait.VERDICT,
+        traits=Trait.BAD_RUN,
     )
     AFTER_KILL = _job(
         "ran after a kill", UNDONE, "lost", "{job} was killed, and its rerun may have done nothing",
@@ -489,9 +497,7 @@ class Kind(StrEnum):
     )
     UNDONE_RUNS = KindRow(
         "undone runs", SCHEDULE, ADVICE, "Some runs have gone wrong in the last day",
-        fix="nothing, if later runs do the work. Otherwise find each run, and "
-        "repeat it unless it has taken place:\n"
-        "  jobguard runs list --job JOB\n  jobguard runs again JOB DUE",
+        fix="nothing, if later runs do the work. Otherwise {steps}",
         told_by=REPORT,
     )
     EMPTY = KindRow(

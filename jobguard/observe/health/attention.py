@@ -430,7 +430,9 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
         "show": steps.show(),
         "again": steps.again(),
         "repeat": steps.repeat(),
+        "only_if_not": steps.only_if_not(),
         "route": steps.route(),
+        "while_waiting": steps.while_waiting(),
         "where": steps.show() if job.started_by == "command" else f"jobguard runs stack {steps.name}",
         "limit": "a timeout" if job.by_hosts else "Celery's time_limit on the task",
     }
@@ -476,6 +478,18 @@ class _Steps:
         if self.alone:
             return f"start it again:\n  jobguard runs again {self.run}"
         return f"see them, and start them again:\n  jobguard runs again --problem {self.cause}"
+
+    def only_if_not(self) -> str:
+        """Say how to repeat a run that may have taken place. No command starts several such runs at once."""
+        if self.alone or self.job.needs_a_call:
+            return f"only if it did not, {self.again()}"
+        return f"only if it did not:\n  jobguard runs again {self.run}"
+
+    def while_waiting(self) -> str:
+        """Say what to do about a run that is not overdue yet. Waiting does not help an unknown task."""
+        if self.job.route and self.job.route.problem == "unknown task":
+            return self.route()
+        return f"nothing yet, because the run can still start. To start it sooner: {self.route()}"
 
     def route(self) -> str:
         """Say how to get a worker for the run."""

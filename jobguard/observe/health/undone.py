@@ -19,9 +19,6 @@ from jobguard.runs.summary.setbacks import Setback, What, by_kind
 
 _SHOWN_FOR = timedelta(days=1)
 _JOBS_DESCRIBED = 5
-_ON_A_HOST = (
-    "nothing, if later runs do the work. Otherwise start the work again on a host, a command with --again"
-)
 _CHOSEN = (What.STOPPED, What.REFUSED)
 """An operator or the task's own code has decided against these runs. Only the daily report has them."""
 
@@ -57,8 +54,10 @@ def _advice(undone: Sequence[tuple[JobHealth, list[Setback]]]) -> Concern:
     text = as_lines(f"{job.job}: {described(setbacks, zone)}." for job, setbacks in undone[:_JOBS_DESCRIBED])
     if others := [job.job for job, _ in undone[_JOBS_DESCRIBED:]]:
         text += f"\nAlso: {named(others, 10)}."
-    concern = system_concern(Kind.UNDONE_RUNS, text=text)
-    return replace(concern, fix=_ON_A_HOST) if all(job.needs_a_call for job, _ in undone) else concern
+    left = [(job, setback) for job, setbacks in undone for setback in setbacks]
+    return system_concern(
+        Kind.UNDONE_RUNS, text=text, steps=steps_to_repeat(left, is_one_job=len(undone) == 1)
+    )
 
 
 def steps_to_repeat(left: Sequence[tuple[JobHealth, Setback]], *, is_one_job: bool) -> str:
@@ -75,7 +74,7 @@ def steps_to_repeat(left: Sequence[tuple[JobHealth, Setback]], *, is_one_job: bo
             f"  jobguard runs again {name} DUE"
         )
     # Do not advise a repeat of these runs, because it could do some work twice.
-    if first.what in (What.SUBTASKS, What.UNKNOWN):
+    if first.what in (What.SUBTASKS, What.UNKNOWN) or job.is_repeating(first.due):
         return f"see the details:\n  jobguard runs show {name} {stamp(first.due)}"
     return f"start it again:\n  jobguard runs again {name} {stamp(first.due)}"
 
@@ -89,7 +88,7 @@ def _good_news(finished: Sequence[tuple[JobHealth, Setback]]) -> Concern:
     else:
         names = named({job.job for job, _ in finished})
         text = f"Reruns have finished {runs:,} interrupted runs of {names} in the last day."
-    concern = system_concern(Kind.UNDONE_RUNS, text=as_lines([text]))
+    concern = system_concern(Kind.UNDONE_RUNS, text=as_lines([text]), steps="")
     return replace(
         concern, cause=FINISHED_BY_RERUNS, headline="Reruns have finished interrupted work", fix=""
     )
