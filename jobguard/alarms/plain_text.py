@@ -19,6 +19,7 @@ _LINES_MAX = 12
 _CONTINUED = "\n  \N{BOX DRAWINGS LIGHT VERTICAL} "
 
 _INVISIBLE = "\N{ZERO WIDTH SPACE}"
+_LIKE_UNDERSCORE = "\N{MODIFIER LETTER LOW MACRON}"
 _LOOK_ALIKES = str.maketrans(
     {
         "<": "\N{SINGLE LEFT-POINTING ANGLE QUOTATION MARK}",
@@ -44,7 +45,7 @@ def plain(text: str, most: int = _LINE_MAX) -> str:
     The rows that a database's error quotes are left out.
     """
     line = " ".join("".join(char if char.isprintable() else " " for char in without_rows(text)).split())
-    line = _EMPHASIS.sub("\N{MODIFIER LETTER LOW MACRON}", _cut(line, most).translate(_LOOK_ALIKES))
+    line = _EMPHASIS.sub(_LIKE_UNDERSCORE, _cut(line, most).translate(_LOOK_ALIKES))
     # Keep the pipe in our own psql command, which an error or a fix may contain.
     line = line.replace(" \N{BROKEN BAR} psql ", " | psql ")
     return _BREAK_AFTER.sub(rf"\g<0>{_INVISIBLE}", line)
@@ -56,6 +57,11 @@ def plain_lines(text: str) -> str:
     if len(lines) > _LINES_MAX:
         lines[_LINES_MAX:] = [MARK]
     return _CONTINUED.join(lines)
+
+
+def with_underscores(text: str) -> str:
+    """Put the real underscores back for a service without markup, so that a search finds `__init__.py`."""
+    return text.replace(_LIKE_UNDERSCORE, "_")
 
 
 def pasteable(fix: str) -> str:

@@ -16,7 +16,7 @@ from hashlib import sha256
 from typing import Any
 
 from jobguard.alarms.call_url import NotTaken, libraries_silenced
-from jobguard.alarms.plain_text import fitted
+from jobguard.alarms.plain_text import fitted, with_underscores
 from jobguard.errors import ConfigurationError
 from jobguard.runs.records.alarm import Message
 from jobguard.system.extras import install_command
@@ -67,6 +67,7 @@ class Service:
         if plugin_name == "NotifyEmail" and not re.search("[?&]format=", url):
             # In HTML, Apprise makes each space a no-break space, so a command could not be pasted.
             self._plugin.notify_format = apprise.NotifyFormat.TEXT
+        self._is_plain_mail = plugin_name == "NotifyEmail" and self._plugin.notify_format == "text"
 
     @property
     def has_incidents(self) -> bool:
@@ -99,6 +100,9 @@ class Service:
         with libraries_silenced() as logged:
             try:
                 title, body = self._fitted(message) if self._is_fitted else (message.title, message.body)
+                if self._is_plain_mail:
+                    title = with_underscores(title)
+                    body = with_underscores(body)
                 accepted = self._apprise.notify(body, title, kind, body_format=self._format)
             except Exception as error:  # noqa: BLE001 - each plugin has its own, whose text may be secret
                 raise NotTaken(f"Apprise raised {type(error).__name__}") from None
