@@ -17,7 +17,7 @@ _JOB = (
     *("silenced_until", "silenced_by", "silenced_why", "last_run", "last_verdict", "last_succeeded"),
     *("running", "running_since", "behind", "late_seconds", "skipped", "failed_in_a_row", "ended"),
     *("succeeded_at", "usual_seconds", "usual_total_seconds", "due_next", "delay_seconds", "zone", "about"),
-    *("episode", "setbacks", "must_alarm"),
+    *("episode", "setbacks", "must_alarm", "last_success_at"),
 )
 _EPISODE = (
     *("since", "failed", "runs", "is_routine", "fails_often", "error", "cause", "new_since", "of_subtasks"),

@@ -108,7 +108,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth, about_alarm: str) ->
         "delay": delay_text(schedule),
         "from": _origin(schedule),
         "policy": _policy(schedule),
-        "last success": utc(health.succeeded_at) + of_what,
+        "last success": utc(health.last_success_at) + of_what,
         "usually takes": duration(health.usual_total_seconds),
     }
     for name, value in facts.items():

@@ -22,9 +22,9 @@ FAILED = health(
 )
 
 
-def test_a_jobs_health_has_the_49_fields_of_release_0_6() -> None:
+def test_a_jobs_health_has_its_50_promised_fields() -> None:
     printed, whole = (json.loads(msgspec.json.encode(each)) for each in (health_json(FAILED), FAILED))
-    assert len(printed) == 49
+    assert len(printed) == 50
     assert printed == {name: whole[name] for name in printed}
     assert health_json(health("digest", "well"))["episode"] is None
 

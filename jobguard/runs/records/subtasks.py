@@ -375,6 +375,8 @@ class Failing(Record, frozen=True, kw_only=True):
     # This is the job's last success before these runs, if it was recent.
     succeeded_at: datetime | None = None
     runs: list[Undone] = []
+    # This is the latest success that has not ended the problem. Builds before 1.1.0 drop it.
+    later_success_at: datetime | None = None
 
 
 class AllSkipped(msgspec.Struct, frozen=True, kw_only=True):

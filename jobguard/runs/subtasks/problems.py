@@ -21,7 +21,8 @@ from msgspec.structs import replace
 
 from jobguard.runs import periods
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.subtasks import AllSkipped, Cause, Failing, Tally, Undone
+from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.subtasks import AllSkipped, Cause, Failing, SubtaskError, Tally, Undone
 from jobguard.runs.subtasks.counting import (
     TASKS_MAX,
     Counts,
@@ -195,6 +196,13 @@ def cured(was: Failing | None, nominal: datetime, tally: Tally) -> Failing | Non
     if runs == runs_of(was) and not has_succeeded:
         return was
     return _with_runs(replace(was, in_a_row=0 if has_succeeded else was.in_a_row), runs) if runs else None
+
+
+def with_later_success(was: Failing | None, verdict: Done | None) -> Failing | None:
+    """Note the success of a run whose subtasks have ended well, in a problem that outlasts it."""
+    if was is None or verdict is None or verdict.verdict is not Verdict.RAN:
+        return was
+    return replace(was, later_success_at=latest(was.later_success_at, verdict.finished))
 
 
 def left_undone(run: Undone, later: Tally, *, is_repeat: bool) -> dict[str, int]:

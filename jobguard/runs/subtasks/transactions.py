@@ -235,6 +235,8 @@ def _problems(
         failing = problems.cured(failing, run.nominal, tally)
         if not (tally.unreported or tally.cut):
             unreported = problems.cured(unreported, run.nominal, tally)
+            failing = problems.with_later_success(failing, seen.verdict)
+            unreported = problems.with_later_success(unreported, seen.verdict)
     return failing, unreported
 
 

@@ -124,7 +124,10 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     failed_in_a_row: int = 0
     # This counts the job's runs by their verdict.
     ended: dict[str, int] = {}
+    # While subtasks are a problem, `succeeded_at` stays at the success before it. Alarms and the metric go by
+    # that. People are shown `last_success_at`, which also counts later runs.
     succeeded_at: datetime | None = None
+    last_success_at: datetime | None = None
     usual_seconds: float | None = None
     usual_total_seconds: float | None = None
     # The first run that is not planned yet is due then, and `spread` holds it back by `delay_seconds`. The

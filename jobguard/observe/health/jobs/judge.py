@@ -25,6 +25,8 @@ from jobguard.observe.wording import clock
 from jobguard.runs.periods import is_repeat
 from jobguard.runs.records.run import BY_HAND, Done, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, Control, StoredSchedule
+from jobguard.runs.subtasks.counting import latest
+from jobguard.runs.subtasks.problems import runs_of
 from jobguard.runs.summary.job_summary import usual
 from jobguard.runs.summary.setbacks import Setback
 
@@ -119,6 +121,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         failed_in_a_row=summary.bad,
         ended=summary.ended,
         succeeded_at=undone.succeeded_at if undone else summary.succeeded_at,
+        last_success_at=_last_success(facts),
         closed_at=facts.closed.at if facts.closed else None,
         usual_seconds=usual(summary.took),
         usual_total_seconds=usual(facts.total_durations or summary.took),
@@ -136,6 +139,20 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
     if facts.definition:
         job = _as_defined(job, facts.definition)
     return job
+
+
+def _last_success(facts: JobFacts) -> datetime | None:
+    """Return the end of the latest successful run whose subtasks are no problem."""
+    summary = facts.summary
+    problems = [problem for problem in (facts.failing, facts.unreported) if problem]
+    if not problems:
+        return summary.succeeded_at
+    undone = {run.nominal for problem in problems for run in runs_of(problem)}
+    outstanding = {account.origin.occurrence.nominal for account in facts.accounts}
+    last = summary.last
+    if last and last.verdict is Verdict.RAN and last.nominal not in undone | outstanding:
+        return last.finished
+    return latest(problems[0].succeeded_at, *(problem.later_success_at for problem in problems))
 
 
 def _started_by_hand(facts: JobFacts) -> list[datetime]:
