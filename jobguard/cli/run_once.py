@@ -27,10 +27,13 @@ from jobguard.cli.foreground_command import (
 from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.hosts.leased_command import CommandEnded
 from jobguard.hosts.start import Ended, is_skip
+from jobguard.inputs.masking import masked
 from jobguard.once import Once, Turn
 from jobguard.runs.records.run import Ground, Verdict
 
 _OUTPUT_KEPT = 4096
+# The kept bytes may begin within a secret, whose name came earlier. So this many are masked before the cut.
+_OUTPUT_MASKED = 2**18
 _BY_KEYBOARD = frozenset((signal.SIGINT, signal.SIGQUIT))
 _SILENT_S = 5.0
 
@@ -128,7 +131,8 @@ def _finish(
         failure = "the command exited with 0 after SIGTERM: check that its work is complete"
         final = True
         say(failure)
-    output = ended.output.decode(errors="replace")
+    printed = masked(ended.output.decode(errors="replace"))
+    output = printed.encode()[-_OUTPUT_KEPT:].decode(errors="ignore")
     stays = not foreground.ending_signals
     # With an `error`, the exit code is ours and not the command's.
     ground = Ground.OTHER if ended.error else Ground.EXIT_CODE
@@ -140,7 +144,7 @@ def _run_on_lease(
     foreground: Foreground, command: Sequence[str], env: dict[str, str], turn: Turn
 ) -> CommandEnded:
     session = turn.session
-    return foreground.run(command, env, until=lambda: session.deadline, ttl=session.ttl, tail=_OUTPUT_KEPT)
+    return foreground.run(command, env, until=lambda: session.deadline, ttl=session.ttl, tail=_OUTPUT_MASKED)
 
 
 def _environment(job: Once, turn: Turn | None, store: Mapping[str, str | None]) -> dict[str, str]:

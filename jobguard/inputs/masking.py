@@ -2,6 +2,10 @@
 
 Secrets are recognised in arguments by their names, and in texts by the words before them. A secret that has
 an innocent name, or none, is shown.
+
+Invariant: a secret is masked however long it is, and also if the text ends within it.
+Invariant: masking takes linear time, because a regular expression stops all threads. So a pattern that reads
+to the end of a word takes the whole word, instead of failing there and trying again from within it.
 """
 
 import json
@@ -14,7 +18,7 @@ from itertools import islice
 from typing import Any
 from uuid import UUID
 
-from jobguard.inputs.excerpts import cut
+from jobguard.inputs.excerpts import MARK, cut
 
 MASK = "••••••"
 ERROR_TEXT_MAX = 2000
@@ -30,12 +34,18 @@ _NO_SECRETS = frozenset(("routing_key",))
 
 _USERINFO = re.compile(r"(://[^\s/:@]*:)[^\s/]+@")
 # In libpq's `host=… password=…` only a space ends the password, and in a database's URL a space or an &.
-_IN_CONNINFO = re.compile(
-    r"""(\b(?:host|hostaddr|port|dbname|user|sslmode)=[^\s=]+\ password=)(?!['"])(?:\\.|(?!,\s)[^\s\\])+
-      | (\bpassword=)(?!['"])(?:\\.|[^\s\\])+(?=\ (?:host|hostaddr|port|dbname|user|sslmode)=)
-      | (\bpostgres[\w+]*://[^\s?]*\?(?:[^\s&]*&)*?password=)[^\s&'"]+""",
-    re.VERBOSE,
+_CONNINFO_KEY = r"(?:host|hostaddr|port|dbname|user|sslmode)="
+_AFTER_CONNINFO_KEY = re.compile(rf"""(\b{_CONNINFO_KEY}[^\s=]+ password=)(?!['"])(?:\\.|(?!,\s)[^\s\\])+""")
+_PASSWORD_WORD = re.compile(
+    rf"""\bpassword=(?!['"]|{MASK})(?:\\.|[^\s\\])+(?=(?P<next_key> {_CONNINFO_KEY})?)"""
 )
+_DATABASE_URL = re.compile(r"\bpostgres[\w+]{0,40}://\S*")
+_IN_QUERY = re.compile(r"""([?&]password=)[^&'"]+""")
+_PRIVATE_KEY = re.compile(
+    r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY[A-Z ]{0,6}-----(?:[\w\s+/=\\:,]|-(?!-))+(?:-----END [A-Z ]+-----)?"
+)
+# A cut may have removed what shows these to be secrets: the @ of a URL, or the digits of a token.
+_BEFORE_CUT = re.compile(r"(://[^\s/:@]*:)[^\s/]+\Z|(\bBearer\s+)\S+\Z", re.IGNORECASE)
 _BEARER = re.compile(r"(\bBearer\s+)(?=\S*\d)[\w.~+/=-]{8,}", re.IGNORECASE)
 # In a text, any word before = or : looks like a name, so fewer words count: "KeyError: 'id'" holds no secret.
 # Nor does "/etc/passwd: Permission denied".
@@ -45,13 +55,17 @@ _SYSTEM_ERROR = (
 )
 # A column may be called password_hash, and SQLAlchemy numbers its parameters, as in password_hash__0.
 _NAME_END = r"(?:_?(?:hash|digest))?(?:_+m?\d+)?"
-_IN_TEXT = re.compile(
-    rf"""((?:passw(?:or)?d|passphrase|pwd|secret|token|credentials?|signature|authorization
-         |(?:api|access|private|secret)[_-]?key){_NAME_END}["']?\s*[=:]\s*)(?!(?:{_SYSTEM_ERROR})\b)
-        (?:(?:basic|bearer|token)\s+)?
-        (?:"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|[^\s,;&)\]}}]+)""",
-    re.IGNORECASE | re.VERBOSE,
-)
+_NAMED = rf"""
+    ((?:passw(?:or)?d|passphrase|pwd|secret|token|credentials?|signature|authorization
+     |(?:api|access|private|secret)[_-]?key){_NAME_END}["']?\s*[=:]\s*)(?!(?:{_SYSTEM_ERROR})\b)
+    (?:(?:basic|bearer|token)\s+)?"""
+_QUOTED = r""" "[^"\\]*(?:\\.[^"\\]*)*" | '[^'\\]*(?:\\.[^'\\]*)*' """
+# The last line break stays, because it ends a frame of a traceback.
+_UNCLOSED = r"""["'].*[^\n]"""
+_BARE = r"[^\s,;&)\]}]+"
+_IN_TEXT = re.compile(rf"{_NAMED}(?s:{_QUOTED}|{_UNCLOSED}|{_BARE})", re.IGNORECASE | re.VERBOSE)
+# A command is never cut. Hosts compare their masked commands, so `grep "token=" log` must keep its end.
+_IN_COMMAND = re.compile(rf"{_NAMED}(?:{_QUOTED}|{_BARE})", re.IGNORECASE | re.VERBOSE)
 # A row may be quoted without its names. These are the hashes of Werkzeug, Django, bcrypt and Argon2.
 _PASSWORD_HASH = re.compile(
     r"(?:\b(?:pbkdf2[:_]sha\d+|scrypt)[:$]\d|\$(?:2[aby]|argon2(?:id|i|d))\$)(?:[\w.:$+/=-]|,(?=[tp]=))+"
@@ -86,18 +100,34 @@ def is_secret(name: str) -> bool:
 def masked(value: Any) -> Any:
     match value:
         case str():
-            text = _USERINFO.sub(rf"\1{MASK}@", value)
-            if "password=" in text:
-                text = _IN_CONNINFO.sub(rf"\1\2\3{MASK}", text)
-            text = _IN_TEXT.sub(rf"\1{MASK}", text)
-            if "$" in text:
-                text = _PASSWORD_HASH.sub(MASK, text)
-            return _BEARER.sub(rf"\1{MASK}", text)
+            return _masked_text(value)
         case dict():
             return {name: _masked_item(name, item) for name, item in value.items()}
         case list():
             return [masked(item) for item in value]
     return value
+
+
+def _masked_text(text: str, named: re.Pattern[str] = _IN_TEXT, *, is_cut: bool = False) -> str:
+    text = _PRIVATE_KEY.sub(MASK, text)
+    text = _USERINFO.sub(rf"\1{MASK}@", text)
+    if "password=" in text:
+        text = _masked_conninfo(text, is_cut=is_cut)
+    text = named.sub(rf"\1{MASK}", text)
+    if "$" in text:
+        text = _PASSWORD_HASH.sub(MASK, text)
+    text = _BEARER.sub(rf"\1{MASK}", text)
+    return _BEFORE_CUT.sub(rf"\1\2{MASK}", text) if is_cut else text
+
+
+def _masked_conninfo(text: str, *, is_cut: bool) -> str:
+    def if_key_follows(word: re.Match[str]) -> str:
+        may_follow = is_cut and len(word.string) - word.end() < len(" hostaddr=")
+        return f"password={MASK}" if word["next_key"] or may_follow else word[0]
+
+    text = _AFTER_CONNINFO_KEY.sub(rf"\1{MASK}", text)
+    text = _DATABASE_URL.sub(lambda url: _IN_QUERY.sub(rf"\1{MASK}", url[0]), text)
+    return _PASSWORD_WORD.sub(if_key_follows, text)
 
 
 def masked_command(command: str) -> str:
@@ -121,7 +151,7 @@ def masked_command(command: str) -> str:
         inside = masked_command(word) if len(word) < len(match[0]) else word
         return match[0] if inside == word else shlex.quote(inside)
 
-    return str(masked(_SHELL_WORD.sub(mask, command)))
+    return _masked_text(_SHELL_WORD.sub(mask, command), _IN_COMMAND)
 
 
 def restored(edited: Any, stored: Any) -> Any:
@@ -164,7 +194,11 @@ def error_text(error: BaseException) -> str:
 
 def kept_text(text: str, longest: int = ERROR_TEXT_MAX) -> str:
     """Return a task's text with secrets masked, and cut to the length that is stored."""
-    return cut(_storable(masked(text[: 2 * longest])), longest)
+    # Read more than is kept, because masks shorten the text.
+    start = text[: 2 * longest]
+    is_cut = len(start) < len(text)
+    shown = _storable(_masked_text(start, is_cut=is_cut))
+    return cut(shown + MARK if is_cut else shown, longest)
 
 
 def arguments_text(args: Any, kwargs: Any) -> str:

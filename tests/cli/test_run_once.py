@@ -91,6 +91,11 @@ def test_a_host_that_loses_its_lease_and_lives_on_is_not_taken_for_dead(
     assert shown.lost >= losses, "on a busy machine, it may also lose a lease before its command starts"
 
 
+def test_a_secret_that_begins_before_the_kept_output_is_masked(client: Client, jobguard_run: Start) -> None:
+    jobguard_run(*NIGHTLY, "--", "printf", "%s=%05000d end", "token", "7").communicate(timeout=60)
+    assert output(client) == "token=•••••• end"
+
+
 def test_a_run_that_fails_is_tried_again(client: Client, jobguard_run: Start, tmp_path: Path) -> None:
     command = ("sh", "-c", f"echo tried >>{tmp_path}/tries; echo password=hunter2; exit 3")
     failed = jobguard_run(*NIGHTLY, "--tries", "2", "--", *command)
