@@ -16,8 +16,18 @@ _STATEMENT = re.compile(
     r"\[(?:SQL|parameters): .*?(?:\(Background on this error at: \S+\)|\Z)",
     re.DOTALL,
 )
-# PostgreSQL quotes all values of a row that violates a constraint.
-_FAILING_ROW = re.compile(r"(Failing row contains )\(.*?(?=\[statement left out\]|\Z)", re.DOTALL)
+_END = r"(?=\[statement left out\]|\Z)"
+# PostgreSQL quotes all values of a row that violates a constraint, or those of its key.
+_FAILING_ROW = re.compile(rf"([Ff]ailing row contains )\(.*?{_END}", re.DOTALL)
+_KEY = re.compile(
+    rf"(Key \([^\n=]{{1,500}}\)=)\(.*?"
+    rf"(?:\) (?=already exists|is not present|is still ref|is duplicated)|{_END})",
+    re.DOTALL,
+)
+# It also quotes the statement's line, above a caret. In an error's repr, the line breaks are escaped.
+_LINE = re.compile(r"((?:\n|\\n)LINE \d+: ).*(?:\n *\^)?")
+# These come last, and may have a statement, its parameters, or a row of COPY.
+_CONTEXT = re.compile(rf"((?:\n|\\n)(?:CONTEXT|QUERY):  ).*?{_END}", re.DOTALL)
 
 
 def cut(text: str, longest: int) -> str:
@@ -27,7 +37,10 @@ def cut(text: str, longest: int) -> str:
 def without_rows(error: str) -> str:
     """Leave out the statement and the values that a database's error quotes, because they may be personal."""
     error = _STATEMENT.sub("[statement left out]", error)
-    return _FAILING_ROW.sub(r"\1[values left out] ", error).rstrip()
+    error = _LINE.sub(r"\1[left out]", error)
+    for quoting in (_FAILING_ROW, _KEY, _CONTEXT):
+        error = quoting.sub(r"\1[values left out] ", error)
+    return error.rstrip()
 
 
 def first_line(error: str) -> str:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from jobguard.inputs.excerpts import first_line
+from jobguard.inputs.excerpts import first_line, without_rows
 from jobguard.inputs.masking import MASK, kept_text, masked
 
 
@@ -50,3 +50,26 @@ def test_the_hash_of_a_password_is_masked(text: str) -> None:
 )
 def test_other_values_stay_readable(text: str) -> None:
     assert masked(text) == text
+
+
+@pytest.mark.parametrize(
+    ("detail", "shown"),
+    [
+        ("LINE 1: ...VALUES ('zoe')\n     ^\nHINT:  Cast it.", "LINE 1: [left out]\nHINT:  Cast it."),
+        ('CONTEXT:  COPY customer, line 1: "a\nzoe"', "CONTEXT:  [values left out]"),
+        (
+            "Key (lower(a), b)=(a (b)\n, zoe) already exists.",
+            "Key (lower(a), b)=[values left out] already exists.",
+        ),
+        (
+            'Key (a)=(zoe) is not present in table "b".',
+            'Key (a)=[values left out] is not present in table "b".',
+        ),
+        ("Key (a)=(zoe) conflicts with existing key (a)=(zoe).", "Key (a)=[values left out]"),
+        ("Key (a)=(zoe…", "Key (a)=[values left out]"),
+    ],
+)
+def test_the_values_that_postgresql_quotes_are_left_out(detail: str, shown: str) -> None:
+    error = f"DataError: no\n{detail}"
+    assert without_rows(error) == without_rows(without_rows(error)) == f"DataError: no\n{shown}"
+    assert "zoe" not in without_rows(repr(error))
