@@ -396,12 +396,11 @@ def _print_subtasks(subtasks: RunSubtasks) -> None:
     if subtasks.why_not_reported:
         lines.append(f"  {subtasks.not_reported:,} not reported: {subtasks.why_not_reported}")
     for error in subtasks.errors:
-        lines += (
-            *f"  {error.count:,} {error.how} in {error.task}: {error.error}".replace(
-                "\n", "\n    "
-            ).splitlines(),
-            *(f"    {id}" for id in error.task_ids),
-        )
+        heading = f"  {error.count:,} {error.how} in {error.task}: {error.error}"
+        lines += heading.replace("\n", "\n    ").splitlines()
+        if error.failed_in:
+            lines.append(f"    Where: {error.failed_in}")
+        lines += (f"    {line}" for line in (*error.task_ids, *error.traceback.splitlines()))
     if subtasks.other_failures:
         lines.append(f"  {subtasks.other_failures:,} with other errors")
     lines += filter(None, [subtasks.repeat_warning * subtasks.too_many_failed])

@@ -12,7 +12,7 @@ import traceback
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby
+from itertools import dropwhile, groupby
 from types import TracebackType
 
 from jobguard.inputs.masking import kept_text
@@ -23,7 +23,7 @@ _PLACE_MAX = 200
 # If a traceback is too long, its long messages share this room. None gets less than the minimum.
 _MESSAGES_MAX = 1200
 _MESSAGE_MIN = 100
-# Far more is masked than is kept, so that no cut can hide where a secret ends.
+# Far more is masked than is kept, because `_shortened` keeps a message's end, too.
 _MASKED_MAX = 10 * TRACEBACK_MAX
 
 # In an exception group, the margin has bars.
@@ -67,6 +67,14 @@ def described(error: BaseException, *app: str) -> tuple[str, str]:
     parts = [
         _frame(match, app) if (match := _FRAME.fullmatch(text)) else TracebackPart(text) for text in texts
     ]
+    return _fitted(parts), last_place(parts)
+
+
+def described_text(printed: str, *app: str) -> tuple[str, str]:
+    """Do what `described` does, for a traceback that another process has printed."""
+    parts = [replace(part, text=kept_text(part.text, _MASKED_MAX)) for part in parsed(printed, *app)]
+    # Below the heading come the frames by which Celery has called the task, unless a cause is printed first.
+    parts[1:] = dropwhile(lambda part: part.library == "celery" or _JOBGUARD in part.text, parts[1:])
     return _fitted(parts), last_place(parts)
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from jobguard.inputs.masking import MASK
-from jobguard.inputs.tracebacks import TRACEBACK_MAX, described, last_place, parsed
+from jobguard.inputs.tracebacks import TRACEBACK_MAX, described, described_text, last_place, parsed
 
 TASKS = """\
 def send_digest(work):
@@ -109,3 +109,13 @@ def test_frames_that_a_message_quotes_are_not_the_place(tmp_path: Path) -> None:
 def test_the_cut_of_an_earlier_release_is_marked(tmp_path: Path) -> None:
     parts = parsed("".join(traceback.format_exception(failure(tmp_path, "chained")))[-TRACEBACK_MAX:], "shop")
     assert (parts[0].text[0], parts[-2].library, last_place(parts)) == ("…", "mailer", "")
+
+
+def test_a_printed_traceback_is_masked_and_fitted_and_keeps_its_note() -> None:
+    frame = '  File "/srv/shop/tasks.py", line 7, in mail\n    get("?token=" + token)\n'
+    message = f"OSError: password=hunter2 {'long ' * 2000}\nuser 7\n"
+    text, place = described_text(f"Traceback (most recent call last):\n{frame}{message}", "shop.tasks")
+    assert place == last_place(parsed(text, "shop.tasks")) == "shop/tasks.py:7 in mail"
+    assert "hunter2" not in text
+    assert len(text) <= TRACEBACK_MAX
+    assert text.endswith("user 7\n")

@@ -294,7 +294,11 @@ def _noticing_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
                 # Its retry has the same id, so Celery's list of requests cannot show that this one has ended.
                 remote_control.requests_received.pop(id(self), None)
         if SUBTASK in self.request_dict and isinstance(outcome, tuple):
-            self.note_body_end(_unwrapped(outcome[1].exception) if outcome[0] else None)
+            failed, value, _ = outcome
+            if failed:
+                self.note_body_end(_unwrapped(value.exception), value.traceback)
+            else:
+                self.note_body_end(None)
         return on_success(self, outcome, **kwargs)
 
     return notice_the_end

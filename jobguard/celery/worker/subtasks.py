@@ -15,7 +15,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from celery.exceptions import Ignore, Reject, Retry, TimeLimitExceeded
@@ -34,11 +34,12 @@ from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError, Skipped
 from jobguard.inputs.excerpts import cut
 from jobguard.inputs.masking import error_text, kept_text
+from jobguard.inputs.tracebacks import described_text
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.subtasks import ERROR_TEXT_MAX, SUBTASK, Cause, Origin, Subtask, read_subtask
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.subtasks import transactions
-from jobguard.runs.subtasks.counting import EXPIRED, SubtaskEnd, SubtaskReport, SubtaskRetry
+from jobguard.runs.subtasks.counting import ERRORS_MAX, EXPIRED, SubtaskEnd, SubtaskReport, SubtaskRetry
 
 if TYPE_CHECKING:
     from jobguard.celery.compat import Request
@@ -60,13 +61,20 @@ _RETRIES_MAX = 10_000
 _TRIES = 3
 
 
+class _Raised(NamedTuple):
+    """A traceback as Celery has printed it, and the module of the task that raised the error."""
+
+    traceback: str
+    module: str
+
+
 class SubtaskReports:
     def __init__(self, shared: Shared, worker: Worker) -> None:
         self._shared = shared
         self._incarnation = worker.incarnation
         self.held = HeldSubtasks(worker.worker)
-        # Each outcome comes with whether it ends a workflow.
-        self._noted: deque[tuple[SubtaskEnd, bool]] = deque()
+        # Each outcome comes with whether it ends a workflow, and with its traceback.
+        self._noted: deque[tuple[SubtaskEnd, bool, _Raised | None]] = deque()
         self._retries: deque[SubtaskRetry] = deque()
         self._in_batches: deque[Subtask] = deque()
         self._unsent: dict[Origin, SubtaskReport] = {}
@@ -80,7 +88,15 @@ class SubtaskReports:
         subtask = read_subtask(headers.get(SUBTASK), headers["id"])
         return subtask if subtask and subtask.origin.ns == self._shared.keys.namespace else None
 
-    def note(self, ended: SubtaskEnd, chain: object, chord: object, *, is_replaced: bool = False) -> None:
+    def note(
+        self,
+        ended: SubtaskEnd,
+        chain: object,
+        chord: object,
+        *,
+        is_replaced: bool = False,
+        raised: _Raised | None = None,
+    ) -> None:
         """Note a subtask's outcome. Its `chain` and its `chord` were to follow it."""
         subtask = ended.subtask
         error = cut(ended.error, ERROR_TEXT_MAX)
@@ -94,7 +110,7 @@ class SubtaskReports:
             chord = chord or canvas.cancelled_callback(chain)
             ended = replace(ended, error=error, cancels=canvas.task_names(chain))
         self._noted.append(
-            (replace(ended, callback=canvas.identity(chord)) if chord else ended, ends_workflow)
+            (replace(ended, callback=canvas.identity(chord)) if chord else ended, ends_workflow, raised)
         )
 
     def note_retry(self, retry: SubtaskRetry) -> None:
@@ -167,11 +183,13 @@ class SubtaskReports:
         # Read the news after the outcomes, because a pool process leaves its news before its task ends.
         for news in (decode(encoded, News) for encoded in directory.take_subtask_news()):
             if news.origin.ns == namespace and news.ended:
-                noted.append((news.ended, False))
+                noted.append((news.ended, False, None))
             elif news.origin.ns == namespace:
                 self._report_of(news.origin).callbacks.add(news.callback)
-        for count, (ended, ends_workflow) in enumerate(noted):
+        for count, (ended, ends_workflow, raised) in enumerate(noted):
             report = self._report_of(ended.subtask.origin)
+            if raised and len(report.tracebacks) < ERRORS_MAX and ended.error_key not in report.tracebacks:
+                report.tracebacks[ended.error_key] = described_text(raised.traceback, raised.module)
             if count < room or ends_workflow:
                 report.ended.append(ended)
                 report.workflow = report.workflow or (ended if ends_workflow else None)
@@ -241,8 +259,8 @@ class ReportsSubtask(Request):
         if self._subtask:
             self._main.subtasks.held.started(self, self._subtask)
 
-    def note_body_end(self, error: BaseException | None) -> None:
-        """Note what the pool has returned: the error of the body, or None."""
+    def note_body_end(self, error: BaseException | None, traceback: str = "") -> None:
+        """Note what the pool has returned: the error of the body with its traceback, or None."""
         match error:
             # If a call's `jobguard` option has skipped it, the pool process has left news of what that means.
             case None | Revoked() | Skipped():
@@ -261,7 +279,7 @@ class ReportsSubtask(Request):
             case Reject():
                 self._note(kept_text(f"rejected: {error.reason}"))
             case _:
-                self._note(error_text(error))
+                self._note(error_text(error), traceback=traceback)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
         if not soft and SUBTASK in self.request_dict:
@@ -295,7 +313,7 @@ class ReportsSubtask(Request):
                 self._note("it was revoked")
         super().send_event(type, **fields)
 
-    def _note(self, error: str, cause: str = "", *, is_replaced: bool = False) -> None:
+    def _note(self, error: str, cause: str = "", *, is_replaced: bool = False, traceback: str = "") -> None:
         if self._subtask is None or self._is_noted:
             return
         self._is_noted, name = True, self.task.name
@@ -304,4 +322,5 @@ class ReportsSubtask(Request):
             self._subtask, name, datetime.now(UTC), error, cause, is_once=bool(option and option.per_run)
         )
         chain = context_of(self).chain if error else None
-        self._main.subtasks.note(ended, chain, self.chord, is_replaced=is_replaced)
+        raised = _Raised(traceback, self.task.__module__) if traceback else None
+        self._main.subtasks.note(ended, chain, self.chord, is_replaced=is_replaced, raised=raised)

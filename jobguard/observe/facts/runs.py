@@ -341,7 +341,7 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
         raise NotFound(f"no run of {occurrence.job} is known for {occurrence.stamp}")
     history = (_attempt(kv, attempt) for kv in attempts for attempt in readable([kv], Attempt))
     return replace(
-        with_subtasks(reader, known)[0],
+        with_subtasks(reader, known, tracebacks=True)[0],
         progress=_progress(known[0], checkpoint),
         history=sorted(history, key=lambda attempt: (attempt.attempt, attempt.retry)),
         refusals=[refusal for refusal in read_refusals(refused) if refusal.run_id == known[0].id],
@@ -554,9 +554,9 @@ def _ended_run(done: Done) -> Run:
 # --- what has keys of its own ---------------------------------------------------------------------
 
 
-def with_subtasks(reader: Reader, runs: Sequence[Run]) -> list[Run]:
+def with_subtasks(reader: Reader, runs: Sequence[Run], *, tracebacks: bool = False) -> list[Run]:
     """Return the runs with their subtasks, which `why` then mentions."""
-    by_run = subtasks_of(reader, (run.occurrence for run in runs))
+    by_run = subtasks_of(reader, (run.occurrence for run in runs), tracebacks=tracebacks)
     return [_mentioning(run, subtasks) if (subtasks := by_run.get(run.occurrence)) else run for run in runs]
 
 

@@ -75,13 +75,18 @@ class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
         return self.failed + self.lost - sum(error.count for error in self.errors)
 
 
-def subtasks_of(reader: Reader, runs: Iterable[Occurrence]) -> dict[Occurrence, RunSubtasks]:
+def subtasks_of(
+    reader: Reader, runs: Iterable[Occurrence], *, tracebacks: bool = False
+) -> dict[Occurrence, RunSubtasks]:
     """Return the subtasks of those runs that have any. This reads one range for each job."""
     by_job: dict[str, list[bytes]] = {}
     for run in runs:
         by_job.setdefault(run.job, []).append(reader.keys.subtasks(run))
     asked = [RangeRequest(key=min(of_job), range_end=max(of_job) + b"\0") for of_job in by_job.values()]
-    return {run: _shown(tally, reader.client.store_time()) for run, tally in _tallies(reader, asked)}
+    return {
+        run: _shown(tally, reader.client.store_time(), tracebacks=tracebacks)
+        for run, tally in _tallies(reader, asked)
+    }
 
 
 def with_failed_subtasks(reader: Reader, job: str | None, since: datetime) -> set[Occurrence]:
@@ -136,7 +141,7 @@ def repeat_warning(run: Undone | None) -> str:
     return f"A repeat {', and '.join(phrases)}." if phrases else ""
 
 
-def _shown(tally: Tally, now: datetime) -> RunSubtasks:
+def _shown(tally: Tally, now: datetime, *, tracebacks: bool) -> RunSubtasks:
     is_overdue = patience.is_overdue(tally, now)
     is_done = tally.succeeded == tally.sent and not tally.unsent
     longest = min(tally.retrying, key=lambda subtask: subtask.retries.since, default=None)
@@ -154,7 +159,7 @@ def _shown(tally: Tally, now: datetime) -> RunSubtasks:
         is_loss=counting.is_loss(tally),
         incomplete=tally.cut,
         last_ended_at=tally.last_ended,
-        errors=counting.reasons(tally),
+        errors=[error if tracebacks else replace(error, traceback="") for error in counting.reasons(tally)],
         why_not_reported=problems.describe_unreported(now, tally, now).error if tally.unreported else "",
         repeat_warning="" if is_done else repeat_warning(problems.describe_failures(now, tally, now)),
         retrying=longest.retries if longest else None,

@@ -166,7 +166,11 @@ class Holding(_Part, frozen=True, kw_only=True):
 
 
 class SubtaskError(msgspec.Struct, frozen=True, kw_only=True):
-    """Subtasks of one task that failed or were lost for the same reason, with their first task ids."""
+    """Subtasks of one task that failed or were lost for the same reason, with their first task ids.
+
+    `failed_in` and `traceback` are those of one of them, if it raised the error. Only a run's first few
+    errors have a traceback, and lists of runs leave it out.
+    """
 
     task: str
     error: str
@@ -175,6 +179,8 @@ class SubtaskError(msgspec.Struct, frozen=True, kw_only=True):
     # This is a `Cause`, or is empty if the task itself raised the error.
     cause: str = ""
     is_lost: bool = False
+    failed_in: str = ""
+    traceback: str = ""
 
     @property
     def how(self) -> str:
@@ -324,7 +330,7 @@ class Undone(_Part, frozen=True, kw_only=True):
     - `at` is when the last of them was noticed.
     - `stays_until`: before then, the success of another run does not end the problem.
     - `failed` includes `dropped`.
-    - `cause` is the `Cause` of `error`.
+    - `cause` is the `Cause` of `error`, and `failed_in` is the application's line that raised it.
     - `dead_queue` is where lost subtasks may be waiting for a worker.
     - `tasks` counts the undone subtasks by task, with "" for an unknown task.
 
@@ -348,6 +354,7 @@ class Undone(_Part, frozen=True, kw_only=True):
     cut: bool = False
     is_loss: bool = False
     cause: str = ""
+    failed_in: str = ""
     dead_queue: str = ""
     tasks: dict[str, int]
     done_twice: int | None = None

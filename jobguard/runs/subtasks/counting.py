@@ -26,6 +26,8 @@ from jobguard.runs.summary.same_error import error_pattern
 SERIES_MAX = 2000
 CHORDS_MAX = 1000
 ERRORS_MAX = 10
+# Each report writes the whole tally again, so it keeps few tracebacks.
+TRACEBACKS_MAX = 3
 FAILURES_MAX = 25
 TASKS_MAX = 50
 EXPIRED = "its message expired before a worker started it"
@@ -57,6 +59,11 @@ class SubtaskEnd:
     is_once: bool = False
     is_skipped: bool = False
 
+    @property
+    def error_key(self) -> tuple[str, str]:
+        """What is equal for failures that count as one error."""
+        return self.task, error_pattern(self.error)
+
 
 @dataclass(frozen=True, slots=True)
 class SubtaskRetry:
@@ -80,6 +87,7 @@ class SubtaskReport:
     - `doubts` says, by series, why some of its subtasks may have been finished without a report.
     - `callbacks` has the digests of the callbacks that were sent.
     - `holders` has None for a worker that holds no subtask any more.
+    - `tracebacks` has a traceback and the application's last line in it, by `SubtaskEnd.error_key`.
     """
 
     sent: dict[str, Series] = field(default_factory=dict)
@@ -91,6 +99,7 @@ class SubtaskReport:
     doubts: dict[str, str] = field(default_factory=dict)
     callbacks: set[str] = field(default_factory=set)
     holders: dict[str, Holding | None] = field(default_factory=dict)
+    tracebacks: dict[tuple[str, str], tuple[str, str]] = field(default_factory=dict)
 
 
 # --- bitmaps ---
@@ -157,7 +166,7 @@ def added(tally: Tally, report: SubtaskReport) -> Tally:
         skipped=sum(map(_skipped, senders.values())),
         cut=tally.cut or report.cut or is_cut,
         last_ended=latest(tally.last_ended, *(end.at for end in news)),
-        errors=_grouped(tally.errors, failures),
+        errors=_with_tracebacks(_grouped(tally.errors, failures), report),
         holders={worker: holding for worker, holding in holders.items() if holding},
         once=sorted(once_tasks.union(tally.once))[:TASKS_MAX],
         cancelled=_plus(tally.cancelled, cancelled),
@@ -276,7 +285,7 @@ def _grouped(known: Sequence[SubtaskError], failures: Iterable[SubtaskEnd]) -> l
     groups = {(error.task, error_pattern(error.error)): error for error in known}
     named = sum(len(error.task_ids) for error in known)
     for failure in failures:
-        key = failure.task, error_pattern(failure.error)
+        key = failure.error_key
         if key not in groups and len(groups) >= ERRORS_MAX and failure.cause != Cause.NO_CALLBACK:
             continue
         group = groups.get(key) or SubtaskError(
@@ -286,6 +295,19 @@ def _grouped(known: Sequence[SubtaskError], failures: Iterable[SubtaskEnd]) -> l
         groups[key] = replace(group, count=group.count + 1, task_ids=group.task_ids + ids)
         named += len(ids)
     return sorted(groups.values(), key=lambda error: -error.count)
+
+
+def _with_tracebacks(errors: Sequence[SubtaskError], report: SubtaskReport) -> list[SubtaskError]:
+    """Give each error its line, and the first few their traceback. An error keeps what it has."""
+    room = TRACEBACKS_MAX - sum(bool(error.traceback) for error in errors)
+    completed = list(errors)
+    for position, error in enumerate(errors):
+        reported = report.tracebacks.get((error.task, error_pattern(error.error)))
+        if reported and not (error.traceback or error.failed_in):
+            traceback, place = reported
+            completed[position] = replace(error, failed_in=place, traceback=traceback if room > 0 else "")
+            room -= 1
+    return completed
 
 
 def concluded(tally: Tally, *, has_task_ended: bool, now: datetime) -> Tally:

@@ -63,10 +63,18 @@ def describe_failures(nominal: datetime, tally: Tally, now: datetime) -> Undone:
         stays_until = max(stays_until, max(now, tally.redelivered_by or now) + timeout)
         if tally.waiting and tally.redelivered_by:
             stays_until += _TO_GIVE_UP
-    error, cause = next(((reason.error, reason.cause) for reason in reasons(tally)), ("", ""))
+    main = next(iter(reasons(tally)), SubtaskError(task="", error="", count=0, task_ids=[]))
+    cause = main.cause
     queues = (series.queue for series in tally.senders.values() if series.cause == cause == Cause.NO_WORKER)
-    run = _described(nominal, tally, lambda counts: counts.undone, error, now)
-    return replace(run, stays_until=stays_until, is_loss=has_lost, cause=cause, dead_queue=next(queues, ""))
+    run = _described(nominal, tally, lambda counts: counts.undone, main.error, now)
+    return replace(
+        run,
+        stays_until=stays_until,
+        is_loss=has_lost,
+        cause=cause,
+        failed_in=main.failed_in,
+        dead_queue=next(queues, ""),
+    )
 
 
 def with_kind_of_problem(was: Failing | None, run: Undone) -> Undone:

@@ -66,6 +66,10 @@ def test_every_task_that_a_run_sends_counts_once(bench: Bench, pool: str) -> Non
         [("ValueError: ", 1), (f"ValueError: for {n}", 2), ("ValueError: stored", 1), ("rejected: no", 1)]
         for n in (1, 2)
     ]
+    raised = counted(bench, bad, succeeded=0, failed=5).errors[0]
+    assert "subtasks_app.py:" in raised.failed_in
+    assert raised.traceback.endswith(f"{raised.error}\n")
+    assert "subtasks_app.py" in raised.traceback.splitlines()[1]
     for run in (ways, bad, ignored):
         bench.verdict(run)
     assert [shown(bench, each).shown_as for each in (ways, bad, ignored)] == ["ran", "subtasks failed", "ran"]

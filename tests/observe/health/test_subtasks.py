@@ -543,3 +543,19 @@ def test_subtasks_that_fail_now_and_then_are_an_episode_like_any_other(scene: Sc
     assert routine == [False, True, True]
     assert standing(scene) == ("well", ["fails often", "undone runs"])
     assert health(scene).why.startswith("3 of 5 runs since")
+
+
+def test_each_error_has_its_line_and_the_first_few_a_traceback(scene: Scene, pages: FlaskClient) -> None:
+    ended(scene.client, done("digest", 60))
+    run = occurrence("digest", 60)
+    for number, name in enumerate("abcdea"):
+        end = outcome(number, f"KeyError: {name}")
+        calls = f'Traceback:\n  File "/srv/shop.py", line {number}, in mail\n    send_{number}()\n'
+        known = {end.error_key: (calls, f"shop.py:{number} in mail")}
+        store(scene, run, 50, SubtaskReport(ended=[end], tracebacks=known))
+    page = pages.get(f"/runs/{observe.run_id(run)}").text
+    for text in (page, scene.paste("jobguard runs show digest").stdout):
+        assert re.findall(r"Where: .*shop.py:(\d)", text) == [*"01234"]
+        assert re.findall(r"send_(\d)", text) == [*"012"]
+    assert health(scene).failed_in == "shop.py:0 in mail"
+    assert b"send_0" not in msgspec.json.encode(observe.runs(scene.client))

@@ -147,13 +147,13 @@ def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
     latest = history[-1] if history else None
     url = current_app.extensions["jobguard_log_url"]
     stored = next((attempt.traceback for attempt in reversed(history) if attempt.traceback), "")
-    calls = tracebacks.parsed(stored, run.failed_in or run.task)
     return render_template(
         "runs/show.html",
         run=run,
         went_wrong=run.shown_as in WRONG,
         concern=_problem_of(run),
-        traceback=[[*together] for _, together in groupby(calls, lambda call: call.is_library)],
+        traceback=_grouped_frames(stored, run.failed_in or run.task),
+        grouped_frames=_grouped_frames,
         fixed_by=read(successful_repeats, [run]).get(run.id) if run.repeated else None,
         stack=stack,
         latest=latest,
@@ -164,6 +164,11 @@ def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
         beside=read(observe.runs_beside, id),
         steps=steps(run, datetime.now(UTC)),
     )
+
+
+def _grouped_frames(traceback: str, app: str) -> list[list[tracebacks.TracebackPart]]:
+    parts = tracebacks.parsed(traceback, app)
+    return [[*together] for _, together in groupby(parts, lambda part: part.is_library)]
 
 
 def _problem_of(run: observe.Run) -> Concern | None:

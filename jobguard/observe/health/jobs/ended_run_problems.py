@@ -127,7 +127,9 @@ def _with_subtasks(job: JobHealth, failing: Failing | None) -> JobHealth:
     # Subtasks that expired continue an earlier loss, so show the problem as a loss.
     if own.is_loss and job.kind is Kind.FAILED:
         return _subtasks_undone(job, failing)
-    return replace(job, repeat_warning=repeat_warning(own), dead_queue=own.dead_queue)
+    return replace(
+        job, repeat_warning=repeat_warning(own), dead_queue=own.dead_queue, failed_in=own.failed_in
+    )
 
 
 def _subtasks_undone(job: JobHealth, failing: Failing) -> JobHealth:
@@ -144,6 +146,7 @@ def _subtasks_undone(job: JobHealth, failing: Failing) -> JobHealth:
         dead_queue=run.dead_queue,
         error=run.error,
         detail=run.error,
+        failed_in=run.failed_in,
         failed_in_a_row=failing.in_a_row,
         stays_until=max((run.stays_until for run in runs_of(failing) if run.is_loss), default=None),
         last_succeeded=False,
