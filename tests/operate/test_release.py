@@ -260,10 +260,13 @@ def test_the_form_says_what_is_missing_and_keeps_the_rest(
         assert only_lock(client).revision == lock.revision
 
 
-def test_a_lock_with_blanks_around_its_name_is_released(client: Client, pages: FlaskClient) -> None:
-    with queue(client, " nightly "):
+@pytest.mark.parametrize(("name", "typed"), [(" nightly ", " nightly "), ("a\nb", "a b"), ("a\r\nb", "ab")])
+def test_a_lock_with_blanks_or_line_breaks_in_its_name_is_released(
+    client: Client, pages: FlaskClient, name: str, typed: str
+) -> None:
+    with queue(client, name):
         lock = only_lock(client)
-        answer = pages.post(f"/locks/{lock.id}", data=form(lock, then=""), headers=OURS)
+        answer = pages.post(f"/locks/{lock.id}", data=form(lock, then="", confirmation=typed), headers=OURS)
         assert answer.status_code == 303
         assert not observe.locks(client).items
 

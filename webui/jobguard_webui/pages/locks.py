@@ -83,7 +83,10 @@ def _objection(lock: observe.Lock, form: Mapping[str, str]) -> str:
         return f"{nothing}: a reason is needed."
     if lock.kind == "run" and form.get("then") not in ("end", "rerun"):
         return f"{nothing}: choose whether the run ends or runs again."
-    typed, shown = (without_controls(text).strip() for text in (form.get("confirmation", ""), lock.name))
+    # A page shows line breaks and tabs as blanks, and the form's field cannot take them.
+    typed, shown = (
+        "".join(without_controls(text).split()) for text in (form.get("confirmation", ""), lock.name)
+    )
     if lock.liveness not in IDLE and typed != shown:
         return f"{nothing}: the name typed to confirm is not the {noun}'s name."
     return ""
