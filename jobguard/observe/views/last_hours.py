@@ -80,6 +80,9 @@ class LastHours(msgspec.Struct, frozen=True, kw_only=True):
         first = _floored(self.start - timedelta.resolution, self.step) + self.step
         return [first + self.step * number for number in range((self.now - first) // self.step + 1)]
 
+    def x_of_start(self, run: Run) -> float:
+        return self.x(_began(run))
+
     def x(self, moment: datetime) -> float:
         """Return where a time is between the start and the end, from 0 to 1000."""
         part = (moment - self.start) / (self.end - self.start)
@@ -166,6 +169,9 @@ def _first_due(job: JobHealth, start: datetime) -> datetime:
 
 
 def _began(run: Run) -> datetime:
+    """Return when a run began. A rerun knows only its last start, so its planned time stands in."""
+    if run.lost and run.trigger in ("schedule", "host"):
+        return run.nominal_time
     return run.started_at or run.nominal_time
 
 
