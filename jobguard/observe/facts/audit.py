@@ -12,7 +12,7 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.config import editable_text, operators_value
-from jobguard.inputs.masking import masked
+from jobguard.inputs.masking import is_secret, masked, value_text
 from jobguard.jobs.preview import by_the_clock
 from jobguard.observe.ids import opaque
 from jobguard.observe.paging import Page, cursor_text
@@ -20,11 +20,12 @@ from jobguard.observe.reader import Reader, last_keys
 from jobguard.runs.records.encoding import decode_if_readable, first_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Control, StoredSchedule
+from jobguard.typed_config import read_value
 
 # The audit entries of these actions contain a schedule.
 _DEFINING = frozenset(("install", "withdraw", "add", "change", "remove"))
 _OPERATING = frozenset(("roll back", "pause", "resume", "trigger", "run again", "backfill", "forget"))
-# One page reads the audit log at most `_STEPS_MAX` times, and `_STEP` entries each time.
+# One page reads the audit log at most `_STEPS_MAX` times, and up to `_STEP` entries each time.
 _STEP = 200
 _STEPS_MAX = 10
 
@@ -54,6 +55,7 @@ def audit(
     *,
     about: str | None = None,
     by: str | None = None,
+    longest: int | None = None,
     limit: int = 50,
     cursor: str | None = None,
     stale: bool = False,
@@ -61,11 +63,16 @@ def audit(
     """Return a page of the audit log, the latest changes first.
 
     `about` is a part of the target's name, and `by` a part of the name of whoever made the change.
+    Configuration values are cut to `longest` characters, which saves masking the rest.
     """
 
     def wanted(record: Audit, revision: int) -> Entry | None:
         named = (about or "").casefold() in record.target.casefold()
-        return _entry(record, revision) if named and (by or "").casefold() in record.by.casefold() else None
+        return (
+            _entry(record, revision, longest)
+            if named and (by or "").casefold() in record.by.casefold()
+            else None
+        )
 
     return latest_entries(Reader(client, stale), wanted, limit, cursor)
 
@@ -82,8 +89,10 @@ def latest_entries(
     end = keys.key("audit", cursor_text(cursor)) if cursor else b""
     entries: list[T] = []
     revision = 0
-    for _ in range(_STEPS_MAX):
-        snapshot = reader.read(last_keys(keys.prefix("audit"), _STEP, end=end))
+    for step in range(_STEPS_MAX):
+        # Entries may be large, and without a filter the first `limit` of them fill the page.
+        count = _STEP if step else min(limit, _STEP)
+        snapshot = reader.read(last_keys(keys.prefix("audit"), count, end=end))
         revision = revision or snapshot.revision
         for kv in snapshot.ranges[0]:
             record = first_readable([kv], Audit)
@@ -92,12 +101,12 @@ def latest_entries(
             end = kv.key
             if len(entries) == limit:
                 return reader.page(entries, revision, opaque(keys.parts(end)[1]))
-        if len(snapshot.ranges[0]) < _STEP:
+        if len(snapshot.ranges[0]) < count:
             return reader.page(entries, revision)
     return reader.page(entries, revision, opaque(keys.parts(end)[1]))
 
 
-def _entry(record: Audit, revision: int) -> Entry:
+def _entry(record: Audit, revision: int, longest: int | None) -> Entry:
     pause = _pause(record)
     return Entry(
         at=record.at,
@@ -105,7 +114,7 @@ def _entry(record: Audit, revision: int) -> Entry:
         via=record.via,
         action=record.action,
         target=record.target,
-        what=_what(record),
+        what=_what(record, longest),
         reason=record.reason,
         revision=revision,
         until=pause.until if pause else None,
@@ -116,11 +125,13 @@ def _pause(record: Audit) -> Control | None:
     return decode_if_readable(record.after.encode(), Control) if record.action == "pause" else None
 
 
-def _what(record: Audit) -> str:
+def _what(record: Audit, longest: int | None = None) -> str:
     """Say in a few words what an action has changed."""
     match record.action:
         case "config":
-            before, after = (shown_value(record.target, value) for value in (record.before, record.after))
+            before, after = (
+                shown_value(record.target, value, longest) for value in (record.before, record.after)
+            )
             if not after:
                 return f"deleted, was {before}"
             return f"from {before} to {after}" if before else f"to {after}"
@@ -153,9 +164,13 @@ def _difference(audit: Audit) -> str:
     return f"{one.text}, task {one.task}" if one else ""
 
 
-def shown_value(key: str, stored: str) -> str:
+def shown_value(key: str, stored: str, longest: int | None = None) -> str:
     """Return a stored configuration value with its secrets masked, or nothing if there was no value."""
-    return editable_text(masked({key: operators_value(stored.encode())})[key]) if stored else ""
+    if not stored:
+        return ""
+    if longest and len(stored) > longest and not is_secret(key):
+        return value_text(read_value(stored.encode()), longest)
+    return editable_text(masked({key: operators_value(stored.encode())})[key])
 
 
 # --- what deploys and operators have changed in the schedule --------------------------------------

@@ -5,7 +5,7 @@ with the processes that have refused it. `config_history` lists who changed what
 a roll-back would undo.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any
 
@@ -60,10 +60,12 @@ def config(
     reader = Reader(client, stale)
     snapshot = reader.read_parts("config", "refused-config")
     values, refused = snapshot.ranges
-    entries = sorted((config_entry(reader.keys, kv, refused) for kv in values), key=lambda entry: entry.key)
-    matching = [entry for entry in entries if (containing or "").casefold() in entry.key.casefold()]
-    shown, following = cut(matching, lambda entry: entry.key, limit or len(matching), cursor)
-    return reader.page(shown, snapshot.revision, following)
+    by_key = {_name(reader.keys, kv): kv for kv in values}
+    matching = sorted(key for key in by_key if (containing or "").casefold() in key.casefold())
+    shown, following = cut(matching, str, limit or len(matching), cursor)
+    refusals = _by_prefix(refused)
+    entries = [config_entry(reader.keys, by_key[key], refusals) for key in shown]
+    return reader.page(entries, snapshot.revision, following)
 
 
 def config_value(client: Client, key: str, *, stale: bool = False) -> ConfigEntry:
@@ -75,20 +77,26 @@ def config_value(client: Client, key: str, *, stale: bool = False) -> ConfigEntr
         below = [_name(keys, kv) for kv in client.prefix(config_key(keys, f"{key}/"), keys_only=True).kvs[:3]]
         others = f", but {', '.join(below)} {'are' if below[1:] else 'is'}" if below else ""
         raise NotFound(f"{key} is not set{others}")
-    return config_entry(keys, stored[0], refused)
+    return config_entry(keys, stored[0], _by_prefix(refused))
 
 
-def config_entry(keys: Keys, kv: KeyValue, refused: Iterable[KeyValue] = ()) -> ConfigEntry:
+def _by_prefix(refused: Iterable[KeyValue]) -> dict[str, list[ConfigRefusal]]:
+    refusals: dict[str, list[ConfigRefusal]] = {}
+    for record in readable(refused, RefusedConfig):
+        refusals.setdefault(record.prefix, []).append(ConfigRefusal(**msgspec.structs.asdict(record)))
+    return refusals
+
+
+def config_entry(
+    keys: Keys, kv: KeyValue, refusals: Mapping[str, list[ConfigRefusal]] | None = None
+) -> ConfigEntry:
     key = _name(keys, kv)
     above = key.rpartition("/")[0]
-    records = readable(refused, RefusedConfig)
     return ConfigEntry(
         key=key,
         value=operators_value(kv.value),
         revision=int(kv.mod_revision),
-        refused_by=[
-            ConfigRefusal(**msgspec.structs.asdict(record)) for record in records if record.prefix == above
-        ],
+        refused_by=refusals.get(above, []) if refusals else [],
     )
 
 
@@ -117,11 +125,17 @@ class ConfigChange(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def config_history(
-    client: Client, key: str, *, limit: int = 50, cursor: str | None = None, stale: bool = False
+    client: Client,
+    key: str,
+    *,
+    longest: int | None = None,
+    limit: int = 50,
+    cursor: str | None = None,
+    stale: bool = False,
 ) -> Page[ConfigChange]:
     """Return a page of the changes of `key` and of all values below it, the latest first.
 
-    Programs that write with `jobguard.Config`, and etcdctl, record no change.
+    Programs that write with `jobguard.Config`, and etcdctl, record no change. `longest` is as in `audit`.
     """
 
     def wanted(record: Audit, revision: int) -> ConfigChange | None:
@@ -134,8 +148,8 @@ def config_history(
             by=record.by,
             via=record.via,
             reason=record.reason,
-            before=shown_value(record.target, record.before),
-            after=shown_value(record.target, record.after),
+            before=shown_value(record.target, record.before, longest),
+            after=shown_value(record.target, record.after, longest),
         )
 
     return latest_entries(Reader(client, stale), wanted, limit, cursor)

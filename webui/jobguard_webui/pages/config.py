@@ -16,6 +16,7 @@ bp = Blueprint("config", __name__, url_prefix="/config")
 
 PAGE = 100
 HISTORY = 20
+VALUE_MAX = 200
 
 
 @bp.get("/")
@@ -72,7 +73,7 @@ def _page(key: str, text: str | None = None, *, changed: bool = False, refused: 
         if not key:
             raise BadRequest("a value needs a key, such as digest/sender") from None
         entry = None
-    changes = read(observe.config_history, key, limit=HISTORY).items
+    changes = read(observe.config_history, key, longest=VALUE_MAX, limit=HISTORY).items
     return render_template(
         "config/show.html",
         key=key,

@@ -31,7 +31,8 @@ bp = Blueprint("runs", __name__, url_prefix="/runs")
 
 # The page suggests at most this many names of jobs, because they are all part of its HTML.
 SUGGESTED_MAX = 1000
-# The summary by cause reads at most this many pages of 500 runs.
+# The summary by cause counts at most this many runs, which it finds on at most `SUMMED_PAGES`.
+SUMMED_MAX = 5000
 SUMMED_PAGES = 10
 # So many successes of a job on one page become one row. If few rows remain, `FOLDED_READ` runs are read.
 FOLDED_MIN = 4
@@ -103,13 +104,17 @@ def _by_cause(find: Callable[..., observe.Page[observe.Run]]) -> tuple[list[list
     """Group the latest runs by their verdict and error, and say whether older ones were left out."""
     causes: dict[tuple[str, str], list[observe.Run]] = {}
     cursor = None
+    room = SUMMED_MAX
     for _ in range(SUMMED_PAGES):
-        page = find(cursor=cursor, limit=500)
+        # Ask for all runs at once, because each page reads all jobs again.
+        page = find(cursor=cursor, limit=room)
+        room -= len(page.items)
         for run in page.items:
             errors = (failure.error for failure in (run.subtasks.errors if run.subtasks else ()))
             why = run.error or run.reason or next(errors, "")
             causes.setdefault((run.shown_as, error_pattern(why, run.job)), []).append(run)
-        if not (cursor := page.next_cursor):
+        cursor = page.next_cursor
+        if not cursor or room <= 0:
             break
     return sorted(causes.values(), key=run_count, reverse=True), bool(cursor)
 
