@@ -53,6 +53,7 @@ class Part(StrEnum):
     ALARMS = "The alarms"
     # This is the application's database, if the store is in it.
     DATABASE = "The database"
+    CONFIG = "The configuration"
 
 
 class Level(Enum):
@@ -101,7 +102,7 @@ class Trait(Flag):
 
 
 ALARM, REPORT = Outlet
-JOB, STORE, BEATS, WORKERS, SCHEDULE, ALARMS, DATABASE = Part
+JOB, STORE, BEATS, WORKERS, SCHEDULE, ALARMS, DATABASE, CONFIG = Part
 URGENT, UNDONE, ADVICE = Level
 
 
@@ -578,6 +579,14 @@ class Kind(StrEnum):
         text="Hosts used to start {names}, and no longer can.",
         fix="rename one of the two, unless the job has moved to the beat; then remove the hosts' record, "
         "which leaves the beat's job alone:\n  jobguard schedules remove {quoted}",
+    )
+
+    # --- the live configuration
+    REFUSED_CONFIG = KindRow(
+        "refused config", CONFIG, ADVICE, "Programs refuse the configuration {prefix!r}",
+        text="Its values do not fit the type {type} in {programs}: {why}. Running programs keep their last "
+        "good values, and new ones get an error.",
+        fix="correct the value. To see what was changed:\n  jobguard config history {quoted}",
     )
 
     # --- the alarms
