@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import force_setattr
 
 from jobguard.system.struct_types import build_decoders, structs_in
 
@@ -703,14 +704,48 @@ def error_line(error: StreamError) -> bytes:
 
 
 def decode(body: bytes, kind: type[M]) -> M:
-    """Read an answer of the server. Raises msgspec.DecodeError."""
+    """Read a message. Raises msgspec.DecodeError.
+
+    The numbers of an answer become plain ints. Programs pass them on, and msgspec or YAML refuse a subclass.
+    """
     decoder = _decoders.get(kind)
     if decoder is None:
         decoder = _decoders[kind] = msgspec.json.Decoder(kind, dec_hook=_decode_hook)
     try:
-        return decoder.decode(body)  # type: ignore[no-any-return]
+        message: M = decoder.decode(body)
+        if isinstance(message, _ANSWERS):
+            _make_numbers_plain(message)
     except (RecursionError, UnicodeDecodeError) as error:
         raise msgspec.DecodeError(str(error)) from None
+    return message
+
+
+_ANSWERS = (Response, WatchLine, LeaseKeepAliveLine)
+
+
+def _make_numbers_plain(message: msgspec.Struct) -> None:
+    """Change a message that was just decoded. `real` is the fastest way to a plain int."""
+    for name in message.__struct_fields__:
+        value = getattr(message, name)
+        kind = type(value)
+        if kind is Int64:
+            force_setattr(message, name, value.real)
+        elif kind is tuple:
+            _make_all_plain(value)
+        elif isinstance(value, Message):
+            _make_numbers_plain(value)
+
+
+def _make_all_plain(items: tuple[object, ...]) -> None:
+    for item in items:
+        # A long answer has thousands of these, so their fields are spelled out.
+        if type(item) is KeyValue:
+            force_setattr(item, "create_revision", item.create_revision.real)
+            force_setattr(item, "mod_revision", item.mod_revision.real)
+            force_setattr(item, "version", item.version.real)
+            force_setattr(item, "lease", item.lease.real)
+        elif isinstance(item, Message):
+            _make_numbers_plain(item)
 
 
 class Failure(NamedTuple):
