@@ -8,6 +8,8 @@ This needs two rules:
 
 1. Call `fence` before the first *read* of the resource, not only before the write. Otherwise a former holder
    can still write after its successor has read, and the successor then overwrites or repeats that write.
+   On MySQL and MariaDB it must be the transaction's first statement, because a read of any table fixes what
+   all later reads see.
 2. Tokens can be compared only within one cluster, so the guard remembers the cluster's id. After a change of
    the cluster the operator calls `move`, once nothing of the old cluster runs any more.
 """

@@ -76,9 +76,13 @@ def guarded(redis: Redis, resource: str, holder: Holder, *commands: Sequence[Wor
     words = [word for command in commands for word in (len(command), *command)]
     # Name all keys that the script uses, because a Redis Cluster finds the right server by them.
     keys = [PREFIX + resource, *(command[1] for command in commands if len(command) > 1)]
-    answer: list[Any] = redis.eval(
-        _SCRIPT, len(keys), *keys, str(holder.fencing_token), str(holder.cluster_id), *words
-    )
+    answer = redis.eval(_SCRIPT, len(keys), *keys, str(holder.fencing_token), str(holder.cluster_id), *words)
+    # A pipeline returns itself, and unpacking it would queue commands forever.
+    if not isinstance(answer, Sequence):
+        raise TypeError(
+            f"{resource!r} is not fenced, because `eval` returned a {type(answer).__name__} instead of the "
+            "reply: pass a synchronous Redis client, not a pipeline, and give all commands to `guarded`"
+        )
     passed, *replies = answer
     if not passed:
         token, cluster = (_text(reply) for reply in replies)

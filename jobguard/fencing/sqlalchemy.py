@@ -4,7 +4,7 @@ Each resource has a row in a table of guards. `fence` checks and updates it in y
 neither commits nor rolls back.
 
     with engine.begin() as transaction:
-        fence(transaction, "outbox", jobguard.current())     # before the first read
+        fence(transaction, "outbox", jobguard.current())     # the first statement
         ...                                                  # read and write
 
 The transaction keeps the row locked until it ends. So the `fence` of a new holder waits until a transaction
@@ -59,8 +59,8 @@ def create_guards(bind: Engine | Connection) -> None:
 def fence(transaction: Transaction, resource: str, holder: Holder, *, table: Table = guards) -> None:
     """Lock out all earlier holders of the resource. Raises Fenced if there has been a later holder.
 
-    Call it before the first read of the resource, and roll back if it raises. The same holder may call it
-    again.
+    Make it the transaction's first statement, and roll back if it raises. On MySQL and MariaDB, an earlier
+    read of any table would hide the former holder's writes. The same holder may call it again.
     """
     advance(transaction, resource, holder.fencing_token, holder.cluster_id, table=table)
 

@@ -220,3 +220,17 @@ def test_the_documented_calls_work_on_a_redis_cluster(tmp_path: Path) -> None:
         eventually(lambda: redis.execute_command("CLUSTER INFO")["cluster_state"] == "ok")
         exec(code, {"redis": redis, "lock": Token(1)})
         assert redis.get("total:{eu}") == b"42"
+
+
+@pytest.mark.slow
+def test_a_redis_pipeline_is_refused_unless_it_answers_at_once(
+    redis: "redis_py.Redis", monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with redis.pipeline() as pipeline:
+        # Without this, a regression would take all memory.
+        monkeypatch.setattr(type(pipeline), "__getitem__", lambda *_: pytest.fail("it was unpacked"))
+        with pytest.raises(TypeError, match=r"'piped' is not fenced, .* not a pipeline"):
+            fenced_redis.fence(pipeline, "piped", Token(1))
+        pipeline.reset()
+        pipeline.watch("piped:a")
+        assert fenced_redis.guarded(pipeline, "piped", Token(1), ["INCR", "piped:a"]) == [1]

@@ -3,7 +3,7 @@
 Add "jobguard.fencing.django" to INSTALLED_APPS, and apply its migration. Then:
 
     with transaction.atomic():
-        fence("outbox", jobguard.current())     # before the first read
+        fence("outbox", jobguard.current())     # the first statement
         ...                                     # read and write
 
 The table and the steps are those of `fencing.sqlalchemy`, so programs of both kinds can guard one resource.
@@ -28,8 +28,8 @@ _UPSERT = (
 def fence(resource: str, holder: Holder, *, using: str | None = None) -> None:
     """Lock out all earlier holders of the resource. Raises Fenced if there has been a later holder.
 
-    Call it in `transaction.atomic(using)`, before the first read of the resource. The same holder may call it
-    again.
+    Make it the first statement in the outermost `transaction.atomic(using)`. On MySQL and MariaDB, an earlier
+    read of any table may hide the former holder's writes. The same holder may call it again.
     """
     advance(resource, holder.fencing_token, holder.cluster_id, using=using)
 
