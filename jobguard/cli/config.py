@@ -1,20 +1,34 @@
 """`jobguard config`: read, set and watch the live configuration, and undo changes."""
 
+import re
 import sys
+from time import sleep
 
 import click
 
 from jobguard import observe
 from jobguard.cli.command import REASON, Invocation, by_cli, command, page_options, print_table, utc
 from jobguard.config import typed_value
+from jobguard.errors import JobguardError
 from jobguard.etcd.wire import Event
 from jobguard.observe import ConfigEntry, Difference, to_json
 from jobguard.observe.facts.audit import shown_value
 from jobguard.observe.facts.config import config_entry, config_key
 from jobguard.operate.config import delete_config, put_config, roll_back_config
+from jobguard.postgres.channel import POLL_MAX_S
 from jobguard.runs.keys import Keys
 
 _JSON_FOR_PYTHON = {"True": "true", "False": "false", "None": "null"}
+_NEGATIVE_NUMBER = re.compile(r"-\d[\d.eE+-]*")
+# This finds a code fence, an open quote, an object or a list, or a value with a comma or a comment after it.
+# It leaves texts such as "[shop] Your order", "[::1]:80" and "{name} has paid" alone.
+_MEANT_AS_JSON = re.compile(
+    r"""```|\{\s*(["'/#]|\w+:\s)|\[\s*(["'/#{\[]|(-?[\d.]+|true|false|null)\s*([,\]]|$))"""
+    r"""|("[^"]*"|-?[\d.]+|true|false|null|\[]|\{})(\s*[,;]$|,?\s+(//|/\*|#))|"[^"]*$""",
+    re.IGNORECASE,
+)
+_REFUSAL_S = 0.3
+"""How long a program may take to report that it refuses a value, once it has seen the value."""
 
 
 @click.group()
@@ -38,6 +52,10 @@ def get(call: Invocation, key: str | None) -> None:
         # A script gets the value as bytes, because those are not escaped.
         text = entries[0].text
         call.answer(entries[0], lambda: click.echo(text if sys.stdout.isatty() else text.encode()))
+    _warn_of_refusals(entries)
+
+
+def _warn_of_refusals(entries: list[ConfigEntry]) -> None:
     for refusal in {
         (refused.host, refused.pid, refused.prefix): refused
         for entry in entries
@@ -55,13 +73,35 @@ def _print_entries(entries: list[ConfigEntry]) -> None:
     print_table(("KEY", "REVISION", "VALUE"), rows, "No values are set.")
 
 
-@command(config, reads=False, epilog="Example: jobguard config put digest/sender news@example.org")
+class _TakesNegativeNumbers(click.Command):
+    """A command for which -1 is an argument. A misspelt option is still an error, and is never stored."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args.copy())
+        except click.NoSuchOption as error:
+            if not any(_NEGATIVE_NUMBER.fullmatch(arg) and arg.startswith(error.option_name) for arg in args):
+                raise
+        ctx.ignore_unknown_options = True
+        return super().parse_args(ctx, args)
+
+
+@command(
+    config,
+    reads=False,
+    cls=_TakesNegativeNumbers,
+    epilog="Example: jobguard config put digest/sender news@example.org",
+)
 @click.argument("key")
 @click.argument("value")
 @REASON
 def put(call: Invocation, key: str, value: str, reason: str) -> None:
-    """Set KEY to VALUE. If VALUE is not JSON, it is plain text."""
-    audit = put_config(call.client, key, typed_value(value), actor=by_cli(reason))
+    """Set KEY to VALUE. If VALUE is not JSON, it is plain text.
+
+    The command waits a moment, and warns if a running program refuses the value.
+    """
+    stored = typed_value(value)
+    audit = put_config(call.client, key, stored, actor=by_cli(reason))
     call.answer(lambda: observe.config_value(call.client, key), f"{key} = {audit.after}")
     if json_word := _JSON_FOR_PYTHON.get(value):
         click.echo(
@@ -69,6 +109,23 @@ def put(call: Invocation, key: str, value: str, reason: str) -> None:
             f"write {json_word}.",
             err=True,
         )
+    elif stored == value and _MEANT_AS_JSON.match(value.strip()):
+        click.echo(
+            "Warning: this is not valid JSON, so it is stored as text. JSON needs double quotes, and allows "
+            "no comment and no comma at the end.",
+            err=True,
+        )
+    _wait_for_refusals(call, key)
+
+
+def _wait_for_refusals(call: Invocation, key: str) -> None:
+    """Programs report only refusals, so there is no answer to wait for if they accept the value."""
+    seen_after_s = 0.0 if call.client.endpoints.kind.has_nodes else POLL_MAX_S
+    sleep(seen_after_s + _REFUSAL_S)
+    try:
+        _warn_of_refusals([observe.config_value(call.client, key)])
+    except JobguardError as error:
+        click.echo(f"Warning: {key} was set, but it is unknown whether programs accept it: {error}", err=True)
 
 
 config.add_command(put, "set")

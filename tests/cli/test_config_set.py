@@ -1,0 +1,63 @@
+"""`config set` stores what it is given, and warns if that is unlikely to be what the operator wants."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from importlib import import_module
+from unittest.mock import Mock
+
+import pytest
+from click.testing import Result
+
+from jobguard import Client, Unavailable, observe
+from tests.harness.stores import eventually
+
+Run = Callable[..., Result]
+
+
+@dataclass(frozen=True)
+class App:
+    version: str = "1"
+
+
+@pytest.fixture(autouse=True)
+def pause(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """The command's wait for the reports of programs."""
+    monkeypatch.setattr(import_module("jobguard.cli.config"), "sleep", pause := Mock())
+    return pause
+
+
+def test_it_warns_while_a_running_program_refuses_the_value(client: Client, run: Run, pause: Mock) -> None:
+    def is_refused() -> bool:
+        return bool(observe.config_value(client, "app/version").refused_by)
+
+    assert client.config("app", App).value == App()
+    pause.side_effect = lambda _: eventually(is_refused)
+    wrong = run("config", "set", "app/version", "2.10")
+    assert (wrong.exit_code, wrong.stdout) == (0, "app/version = 2.1\n")
+    assert "do not fit its type App: Expected `str`, got `float`" in wrong.stderr
+    pause.side_effect = lambda _: eventually(lambda: not is_refused())
+    assert run("config", "set", "app/version", '"2.10"').stderr == ""
+
+
+def test_an_outage_after_the_change_is_no_failure(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(observe, "config_value", Mock(side_effect=Unavailable("no node answers")))
+    answer = run("config", "set", "a", "1")
+    assert answer.exit_code == 0
+    assert "a was set, but it is unknown" in answer.stderr
+
+
+def test_it_warns_of_broken_json_but_not_of_ordinary_text(client: Client, run: Run) -> None:
+    broken = ['{"a": 1,}', "[1, 2,]", "{'a': 1}", "{a: 1}", "5 // five", "true,", "```json\n1\n```", '"open']
+    texts = ["[shop] Your order", "[::1]:80", "{name} has paid", '"Ann" <ann@example.org>', "10.0.0.1"]
+    for value in (*broken, *texts):
+        answer = run("config", "set", "a", value)
+        assert (answer.exit_code, "not valid JSON" in answer.stderr) == (0, value in broken), value
+        assert observe.config_value(client, "a").value == value
+
+
+def test_a_negative_number_is_a_value_but_a_misspelt_option_is_not(run: Run) -> None:
+    assert run("config", "set", "a", "-1").stdout == "a = -1\n"
+    assert run("config", "set", "a", "-12.5", "--reason", "-1").stdout == "a = -12.5\n"
+    assert run("config", "set", "a", "--", "-x").stdout == 'a = "-x"\n'
+    for wrong in (["a", "--resaon"], ["a", "-1", "--resaon", "x"], ["--resaon", "-1"]):
+        assert run("config", "set", *wrong).exit_code == 2
