@@ -4,13 +4,16 @@ The first read loads the prefix and starts a thread that follows it. While the s
 mapping keeps its last state. If the store has compacted changes that were missed, the prefix is read again,
 and the callbacks are called for each key that differs.
 
+If the first read finds the store down, the next ones fail at once, until a thread has seen it answer again.
+
 A forked child begins with its parent's copy, and catches up in the same way. It does so at its first read, or
 by itself if the program has added callbacks.
 
-While uWSGI loads a site, no thread may follow the store. Each read then asks the store, once a second at
-most, and the callbacks are left to the workers. The master's copy gets old, so the workers keep theirs in
-shared memory. A new worker begins with that copy, which matters if the store is down. If the copy differs
-from the master's, the worker waits briefly for its callbacks before it serves.
+uWSGI without Python's fork hooks is a special case. While it loads a site, no thread may follow the store.
+Each read then asks the store, once a second at most, and the callbacks are left to the workers. The master's
+copy gets old, so the workers keep theirs in shared memory. A new worker begins with that copy, which matters
+if the store is down. If the copy differs from the master's, the worker waits briefly for its callbacks before
+it serves.
 
 Invariant: the mapping always shows one revision, never half of a transaction. Each change makes a new dict,
 so readers need no lock.
@@ -28,7 +31,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.etcd.workers_copy import WorkersCopy
 from jobguard.system import uwsgi
 from jobguard.system.event_loops import AwaitedCallback
-from jobguard.system.forks import after_fork, this_process
+from jobguard.system.forks import PerProcess, after_fork, this_process
 from jobguard.system.threads import call_later, is_half_green, write_log
 from jobguard.watch import Batch, PulsedWatch, Watch
 
@@ -36,10 +39,12 @@ log = logging.getLogger("jobguard.mirror")
 
 RETRY_S = 1.0
 """The pause after an error of the store."""
+_PROBE_S = 0.1
+"""The pause between two tries to reach the store, while reads fail at once."""
 _ABANDONED_S = 10.0
 """How long a thread may follow the store after its mirror was garbage-collected."""
 _CATCH_UP_S = 1.0
-"""How long a forked child's first read waits for the store, and a new uWSGI worker for its callbacks."""
+"""How long a forked child waits for a silent store in all, and a new uWSGI worker for its callbacks."""
 _AFTER_FORK_S = 1.0
 """How long a forked child leaves the store alone. A daemon first closes all files, and many children exit."""
 
@@ -108,6 +113,8 @@ class Mirror(Mapping[bytes, KeyValue]):
 
         The change must be below the prefix, because the mapping learns of no others.
         """
+        # The store has just made this revision, so it is back.
+        self._own_follower().outage = ""
         return self._follower().wait_for(revision, timeout)
 
     def _follower(self) -> "_Follower":
@@ -172,6 +179,19 @@ def _abandon(followers: dict[int, "_Follower"]) -> None:
         follower.abandoned = True
 
 
+def _answers(client: EtcdClient, key: str | bytes) -> bool:
+    """Whether the store answers a read, if only with a refusal."""
+    try:
+        client.get(key)
+    except JobguardError as error:
+        return not isinstance(error, Unavailable)
+    return True
+
+
+# For each store, this has the follower that began a forked child's wait for it, and the end of that wait.
+_first_waits: PerProcess[dict[tuple[str, ...], tuple["_Follower", float]]] = PerProcess(dict)
+
+
 class _Follower:
     """One process's copy of the prefix, and the thread that keeps it up to date."""
 
@@ -190,8 +210,8 @@ class _Follower:
         self.has_caught_up = threading.Event()
         if self._reported == self.items:
             self.has_caught_up.set()
-        # A copy that no thread has followed may be very old.
-        self._catch_up_s = _CATCH_UP_S if parents and parents._thread else client.timeout
+        # This says why the first read has failed, for as long as the store stays silent.
+        self.outage = ""
         self._next_look_at = 0.0
         self._client = client
         self._prefix = prefix
@@ -229,14 +249,44 @@ class _Follower:
 
     def _start_thread(self) -> None:
         if not self._revision:
-            self._load()
+            self._load_or_fail_fast()
         thread = threading.Thread(target=self._follow, name="jobguard-mirror", daemon=True)
         thread.start()
-        if not self._has_loaded.wait(self._catch_up_s):
+        if not self._has_loaded.wait(self._catch_up_s()):
             log.warning(
                 "mirror of %r has the values from before the fork, until the store answers", self._prefix
             )
         self._thread = thread
+
+    def _catch_up_s(self) -> float:
+        """Return how long to wait for the store. All mirrors share one wait, until the store answers."""
+        if self._has_loaded.is_set():
+            return 0.0
+        waits = _first_waits.get()
+        first, until = waits.get(self._client.urls, (None, 0.0))
+        if first is None or first._has_loaded.is_set() or not first._is_wanted:
+            until = time.monotonic() + _CATCH_UP_S
+            waits[self._client.urls] = self, until
+        return max(until - time.monotonic(), 0.0)
+
+    def _load_or_fail_fast(self) -> None:
+        if outage := self.outage:
+            raise Unavailable(outage)
+        try:
+            self._load()
+        except Unavailable as error:
+            self.outage = str(error)
+            threading.Thread(target=self._end_outage, name="jobguard-mirror-probe", daemon=True).start()
+            raise
+
+    def _end_outage(self) -> None:
+        """Wait until the store answers. The next read then loads the prefix."""
+        try:
+            with self._client.at(self._client.urls) as client:
+                while self.outage and self._is_wanted and not _answers(client, self._prefix):
+                    self._closed.wait(_PROBE_S)
+        finally:
+            self.outage = ""
 
     def _look(self) -> None:
         """Read the prefix without a thread and without callbacks, unless that has just been done."""

@@ -2,6 +2,8 @@
 
 It does not wait for the GIL before a fork. If one of our threads has the GIL or waits for it, the new worker
 hangs forever. Workers are replaced at any time, so the process that loads the site should keep no thread.
+
+With the option py-call-uwsgi-fork-hooks, it forks as Python does, and needs none of this care.
 """
 
 import logging
@@ -26,13 +28,21 @@ def _server() -> Any:
 
 
 def is_loading_site() -> bool:
-    """Whether the caller is loading a site from which uWSGI will fork its workers."""
+    """Whether the caller is loading a site from which uWSGI will fork its workers without Python's hooks."""
     server = _server()
-    if server is None or server.worker_id() != 0:
+    if server is None or server.worker_id() != 0 or _calls_fork_hooks(server):
         return False
     # Mules and spoolers have no worker id either. Without a master, `masterpid` is 0.
     will_fork = os.getpid() == (server.masterpid() or _IMPORTED_BY)
     return will_fork and threading.current_thread() is threading.main_thread()
+
+
+def _calls_fork_hooks(server: Any) -> bool:
+    # An option that is given twice is a list. A release that does not know the option lists it, too.
+    given = server.opt.get("py-call-uwsgi-fork-hooks", b"false")
+    last = given[-1] if isinstance(given, list) else given
+    is_on = last is True or last.lower() not in (b"false", b"off", b"no", b"0")
+    return is_on and server.version_info >= (2, 0, 21)
 
 
 def will_patch_for_gevent() -> bool:

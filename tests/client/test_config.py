@@ -1,12 +1,16 @@
 """A configuration value is changed once and seen on every host."""
 
 import threading
+from contextlib import closing, suppress
+from unittest.mock import Mock
 
 import pytest
 
 import jobguard
 from jobguard.client import Client
 from jobguard.config import Config
+from jobguard.errors import Unavailable
+from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
 
 
@@ -135,3 +139,33 @@ def test_configuration_may_be_made_before_any_setting(
     assert jobguard.client().get(config.key("a")) is not None
     config.close()
     jobguard.client().close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("then", ["read", "write"])
+def test_in_an_outage_only_the_first_read_waits(
+    client: Client, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    def is_readable() -> bool:
+        with suppress(Unavailable):
+            return dict(config) == {}
+        return False
+
+    with (
+        proxied(client.urls[0]) as network,
+        Client([network.url], namespace=client.namespace, timeout=1) as far,
+        closing(Config("flags", far)) as config,
+    ):
+        monkeypatch.setattr(far, "prefix", load := Mock(wraps=far.prefix))
+        if then == "write":
+            monkeypatch.setattr("jobguard.mirror._answers", lambda *_: False)
+        network.freeze()
+        assert not any(is_readable() for _ in range(4))
+        assert load.call_count == 1
+        far.timeout = client.timeout
+        network.thaw()
+        if then == "write":
+            config["sale"] = True
+            assert config["sale"]
+        else:
+            eventually(is_readable)

@@ -42,6 +42,8 @@ SERVERS = {
     "uwsgi": f"{uwsgi.NEWEST} {UWSGI}",
     "uwsgi, master": f"{uwsgi.NEWEST} {UWSGI} --master",
     "uwsgi, master, threads": f"{uwsgi.NEWEST} {UWSGI} --master --threads=2",
+    "uwsgi, fork hooks": f"{uwsgi.NEWEST} {UWSGI} --py-call-uwsgi-fork-hooks",
+    "uwsgi, master, fork hooks": f"{uwsgi.NEWEST} {UWSGI} --master --threads=2 --py-call-uwsgi-fork-hooks",
     "uwsgi, lazy-apps": f"{uwsgi.NEWEST} {UWSGI} --master --lazy-apps",
     "uwsgi, older, enable-threads": f"{uwsgi.WITHOUT_THREADS} {UWSGI} --master --enable-threads",
     "uvicorn": f"uvicorn {SITE}:asgi --host=127.0.0.1 --port=PORT --workers={WORKERS} --lifespan=off "

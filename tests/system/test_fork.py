@@ -25,8 +25,11 @@ from jobguard.etcd.http import _open
 from jobguard.runs.keys import Keys
 from jobguard.session import State, spare_sessions
 from jobguard.system.forks import no_fork
+from jobguard.system.uwsgi import is_loading_site
 from tests.client.conftest import also_over_tls
 from tests.harness.child_process import in_child
+from tests.harness.clocks import HOUR_S
+from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -539,3 +542,43 @@ def test_a_fork_does_not_wait_for_long() -> None:
     over.set()
     thread.join()
     in_child(lambda: None)
+
+
+@pytest.mark.parametrize(
+    ("option", "patch", "is_special"),
+    [
+        (True, 21, False),
+        (b"true", 31, False),
+        (b"false", 31, True),
+        ([b"1", b"0"], 31, True),
+        (b"1", 20, True),
+    ],
+)
+def test_with_pythons_fork_hooks_uwsgi_is_no_special_case(
+    uwsgi: Any, option: object, patch: int, is_special: bool
+) -> None:
+    uwsgi.opt["py-call-uwsgi-fork-hooks"] = option
+    uwsgi.version_info = (2, 0, patch, 0, b"")
+    assert is_loading_site() is is_special
+
+
+def test_a_new_worker_waits_once_for_a_silent_store(
+    client: Client, uwsgi: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.put(client.key("config", "db", "host"), "db1")
+
+    def worker() -> None:
+        monkeypatch.setattr("jobguard.mirror._CATCH_UP_S", 0.01)
+        assert first["host"] == "db1"
+        monkeypatch.setattr("jobguard.mirror._CATCH_UP_S", HOUR_S)
+        assert second["host"] == "db1"
+
+    with (
+        proxied(client.urls[0]) as network,
+        Client([network.url], namespace=client.namespace, timeout=HOUR_S) as far,
+    ):
+        first = jobguard.Config("db", far)
+        second = jobguard.Config("db", far)
+        assert first == second
+        network.freeze()
+        in_child(worker)
