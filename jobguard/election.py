@@ -2,7 +2,8 @@
 
 import threading
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
 from types import FrameType
 
 from jobguard.errors import Compacted, NotHolder
@@ -10,8 +11,8 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Compare
 from jobguard.lock import Seat
-from jobguard.locking.blocks import Block, Wait, check_arguments
-from jobguard.locking.held_places import HeldPlace, refuse_endless_wait
+from jobguard.locking.blocks import Block, Wait, check_arguments, in_own_thread, warn_of_odd_timeout
+from jobguard.locking.held_places import HeldPlace, callers_holds, refuse_endless_wait
 from jobguard.locking.late_settings import warn_if_made_too_early
 from jobguard.locking.lock_queue import Contender, Place, root
 from jobguard.locking.waiting import take_turn
@@ -25,11 +26,15 @@ class Election(Block):
 
     If the lease expires, `is_leader()` returns False before the store lets the next candidate lead.
 
+    While it leads, further blocks and decorated calls share the leadership. It resigns when the last ends.
+
     >>> election = client.election("importer")
     >>> election.campaign("host-7", timeout=10)
     True
     >>> election.resign()
     """
+
+    _ASYNC_CALL = "campaign_async"
 
     def __init__(self, client: EtcdClient, name: str, ttl: float = 15.0) -> None:
         check_arguments("election", name, ttl)
@@ -43,32 +48,84 @@ class Election(Block):
         # `_waiting` is set during a campaign, and `_elected` once the candidate leads.
         self._waiting: Wait | None = None
         self._elected: Place | None = None
-        self._block: HeldPlace | None = None
+        # These are the open blocks, oldest first. Each has the leadership that it works under.
+        self._blocks: list[HeldPlace] = []
+        self._block_campaigns = False
+        # This mutex keeps a block from joining a leadership that the last block is just giving up.
+        self._counting = threading.RLock()
+        self._awaited: HeldPlace | None = None
         # The candidate's earlier keys may still be in the queue.
         self._earlier_keys: list[str] = []
+
+    @property
+    def _title(self) -> str:
+        return f"election {self.name!r}"
+
+    @property
+    def _queue(self) -> str:
+        return self._root
+
+    def _waits_behind(self, contenders: int) -> bool:
+        return contenders > 0 and not self.is_leader()
 
     def _before_block(self) -> None:
         if not self.is_leader():
             refuse_endless_wait(self._client, "election", self.name)
 
     def _new_wait(self, timeout: float | None = None) -> AbstractContextManager[Wait]:
-        warn_if_made_too_early(self._client, f"election {self.name!r}")
+        warn_if_made_too_early(self._client, self._title)
+        warn_of_odd_timeout(timeout)
         return nullcontext(Wait(timeout))
 
     def _enter(self, wait: Wait, frame: FrameType) -> HeldPlace:
-        if not self._campaign("", wait) or (place := self._elected) is None:
-            raise NotHolder(f"not the leader of {self.name!r}: resign() was called during the campaign")
-        self._end_block()
-        self._block = block = HeldPlace(place, frame)
+        self._after_fork()
+        with self._counting:
+            if self.is_leader():
+                return self._open_block(frame)
+        with self._only_campaign():
+            try:
+                with self._counting:
+                    self._block_campaigns = True
+                if not self.is_leader():
+                    self._wait_for_turn("", wait)
+                return self._open_block(frame)
+            finally:
+                self._block_campaigns = False
+
+    def _open_block(self, frame: FrameType) -> HeldPlace:
+        with self._counting:
+            if (place := self._elected) is None:
+                raise NotHolder(f"not the leader of {self.name!r}: resign() was called during the campaign")
+            self._blocks.append(block := HeldPlace(place, frame))
         return block
 
     def _leave(self, failed: bool, frame: FrameType) -> None:
-        self._end_block()
-        self.resign()
+        self._after_fork()
+        with self._counting:
+            self._end_block(frame)
+            place = None if self._is_needed_by_blocks() else self._step_down()
+        if place is None:
+            return
+        if failed:
+            # The body's exception may be a shutdown, which a caller that handles outages would swallow.
+            place.leave_quietly()
+        else:
+            place.leave()
 
-    def _end_block(self) -> None:
-        if block := self._block:
-            block.end()
+    def _end_block(self, frame: FrameType) -> None:
+        newest_first = self._blocks[::-1]
+        # The frames differ if the block is in an ExitStack.
+        own = [block for block in newest_first if block.frame is frame]
+        if meant := own or self._callers_blocks() or newest_first:
+            self._blocks.remove(meant[0])
+            meant[0].end()
+
+    def _callers_blocks(self) -> list[HeldPlace]:
+        return [hold for hold in callers_holds() if hold in self._blocks]
+
+    def _is_needed_by_blocks(self) -> bool:
+        """A block that has lost an earlier leadership does not count, because it may be stuck for good."""
+        return self._block_campaigns or any(block.place is self._elected for block in self._blocks)
 
     def _sessions(self) -> Iterable[Session]:
         place = self._elected
@@ -84,19 +141,52 @@ class Election(Block):
         campaign does, and raises LeaseExpired if its lease ends during the wait.
 
         Raises RuntimeError if the call would never return, because a `with` block around it holds the same
-        leadership through another Election.
+        leadership through another Election, or a task of the caller's event loop does.
         """
         if timeout is None:
             self._before_block()
         with self._new_wait(timeout) as wait:
-            return self._campaign(value, wait)
+            self._refuse_to_freeze_loop(wait)
+            return self._campaign(value, wait, self._callers_blocks())
 
-    def _campaign(self, value: str, wait: Wait) -> bool:
+    async def campaign_async(self, value: str = "", timeout: float | None = None) -> bool:
+        """Like `campaign`, for asyncio. A call that is cancelled has won nothing, and has left the queue."""
+        if self.is_leader():
+            return True
+        if timeout is None:
+            self._before_block()
+        with self._new_wait(timeout) as wait:
+            campaign = partial(self._campaign, value, wait, self._callers_blocks())
+            has_won = await self._wait_in_thread(campaign, wait, self._undo_campaign)
+        if has_won and (place := self._elected):
+            if self._awaited:
+                self._awaited.end()
+            self._awaited = HeldPlace(place)
+            self._awaited.give_to_caller(was_awaited=True)
+        return has_won
+
+    def _undo_campaign(self, has_won: bool) -> None:
+        with self._counting:
+            place = self._step_down() if has_won and not self._is_needed_by_blocks() else None
+        if place is not None:
+            place.leave_quietly()
+
+    def _campaign(self, value: str, wait: Wait, blocks_around: Iterable[HeldPlace]) -> bool:
         self._after_fork()
+        with self._only_campaign():
+            leads = self.is_leader() or self._wait_for_turn(value, wait)
+        # A block that campaigns again after a loss continues under the new leadership.
+        if leads and (place := self._elected):
+            for block in blocks_around:
+                block.place = place
+        return leads
+
+    @contextmanager
+    def _only_campaign(self) -> Iterator[None]:
         if not self._campaigning.acquire(blocking=False):
             raise RuntimeError(f"election {self.name!r}: this candidate is campaigning already")
         try:
-            return self.is_leader() or self._wait_for_turn(value, wait)
+            yield
         finally:
             self._campaigning.release()
 
@@ -132,13 +222,21 @@ class Election(Block):
         within the TTL.
         """
         self._after_fork()
+        if (place := self._step_down()) is not None:
+            place.leave(timeout)
+
+    async def resign_async(self, timeout: float | None = None) -> None:
+        """Like `resign`, for asyncio. If the task is cancelled meanwhile, it still resigns first."""
+        await in_own_thread(partial(self.resign, timeout))
+
+    def _step_down(self) -> Place | None:
+        """Stop leading or campaigning in this process. Returns the place that the caller must leave."""
         # Cancel first, because a campaign sets `_elected` and then looks whether it was cancelled.
         if (waiting := self._waiting) is not None:
             waiting.cancel()
         place = self._elected
         self._elected = None
-        if place is not None:
-            place.leave(timeout)
+        return place
 
     def is_leader(self) -> bool:
         """Whether this candidate leads, as of the last renewal. Does not ask the store."""
@@ -230,6 +328,9 @@ class Election(Block):
             self._campaigning = threading.Lock()
             self._waiting = self._elected = None
             self._earlier_keys = []
+            self._blocks = []
+            self._block_campaigns = False
+            self._counting = threading.RLock()
 
 
 def _token_and_value(leader: Seat | None) -> tuple[int, str] | None:

@@ -67,11 +67,22 @@ class Lock(Places):
 
         Raises Unavailable or OutcomeUnknown if the store does not answer at the start. After that, a wait
         without a timeout outlasts any outage. A wait with a timeout raises LeaseExpired if its lease ends.
-        Raises RuntimeError if there is no timeout, and a `with` block around the call holds the lock.
+        Raises RuntimeError if there is no timeout, and a `with` block around the call holds the lock, or a
+        task of the caller's event loop does.
         """
         if timeout is None:
             self._before_block()
         return self._acquire(timeout)
+
+    async def acquire_async(self, timeout: float | None = None) -> bool:
+        """Like `acquire`, for asyncio. A call that is cancelled holds nothing, and has left the queue."""
+        if timeout is None:
+            self._before_block()
+        return await self._acquire_async(timeout)
+
+    def locked(self) -> bool:
+        """Ask the store whether any process holds the lock. Raises Unavailable."""
+        return self._must_wait()
 
     def release(self) -> None:
         """Release the lock. Raises NotHolder if this object does not hold it, and LockLost if it was lost.

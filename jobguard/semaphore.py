@@ -47,6 +47,14 @@ class Semaphore(Places):
         """
         return self._acquire(timeout)
 
+    async def acquire_async(self, timeout: float | None = None) -> bool:
+        """Like `acquire`, for asyncio. A call that is cancelled holds nothing, and has left the queue."""
+        return await self._acquire_async(timeout)
+
+    def locked(self) -> bool:
+        """Ask the store whether all places are taken. Raises Unavailable."""
+        return self._must_wait()
+
     def release(self) -> None:
         """Give one place back. Raises NotHolder if this object has none, and LockLost if it was lost.
 

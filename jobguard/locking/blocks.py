@@ -4,24 +4,35 @@ Each of them says only how a thread enters and leaves. For asyncio a thread of i
 """
 
 import inspect
+import logging
 import math
 import numbers
 import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
-from functools import partial, wraps
+from functools import lru_cache, partial
 from types import FrameType
-from typing import Any, ParamSpec, Self, TypeVar, cast
+from typing import Any, ClassVar, ParamSpec, Self, TypeVar
 
 from jobguard.errors import ConfigurationError
-from jobguard.locking.held_places import HeldPlace
+from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.txn import prefix_end
+from jobguard.locking.decorators import in_async_block, in_block
+from jobguard.locking.held_places import (
+    HeldPlace,
+    places_of_this_loop,
+    waiting_on_this_loop,
+    would_block_a_loop,
+)
 from jobguard.session import C, Callback, Session
 from jobguard.system.event_loops import AwaitedCallback
+
+log = logging.getLogger("jobguard.lock")
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -129,12 +140,42 @@ def check_arguments(what: str, name: object, ttl: object = 1, timeout: object = 
             raise ConfigurationError(f"{what} {name!r}: {option} must be a number of seconds, not {value!r}")
 
 
+def warn_of_odd_timeout(timeout: float | None) -> None:
+    """Warn of the arguments with which `threading.Lock.acquire` waits forever, and ours does not."""
+    if timeout is True:
+        _warn_once("a timeout of True waits for one second: the argument is not `blocking`")
+    elif timeout is not None and timeout < 0:
+        _warn_once("a negative timeout does not wait at all")
+
+
+@lru_cache
+def _warn_once(surprise: str) -> None:
+    log.warning("In jobguard, %s. To wait until a lock is free, leave the timeout out", surprise)
+
+
 class Block(ABC):
     """Something that is held during a `with` or `async with` block, or during a decorated function."""
+
+    _ASYNC_CALL: ClassVar[str]
+    _client: EtcdClient
 
     def __init__(self) -> None:
         self._on_suspect: list[Callback] = []
         self._on_lost: list[Callback] = []
+
+    @property
+    @abstractmethod
+    def _title(self) -> str:
+        """What messages call this object."""
+
+    @property
+    @abstractmethod
+    def _queue(self) -> str:
+        """The path below which the contenders have their keys."""
+
+    @abstractmethod
+    def _waits_behind(self, contenders: int) -> bool:
+        """Whether a new block must wait if so many contenders are ahead of it."""
 
     @abstractmethod
     def _before_block(self) -> None:
@@ -161,24 +202,45 @@ class Block(ABC):
         hold.give_to_caller()
         return self
 
+    def _must_wait(self) -> bool:
+        """Ask the store whether a new block would have to wait."""
+        keys = f"{self._queue}/"
+        return self._waits_behind(self._client.range(keys, prefix_end(keys), count_only=True).count)
+
+    def _refuse_to_freeze_loop(self, wait: Wait) -> None:
+        """Raise RuntimeError if a plain call would wait forever for tasks that it keeps from running."""
+        stops_loop = wait.left_s() is None and would_block_a_loop()
+        if stops_loop and self._waits_behind(places_of_this_loop(self._client, self._queue)):
+            raise RuntimeError(
+                f"{self._title} is held or awaited by a task of this event loop, which this call would block "
+                f"forever: write `async with` or `await {self._ASYNC_CALL}()`, or put the decorator directly "
+                "above an `async def`"
+            )
+
+    async def _wait_in_thread(self, take: Callable[[], R], wait: Wait, undo: Callable[[R], object]) -> R:
+        import asyncio
+
+        with waiting_on_this_loop(self._client, self._queue):
+            # A task needs no thread while it waits at the gate.
+            if not wait.admitted.done():
+                await asyncio.wait([asyncio.wrap_future(wait.admitted)], timeout=wait.left_s())
+            return await in_own_thread(take, wait, undo)
+
     def __enter__(self) -> Self:
         self._before_block()
         with self._new_wait() as wait:
+            self._refuse_to_freeze_loop(wait)
             return self._hand_out(self._enter(wait, sys._getframe(1)))
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
         self._leave(failure is not None, sys._getframe(1))
 
     async def __aenter__(self) -> Self:
-        import asyncio
-
         self._before_block()
         with self._new_wait() as wait:
             enter = partial(self._enter, wait, frame := sys._getframe(1))
-            # A task needs no thread while it waits at the gate.
-            if not wait.admitted.done():
-                await asyncio.wait([asyncio.wrap_future(wait.admitted)], timeout=wait.left_s())
-            return self._hand_out(await in_own_thread(enter, wait, undo=lambda _: self._leave(True, frame)))
+            hold = await self._wait_in_thread(enter, wait, undo=lambda _: self._leave(True, frame))
+            return self._hand_out(hold)
 
     async def __aexit__(self, failure: type[BaseException] | None, *_: object) -> None:
         await in_own_thread(partial(copy_context().run, self._leave, failure is not None, sys._getframe(1)))
@@ -187,26 +249,8 @@ class Block(ABC):
         """Decorate a function, also an `async def`, so that each of its calls is such a block."""
         refuse_generator(function)
         if inspect.iscoroutinefunction(function):
-
-            @wraps(function)
-            async def call_async(*args: P.args, **kwargs: P.kwargs) -> Any:
-                async with self:
-                    return await function(*args, **kwargs)
-
-            return cast(Callable[P, R], call_async)
-
-        @wraps(function)
-        def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            with self:
-                result = function(*args, **kwargs)
-            # If another decorator hides an `async def`, its body has not run yet.
-            return cast(R, self._await_in_block(result)) if inspect.iscoroutine(result) else result
-
-        return call
-
-    async def _await_in_block(self, body: Awaitable[R]) -> R:
-        async with self:
-            return await body
+            return in_async_block(self, function)
+        return in_block(self, function)
 
     def on_suspect(self, callback: C) -> C:
         """Call `callback` in a new thread each time half a TTL has passed without a renewal.

@@ -9,19 +9,23 @@ another thread, as FastAPI's dependencies do. A thread's identity would not do, 
 
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
 
 from jobguard.etcd.client import EtcdClient
 from jobguard.locking.lock_queue import Kind, Place, root
 from jobguard.session import renew_when_lost
+from jobguard.system.event_loops import running_loop
+from jobguard.system.threads import has_green_sockets
 
 _taken: ContextVar[tuple["HeldPlace", ...]] = ContextVar("jobguard_holds", default=())
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, slots=True, weakref_slot=True)
 class HeldPlace:
     """A place whose turn has come. If a block holds it, `frame` runs that block's `with` statement."""
 
@@ -34,8 +38,11 @@ class HeldPlace:
         """Become None in a pickle or a deep copy, because a lock that is copied in that way holds nothing."""
         return type(None), ()
 
-    def give_to_caller(self) -> None:
+    def give_to_caller(self, *, was_awaited: bool = False) -> None:
         self.task = _running_task()
+        # After a plain `acquire`, the task may leave the release to a thread.
+        if self.task and (was_awaited or self.frame):
+            _of_this_loop().holds.add(self)
         _taken.set((self, *(held for held in _taken.get() if not held.has_ended)))
 
     def end(self) -> None:
@@ -69,12 +76,17 @@ def give_up_lost_places(client: EtcdClient, name: str) -> None:
 
 def _places_around_caller(client: EtcdClient, kind: Kind, name: str) -> Iterator[Place]:
     for hold in _taken.get():
-        if hold.has_ended:
-            continue
-        place = hold.place
-        has_same_name = place.key.startswith(f"{root(client, kind, name)}/")
-        if has_same_name and not set(place.client.urls).isdisjoint(client.urls) and _is_around_caller(hold):
-            yield place
+        if _is_hold_of(hold, client, root(client, kind, name)) and _is_around_caller(hold):
+            yield hold.place
+
+
+def _is_hold_of(hold: HeldPlace, client: EtcdClient, queue: str) -> bool:
+    place = hold.place
+    return not hold.has_ended and place.key.startswith(f"{queue}/") and _share_store(place.client, client)
+
+
+def _share_store(one: EtcdClient, other: EtcdClient) -> bool:
+    return not set(one.urls).isdisjoint(other.urls)
 
 
 def _running_task() -> object:
@@ -96,3 +108,45 @@ def _is_around_caller(hold: HeldPlace) -> bool:
     while frame is not None and frame is not hold.frame:
         frame = frame.f_back
     return frame is not None and hold.task is _running_task()
+
+
+# --- the places of an event loop's tasks --------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _LoopsPlaces:
+    """What the tasks of one event loop hold, and the queues in which they wait. Only its thread uses this."""
+
+    holds: WeakSet[HeldPlace] = field(default_factory=WeakSet)
+    waits: list[tuple[EtcdClient, str]] = field(default_factory=list)
+
+
+_by_loop: WeakKeyDictionary[Any, _LoopsPlaces] = WeakKeyDictionary()
+
+
+def _of_this_loop() -> _LoopsPlaces:
+    loop = running_loop()
+    return _by_loop.get(loop) or _by_loop.setdefault(loop, _LoopsPlaces())
+
+
+@contextmanager
+def waiting_on_this_loop(client: EtcdClient, queue: str) -> Iterator[None]:
+    waits = _of_this_loop().waits
+    waits.append((client, queue))
+    try:
+        yield
+    finally:
+        waits.remove((client, queue))
+
+
+def would_block_a_loop() -> bool:
+    """Whether an event loop stops while the caller waits. Under gevent, it may run in another greenlet."""
+    return running_loop() is not None and not has_green_sockets()
+
+
+def places_of_this_loop(client: EtcdClient, queue: str) -> int:
+    """Count the holders and waiters in a queue that cannot leave it while the caller's loop is blocked."""
+    ours = _of_this_loop()
+    held = {hold.place for hold in ours.holds if _is_hold_of(hold, client, queue) and hold.place.is_in_queue}
+    waiters = sum(awaited == queue and _share_store(its, client) for its, awaited in ours.waits)
+    return len(held) + waiters

@@ -4,17 +4,19 @@ import logging
 from abc import abstractmethod
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
+from contextvars import copy_context
 from copy import copy
+from functools import partial
 from types import FrameType
 from typing import ClassVar, Self
 
-from jobguard.errors import LockLost, NotAcquired, NotHolder, OutcomeUnknown, Unavailable
+from jobguard.errors import JobguardError, LockLost, NotAcquired, NotHolder, OutcomeUnknown, Unavailable
 from jobguard.etcd.client import EtcdClient
-from jobguard.locking.blocks import Block, Wait, check_arguments
+from jobguard.locking.blocks import Block, Wait, check_arguments, in_own_thread, warn_of_odd_timeout
 from jobguard.locking.gate import Gate
 from jobguard.locking.held_places import HeldPlace, callers_holds, give_up_lost_places
 from jobguard.locking.late_settings import warn_if_made_too_early
-from jobguard.locking.lock_queue import Contender
+from jobguard.locking.lock_queue import Contender, root
 from jobguard.locking.waiting import take_turn
 from jobguard.session import Session, renew_when_lost
 from jobguard.system.forks import PerProcess
@@ -35,6 +37,7 @@ class Places(Block):
 
     _WHAT: ClassVar[str]
     _BUSY: ClassVar[str]
+    _ASYNC_CALL = "acquire_async"
 
     def __init__(self, client: EtcdClient, name: str, ttl: float, timeout: float | None) -> None:
         check_arguments(self._WHAT, name, ttl, timeout)
@@ -55,6 +58,13 @@ class Places(Block):
     @property
     def _title(self) -> str:
         return f"{self._WHAT} {self.name!r}"
+
+    @property
+    def _queue(self) -> str:
+        return root(self._client, "lock", self.name)
+
+    def _waits_behind(self, contenders: int) -> bool:
+        return contenders >= self._contender().most
 
     @property
     def _holds(self) -> list[HeldPlace]:
@@ -93,6 +103,7 @@ class Places(Block):
     def _new_wait(self, timeout: float | None = None) -> AbstractContextManager[Wait]:
         warn_if_made_too_early(self._client, self._title)
         timeout = self._timeout if timeout is None else timeout
+        warn_of_odd_timeout(timeout)
         # The gate would block a greenlet's whole thread, and with it the greenlet that holds the lock.
         if is_half_green():
             return nullcontext(Wait(timeout))
@@ -116,8 +127,16 @@ class Places(Block):
     def _acquire(self, timeout: float | None) -> bool:
         give_up_lost_places(self._client, self.name)
         with self._new_wait(timeout) as wait:
+            self._refuse_to_freeze_loop(wait)
             if hold := self._take(wait):
                 hold.give_to_caller()
+        return hold is not None
+
+    async def _acquire_async(self, timeout: float | None) -> bool:
+        give_up_lost_places(self._client, self.name)
+        with self._new_wait(timeout) as wait:
+            if hold := await self._wait_in_thread(partial(self._take, wait), wait, self._undo):
+                hold.give_to_caller(was_awaited=True)
         return hold is not None
 
     def _take(self, wait: Wait, frame: FrameType | None = None) -> HeldPlace | None:
@@ -137,19 +156,30 @@ class Places(Block):
     def _leave(self, failed: bool, frame: FrameType) -> None:
         # The frames differ if the block is in an ExitStack, or if it has released and acquired again.
         own = [held for held in self._holds[::-1] if held.frame is frame]
+        self._end(own or self._meant_holds(), failed)
+
+    def _undo(self, hold: HeldPlace | None) -> None:
+        if hold is not None:
+            self._end([hold], failed=True)
+
+    def _end(self, holds: list[HeldPlace], failed: bool) -> None:
         try:
-            self._give_back(own or self._meant_holds_or_raise())
+            self._give_back(holds)
         except (Unavailable, OutcomeUnknown) as error:
             log.warning("%s was not released, and expires within %d s: %s", self._title, self.ttl, error)
-        except LockLost as error:
+        except JobguardError as error:
             if not failed:
                 raise
-            # Only log the loss, because the body's exception is more useful to the caller.
+            # Only log the error, because the body's exception is more useful to the caller.
             log.warning("%s", error)
 
     def _release(self) -> None:
         # A block gives its place back itself, so a place from `acquire` comes first.
         self._give_back(sorted(self._meant_holds_or_raise(), key=lambda held: held.frame is not None))
+
+    async def release_async(self) -> None:
+        """Like `release`, for asyncio. If the task is cancelled meanwhile, the release is completed first."""
+        await in_own_thread(partial(copy_context().run, self._release))
 
     def _give_back(self, holds: list[HeldPlace]) -> None:
         """Give back the first of these holds that no other thread has given back meanwhile."""

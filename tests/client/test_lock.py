@@ -12,6 +12,7 @@ from jobguard.client import Client, put_op
 from jobguard.errors import LeaseExpired, LockLost, NotAcquired, NotHolder, Unavailable
 from jobguard.lock import holders
 from jobguard.locking import lock_queue
+from jobguard.locking.blocks import _warn_once
 from jobguard.locking.lock_queue import Contender, Place, root
 from jobguard.session import spare_sessions
 from jobguard.system.clock import boottime
@@ -523,3 +524,37 @@ def test_acquire_returns_after_its_timeout(
         assert boottime() - started >= 0.3
         assert all(each <= 0.3 for each in waits)
         eventually(lambda: waiters(client) == 0)
+
+
+def test_locked_says_whether_any_process_leaves_no_room(client: Client, other: Client) -> None:
+    with other.lock("order-12"), other.semaphore("api", 2):
+        assert client.lock("order-12").locked()
+        assert not client.lock("order-1").locked()
+        assert not client.semaphore("api", 2).locked()
+        with client.semaphore("api", 2) as second:
+            assert second.locked()
+    assert not client.lock("order-12").locked()
+
+
+@pytest.mark.parametrize(("timeout", "warnings"), [(True, 1), (-1, 1), (False, 0), (0, 0), (1, 0)])
+def test_arguments_that_mean_more_to_a_threading_lock_warn_once(
+    client: Client, caplog: pytest.LogCaptureFixture, timeout: float, warnings: int
+) -> None:
+    _warn_once.cache_clear()
+    lock = client.lock("x")
+    for _ in range(2):
+        assert lock.acquire(timeout)
+        lock.release()
+    assert caplog.text.count("leave the timeout out") == warnings
+
+
+def test_a_body_that_has_released_its_lock_keeps_its_own_exception(client: Client) -> None:
+    lock = client.lock("x")
+
+    @lock
+    def work() -> None:
+        lock.release()
+        raise SystemExit
+
+    with pytest.raises(SystemExit):
+        work()
