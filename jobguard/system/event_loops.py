@@ -76,4 +76,4 @@ async def _run_after(previous: "asyncio.Task[None] | None", body: Coroutine[Any,
     try:
         await body
     except Exception:
-        log.exception("the callback %s failed", body.__qualname__)
+        log.exception("an async callback failed")

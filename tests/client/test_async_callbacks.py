@@ -34,7 +34,7 @@ async def test_changes_reach_the_loop_one_after_the_other_even_if_one_fails(
             config["most"] = value
         for value in (1, 2, 3):
             assert await asyncio.wait_for(heard.get(), PATIENCE_S) == (value, asyncio.get_running_loop())
-    assert "changed failed" in caplog.text
+    assert "ZeroDivisionError" in caplog.text
 
 
 @pytest.mark.parametrize("loop", ["none", "closed"])
