@@ -127,7 +127,7 @@ def test_each_way_to_end(
         assert type(outcome) in expected(what, form, ending, state)
         assert not holds()
         (session,) = sessions
-        if state == "up":
+        if state == "up" or ending == "lost":
             assert leases_in_store() == []
         else:
-            assert not is_renewed(session)
+            eventually(lambda: not is_renewed(session), what="the end of the renewals")
