@@ -27,7 +27,7 @@ _MEANT_AS_JSON = re.compile(
     r"""|("[^"]*"|-?[\d.]+|true|false|null|\[]|\{})(\s*[,;]$|,?\s+(//|/\*|#))|"[^"]*$""",
     re.IGNORECASE,
 )
-_REFUSAL_S = 0.3
+_REFUSAL_S = 1.0
 """How long a program may take to report that it refuses a value, once it has seen the value."""
 
 

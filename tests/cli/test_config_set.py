@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from importlib import import_module
 from unittest.mock import Mock
 
 import pytest
@@ -19,23 +18,18 @@ class App:
     version: str = "1"
 
 
-@pytest.fixture(autouse=True)
-def pause(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    """The command's wait for the reports of programs."""
-    monkeypatch.setattr(import_module("jobguard.cli.config"), "sleep", pause := Mock())
-    return pause
-
-
-def test_it_warns_while_a_running_program_refuses_the_value(client: Client, run: Run, pause: Mock) -> None:
+def test_it_warns_while_a_running_program_refuses_the_value(
+    client: Client, run: Run, refusal_wait: Mock
+) -> None:
     def is_refused() -> bool:
         return bool(observe.config_value(client, "app/version").refused_by)
 
     assert client.config("app", App).value == App()
-    pause.side_effect = lambda _: eventually(is_refused)
+    refusal_wait.side_effect = lambda _: eventually(is_refused)
     wrong = run("config", "set", "app/version", "2.10")
     assert (wrong.exit_code, wrong.stdout) == (0, "app/version = 2.1\n")
     assert "do not fit its type App: Expected `str`, got `float`" in wrong.stderr
-    pause.side_effect = lambda _: eventually(lambda: not is_refused())
+    refusal_wait.side_effect = lambda _: eventually(lambda: not is_refused())
     assert run("config", "set", "app/version", '"2.10"').stderr == ""
 
 
