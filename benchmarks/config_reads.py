@@ -1,8 +1,10 @@
 """Compare a read of `jobguard.Config` in a Django site with Celery, with and without an explicit client."""
 
 import tempfile
+import time
 from pathlib import Path
-from timeit import Timer
+from statistics import median
+from timeit import timeit
 
 from celery import Celery
 from django.conf import settings
@@ -10,22 +12,26 @@ from django.conf import settings
 import jobguard
 from tests.harness.stores import running
 
+READS = 500
+ROUNDS = 30
+
 
 def microseconds(config: jobguard.Config) -> float:
-    config["sale"] = True
-    timer = Timer(lambda: config["sale"])
-    reads, _ = timer.autorange()
-    best_s = min(timer.repeat(repeat=9, number=reads))
-    config.close()
-    return best_s / reads * 1e6
+    return timeit(lambda: config["sale"], timer=time.thread_time, number=READS) / READS * 1e6
 
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder, running("jobguard", Path(folder)) as store:
         settings.configure(CELERY_JOBGUARD_ENDPOINTS=store.endpoints)
         Celery("shop").config_from_object("django.conf:settings", namespace="CELERY")
-        explicit = microseconds(jobguard.Config("flags", jobguard.client()))
-        implicit = microseconds(jobguard.Config("flags"))
+        configs = (jobguard.Config("flags", jobguard.client()), jobguard.Config("flags"))
+        for config in configs:
+            config["sale"] = True
+        # They take turns, so that other load on the machine slows both alike.
+        rounds = [[microseconds(config) for config in configs] for _ in range(ROUNDS)]
+        for config in configs:
+            config.close()
+    explicit, implicit = map(median, zip(*rounds, strict=True))
     print(f"{explicit:.1f} µs with a client, {implicit:.1f} µs without: {implicit / explicit:.1f} times that")
 
 
