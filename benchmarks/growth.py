@@ -31,7 +31,7 @@ from jobguard_webui import create_app
 from tests.harness.stores import running
 
 GROWTH_MAX = 12
-ROUNDS = 7
+ROUNDS = 9
 SCALES = (1, 10)
 TEXTS = {
     "prose": "The order could not be found. ",

@@ -6,6 +6,7 @@ an innocent name, or none, is shown.
 Invariant: a secret is masked however long it is, and also if the text ends within it.
 Invariant: masking takes linear time, because a regular expression stops all threads. So a pattern that reads
 to the end of a word takes the whole word, instead of failing there and trying again from within it.
+Nothing that can fail follows a nested repetition.
 """
 
 import json
@@ -35,14 +36,16 @@ _NO_SECRETS = frozenset(("routing_key",))
 _USERINFO = re.compile(r"(://[^\s/:@]*:)[^\s/]+@")
 # In libpq's `host=… password=…` only a space ends the password, and in a database's URL a space or an &.
 _CONNINFO_KEY = r"(?:host|hostaddr|port|dbname|user|sslmode)="
-_AFTER_CONNINFO_KEY = re.compile(rf"""(\b{_CONNINFO_KEY}[^\s=]+ password=)(?!['"])(?:\\.|(?!,\s)[^\s\\])+""")
+_AFTER_CONNINFO_KEY = re.compile(
+    rf"""(\b{_CONNINFO_KEY}[^\s=]+ password=)(?!['"])(?:\\.|[^\s\\,]+|,(?!\s))+"""
+)
 _PASSWORD_WORD = re.compile(
-    rf"""\bpassword=(?!['"]|{MASK})(?:\\.|[^\s\\])+(?=(?P<next_key> {_CONNINFO_KEY})?)"""
+    rf"""\bpassword=(?!['"]|{MASK})(?:\\.|[^\s\\]+)+(?=(?P<next_key> {_CONNINFO_KEY})?)"""
 )
 _DATABASE_URL = re.compile(r"\bpostgres[\w+]{0,40}://\S*")
 _IN_QUERY = re.compile(r"""([?&]password=)[^&'"]+""")
 _PRIVATE_KEY = re.compile(
-    r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY[A-Z ]{0,6}-----(?:[\w\s+/=\\:,]|-(?!-))+(?:-----END [A-Z ]+-----)?"
+    r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY[A-Z ]{0,6}-----.+?(?:-----END [A-Z ]+-----|$)", re.DOTALL
 )
 # A cut may have removed what shows these to be secrets: the @ of a URL, or the digits of a token.
 _BEFORE_CUT = re.compile(r"(://[^\s/:@]*:)[^\s/]+\Z|(\bBearer\s+)\S+\Z", re.IGNORECASE)
@@ -68,7 +71,7 @@ _IN_TEXT = re.compile(rf"{_NAMED}(?s:{_QUOTED}|{_UNCLOSED}|{_BARE})", re.IGNOREC
 _IN_COMMAND = re.compile(rf"{_NAMED}(?:{_QUOTED}|{_BARE})", re.IGNORECASE | re.VERBOSE)
 # A row may be quoted without its names. These are the hashes of Werkzeug, Django, bcrypt and Argon2.
 _PASSWORD_HASH = re.compile(
-    r"(?:\b(?:pbkdf2[:_]sha\d+|scrypt)[:$]\d|\$(?:2[aby]|argon2(?:id|i|d))\$)(?:[\w.:$+/=-]|,(?=[tp]=))+"
+    r"(?:\b(?:pbkdf2[:_]sha\d+|scrypt)[:$]\d|\$(?:2[aby]|argon2(?:id|i|d))\$)(?:[\w.:$+/=-]+|,(?=[tp]=))+"
 )
 
 _SHELL_WORD = re.compile(r"""(?:[^\s'"\\;|&]|\\.|'[^']*'|"(?:[^"\\]|\\.)*")+""", re.DOTALL)

@@ -69,3 +69,7 @@ def test_a_repetitive_text_is_masked(pieces: list[str]) -> None:
 
 def test_a_quote_that_ends_a_commands_word_hides_no_other_word() -> None:
     assert masked_command('grep "token=" first.log').endswith(" first.log")
+
+
+def test_a_key_without_its_end_uncovers_no_later_secret() -> None:
+    assert "Z" not in masked("-----BEGIN PRIVATE KEY-----\nZZ, password='Z'")
