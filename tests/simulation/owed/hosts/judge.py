@@ -10,7 +10,7 @@ from tests.simulation.owed.hosts.application import JOB
 from tests.simulation.owed.hosts.excuses import Excuse
 from tests.simulation.owed.hosts.reminder import SENT_AT
 from tests.simulation.owed.hosts.script import PERIOD, PIECES, REPORT_AT, Script
-from tests.simulation.owed.ledger import AGAIN, Call, Ledger, Said, due_of
+from tests.simulation.owed.ledger import AGAIN, Call, Ledger, Said, Span, due_of
 
 # Undone work is reported within the first time, and a lease's end is dealt with within the second.
 _REPORTED_S, _SETTLES_S = 150, 30
@@ -188,7 +188,7 @@ class Judge:
             if "Recovered: " not in mail.text or not alarms:
                 continue
             returns = [span for span in self._ledger.spans if span.what.startswith("return of")]
-            if not any(min(alarms) - _SETTLES_S < span.since < mail.at for span in returns):
+            if not any(min(alarms) - _SETTLES_S < self._store_back(span.since) < mail.at for span in returns):
                 yield f"at {mail.at:.0f}: {mail.text!r}"
             elif (due := self._due_to_report(mail.at)) is not None:
                 yield f"the work of {due} is undone, but at {mail.at:.0f}: {mail.text!r}"
@@ -220,6 +220,7 @@ class Judge:
                 is_new_loss
                 or is_new_run
                 or self._excused(
+                    CUT_OFF=any(first.at < hang.since < second.at for hang in self._hangs()),
                     RESTORED=self._restored(first.at, second.at),
                     UNDONE_SUCCESS=self._script.starter == "cron"
                     and self._asked(first.at, second.at, "stop"),
@@ -310,6 +311,13 @@ class Judge:
             if since - 1 < at < until:
                 at = until
         return at
+
+    def _store_back(self, at: float) -> float:
+        """Return when hosts could record what happened at this time."""
+        return next((hang.until for hang in self._hangs() if hang.since < at < hang.until), at)
+
+    def _hangs(self) -> list[Span]:
+        return [span for span in self._ledger.spans if span.what == "hang"]
 
     def _edited(self, since: float, until: float) -> bool:
         return any(since < at < until for at, _ in self._ledger.moves[1:])
