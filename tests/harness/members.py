@@ -16,7 +16,8 @@ import uvloop
 from jobguard_store import config
 from jobguard_store.config import SNAPSHOT_COUNT, NodeConfig
 from jobguard_store.machine.commands import Put, Range
-from jobguard_store.node.node import Answer, Node
+from jobguard_store.node.answers import Answer
+from jobguard_store.node.node import Node
 from jobguard_store.raft.leader import Leadership
 from tests.harness.patience import ANSWER_S, OutOfTime
 from tests.harness.ports import free_ports

@@ -3,6 +3,10 @@
 Invariant: only a password's hash enters the log, never the password.
 """
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
 from jobguard_store.api.http_exchange import by_name_and_number, decode
@@ -24,7 +28,9 @@ from jobguard_store.machine.commands import (
     RevokePermission,
     RevokeRole,
 )
-from jobguard_store.node.node import Node
+
+if TYPE_CHECKING:
+    from jobguard_store.node.node import Node
 
 _ACCESS = by_name_and_number(Access)
 _PERMISSION_TYPE: dict[Access, wire.PermissionType] = {

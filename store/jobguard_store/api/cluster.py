@@ -1,6 +1,9 @@
 """Handle requests that list or change the cluster's members, or ask one member for its state."""
 
+from __future__ import annotations
+
 from importlib.metadata import version
+from typing import TYPE_CHECKING
 
 from jobguard.etcd import wire
 from jobguard.etcd.tls import expiries
@@ -10,7 +13,9 @@ from jobguard_store.api.http_exchange import decode
 from jobguard_store.api.responses import Body, header
 from jobguard_store.config import NodeConfig, open_to_other_hosts, without_certificate
 from jobguard_store.errors import BadMemberURLs, StartupError
-from jobguard_store.node.node import Node
+
+if TYPE_CHECKING:
+    from jobguard_store.node.node import Node
 
 # The store answers like this version of etcd. Clients parse its three integers, and adapt to them.
 ETCD_VERSION = "3.5.1"

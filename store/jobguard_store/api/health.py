@@ -5,8 +5,11 @@
 process would not help then.
 """
 
+from __future__ import annotations
+
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
+from typing import TYPE_CHECKING
 from urllib.parse import parse_qs
 
 from jobguard.etcd import wire
@@ -14,7 +17,9 @@ from jobguard_store.api.cluster import BUILD, ETCD_CLUSTER_VERSION, ETCD_VERSION
 from jobguard_store.api.http_exchange import JSON, TEXT
 from jobguard_store.errors import NoLeader, OutcomeUnknown, StoreError
 from jobguard_store.machine.commands import AlarmKind, Range
-from jobguard_store.node.node import Node
+
+if TYPE_CHECKING:
+    from jobguard_store.node.node import Node
 
 Page = tuple[int, tuple[bytes, bytes], bytes]  # status, content type, body
 
@@ -38,7 +43,7 @@ async def health(node: Node, query: bytes) -> Page:
     return (503, TEXT, body + b"\n") if reason else (200, TEXT, body)
 
 
-Check = Callable[[Node], Awaitable[str]]
+Check = Callable[["Node"], Awaitable[str]]
 """A check of a probe: returns why it fails, or an empty string."""
 
 

@@ -5,9 +5,12 @@ Requests are checked before they become log commands, so that no invalid request
 Invariant: checks run in etcd's order, because a request with two faults must get the same error as from etcd.
 """
 
+from __future__ import annotations
+
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -40,7 +43,9 @@ from jobguard_store.machine.commands import (
     Txn,
 )
 from jobguard_store.machine.txn import writes
-from jobguard_store.node.node import Node
+
+if TYPE_CHECKING:
+    from jobguard_store.node.node import Node
 
 TXN_OPS_MAX = 128
 PROPOSAL_BYTES_MAX = 1536 * 1024

@@ -3,7 +3,10 @@
 Only the leader knows how much time a lease has left, so no handler here reads a clock.
 """
 
+from __future__ import annotations
+
 import secrets
+from typing import TYPE_CHECKING
 
 from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
@@ -12,7 +15,10 @@ from jobguard_store.api.responses import Body, header
 from jobguard_store.errors import LeaseExists, LeaseTTLTooLarge
 from jobguard_store.machine.apply import TTL_MAX_S
 from jobguard_store.machine.commands import GrantLease, RevokeLease
-from jobguard_store.node.node import Answer, Node
+from jobguard_store.node.answers import Answer
+
+if TYPE_CHECKING:
+    from jobguard_store.node.node import Node
 
 LEASE_ID_BITS = 63
 

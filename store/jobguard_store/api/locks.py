@@ -8,10 +8,12 @@ Invariant: after the wait, a linearizable read must confirm that the caller's ke
 lease may have expired meanwhile.
 """
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager, suppress
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
@@ -48,8 +50,11 @@ from jobguard_store.machine.commands import (
     Txn,
 )
 from jobguard_store.machine.results import ChangeKind, PutResult, RangeResult, Record, TxnResult
-from jobguard_store.node.node import Answer, Node
+from jobguard_store.node.answers import Answer
 from jobguard_store.serving.watches import prefix_end
+
+if TYPE_CHECKING:
+    from jobguard_store.node.node import Node
 
 # A caller without a lease gets one with this TTL, and has to renew it.
 LEASE_TTL_S = 60

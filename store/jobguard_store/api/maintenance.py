@@ -1,8 +1,11 @@
 """Handle maintenance requests: alarms, defragmentation, hashes, downgrades and backups."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import re
+from typing import TYPE_CHECKING
 
 from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
@@ -11,7 +14,9 @@ from jobguard_store.api.responses import Body, header
 from jobguard_store.errors import InvalidDowngradeTarget, NoDowngrade, WrongDowngradeFormat
 from jobguard_store.machine.commands import AlarmKind, LowerAlarm, RaiseAlarm
 from jobguard_store.machine.results import Alarm
-from jobguard_store.node.node import Node
+
+if TYPE_CHECKING:
+    from jobguard_store.node.node import Node
 
 # A client has this long to take each part of a backup.
 PART_TAKEN_S = 30.0

@@ -7,10 +7,12 @@ read is still consistent, because all its records were taken in one step.
 Invariant: no function here holds up the event loop for much longer than a millisecond.
 """
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import lru_cache
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
@@ -24,7 +26,9 @@ from jobguard_store.machine.results import (
     Record,
     TxnResult,
 )
-from jobguard_store.node.node import Node
+
+if TYPE_CHECKING:
+    from jobguard_store.node.node import Node
 
 T = TypeVar("T")
 Body = bytes | Sequence[bytes]

@@ -6,15 +6,17 @@ As in etcd, each path stands for a gRPC method, and metrics count calls by metho
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from jobguard_store.api import auth, cluster, kv, lease, locks, maintenance, watch
 from jobguard_store.api.http_exchange import Exchange
 from jobguard_store.api.responses import Body
-from jobguard_store.node.node import Node
 
-Unary = Callable[[Node, bytes], Awaitable[Body]]
-Streaming = Callable[[Node, Exchange], Coroutine[Any, Any, None]]
+if TYPE_CHECKING:
+    from jobguard_store.node.node import Node
+
+Unary = Callable[["Node", bytes], Awaitable[Body]]
+Streaming = Callable[["Node", Exchange], Coroutine[Any, Any, None]]
 
 
 class Rpc(NamedTuple):

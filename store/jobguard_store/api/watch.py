@@ -7,10 +7,13 @@ Invariant: for each watcher the client gets `created`, then each event once, in 
 at most one `canceled`.
 """
 
+from __future__ import annotations
+
 import asyncio
 import math
 import random
 from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
@@ -26,8 +29,10 @@ from jobguard_store.errors import (
     UserEmpty,
 )
 from jobguard_store.machine.results import ChangeEvent
-from jobguard_store.node.node import Node
 from jobguard_store.serving.watches import Subscription
+
+if TYPE_CHECKING:
+    from jobguard_store.node.node import Node
 
 # Messages about all watchers, or about a watcher that was not created, have this id.
 NO_WATCHER = -1

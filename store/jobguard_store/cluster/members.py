@@ -6,26 +6,15 @@ This list never decides a vote. Raft counts votes by the last configuration in i
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 import msgspec
 
+from jobguard_store.cluster.member_info import MemberInfo
 from jobguard_store.cluster.messages import Hello, Unwelcome
 from jobguard_store.errors import TooOld
 from jobguard_store.raft.configuration import Configuration, Member
 from jobguard_store.storage.database import Identity
 from jobguard_store.storage.meta import Life
-
-
-@dataclass(frozen=True, slots=True)
-class MemberInfo:
-    """An entry of the member list. A member that never started has no name and no client URLs."""
-
-    id: int
-    name: str
-    peer_urls: tuple[str, ...]
-    client_urls: tuple[str, ...]
-    is_learner: bool = False
 
 
 class About(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -50,7 +50,8 @@ from jobguard_store.machine.commands import (
     Txn,
     User,
 )
-from jobguard_store.node.node import Answer, LeaseStatus, Node
+from jobguard_store.node.answers import Answer, LeaseStatus
+from jobguard_store.node.node import Node
 from jobguard_store.serving.history import Interest
 from jobguard_store.serving.watches import Subscription
 from jobguard_store.storage.history import Hash

@@ -8,12 +8,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
-from dataclasses import dataclass
-from typing import Any, Self
+from typing import Self
 
 from jobguard_store.backup.schedule import BackupPart, BackupSchedule
 from jobguard_store.cluster.identity import new_id
-from jobguard_store.cluster.members import MemberInfo
+from jobguard_store.cluster.member_info import MemberInfo
 from jobguard_store.cluster.messages import MemberStep, Question
 from jobguard_store.config import NodeConfig
 from jobguard_store.counters import Load, Traffic
@@ -45,6 +44,7 @@ from jobguard_store.machine.commands import (
 )
 from jobguard_store.machine.results import Alarm, HistoricRange, TxnResult
 from jobguard_store.machine.txn import check_revision
+from jobguard_store.node.answers import Answer, Header, LeaseStatus, NodeStatus
 from jobguard_store.node.credentials import HASH_OF_NO_PASSWORD, digest, new_token
 from jobguard_store.node.replica import Replica
 from jobguard_store.raft.core import NotLeader
@@ -57,46 +57,6 @@ from jobguard_store.storage.history import Hash
 
 # A write takes about this long.
 GIVE_WAY_S = 0.002
-
-
-@dataclass(frozen=True, slots=True)
-class Header:
-    cluster_id: int
-    member_id: int
-    revision: int
-    # This is the newest durable term, so it never goes back, not even after a crash.
-    term: int
-
-
-@dataclass(frozen=True, slots=True)
-class Answer:
-    """The result of a request, and the store's revision right after it."""
-
-    result: Any
-    revision: int
-
-
-@dataclass(frozen=True, slots=True)
-class LeaseStatus:
-    # Both times are in whole seconds. `remaining` is -1 if there is no such lease.
-    remaining: int
-    granted: int
-    keys: tuple[bytes, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class NodeStatus:
-    """The state of this member, as far as it knows without asking others."""
-
-    db_size: int
-    db_size_in_use: int
-    leader: int | None
-    raft_index: int
-    raft_term: int
-    applied_index: int
-    errors: tuple[str, ...]
-    is_learner: bool
-    quota_used: int = 0  # bytes
 
 
 class Node:

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import chain, islice
 from operator import itemgetter
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -29,8 +29,10 @@ from jobguard_store.machine.results import (
     RangeResult,
     TxnResult,
 )
-from jobguard_store.storage.database import Database
-from jobguard_store.storage.history import Changes, Hash
+
+if TYPE_CHECKING:
+    from jobguard_store.storage.database import Database
+    from jobguard_store.storage.history import Changes, Hash
 
 T = TypeVar("T")
 READERS = 2

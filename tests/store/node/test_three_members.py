@@ -21,7 +21,8 @@ from jobguard_store.machine.commands import (
 )
 from jobguard_store.node import forward_to_leader, journal
 from jobguard_store.node.access_control import GuardedNode
-from jobguard_store.node.node import Answer, Node
+from jobguard_store.node.answers import Answer
+from jobguard_store.node.node import Node
 from jobguard_store.raft.messages import Heartbeat, PreVote, PreVoteRequest, Vote, VoteRequest
 from jobguard_store.storage.database import Database
 from jobguard_store.storage.file_errors import DiskFull
