@@ -21,12 +21,12 @@ from jobguard_store.api import health, responses
 from jobguard_store.api.http_exchange import error_body, http_status
 from jobguard_store.api.responses import header
 from jobguard_store.api.routes import UNARY
-from jobguard_store.cluster.member_info import MemberInfo
+from jobguard_store.cluster.members import MemberInfo
 from jobguard_store.errors import Compacted, NoLeader, StoreError
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import Command, ExpireLease, GrantLease, Range, RevokeLease, Txn
 from jobguard_store.machine.results import ChangeEvent, HistoricRange
-from jobguard_store.node.answers import Answer, Header, LeaseStatus, NodeStatus
+from jobguard_store.node.node import Answer, Header, LeaseStatus, NodeStatus
 from jobguard_store.tls import TlsFiles
 from tests.simulation.fleet.kernel import Kernel, Strand
 
