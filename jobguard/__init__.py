@@ -11,6 +11,8 @@ Every other module is internal. Import `Lock`, `Config` and the like from `jobgu
 
 Each name is loaded at its first use, so neither a program that only takes a lock nor the store's server loads
 Celery.
+
+PYTEST_DONT_REWRITE keeps pytest from warning if a program imports this package before it starts pytest.
 """
 
 from importlib import import_module

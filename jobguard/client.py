@@ -92,6 +92,7 @@ class Client(EtcdClient):
         store, the namespace, the certificates and the user. Without that variable, it uses the local node,
         and warns if the environment says otherwise. `EtcdClient` explains the arguments.
         """
+        self._may_be_isolated = endpoints is _LOCAL_NODE
         if endpoints is _LOCAL_NODE and variable(config_dir.VARIABLE):
             settings = Settings.from_environment()
             endpoints = settings.endpoints
@@ -124,7 +125,7 @@ class Client(EtcdClient):
     @classmethod
     def from_settings(cls, settings: Settings, *, timeout: float | None = None) -> Self:
         """Create a client with the endpoints, namespace and credentials of `settings`."""
-        return cls(
+        client = cls(
             settings.endpoints,
             namespace=settings.namespace,
             timeout=settings.timeout if timeout is None else timeout,
@@ -135,6 +136,8 @@ class Client(EtcdClient):
             password=settings.password,
             password_file=settings.password_file,
         )
+        client._may_be_isolated = True
+        return client
 
     def close(self) -> None:
         """Close idle connections, and revoke the leases kept for the next locks. The client stays usable."""

@@ -23,6 +23,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from weakref import WeakValueDictionary, finalize
 
 from jobguard.errors import Compacted, JobguardError, Unavailable
@@ -70,6 +71,7 @@ class Mirror(Mapping[bytes, KeyValue]):
         # Followers are kept by pid, because threads do not survive a fork.
         self._followers: dict[int, _Follower] = {}
         finalize(self, _abandon, self._followers).atexit = False
+        _all[id(self)] = self
 
     def start(self) -> None:
         """Load the prefix and follow it, unless this process already does. Raises Unavailable."""
@@ -131,9 +133,33 @@ class Mirror(Mapping[bytes, KeyValue]):
             follower = self._followers.setdefault(this_process(), new)
         return follower
 
+    # --- for isolated tests ---
+
+    @contextmanager
+    def _interrupted(self) -> Iterator[None]:
+        """Drop the copy. After the block, the program's callbacks hear of each key that differs from it."""
+        former = self._own_follower()
+        self.close()
+        yield
+        if id(self) in _with_callbacks:
+            self._followers[this_process()] = _Follower(self._client, self._prefix, self._callbacks, former)
+            self._wait_for_callbacks()
+
+    def _wait_for_callbacks(self) -> None:
+        """Wait until the copy has all that the store has now, and the callbacks have returned."""
+        follower = self._follower()
+        stored = self._client.prefix(self._prefix)
+        follower.wait_for_callbacks({kv.key: kv for kv in stored.kvs}, stored.revision)
+
 
 # A mapping cannot be hashed, so the mirrors are kept by their ids.
 _with_callbacks: WeakValueDictionary[int, Mirror] = WeakValueDictionary()
+_all: WeakValueDictionary[int, Mirror] = WeakValueDictionary()
+
+
+def followed_mirrors(is_meant: Callable[[EtcdClient], bool]) -> list[Mirror]:
+    """Return the mirrors of these clients that have been read, and not closed since."""
+    return [mirror for mirror in list(_all.values()) if mirror._followers and is_meant(mirror._client)]
 
 
 def _start_uwsgi_worker() -> None:
@@ -206,6 +232,7 @@ class _Follower:
             self.items = newer
         # The callbacks have heard of all changes up to these items.
         self._reported: dict[bytes, KeyValue] = parents._reported if parents else {}
+        self._dealt_with: dict[bytes, KeyValue] | None = None
         # This is set once the callbacks know the items with which this process began, or newer ones.
         self.has_caught_up = threading.Event()
         if self._reported == self.items:
@@ -318,6 +345,15 @@ class _Follower:
         with self._changed:
             return self._changed.wait_for(lambda: self._revision >= revision, timeout)
 
+    def wait_for_callbacks(self, items: dict[bytes, KeyValue], revision: int) -> None:
+        """Wait until the callbacks have dealt with the `items` of `revision`, or with newer ones."""
+
+        def is_done() -> bool:
+            return self._dealt_with is self.items and (self.items == items or self._revision >= revision)
+
+        with self._changed:
+            self._changed.wait_for(is_done, self._client.timeout)
+
     def _follow(self) -> None:
         if is_half_green():
             # This is a real thread, which cannot use the sockets of the program's greenlets.
@@ -402,3 +438,6 @@ class _Follower:
                 except BaseException:
                     # Catch SystemExit too, which would silently end this thread alone.
                     log.exception("a callback for the change of %r failed", key)
+        with self._changed:
+            self._dealt_with = self._reported
+            self._changed.notify_all()

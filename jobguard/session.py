@@ -28,7 +28,7 @@ from jobguard.postgres.repeats import one_look
 from jobguard.system import uwsgi
 from jobguard.system.clock import boottime
 from jobguard.system.event_loops import AwaitedCallback
-from jobguard.system.forks import this_process
+from jobguard.system.forks import PerProcess, this_process
 from jobguard.system.threads import has_green_sockets, native_thread, write_log
 
 log = logging.getLogger("jobguard.session")
@@ -97,6 +97,7 @@ class Session:
         # This mutex makes sure that a callback and the thread that will call it are added together.
         self._registering = threading.Lock()
         self._watcher: threading.Thread | None = None
+        _renewed.get().add(self)
         native_thread(self._keep_alive, f"jobguard-lease-{grant.id:x}", self.abandon).start()
 
     def __enter__(self) -> "Session":
@@ -206,6 +207,7 @@ class Session:
             if (self._renew_until_closed() or self._renew_while_lost()) and self._revoke_in_background:
                 self._revoke()
         finally:
+            _renewed.get().discard(self)
             renew_when_lost(self, False)
             # gevent closes a socket only in the thread that has opened it.
             if has_green_sockets():
@@ -359,6 +361,24 @@ def is_renewed(session: Session) -> bool:
     if session.state is not State.LOST:
         return True
     return boottime() < session._renewals_end_at and session._pid == this_process()
+
+
+# --- for isolated tests -------------------------------------------------------------------------------------
+
+_renewed: PerProcess[set[Session]] = PerProcess(set)
+
+
+def renewed_sessions(is_meant: Callable[[EtcdClient], bool]) -> list[Session]:
+    """Return the sessions of these clients that a thread still looks after."""
+    return [session for session in _renewed.get().copy() if is_meant(session.client)]
+
+
+def end_lease(session: Session) -> None:
+    """Revoke a lease behind its holder's back, and wait until the session has noticed that."""
+    session._revoke()
+    renew_when_lost(session, False)
+    session._wake.set()
+    session._changed.wait(session.ttl)
 
 
 # --- spare leases -------------------------------------------------------------------------------------------

@@ -24,8 +24,9 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from jobguard.errors import ConfigurationError, JobguardError, NotPermitted
+from jobguard.etcd import isolation
 from jobguard.inputs import config_dir
-from jobguard.inputs.django_tests import in_django_tests
+from jobguard.inputs.django_tests import TEST_PREFIX, in_django_tests
 from jobguard.inputs.harmful_text import TOO_DEEP, TooDeep, is_too_deep
 from jobguard.inputs.urls import AROUND, configured_urls, endpoints_and_login
 from jobguard.inputs.variables import misspelt, misspelt_variable, variable
@@ -352,9 +353,12 @@ class Settings:
             folder = _checked(*given["config_dir"], _folder, secret=False)
             given = _from_folder(folder, [*given, *_set_by_urls(given)]) | given
         settings = cls._of(given)
+        # No person must get an alarm about a test's store.
+        if isolation.is_on:
+            settings = replace(settings, notify=(), webhook=None, heartbeat=None)
         # As with Django's test database, tests get a namespace of their own, so that none reaches a real job.
         if in_django_tests():
-            return replace(settings, namespace=f"test_{settings.namespace}")
+            return replace(settings, namespace=TEST_PREFIX + settings.namespace)
         return settings if configured("namespace") else with_namespace_in_use(settings)
 
     @classmethod
@@ -422,7 +426,7 @@ _namespaces: dict[tuple[object, ...], str] = {}
 
 def with_namespace_in_use(settings: Settings) -> Settings:
     """Keep the quotes, spaces or comment of JOBGUARD_NAMESPACE, if an older release has its data there."""
-    if not (written := _untrimmed(settings.namespace)):
+    if isolation.is_on or not (written := _untrimmed(settings.namespace)):
         return settings
     from jobguard.etcd.client import EtcdClient
     from jobguard.postgres.installing import only_reading

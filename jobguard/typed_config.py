@@ -213,6 +213,17 @@ class TypedConfig(Generic[T]):
         if _contents(value) != _contents(self._value):
             self._value = value
 
+    def _forget(self) -> None:
+        if self._seen is None:
+            return
+        self._report.end()
+        with self._taking:
+            self._seen = None
+            try:
+                self._replace_value({})
+            except ConfigurationError:
+                self._value = None
+
     def _inherit_last_good(self) -> None:
         """Take the last good values of uWSGI's other workers. The master's are as old as the deploy."""
         items = self._workers_last_good.read() if self._workers_last_good else None
@@ -349,6 +360,13 @@ def close_configs(client: EtcdClient) -> None:
         config.close()
 
 
+def forget_values(is_meant: Callable[[EtcdClient], bool]) -> None:
+    """Drop the last good values of these clients' configurations, so that no test leaves any to the next."""
+    for client in filter(is_meant, list(_configs)):
+        for config in list(_configs[client].values()):
+            config._forget()
+
+
 class _Report:
     """Reports to operators that this process refuses the current values, for as long as it does."""
 
@@ -365,6 +383,11 @@ class _Report:
         if why != self._why:
             self._why = why
             threading.Thread(target=self._write, name="jobguard-config-report", daemon=True).start()
+
+    def end(self) -> None:
+        """End the report, and wait for that."""
+        self._why = ""
+        self._write()
 
     def _write(self) -> None:
         with self._writing:

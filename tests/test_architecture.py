@@ -19,6 +19,7 @@ OURS = set(SOURCES)
 
 # A part imports only parts of lines below its own. A module belongs to the longest name that fits it.
 LAYERS = """
+jobguard._pytest_plugin
 jobguard.demo jobguard.testing jobguard.apscheduler jobguard.django
 jobguard.celery.commands
 jobguard.doctor
@@ -55,7 +56,7 @@ jobguard.system jobguard.inputs
 jobguard.errors
 
 jobguard_store.grpc
-jobguard_store.__main__
+jobguard_store.__main__ jobguard_store.in_memory
 jobguard_store.api
 jobguard_store.node
 jobguard_store.backup
@@ -82,7 +83,11 @@ jobguard_migrations
 CLOCKS_AND_IO = {"asyncio", "time", "random", "socket", "sqlite3", "sqlalchemy", "threading", "os", "logging"}
 DOCTOR_OF_APPS = {"jobguard.doctor.celery_app", "jobguard.doctor.broker", "jobguard.doctor.schedulers"}
 FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
-    ("jobguard", OURS - {"jobguard"} | {"flask", "werkzeug"}, {"jobguard.django.web_ui"}),
+    (
+        "jobguard",
+        OURS - {"jobguard"} | {"flask", "werkzeug"},
+        {"jobguard.django.web_ui", "jobguard.testing.store"},
+    ),
     (
         "jobguard",
         {"sqlalchemy"},

@@ -23,7 +23,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from copy import copy
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from typing import NamedTuple, Self, TypeVar
 
@@ -40,7 +40,7 @@ from jobguard.errors import (
     Unavailable,
     WrongCluster,
 )
-from jobguard.etcd import wire
+from jobguard.etcd import isolation, wire
 from jobguard.etcd.clocks import Clock, StoreClock, our_clock
 from jobguard.etcd.endpoints import MEMBERS, Endpoints, Node, classify_error, parse_address, read_error_answer
 from jobguard.etcd.http import AnswerLost, NotConnected
@@ -49,6 +49,7 @@ from jobguard.etcd.store_kinds import kind_of
 from jobguard.etcd.tls import Certificates, Path, UnusableCertificate
 from jobguard.etcd.txn import namespaced_key, prefix_end, to_bytes
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
+from jobguard.inputs.django_tests import TEST_PREFIX
 from jobguard.inputs.harmful_text import escape_our_log_records
 from jobguard.inputs.urls import UrlLogin, endpoints_and_login
 from jobguard.system.clock import boottime
@@ -113,6 +114,9 @@ build_decoders(NodeStatus)
 
 class EtcdClient:
     """Calls on one store. `jobguard.Client` adds locks, elections, sessions and watches."""
+
+    # A client without explicit endpoints uses the test store while a test is isolated.
+    _may_be_isolated = False
 
     def __init__(
         self,
@@ -193,20 +197,30 @@ class EtcdClient:
             login = Login(given.username, given.password)
         parsed = tuple(parse_address(url, self._scheme) for url in given.urls)
         follows = given.urls == self.urls and ours.detour is not None
+        other._may_be_isolated = self._may_be_isolated and set(given.urls) <= set(self.urls)
         other._endpoints = Endpoints(parsed, ours.certificates, login, follows_members=follows)
         return other
 
     @property
     def urls(self) -> tuple[str, ...]:
         """The URLs of the nodes that this client uses."""
-        return tuple(node.endpoint.url for node in self._endpoints.nodes)
+        return tuple(node.endpoint.url for node in (self._isolated_endpoints() or self._endpoints).nodes)
 
     @property
     def endpoints(self) -> Endpoints:
         """This process's connections to the nodes. For their addresses, use `urls`."""
+        if isolated := self._isolated_endpoints():
+            return isolated
         if self._endpoints.pid != this_process():
             self._endpoints = self._endpoints.after_fork()
         return self._endpoints
+
+    def _isolated_endpoints(self) -> Endpoints | None:
+        if not (isolation.is_on and self._may_be_isolated):
+            return None
+        return _test_store_at(
+            isolation.DJANGO_URL if self.namespace.startswith(TEST_PREFIX) else isolation.URL
+        )
 
     def key(self, *parts: str) -> str:
         """Make a key in the client's namespace. The parts are percent-encoded, so they may hold slashes."""
@@ -474,6 +488,9 @@ class EtcdClient:
         The store's clock is that of most of its nodes. So this may ask them, at the first call and while some
         clocks disagree. The result is accurate to half a second, and 0 if the clocks may agree.
         """
+        # The test store has this process's clock, wherever a test moves that.
+        if self._cluster_id == isolation.CLUSTER_ID:
+            return 0.0
         return self._clock.offset(self.endpoints)
 
     def store_time(self) -> datetime:
@@ -558,7 +575,8 @@ class EtcdClient:
 
     def _go_over_to(self, new: int) -> None:
         """Take the `new` cluster as the store. Raises WrongCluster if the old cluster may still be there."""
-        before = self._cluster_id
+        # No store has been replaced when an isolated test begins or ends.
+        before = 0 if isolation.CLUSTER_ID in (new, self._cluster_id) else self._cluster_id
         urls = ", ".join(self.urls)
         if not new:
             self.endpoints.next()[0].failed()
@@ -605,6 +623,11 @@ class EtcdClient:
         except (NotConnected, AnswerLost, msgspec.DecodeError):
             return None
         return (header.cluster_id or None) if isinstance(header, wire.ResponseHeader) else None
+
+
+@cache
+def _test_store_at(url: str) -> Endpoints:
+    return Endpoints((parse_address(url),), follows_members=False)
 
 
 def _status(node: Node, timeout: float) -> NodeStatus:

@@ -26,7 +26,7 @@ from enum import Enum, auto
 from functools import partial
 from math import inf
 from random import SystemRandom
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 import msgspec
 
@@ -40,7 +40,7 @@ from jobguard.errors import (
     ServerError,
     Unavailable,
 )
-from jobguard.etcd import wire
+from jobguard.etcd import isolation, wire
 from jobguard.etcd.announcements import announcement_for
 from jobguard.etcd.http import AnswerLost, Connection, Endpoint, HttpAnswer, NotConnected
 from jobguard.etcd.login import Login, asks_for_new_token, is_denied
@@ -171,6 +171,8 @@ class Node:
         """Open a new connection. Raises NotConnected."""
         if isinstance(self.endpoint, DatabaseEndpoint):
             return self.endpoint.dial(self.login.credentials if self.login else lambda: None, deadline)
+        if self.endpoint.url in (isolation.URL, isolation.DJANGO_URL):
+            return cast(Transport, isolation.connect(self.endpoint.url))
         return Connection(self.endpoint, deadline - time.monotonic(), self.certificates)
 
     def worked(self) -> None:

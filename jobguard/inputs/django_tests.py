@@ -2,6 +2,9 @@
 
 import sys
 
+TEST_PREFIX = "test_"
+"""During those tests, the namespace of the settings begins with this."""
+
 
 def in_django_tests() -> bool:
     """`manage.py test` and pytest-django both call Django's `setup_test_environment`, which leaves a mark."""

@@ -21,8 +21,9 @@ from types import SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
-from jobguard.inputs.django_tests import in_django_tests
+from jobguard.inputs.django_tests import TEST_PREFIX, in_django_tests
 from jobguard.settings import Settings
 
 log = logging.getLogger("jobguard.client")
@@ -109,7 +110,9 @@ def warn_if_made_too_early(client: EtcdClient, title: str) -> None:
 def _difference(then: Settings, now: Settings) -> str:
     if set(then.endpoints).isdisjoint(now.endpoints):
         return "stays in its store, but the settings now name another one"
-    if then.namespace != now.namespace:
+    # In the test store, the prefix of Django's tests makes no difference.
+    is_alias = isolation.is_on and now.namespace == TEST_PREFIX + then.namespace
+    if then.namespace != now.namespace and not is_alias:
         return f"stays in the namespace {then.namespace!r}, but the settings now name {now.namespace!r}"
     return ""
 

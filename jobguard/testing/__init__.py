@@ -1,6 +1,10 @@
-"""Fixtures for users' tests: a real node of the store, and a run for task bodies that a test calls itself.
+"""Tools for users' tests: an empty store for each test, and a run for task bodies that a test calls itself.
 
-    pytest_plugins = ["jobguard.testing"]       # in conftest.py
+    jobguard_isolate = true                     # in pytest's configuration
+
+    def test_import(jobguard_isolation):
+        jobguard_isolation.set_config("import/batch", 10)
+        jobguard_isolation.hold_lock("import")  # as another server would
 
     def test_digest(jobguard_run):
         send_digest.apply()                     # in the task, jobguard.current() returns a run
@@ -8,14 +12,21 @@
         jobguard_run.given(last_checkpoint=2)   # as if an earlier attempt had come so far
         jobguard_run.lose()                     # from here on, the run's check() raises LockLost
 
-    def test_import(jobguard_client):
-        with jobguard_client.lock("import"): ...
-
-Without pytest, use `node()` and `fake_run()`.
+Without that option, the fixtures need `pytest_plugins = ["jobguard.testing"]` in your conftest. Without
+pytest, use `isolated()`, `fake_run()` and `node()`.
 """
 
+from importlib.util import find_spec
+
 from jobguard.testing.fake_runs import FakeRun, fake_run
-from jobguard.testing.fixtures import jobguard_client, jobguard_run, jobguard_store
+from jobguard.testing.isolation import Isolation, isolated
 from jobguard.testing.real_node import node
 
-__all__ = ["FakeRun", "fake_run", "jobguard_client", "jobguard_run", "jobguard_store", "node"]
+__all__ = ["FakeRun", "Isolation", "fake_run", "isolated", "node"]
+
+if find_spec("pytest") is not None:
+    from jobguard.testing.fixtures import jobguard_client, jobguard_isolation, jobguard_run, jobguard_store
+
+    __all__ += ["jobguard_client", "jobguard_isolation", "jobguard_run", "jobguard_store"]
+    # A project may have switched off the plugins that pytest finds by itself.
+    pytest_plugins = ["jobguard._pytest_plugin"]

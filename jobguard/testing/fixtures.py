@@ -3,28 +3,42 @@
 import itertools
 import os
 from collections.abc import Iterator
+from contextlib import nullcontext
 
 import pytest
 
 from jobguard.client import Client
+from jobguard.etcd.isolation import URL
+from jobguard.settings import Settings
 from jobguard.testing.fake_runs import FakeRun, fake_run
+from jobguard.testing.isolation import Isolation, is_active, isolated
 from jobguard.testing.real_node import node
 
 _namespaces = itertools.count(1)
 
 
+@pytest.fixture
+def jobguard_isolation() -> Iterator[Isolation]:
+    """An empty test store in place of the real one. With `jobguard_isolate`, every test has it."""
+    with isolated() as isolation:
+        yield isolation
+
+
 @pytest.fixture(scope="session")
 def jobguard_store() -> Iterator[str]:
-    """The client URL of a real node, which all tests of the session share."""
-    with node() as url:
+    """The client URL of a real node that all tests share. With `jobguard_isolate`, it is the test store's."""
+    with nullcontext(URL) if is_active() else node() as url:
         yield url
 
 
 @pytest.fixture
 def jobguard_client(jobguard_store: str) -> Iterator[Client]:
-    """A client of the node that `jobguard_store` runs, with a namespace of its own for each test."""
-    namespace = f"testing-{os.getpid()}-{next(_namespaces)}"
-    with Client([jobguard_store], namespace=namespace) as client:
+    """A client with an empty namespace. With `jobguard_isolate`, your code uses the same one."""
+    if is_active():
+        client = Client.from_settings(Settings.current())
+    else:
+        client = Client([jobguard_store], namespace=f"testing-{os.getpid()}-{next(_namespaces)}")
+    with client:
         yield client
 
 

@@ -8,6 +8,7 @@ that would overwrite one uses `decode`, which raises, because an unreadable reco
 """
 
 from collections.abc import Iterable, Iterator
+from datetime import datetime
 from typing import TypeVar
 
 import msgspec
@@ -22,7 +23,14 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_
 
 
 def encode(record: Record) -> bytes:
-    return msgspec.json.encode(record)
+    return msgspec.json.encode(record, enc_hook=_date_as_text)
+
+
+def _date_as_text(value: object) -> str:
+    """Encode a subclass of datetime, such as freezegun's. msgspec knows only the class itself."""
+    if not isinstance(value, datetime):
+        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+    return value.isoformat()
 
 
 def decode(value: bytes, kind: type[R]) -> R:

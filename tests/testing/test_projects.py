@@ -1,0 +1,140 @@
+"""Projects run their own isolated tests, with pytest, unittest and Django. No store answers them."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.harness.ports import REFUSING
+from tests.harness.source_tree import ROOT
+from tests.harness.wheel import Environment, wheel
+
+__all__ = ["wheel"]
+
+pytestmark = pytest.mark.slow
+
+SHOP = """
+import dataclasses, jobguard
+
+@dataclasses.dataclass(frozen=True)
+class Flags:
+    checkout: bool = True
+
+flags = jobguard.client().config("flags", Flags)
+stock = jobguard.client().lock("stock")
+"""
+
+WITH_PYTEST = """
+import datetime, subprocess, sys
+import freezegun, jobguard, pytest, shop
+from jobguard import schedules
+
+@pytest.mark.parametrize("turn", range(4))
+def test_each_test_begins_empty(jobguard_client, turn):
+    assert shop.flags.value.checkout and shop.stock.acquire(timeout=0)
+    shop.flags.update(checkout=False)
+    assert jobguard.Config("flags", jobguard_client)["checkout"] is False
+
+@freezegun.freeze_time("2020-03-01 02:00")
+def test_frozen_time(jobguard_isolation):
+    shop.flags.update(checkout=False)
+    with jobguard_isolation.hold_lock("stock"), jobguard_isolation.hold_lead("importer"):
+        assert not shop.stock.acquire(timeout=0.1)
+        assert not jobguard.client().election("importer").campaign(timeout=0.1)
+    backup = jobguard.client().once("backup", cron="0 2 * * *", zone="UTC")(datetime.date.today)
+    assert (backup().year, backup()) == (2020, None)
+    later = schedules.Definition(task="remind", at=datetime.datetime(2020, 4, 1, tzinfo=datetime.UTC))
+    schedules.add(jobguard.client(), "remind", later, actor=schedules.Actor(by="test", via="python"))
+
+def test_a_subprocess_is_refused():
+    child = subprocess.run([sys.executable, "-c", "import shop; shop.flags.value"], capture_output=True)
+    assert b"an isolated test has started this process" in child.stderr
+"""
+
+WITH_UNITTEST = """
+import unittest, jobguard.testing, shop
+
+class Tests(unittest.TestCase):
+    # In Django, this client is made after the tests have begun, and the shop's before.
+    flags = jobguard.client().config("flags", shop.Flags)
+
+    def setUp(self):
+        self.isolation = self.enterContext(jobguard.testing.isolated())
+
+    def test_one(self):
+        assert shop.flags.value.checkout and self.flags.value.checkout
+        self.isolation.set_config("flags/checkout", False)
+        assert not shop.flags.value.checkout and not self.flags.value.checkout
+        assert shop.stock.acquire(timeout=0)
+        assert not jobguard.client().lock("stock").acquire(timeout=0)
+        self.isolation.lose_lock("stock")
+        assert not shop.stock.is_valid()
+
+    test_two = test_one
+"""
+
+DJANGO_SETTINGS = """
+SECRET_KEY = "test"
+INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "jobguard.django", "shop"]
+"""
+
+
+def write(folder: Path, **modules: str) -> None:
+    for name, source in {"shop": SHOP, **modules}.items():
+        (folder / f"{name}.py").write_text(source)
+
+
+def run(folder: Path, command: str, python: str | Path = sys.executable, **variables: str) -> str:
+    environment = os.environ | {"JOBGUARD_ENDPOINTS": f"http://{REFUSING}"} | variables
+    done = subprocess.run(
+        [python, "-m", *command.split()],
+        cwd=folder,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=200,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_one_option_isolates_pytest_from_its_first_import_on(tmp_path: Path, workers: int) -> None:
+    write(tmp_path, test_shop=WITH_PYTEST, conftest="import shop; shop.flags.on_change(print)")
+    assert "6 passed" in run(tmp_path, f"pytest -W error -o jobguard_isolate=true -n {workers}")
+
+
+def test_a_conftest_may_load_the_plugin(tmp_path: Path) -> None:
+    write(tmp_path, test_shop=WITH_PYTEST, conftest='pytest_plugins = ["jobguard.testing"]')
+    assert "6 passed" in run(tmp_path, "pytest -o jobguard_isolate=true", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+
+
+def test_without_the_option_pytest_loads_nothing_else_of_jobguard(tmp_path: Path) -> None:
+    ours = "[name for name in sys.modules if name.startswith('jobguard.')]"
+    write(tmp_path, test_it=f"import sys\ndef test_it(): assert {ours} == ['jobguard._pytest_plugin']")
+    assert "1 passed" in run(tmp_path, "pytest")
+
+
+def test_in_django_the_models_and_the_views_share_the_test_store(tmp_path: Path) -> None:
+    write(tmp_path, test_shop=WITH_UNITTEST, settings=DJANGO_SETTINGS)
+    said = run(tmp_path, "django test --settings settings")
+    assert "Ran 2 tests" in said
+    assert "stays in the namespace" not in said
+
+
+def test_a_new_venv_runs_unittest_and_the_example_without_the_extra_store(
+    wheel: Path, tmp_path: Path
+) -> None:
+    venv = Environment(tmp_path)
+    venv.install(f"{wheel}[testing]")
+    write(tmp_path, test_shop=WITH_UNITTEST)
+    assert "Ran 2 tests" in run(tmp_path, "unittest", venv.bin / "python")
+    for package in ("fastapi", "httpx", "pytest"):
+        venv.install(package)
+    assert not {"sqlalchemy", "bcrypt"} & venv.packages()
+    example = shutil.copytree(ROOT / "examples" / "fastapi", tmp_path / "example")
+    assert "5 passed" in run(example, "pytest", venv.bin / "python")
