@@ -15,7 +15,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from jobguard import Client
+from jobguard.etcd import isolation
 from jobguard.inputs.urls import is_database
+from jobguard.testing.store import the_store
 from tests.harness import patience, sample_records
 from tests.harness.file_costs import longest_first
 from tests.harness.folders import ON_DISK, prefer_memory
@@ -24,7 +26,7 @@ from tests.harness.members import run
 from tests.harness.missing import HAS_PROC, MissingHistory, MissingProgram
 from tests.harness.own_processes import for_all_tests
 from tests.harness.seeds import seed_hypothesis
-from tests.harness.stores import IN_PLACE_OF_OURS, Cluster, Kind, etcd, kinds_of, running
+from tests.harness.stores import IN_PLACE_OF_OURS, Cluster, Kind, Node, etcd, kinds_of, running
 
 pytest_plugins = ["tests.harness.tiers", "tests.harness.repeats"]
 
@@ -78,10 +80,18 @@ def _uses_postgres(item: pytest.Item) -> bool:
     return "store" in getattr(item, "fixturenames", ())
 
 
+def _fits_in_memory(item: pytest.Item) -> bool:
+    """Whether this is a test of the client that needs no node, no socket and no second process."""
+    is_of_client = item.path.parent in (TESTS / "client", TESTS / "locking")
+    is_marked = any(map(item.get_closest_marker, ("of_nodes", "needs_a_server")))
+    return is_of_client and not is_marked and "own_store" not in getattr(item, "fixturenames", ())
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Drop the cases that need nodes on PostgreSQL. Sort the longest files first, since xdist may not."""
     items[:] = [item for item in items if not (_uses_postgres(item) and item.get_closest_marker("of_nodes"))]
+    items[:] = [item for item in items if "in-memory" not in kinds_of(item) or _fits_in_memory(item)]
     if IN_PLACE_OF_OURS:
         items[:] = filter(_uses_postgres, items)
     rank = {path: place for place, path in enumerate(longest_first(config.getoption("--tier")))}
@@ -173,6 +183,9 @@ def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Kind]
 
         @cache
         def store(kind: Kind) -> Cluster:
+            if kind == "in-memory":
+                the_store()
+                return Cluster(kind, [Node(kind, isolation.URL, command=[], log=Path(os.devnull))])
             if kind in ("etcd", "etcd-now"):
                 return Cluster(kind, stack.enter_context(etcd(kind=kind, extra=MOSTLY_IDLE, shared=True)))
             folder = tmp_path_factory.mktemp(kind)

@@ -99,7 +99,7 @@ def warn_if_made_too_early(client: EtcdClient, title: str) -> None:
         log.debug("%s cannot be compared with the settings: %r", title, error)
         return
     difference = _difference(origin.settings, now) if now else ""
-    if difference and _origins.pop(client, None):
+    if difference and _origins.pop(client, None) is not None:
         log.warning(
             "%s %s, so other processes may not share it. Configure your Celery app before you call "
             "jobguard.client(), or set the store and the namespace in the environment",

@@ -12,12 +12,14 @@ from contextlib import contextmanager
 from typing import Any
 
 
+def real_monotonic() -> float:
+    return getattr(sys.modules.get("freezegun.api"), "real_monotonic", time.monotonic)()
+
+
 class _TimeThatRuns:
     """The module `time`, with its real monotonic clock."""
 
-    @staticmethod
-    def monotonic() -> float:
-        return getattr(sys.modules.get("freezegun.api"), "real_monotonic", time.monotonic)()
+    monotonic = staticmethod(real_monotonic)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(time, name)

@@ -15,9 +15,9 @@ from jobguard.etcd import isolation, wire
 from jobguard.etcd.http import HttpAnswer
 from jobguard.etcd.txn import namespaced_key
 from jobguard.inputs.django_tests import TEST_PREFIX
-from jobguard.system.clock import boottime
 from jobguard.system.extras import install_command
 from jobguard.system.forks import PerProcess, no_fork
+from jobguard.testing.frozen_time import real_monotonic
 
 if TYPE_CHECKING:
     from jobguard_store.in_memory import MemoryNode
@@ -57,7 +57,7 @@ def the_store() -> Store:
         raise ConfigurationError(f"isolated tests need the extra testing: {install_command('testing')}")
     from jobguard_store.in_memory import MemoryNode
 
-    store = Store(MemoryNode(isolation.CLUSTER_ID, isolation.URL, boottime))
+    store = Store(MemoryNode(isolation.CLUSTER_ID, isolation.URL, real_monotonic))
     isolation.connect = store.connect
     return store
 

@@ -143,6 +143,7 @@ def test_configuration_may_be_made_before_any_setting(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["read", "write"])
+@pytest.mark.needs_a_server
 def test_in_an_outage_only_the_first_read_waits(
     client: Client, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:

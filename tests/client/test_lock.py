@@ -185,6 +185,7 @@ def test_eight_threads_count_without_a_mistake(client: Client) -> None:
     assert found.value == b"48"
 
 
+@pytest.mark.needs_a_server
 def test_free_lock_and_unlock_are_one_round_trip_each(store: Cluster, namespace: str) -> None:
     with proxied(store.endpoints[0]) as wire, Client([wire.url], namespace=namespace, timeout=30) as client:
         with client.lock("l", ttl=60):
@@ -196,6 +197,7 @@ def test_free_lock_and_unlock_are_one_round_trip_each(store: Cluster, namespace:
         assert wire.seen == ["/v3/kv/txn", "/v3/kv/txn"]  # on the lease the first one left
 
 
+@pytest.mark.needs_a_server
 def test_trying_a_busy_lock_is_one_round_trip_and_leaves_no_key(
     store: Cluster, client: Client, namespace: str
 ) -> None:
@@ -241,6 +243,7 @@ def test_two_held_locks_never_share_a_lease(client: Client) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.needs_a_server
 def test_a_lock_without_renewals_is_lost_before_the_next_holder_gets_it(
     store: Cluster, namespace: str
 ) -> None:

@@ -124,6 +124,7 @@ def test_pages_and_commands_show_each_holder(client: Client) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.needs_a_server
 def test_a_lost_place_is_reported_and_a_child_has_none(client: Client, other: Client) -> None:
     semaphore = client.semaphore("api", 2)
     lost = threading.Event()

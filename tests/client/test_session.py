@@ -57,6 +57,7 @@ def test_a_revoked_lease_is_noticed_at_the_next_renewal(
 
 
 @pytest.mark.slow
+@pytest.mark.needs_a_server
 def test_a_silent_store_makes_a_session_suspect_and_then_lost_before_the_lease_expires(
     store: Cluster,
 ) -> None:

@@ -61,6 +61,7 @@ def test_every_program_is_short() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.needs_a_server
 def test_one_server_leads_and_the_next_follows_it(client: Client, start: Start) -> None:
     assert said(start(ASK)) == "no leader"
     servers = [start(LEAD), start(LEAD)]
@@ -89,12 +90,14 @@ def test_a_server_that_starts_in_an_outage_leads_after_it(own_store: Cluster) ->
 
 
 @pytest.mark.slow
+@pytest.mark.needs_a_server
 def test_every_server_knows_the_databases_address(client: Client, start: Start) -> None:
     Config("db", client)["host"] = "db1.example.org"
     assert said(start(CONNECT)) == "connecting to db1.example.org"
 
 
 @pytest.mark.slow
+@pytest.mark.needs_a_server
 def test_servers_make_reports_one_at_a_time(client: Client, start: Start) -> None:
     with client.lock("reports"):
         servers = [start(REPORT), start(REPORT)]
@@ -103,6 +106,7 @@ def test_servers_make_reports_one_at_a_time(client: Client, start: Start) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.needs_a_server
 def test_one_server_makes_the_backup(start: Start) -> None:
     assert sorted(map(said, [start(BACKUP), start(BACKUP)])) == ["", "backing up"]
 

@@ -159,6 +159,7 @@ def test_each_write_leaves_an_audit_entry_of_each_value(client: Client) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.needs_a_server
 def test_a_forked_child_follows_by_itself(client: Client) -> None:
     database = client.config("db", Database)
     database.update(Database("db1"))

@@ -80,6 +80,7 @@ def test_closing_from_another_thread_ends_it_at_once(client: Client, monkeypatch
     assert watch.poll(30) is None
 
 
+@pytest.mark.needs_a_server
 def test_a_watch_goes_on_after_a_cut_without_a_gap_or_a_repetition(store: Cluster, client: Client) -> None:
     key = client.key("k")
     with proxied(store.endpoints[0]) as wire, Client([wire.url], timeout=30) as far, far.watch(key) as watch:
@@ -261,6 +262,7 @@ def test_a_mirror_never_shows_half_of_a_transaction(client: Client, other: Clien
     mirror.close()
 
 
+@pytest.mark.needs_a_server
 def test_a_mirror_catches_up_after_a_compaction_and_tells_the_difference(
     store: Cluster, client: Client, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -28,11 +28,12 @@ from tests.harness.patience import ANSWER_S, OutOfTime
 from tests.harness.ports import free_ports
 
 # "etcd34" and "etcd-now" are Debian's builds. "etcd" is 3.5.1, and is only for tests/parity, which says why.
-Kind = Literal["jobguard", "etcd", "etcd34", "etcd-now", "postgres"]
+# "in-memory" is the store of users' isolated tests.
+Kind = Literal["jobguard", "etcd", "etcd34", "etcd-now", "postgres", "in-memory"]
 KINDS: tuple[Kind, ...] = ("jobguard", "etcd-now")
 PLUGINS_KINDS = KINDS
 # The client promises to work also with etcd 3.4.
-CLIENTS_KINDS: tuple[Kind, ...] = (*KINDS, "etcd34", "postgres")
+CLIENTS_KINDS: tuple[Kind, ...] = (*KINDS, "etcd34", "postgres", "in-memory")
 CHAOS_STORES = ("jobguard", "postgres", "pgbouncer")
 # With "postgres" or "pgbouncer", the plugin's tests use that in place of our store: see `make test-postgres`.
 IN_PLACE_OF_OURS = os.environ.get("JOBGUARD_TEST_STORE", "")

@@ -3,7 +3,7 @@
 | tier | its tests | `--tier` of |
 |---|---|---|
 | first | have no marker, or the marker `promise` | `make test` |
-| slow | have the marker `slow`, or repeat a test on PostgreSQL | `make test-slow` |
+| slow | have the marker `slow`, or repeat a test on PostgreSQL or in memory | `make test-slow` |
 | release | have the marker `release`, or repeat a test on a real etcd | `make test-release` |
 
 Invariant: a test without a marker starts no process, apart from the servers that all tests share.
@@ -36,7 +36,7 @@ def tier_of(item: pytest.Item) -> Tier:
         return "release"
     if item.get_closest_marker("promise"):
         return "first"
-    if item.get_closest_marker("slow") or "postgres" in kinds_of(item):
+    if item.get_closest_marker("slow") or kinds_of(item) & {"postgres", "in-memory"}:
         return "slow"
     return "first"
 

@@ -411,6 +411,7 @@ async def test_a_waiter_can_be_cancelled_during_an_outage(
 
 
 @pytest.mark.slow
+@pytest.mark.needs_a_server
 def test_callbacks_say_when_a_lease_is_in_doubt_and_when_it_is_lost(store: Cluster, namespace: str) -> None:
     """They are added before the block or in it, and stay for the next block."""
     with proxied(store.endpoints[0]) as wire, Client([wire.url], namespace=namespace) as far:

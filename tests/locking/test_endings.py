@@ -80,6 +80,7 @@ async def in_task(held: Any, form: str, body: Callable[[], Awaitable[None]]) -> 
 
 
 @pytest.mark.parametrize(("what", "form", "by", "ending", "state"), ROWS)
+@pytest.mark.needs_a_server
 def test_each_way_to_end(
     store: Cluster, other: Client, what: str, form: str, by: str, ending: str, state: str
 ) -> None:

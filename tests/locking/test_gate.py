@@ -86,6 +86,7 @@ def test_a_whole_crowd_hears_that_the_store_is_down(own_store: Cluster, timeout:
 @pytest.mark.slow
 @pytest.mark.skipif(not HAS_PROC, reason="This machine has no /proc")
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.needs_a_server
 def test_a_crowd_needs_few_files_and_threads(store: Cluster, form: str) -> None:
     used = measure(store.endpoints[0], form, 100)
     assert used["files"] < 40
