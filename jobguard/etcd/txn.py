@@ -5,7 +5,7 @@ from urllib.parse import quote, unquote
 
 from jobguard.errors import ConfigurationError
 from jobguard.etcd import wire
-from jobguard.etcd.wire import Compare, RequestOp, int64
+from jobguard.etcd.wire import Compare, KeyValue, RequestOp, TxnResponse, int64
 
 
 def compare_created(key: str | bytes, revision: int) -> Compare:
@@ -102,3 +102,18 @@ def to_bytes(text: str | bytes) -> bytes:
     if not isinstance(text, bytes | bytearray | memoryview):
         raise ConfigurationError(f"a key or value must be a string or bytes, not {type(text).__name__}")
     return bytes(text)
+
+
+def ranges_read(answer: TxnResponse) -> list[tuple[KeyValue, ...]]:
+    """Return the keys that each operation of a transaction has read. A write has read none."""
+    return [part.response_range.kvs if part.response_range else () for part in answer.responses]
+
+
+def keys_read(answer: TxnResponse) -> list[KeyValue | None]:
+    """Return the key that each operation of a transaction has read, or None if it has found none."""
+    return [only(kvs) for kvs in ranges_read(answer)]
+
+
+def only(kvs: tuple[KeyValue, ...]) -> KeyValue | None:
+    """Return the result of a read of one key."""
+    return kvs[0] if kvs else None

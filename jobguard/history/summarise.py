@@ -17,7 +17,7 @@ from typing import TypeVar
 from jobguard.errors import ServerError
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.space import is_full
-from jobguard.etcd.txn import get_op
+from jobguard.etcd.txn import get_op, keys_read, ranges_read
 from jobguard.etcd.wire import KeyValue, RequestOp
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, decode, first_readable
@@ -31,7 +31,7 @@ from jobguard.runs.summary.job_summary import (
     summed_up,
     with_pace,
 )
-from jobguard.runs.transaction_parts import TOGETHER, Seen, first, kvs, see
+from jobguard.runs.transaction_parts import TOGETHER, Seen, see
 from jobguard.system.threads import BackgroundWork
 from jobguard.watch import Watch
 
@@ -129,7 +129,8 @@ def _count_stored(client: EtcdClient, may_continue: Callable[[], bool]) -> tuple
     while counted and may_continue():
         asked = ended_after(keys, counted.record.until(counted.mod_revision), limit=_PAGE)
         answer = client.txn(success=[RequestOp(request_range=asked)])
-        if len(page := kvs(answer, 0)) < _PAGE:
+        (page,) = ranges_read(answer)
+        if len(page) < _PAGE:
             return _count(client, counted, page), answer.revision
         # The limit may have cut off some verdicts of the last revision. The next page has them again.
         counted = _count(client, counted, (kv for kv in page if kv.mod_revision != page[-1].mod_revision))
@@ -155,11 +156,14 @@ def _summed(
     answer = client.txn(success=[get_op(key(job)) for job in ended for key in (keys.summary, keys.days)])
     summaries = {}
     days = {}
-    for position, (job, dones) in enumerate(ended.items()):
+    stored = iter(keys_read(answer))
+    for job, dones in ended.items():
+        summary_kv = next(stored)
+        days_kv = next(stored)
         try:
-            summary, ended_days = summed_up(_known(first(answer, 2 * position), JobSummary()), dones)
+            summary, ended_days = summed_up(_known(summary_kv, JobSummary()), dones)
             if ended_days:
-                days[job] = _known(first(answer, 2 * position + 1), JobDays()).followed_by(ended_days)
+                days[job] = _known(days_kv, JobDays()).followed_by(ended_days)
                 summary = with_pace(summary, days[job])
         # A fault in one job must not affect the others.
         except Exception:

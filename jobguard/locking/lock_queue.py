@@ -55,6 +55,7 @@ from jobguard.etcd.txn import (
     get_op,
     prefix_end,
     put_op,
+    ranges_read,
 )
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
 from jobguard.session import (
@@ -237,10 +238,10 @@ class Place:
         self._seen = answer.revision
         self.cluster_id = answer.cluster_id
         if answer.succeeded:
-            own, *before = _keys_read(answer, -1)
+            *_writes, (own, *before) = ranges_read(answer)
             self._set_position(own, before)
             return True
-        own_keys = _keys_read(answer, 0)
+        (own_keys,) = ranges_read(answer)
         # If the key exists, an earlier attempt has succeeded, and its answer was lost.
         if own_keys:
             self._set_position(own_keys[0], ())
@@ -339,8 +340,7 @@ class Place:
             (get_op(self.key), self._newest_keys(self._most, older_than=self.create_revision)),
             timeout=timeout,
         )
-        own = _keys_read(answer, 0)
-        before = _keys_read(answer, 1)
+        own, before = ranges_read(answer)
         if not own or own[0].create_revision != self.create_revision:
             raise self._gone()
         self._seen = answer.revision
@@ -443,8 +443,3 @@ def wait_in_queue(
 
 def _now() -> str:
     return datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
-def _keys_read(answer: wire.TxnResponse, index: int) -> tuple[KeyValue, ...]:
-    response = answer.responses[index].response_range
-    return response.kvs if response is not None else ()

@@ -10,12 +10,21 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, NotPermitted, Unavailable
-from jobguard.etcd.txn import compare_mod, get_op, name_of, prefix_end, put_op, to_bytes
+from jobguard.etcd.txn import (
+    compare_mod,
+    get_op,
+    keys_read,
+    name_of,
+    prefix_end,
+    put_op,
+    ranges_read,
+    to_bytes,
+)
 from jobguard.etcd.wire import KeyValue, RequestOp
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.summary.job_summary import Summarised, ended_after
-from jobguard.runs.transaction_parts import TOGETHER, first, kvs
+from jobguard.runs.transaction_parts import TOGETHER
 
 _PART_BYTES = 1 << 20
 """A store takes 1.5 MiB in one request, and JSON needs a third more than the bytes themselves."""
@@ -93,7 +102,8 @@ def _set_mark(source: Client, client: Client, keys: Keys) -> None:
     mark = first_readable([kv], Summarised)
     asked = ended_after(keys, mark.until(kv.mod_revision) if kv and mark else 0, limit=0)
     copied = client.range(keys.summarised()).revision
-    for verdict in kvs(source.txn(success=[RequestOp(request_range=asked)]), 0):
+    (uncounted,) = ranges_read(source.txn(success=[RequestOp(request_range=asked)]))
+    for verdict in uncounted:
         client.txn_until_known([], [put_op(verdict.key, verdict.value)])
     client.txn_until_known([], [put_op(keys.summarised(), encode(Summarised(revision=int(copied))))])
 
@@ -114,7 +124,7 @@ def _here(client: Client, part: Sequence[KeyValue]) -> list[KeyValue | None]:
     if not part:
         return []
     answer = client.txn(success=[get_op(kv.key) for kv in part])
-    return [first(answer, position) for position in range(len(part))]
+    return keys_read(answer)
 
 
 def _parts(source: Client, prefix: str) -> Iterator[list[KeyValue]]:

@@ -13,7 +13,7 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
-from jobguard.etcd.txn import compare_mod, delete_op, get_op, put_op
+from jobguard.etcd.txn import compare_mod, delete_op, get_op, keys_read, put_op
 from jobguard.etcd.wire import KeyValue, RequestOp
 from jobguard.observe.ids import NotFound
 from jobguard.operate.audited import Actor, commit
@@ -23,7 +23,7 @@ from jobguard.runs.beat_transactions import keep_for_open_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import Control, Imported, StoredSchedule
-from jobguard.runs.transaction_parts import first, see
+from jobguard.runs.transaction_parts import see
 
 
 class OldSchedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,7 +97,7 @@ def _move(client: Client, scheduler: str, old: OldSchedule, actor: Actor, write:
     keys = Keys(client.namespace)
     names = keys.schedule(old.job), keys.control(old.job), keys.imported(scheduler, old.job)
     answer = client.txn(success=[get_op(key) for key in (*names, keys.cursor(old.job))])
-    stored = _Stored(*(first(answer, position) for position in range(4)))
+    stored = _Stored(*keys_read(answer))
     try:
         record = _new_record(client, old, stored, actor)
     except (ConfigurationError, ScheduleExists) as error:

@@ -21,7 +21,7 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from jobguard.etcd.txn import get_op, get_prefix_op
+from jobguard.etcd.txn import get_op, get_prefix_op, ranges_read
 from jobguard.etcd.wire import TxnResponse
 from jobguard.jobs.times import DAY, DEADLINE_MIN
 from jobguard.runs.keys import Keys
@@ -31,7 +31,7 @@ from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.state import states_of
 from jobguard.runs.summary.job_summary import JobSummary, usual
-from jobguard.runs.transaction_parts import Transaction, kvs
+from jobguard.runs.transaction_parts import Transaction
 
 OPEN_MAX = 2000
 """No run joins a backlog of this length, because the leading beat reads all open runs in each round."""
@@ -156,9 +156,10 @@ def is_lined_up(run: Open) -> bool:
 
 def backlog_of(keys: Keys, job: str) -> Transaction[Backlog]:
     def read(answer: TxnResponse) -> Backlog:
-        states = states_of(keys, kvs(answer, 0), kvs(answer, 1), unreadable=lambda *_: None).values()
-        schedule = first_readable(kvs(answer, 2), StoredSchedule)
-        summary = first_readable(kvs(answer, 3), JobSummary) or JobSummary()
+        opened, running, schedules, summaries = ranges_read(answer)
+        states = states_of(keys, opened, running, unreadable=lambda *_: None).values()
+        schedule = first_readable(schedules, StoredSchedule)
+        summary = first_readable(summaries, JobSummary) or JobSummary()
         runs = (
             (state.open.record, state.running.record.since if state.running else None)
             for state in states

@@ -27,13 +27,16 @@ from jobguard.etcd.txn import (
     delete_op,
     get_op,
     get_prefix_op,
+    keys_read,
+    only,
     prefix_end,
     put_op,
+    ranges_read,
 )
 from jobguard.etcd.wire import Compare, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable
-from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, nested, only_if, see
+from jobguard.runs.transaction_parts import Seen, Transaction, nested, only_if, see
 from jobguard.system.struct_types import build_decoders
 
 KEY_OF_RUN = "-key"
@@ -182,11 +185,16 @@ def regain(
     line = keys.turns(turn.name)
     put = put_op(place, encode(turn), lease)
     unused = compare_none(line, prefix_end(line)), compare_absent(keys.completed(turn.name, within))
+
+    def read(answer: TxnResponse) -> bool:
+        (write,) = answer.responses
+        return (write.response_txn or answer).succeeded
+
     return Transaction(
         compare=(compare_present(place),),
         success=(put,),
         failure=(nested(unused, (put,)),),
-        read=lambda answer: (answer.responses[0].response_txn or answer).succeeded,
+        read=read,
     )
 
 
@@ -219,7 +227,8 @@ def complete(
     def read(answer: TxnResponse) -> bool:
         if answer.succeeded:
             return True
-        there = see(first(answer, 0), Completed)
+        (stored,) = keys_read(answer)
+        there = see(stored, Completed)
         return there is not None and there.record.nonce == completed.nonce
 
     return Transaction(
@@ -231,10 +240,11 @@ def complete(
 
 
 def _read_queue(answer: TxnResponse, place: bytes) -> TurnQueue:
-    queued = sorted(kvs(answer, -2), key=lambda kv: kv.create_revision)
+    *_writes, entries, completed = ranges_read(answer)
+    queued = sorted(entries, key=lambda kv: kv.create_revision)
     turns = tuple(
         QueuedTurn(kv.key, int(kv.create_revision), first_readable([kv], QueuedCall), kv.lease)
         for kv in queued
     )
     ours = next((call for call in turns if call.key == place), None)
-    return TurnQueue(int(answer.revision), turns, ours, see(first(answer, -1), Completed))
+    return TurnQueue(int(answer.revision), turns, ours, see(only(completed), Completed))

@@ -15,13 +15,21 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from jobguard.errors import ConfigurationError
-from jobguard.etcd.txn import compare_absent, compare_created, compare_mod, delete_op, get_op, put_op
+from jobguard.etcd.txn import (
+    compare_absent,
+    compare_created,
+    compare_mod,
+    delete_op,
+    get_op,
+    keys_read,
+    put_op,
+)
 from jobguard.etcd.wire import KeyValue, TxnResponse
 from jobguard.inputs.harmful_text import TOO_DEEP, is_too_deep
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Checkpoint
-from jobguard.runs.transaction_parts import Fence, Seen, Transaction, first, nested, only_if, see
+from jobguard.runs.transaction_parts import Fence, Seen, Transaction, nested, only_if, see
 
 VALUE_MAX = 4096
 """How many bytes a checkpoint may have as JSON."""
@@ -106,8 +114,8 @@ def store(
     def read(answer: TxnResponse) -> Seen[Checkpoint] | NotWritten:
         if answer.succeeded:
             return Seen(checkpoint, answer.revision)
-        held = first(answer, 0)
-        there = see(first(answer, 1), Checkpoint)
+        held, stored = keys_read(answer)
+        there = see(stored, Checkpoint)
         holds = held is not None and held.create_revision == token
         return there if holds and there and there.record == checkpoint else NotWritten(holds, there, held)
 

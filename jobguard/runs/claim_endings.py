@@ -24,7 +24,9 @@ from jobguard.etcd.txn import (
     compare_value,
     delete_op,
     get_op,
+    keys_read,
     put_op,
+    ranges_read,
 )
 from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
@@ -48,7 +50,6 @@ from jobguard.runs.transaction_parts import (
     Seen,
     Transaction,
     Written,
-    first,
     nested,
     next_attempt,
     next_retry,
@@ -59,9 +60,6 @@ from jobguard.runs.transaction_parts import (
     put_verdict,
     see,
 )
-
-# These are the places in the answer to a `finish` whose claim was gone.
-_VERDICT, _HOLDER, _LATE_WRITE = range(3)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +127,8 @@ def finish(
         if answer.succeeded:
             return Written(answer.revision)
         # The run has no verdict if it was kept open. Then only its attempt shows an earlier success.
-        stored = first(answer, -1) if read_attempt else None
+        *_, last_read = keys_read(answer)
+        stored = last_read if read_attempt else None
         if stored and attempt_record and stored.value == encode(attempt_record):
             return Written(stored.mod_revision)
         return _read_without_claim(
@@ -155,15 +154,20 @@ def _keep_open(
 
 def _read_without_claim(answer: TxnResponse, done: Done, *, counts: bool) -> Written | ClaimGone:
     """Read the answer to a `finish` whose claim was gone. `counts` says that a late write has our verdict."""
-    verdict = see(first(answer, _VERDICT), Done)
-    holder = see(first(answer, _HOLDER), Active)
+    verdict_kv, holder_kv, *_ = keys_read(answer)
+    verdict = see(verdict_kv, Done)
+    holder = see(holder_kv, Active)
     if verdict and verdict.record.nonce == done.nonce and verdict.record.verdict is done.verdict:
         # An earlier sending had succeeded.
         return Written(verdict.mod_revision)
-    late_write = answer.responses[_LATE_WRITE].response_txn if counts else None
-    if late_write and late_write.succeeded:
+    if counts and _has_written_late(answer):
         return Written(answer.revision)
     return ClaimGone(holder.record if holder else None, verdict.record if verdict else None)
+
+
+def _has_written_late(answer: TxnResponse) -> bool:
+    """Whether the nested transaction of `_without_lease` has succeeded."""
+    return any(part.response_txn.succeeded for part in answer.responses if part.response_txn)
 
 
 def held_open(record: Open, waiting: Waiting, now: datetime) -> Open:
@@ -270,11 +274,11 @@ def _continue_as(
     def read(answer: TxnResponse) -> Written | ClaimGone:
         if answer.succeeded:
             return Written(answer.revision)
-        before = see(first(answer, 0), Attempt)
-        late = answer.responses[1].response_txn
+        attempt_kv, _late_write = keys_read(answer)
+        before = see(attempt_kv, Attempt)
         if before and before.record.nonce == ended.nonce and before.record.outcome == ended.outcome:
             return Written(before.mod_revision)
-        return Written(answer.revision) if late and late.succeeded else ClaimGone()
+        return Written(answer.revision) if _has_written_late(answer) else ClaimGone()
 
     return Transaction(
         compare=(compare_created(active, token), *still_open),
@@ -374,5 +378,5 @@ def release(
             put_op(entry, encode(audit)),
         ),
         failure=(get_op(entry),),
-        read=lambda answer: answer.succeeded or first(answer, 0) is not None,
+        read=lambda answer: answer.succeeded or any(ranges_read(answer)),
     )

@@ -7,6 +7,7 @@ and gets a `Rejected` that names the first worker.
 The other transactions here deal with a run that has no claim: they end it, or put it back to wait.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
@@ -20,8 +21,11 @@ from jobguard.etcd.txn import (
     compare_present,
     get_op,
     get_prefix_op,
+    keys_read,
+    only,
     prefix_end,
     put_op,
+    ranges_read,
 )
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, TxnResponse
 from jobguard.runs.holds import HoldState
@@ -33,9 +37,7 @@ from jobguard.runs.state import RunState, Standing, reads, state_of
 from jobguard.runs.transaction_parts import (
     Seen,
     Transaction,
-    first,
     is_namespace,
-    kvs,
     next_retry,
     notify_callers,
     only_if,
@@ -45,8 +47,6 @@ from jobguard.runs.transaction_parts import (
 )
 
 _NOT_HANDED_OVER = "the attempt before has not handed over yet"
-# A claim that fails ends with these reads. The numbers are their places in the answer.
-_HOLD, _CHECKPOINT, _RUNNING, _CHILD, _IDENTITY = range(-5, 0)
 
 
 class RejectionReason(StrEnum):
@@ -209,32 +209,34 @@ class _Request:
     def read(self, answer: TxnResponse) -> Claimed | Rejected:
         """Say whether the claim holds. If several things are in its way, name the most lasting one."""
         if answer.succeeded:
-            seen = see(first(answer, -1), Open)
+            *_writes, checkpoint, opened = keys_read(answer)
+            seen = see(opened, Open)
             assert seen is not None, "the claim compared it"
-            return Claimed(answer.revision, seen, first(answer, -2))
+            return Claimed(answer.revision, seen, checkpoint)
         state = state_of(answer)
-        if claimed := self._claimed_before(answer, state):
+        *_of_state, hold, checkpoints, running, child, identity = ranges_read(answer)
+        if claimed := self._claimed_before(state, only(checkpoints)):
             return claimed
-        if rejected := self._of_another_store(answer) or _with_result(state):
+        if rejected := self._of_another_store(only(identity)) or _with_result(state):
             return rejected
         if state.open is None:
             return Rejected(RejectionReason.UNKNOWN, "this run is not open")
         return (
             self._by_own_run(state, state.open.record)
-            or self._by_others(answer, state.open)
+            or self._by_others(state.open, only(child), hold, running)
             or self._by_unclaimed_retry(state, state.open)
         )
 
-    def _claimed_before(self, answer: TxnResponse, state: RunState) -> Claimed | None:
+    def _claimed_before(self, state: RunState, checkpoint: KeyValue | None) -> Claimed | None:
         """Return the claim if an earlier sending of this transaction has succeeded, but lost its answer."""
         if not (state.attempt and state.active and state.open):
             return None
         if state.attempt.record.nonce == state.active.record.nonce == self.attempt.nonce:
-            return Claimed(state.active.create_revision, state.open, first(answer, _CHECKPOINT))
+            return Claimed(state.active.create_revision, state.open, checkpoint)
         return None
 
-    def _of_another_store(self, answer: TxnResponse) -> Rejected | None:
-        ours = see(first(answer, _IDENTITY), Identity)
+    def _of_another_store(self, identity: KeyValue | None) -> Rejected | None:
+        ours = see(identity, Identity)
         if self.identity and (ours is None or ours.record.id != self.identity):
             began = ours.record.since if ours else None
             return Rejected(RejectionReason.ELSEWHERE, "it was planned in another store", since=began)
@@ -261,16 +263,22 @@ class _Request:
                 return Rejected(RejectionReason.PREDECESSOR, _NOT_HANDED_OVER, holder, token=token)
         return None
 
-    def _by_others(self, answer: TxnResponse, opened: Seen[Open]) -> Rejected | None:
+    def _by_others(
+        self,
+        opened: Seen[Open],
+        child: KeyValue | None,
+        of_hold: Sequence[KeyValue],
+        running: Sequence[KeyValue],
+    ) -> Rejected | None:
         """Return the rejection if the worker, a hold or another run of the job is in the way."""
         keys = self.keys
-        if self.attempt.child and first(answer, _CHILD) is None:
+        if self.attempt.child and child is None:
             return Rejected(RejectionReason.CHILD, "the worker has given up this pool process")
-        hold = HoldState.of(keys, kvs(answer, _HOLD))
+        hold = HoldState.of(keys, of_hold)
         is_held = hold.mod_revision != self.past_hold.mod_revision if self.past_hold else hold.has_process
         if is_held:
             return Rejected(RejectionReason.HELD, "a deploy holds all jobs", waiting=opened, hold=hold)
-        others = [kv for kv in kvs(answer, _RUNNING) if keys.occurrence(kv.key) != self.occurrence]
+        others = [kv for kv in running if keys.occurrence(kv.key) != self.occurrence]
         if not others or self.overlap == "allow":
             return None
         holder = decode(others[0].value, Active)
@@ -346,7 +354,10 @@ def wait(keys: Keys, seen: Seen[Open], changed: Open | None = None) -> Transacti
     unpublished = msgspec.structs.replace(record, published=0, published_at=None, planner="", expires=expires)
 
     def read(answer: TxnResponse) -> Seen[Open] | None:
-        now = None if answer.succeeded else see(first(answer, 0), Open)
+        if answer.succeeded:
+            return None
+        (stored,) = keys_read(answer)
+        now = see(stored, Open)
         return now if now and now.record != unpublished else None
 
     return Transaction(

@@ -19,11 +19,11 @@ from typing import Any
 
 import msgspec
 
-from jobguard.etcd.txn import get_op
+from jobguard.etcd.txn import get_op, keys_read
 from jobguard.etcd.wire import KeyValue, RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Active, Attempt, Done, Open
-from jobguard.runs.transaction_parts import Seen, first, see
+from jobguard.runs.transaction_parts import Seen, see
 
 
 class Phase(StrEnum):
@@ -125,7 +125,7 @@ def reads(keys: Keys, run: Occurrence, n: int, r: int) -> tuple[RequestOp, ...]:
 
 
 def state_of(answer: TxnResponse) -> RunState:
-    opened, running, active, attempt, done = (first(answer, position) for position in range(5))
+    opened, running, active, attempt, done, *_ = keys_read(answer)
     claims = see(running, Active), see(active, Active)
     return RunState(see(opened, Open), *claims, see(attempt, Attempt), see(done, Done), running is not None)
 

@@ -12,7 +12,15 @@ from typing import TYPE_CHECKING, Generic, TypeVar, overload
 
 import msgspec
 
-from jobguard.etcd.txn import compare_absent, compare_created, delete_op, get_op, prefix_end, put_op
+from jobguard.etcd.txn import (
+    compare_absent,
+    compare_created,
+    delete_op,
+    get_op,
+    keys_read,
+    prefix_end,
+    put_op,
+)
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, TxnRequest, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.records.encoding import Record, decode, encode
@@ -132,8 +140,7 @@ def put_as_leader(
     def read(answer: TxnResponse) -> Led:
         if answer.succeeded:
             return Written(answer.revision)
-        leader = first(answer, 0)
-        there = first(answer, 1)
+        leader, there = keys_read(answer)
         # An earlier sending has written the record, and its answer was lost.
         if there and there.value == value:
             return Written(there.mod_revision)
@@ -162,7 +169,7 @@ def audited_change(
     def read(answer: TxnResponse) -> int:
         if answer.succeeded:
             return int(answer.revision)
-        written = first(answer, 0)
+        (written,) = keys_read(answer)
         return int(written.mod_revision) if written else 0
 
     records = (put_op(entry, encode(audit)) for entry, audit in zip(entries, audits, strict=True))
@@ -175,15 +182,6 @@ def audited_change(
 
 
 # --- reading answers ---
-
-
-def kvs(answer: TxnResponse, position: int) -> tuple[KeyValue, ...]:
-    response = answer.responses[position].response_range
-    return response.kvs if response else ()
-
-
-def first(answer: TxnResponse, position: int) -> KeyValue | None:
-    return next(iter(kvs(answer, position)), None)
 
 
 @overload

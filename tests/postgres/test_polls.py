@@ -10,13 +10,12 @@ from jobguard import Client
 from jobguard.errors import Compacted, LockLost, Unavailable
 from jobguard.etcd import wire
 from jobguard.etcd.probe import probe_store
-from jobguard.etcd.txn import compare_absent, get_op, put_op
+from jobguard.etcd.txn import compare_absent, get_op, keys_read, put_op
 from jobguard.postgres import repeats
 from jobguard.postgres.channel import Channel
 from jobguard.postgres.link import Link
 from jobguard.postgres.repeats import one_look
 from jobguard.postgres.schema import WRITE_LOCK
-from jobguard.runs.transaction_parts import kvs
 from tests.harness.stores import eventually
 from tests.postgres.conftest import Admin, connections, value
 
@@ -165,7 +164,10 @@ def test_the_reads_of_a_look_share_a_poll_and_see_its_writes(
     client: Client, other: Client, sent: list[str]
 ) -> None:
     def read() -> list[bytes]:
-        return [kv.value for kv in (*client.range("a").kvs, *kvs(client.txn([], [get_op("k")]), 0))]
+        return [
+            kv.value
+            for kv in (*client.range("a").kvs, *filter(None, keys_read(client.txn([], [get_op("k")]))))
+        ]
 
     read()
     sent.clear()

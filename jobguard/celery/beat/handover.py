@@ -22,11 +22,11 @@ from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.probe import Probe
 from jobguard.celery.beat.role import FAULT_AFTER_S, BeatAction, Condition, Fault, Role
 from jobguard.client import Client
-from jobguard.etcd.txn import compare_mod, delete_op, get_op, put_op
+from jobguard.etcd.txn import compare_mod, delete_op, get_op, keys_read, put_op
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Unfit
-from jobguard.runs.transaction_parts import Fence, Seen, first, see
+from jobguard.runs.transaction_parts import Fence, Seen, see
 
 # The leader and each standby look at the record this often.
 _LEADER_S = 2.0
@@ -149,7 +149,8 @@ class Handover:
 
     def _read(self) -> Seen[Unfit] | None:
         try:
-            return see(first(self._client.txn(success=[get_op(self._key)], timeout=_STORE_S), 0), Unfit)
+            (unfit,) = keys_read(self._client.txn(success=[get_op(self._key)], timeout=_STORE_S))
+            return see(unfit, Unfit)
         # A newer version of jobguard has written the record.
         except msgspec.DecodeError:
             return None

@@ -30,7 +30,7 @@ from jobguard.celery.beat.probe import Probe
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.worker.remote_control import SERVES, Serves, broker_address, read_serves
 from jobguard.client import Client
-from jobguard.etcd.txn import compare_absent, get_op, put_op
+from jobguard.etcd.txn import compare_absent, get_op, keys_read, put_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.urls import without_login
 from jobguard.operate.audited import store_time
@@ -39,7 +39,7 @@ from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.schedule import CLEAN_UP, CODE, Deploy, Identity, StoredSchedule
 from jobguard.runs.restore import is_from_backup
-from jobguard.runs.transaction_parts import Seen, Written, first, see
+from jobguard.runs.transaction_parts import Seen, Written, see
 from jobguard.settings import Settings, former_namespace
 
 logger = get_logger("jobguard.beat")
@@ -137,8 +137,9 @@ class Registration:
         """
         keys = self.store.keys
         answer = self.store.client.txn(success=[get_op(keys.deploy()), get_op(keys.identity())])
-        self.deploy = deploy = see(first(answer, 0), Deploy)
-        owner = see(first(answer, 1), Identity)
+        deploy_kv, identity_kv = keys_read(answer)
+        self.deploy = deploy = see(deploy_kv, Deploy)
+        owner = see(identity_kv, Identity)
         if owner and self.project.would_replace(owner.record, job_names, schedules):
             raise NamespaceTaken(f"the namespace belongs to the app {owner.record.app!r}")
         self.owner = owner.record if owner else None
@@ -255,7 +256,8 @@ class NamespaceOwner:
         cluster = cluster_name(client.cluster_id())
         new = Identity(id=secrets.token_hex(8), since=client.store_time(), cluster=cluster)
         answer = client.txn([compare_absent(key)], [put_op(key, encode(new))], [get_op(key)])
-        there = None if answer.succeeded else see(first(answer, 0), Identity)
+        (stored,) = keys_read(answer)
+        there = None if answer.succeeded else see(stored, Identity)
         return there.record if there else new
 
     def objection(self, client: Client, *, ask_workers: bool = True) -> str:

@@ -41,7 +41,7 @@ from jobguard.celery.task.rejected import recorded_result
 from jobguard.celery.task.stopping import CLAIM_TAKEN, LEASE_ENDED, RunAborted
 from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import JobguardError, LockLost, NotGuarded
-from jobguard.etcd.txn import get_prefix_op
+from jobguard.etcd.txn import get_prefix_op, ranges_read
 from jobguard.etcd.wire import KeyValue
 from jobguard.inputs import tracebacks
 from jobguard.runs import checkpoints, claim_endings
@@ -50,7 +50,7 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Active, Done, Ground, Open, Outcome, Verdict
 from jobguard.runs.recovery import DEADLINE_GRACE
 from jobguard.runs.restore import RESTORED, is_from_backup
-from jobguard.runs.transaction_parts import Transaction, Written, kvs
+from jobguard.runs.transaction_parts import Transaction, Written
 from jobguard.settings import Settings
 from jobguard.system.clock import boottime
 
@@ -139,7 +139,8 @@ def held_tokens(process: PoolProcess, claims: Sequence[Claim], prefix: bytes) ->
         answer = process.client.txn(success=(get_prefix_op(prefix),), timeout=_ASK_S)
     except JobguardError:
         return None
-    return {kv.key: kv.create_revision for kv in kvs(answer, 0)}
+    (active,) = ranges_read(answer)
+    return {kv.key: kv.create_revision for kv in active}
 
 
 def _hear_of_ends() -> None:

@@ -20,13 +20,13 @@ from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.claims.unclaimed_runs import UnclaimedRuns
 from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError
-from jobguard.etcd.txn import compare_mod, delete_op, get_op, put_op
+from jobguard.etcd.txn import compare_mod, delete_op, get_op, keys_read, put_op
 from jobguard.etcd.wire import RequestOp, TxnResponse
 from jobguard.runs.keys import cluster_name
 from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.schedule import Identity
 from jobguard.runs.records.worker import Deliveries, Worker, task_digests
-from jobguard.runs.transaction_parts import first, see
+from jobguard.runs.transaction_parts import see
 from jobguard.system.threads import AGAIN_S, LOOK_S
 
 _LEAVE_S = 0.2
@@ -110,7 +110,7 @@ class WorkerEntry:
             if answer.succeeded:
                 self._revision = answer.revision
                 return
-            kv = first(answer, 0)
+            (kv,) = keys_read(answer)
             aside = []
             self._revision = kv.mod_revision if kv else 0
             if kv and (other := first_readable([kv], Worker)) and other.process_name != entry.process_name:

@@ -7,7 +7,7 @@ seen this run before. `read` finds that web1 holds the run. Neither value decide
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from jobguard.etcd.txn import get_op, get_prefix_op
+from jobguard.etcd.txn import get_op, get_prefix_op, only, ranges_read
 from jobguard.etcd.wire import TxnResponse
 from jobguard.inputs.masking import masked_command
 from jobguard.jobs.times import times_of, upcoming
@@ -24,7 +24,7 @@ from jobguard.runs.keys import HOLD, Keys, Occurrence, cluster_name, stamp
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Checkpoint, Done
 from jobguard.runs.records.schedule import Control, Cursor
-from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, see
+from jobguard.runs.transaction_parts import Seen, Transaction, see
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,18 +202,19 @@ def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
     """Return the transaction that reads a job and its run with this planned time."""
 
     def situation_in(answer: TxnResponse) -> Situation:
-        saved = {keys.occurrence(kv.key).nominal: kv for kv in kvs(answer, 6)}
+        record, holder, waiting, verdict, schedule, pause, checkpoints, cursor, hold = ranges_read(answer)
+        saved = {keys.occurrence(kv.key).nominal: kv for kv in checkpoints}
         return Situation(
             answer.revision,
-            see(first(answer, 0), OnceJob),
-            see(first(answer, 1), OnceHolder),
-            frozenset((parts[3], parts[4]) for parts in (keys.parts(kv.key) for kv in kvs(answer, 2))),
-            done.record if (done := see(first(answer, 3), Done)) else None,
-            first(answer, 4) is not None,
-            control.record if (control := see(first(answer, 5), Control)) else None,
+            see(only(record), OnceJob),
+            see(only(holder), OnceHolder),
+            frozenset((parts[3], parts[4]) for parts in (keys.parts(kv.key) for kv in waiting)),
+            done.record if (done := see(only(verdict), Done)) else None,
+            bool(schedule),
+            control.record if (control := see(only(pause), Control)) else None,
             see(saved.get(nominal), Checkpoint),
-            first_readable(kvs(answer, 7), Cursor),
-            HoldState.of(keys, kvs(answer, 8)),
+            first_readable(cursor, Cursor),
+            HoldState.of(keys, hold),
             frozenset(run for run in saved for last in readable([saved[run]], Checkpoint) if last.resumable),
             cluster_name(answer.cluster_id),
         )

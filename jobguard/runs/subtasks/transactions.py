@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobguard.etcd.txn import compare_mod, delete_op, get_op, prefix_end, put_op
+from jobguard.etcd.txn import compare_mod, delete_op, get_op, keys_read, prefix_end, put_op, ranges_read
 from jobguard.etcd.wire import Compare, RangeRequest, RequestOp, TxnResponse, int64
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable, readable
@@ -24,7 +24,7 @@ from jobguard.runs.subtasks.counting import SubtaskReport, added, concluded, has
 from jobguard.runs.subtasks.patience import Sight, deadlines, give_up_overdue
 from jobguard.runs.summary.job_summary import DAYS, Totals, with_retried
 from jobguard.runs.summary.setbacks import Recent
-from jobguard.runs.transaction_parts import Fence, R, Seen, Transaction, first, kvs, only_if, see
+from jobguard.runs.transaction_parts import Fence, R, Seen, Transaction, only_if, see
 
 # This many of a job's latest runs are searched for a success.
 _LATEST = 60
@@ -62,10 +62,11 @@ def look(keys: Keys, run: Occurrence, now: datetime, *, may_fail: bool = False) 
     """Read the records that `store` needs. Pass `may_fail` if the run is likely to become a problem now."""
 
     def read(answer: TxnResponse) -> Stored:
-        opened, done, tally, account, failing, unreported, days = (first(answer, n) for n in range(7))
+        opened, done, tally, account, failing, unreported, days, *_ = keys_read(answer)
+        *_, verdicts = ranges_read(answer)
         record = first_readable([opened], Open)
         verdict = first_readable([done], Done)
-        latest = readable(kvs(answer, 7) if may_fail else (), Done)
+        latest = readable(verdicts if may_fail else (), Done)
         ran = (
             earlier.finished
             for earlier in latest

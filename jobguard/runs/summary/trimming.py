@@ -21,8 +21,10 @@ from jobguard.etcd.txn import (
     delete_op,
     delete_prefix_op,
     get_op,
+    only,
     prefix_end,
     put_op,
+    ranges_read,
 )
 from jobguard.etcd.wire import Compare, KeyValue, RangeRequest, RequestOp, TxnResponse
 from jobguard.runs.call_limits import Completed
@@ -33,7 +35,7 @@ from jobguard.runs.records.encoding import Record, encode
 from jobguard.runs.records.run import BY_HAND, FINE, Done
 from jobguard.runs.records.schedule import Cursor
 from jobguard.runs.summary.job_summary import JobDays, JobSummary, Summarised
-from jobguard.runs.transaction_parts import Fence, Seen, Transaction, first, kvs, nested, only_if, see
+from jobguard.runs.transaction_parts import Fence, Seen, Transaction, nested, only_if, see
 from jobguard.system.struct_types import build_decoders, structs_in
 
 LONG_AGO = datetime.min.replace(tzinfo=UTC)
@@ -114,19 +116,22 @@ class Needed:
 
 def needed(keys: Keys, job: str) -> Transaction[Needed]:
     def read(answer: TxnResponse) -> Needed:
-        mark = see(first(answer, 0), Summarised)
+        marks, of_hosts, cursors, schedules, open_accounts = ranges_read(answer)
+        is_planned_by_beat = bool(schedules)
+        mark = see(only(marks), Summarised)
         summarised = mark.record.until(mark.mod_revision) if mark else 0
         try:
-            once, cursor = see(first(answer, 1), OnceJob), see(first(answer, 2), Cursor)
+            once = see(only(of_hosts), OnceJob)
+            cursor = see(only(cursors), Cursor)
         # Newer code has written the record, so keep all verdicts.
         except msgspec.DecodeError:
             return Needed(LONG_AGO, summarised, by_hosts=True)
         # The hosts' record counts only if no beat plans the job, because hosts refuse such a job.
-        if once and not first(answer, 3):
+        if once and not is_planned_by_beat:
             return Needed(once.record.refuses_until, summarised, by_hosts=True)
         # A run that was sent while the store was down may end before it is planned.
-        after = cursor.record.nominal if cursor and first(answer, 3) else None
-        unsettled = frozenset(keys.occurrence(kv.key).nominal for kv in kvs(answer, 4))
+        after = cursor.record.nominal if cursor and is_planned_by_beat else None
+        unsettled = frozenset(keys.occurrence(kv.key).nominal for kv in open_accounts)
         return Needed(after, summarised, unsettled=unsettled)
 
     asked = (keys.summarised(), keys.once(job), keys.cursor(job), keys.schedule(job))

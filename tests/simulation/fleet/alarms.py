@@ -19,7 +19,6 @@ from jobguard.observe.ids import occurrence_of
 from jobguard.runs.keys import REPEATS, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.transaction_parts import kvs
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.records import KEYS, records
 from tests.simulation.fleet.standard_library import EPOCH
@@ -73,7 +72,8 @@ class Observer:
         report = self._health.look()
         jobs = report.items
         elections = self._reader.txn((), [get_prefix_op(KEYS.prefix("elections"))])
-        concerns = attention(_HEALTHY_STORE, election_leaders(KEYS, kvs(elections, 0)), jobs)
+        (candidates,) = (part.response_range.kvs for part in elections.responses)
+        concerns = attention(_HEALTHY_STORE, election_leaders(KEYS, candidates), jobs)
         reported = {job for each in concerns if each.urgent for job in each.jobs}
         planned = {each.job: each.state for each in jobs}
         problems = {run.job: (run, what) for run, what in self._problems() if run.job in planned}

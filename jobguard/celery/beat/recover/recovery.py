@@ -26,7 +26,7 @@ from jobguard.celery.beat.recover.open_runs import OpenRuns
 from jobguard.celery.beat.schedule.definitions import Definitions
 from jobguard.celery.beat.schedule.job import ScheduledJob, occurrence_text
 from jobguard.celery.beat.send.dispatcher import Dispatcher
-from jobguard.etcd.txn import get_op, get_prefix_op
+from jobguard.etcd.txn import get_op, get_prefix_op, keys_read, ranges_read
 from jobguard.etcd.wire import KeyValue
 from jobguard.observe.facts.workers import route
 from jobguard.runs import beat_transactions, checkpoints
@@ -56,7 +56,7 @@ from jobguard.runs.recovery import (
 )
 from jobguard.runs.restore import is_from_backup
 from jobguard.runs.state import RunState, states_of
-from jobguard.runs.transaction_parts import Seen, Written, first, kvs, see
+from jobguard.runs.transaction_parts import Seen, Written, see
 from jobguard.runs.whereabouts import Workers
 
 logger = get_logger("jobguard.beat")
@@ -182,9 +182,8 @@ class Recovery:
         answer = self.store.client.txn(
             success=(get_op(key), get_op(keys.checkpoint(opened.record.occurrence)))
         )
-        return state.with_attempt(first(answer, 0)), checkpoints.of_run(
-            first(answer, 1), opened.create_revision
-        )
+        attempt, checkpoint = keys_read(answer)
+        return state.with_attempt(attempt), checkpoints.of_run(checkpoint, opened.create_revision)
 
     def _facts(
         self, opened: Seen[Open], state: RunState, checkpoint: Checkpoint | None, runs: OpenRuns
@@ -245,7 +244,7 @@ class Recovery:
         keys = self.store.keys
         prefixes = [keys.prefix(part) for part in ("open", "running", "active", "stops", "lock-leases")]
         answer = self.store.client.txn(success=[get_prefix_op(prefix) for prefix in prefixes])
-        *of_runs, stops, lock_leases = (kvs(answer, position) for position in range(len(prefixes)))
+        *of_runs, stops, lock_leases = ranges_read(answer)
         return OpenRuns(states_of(keys, *of_runs, unreadable=self._leave_alone), stops, lock_leases)
 
     def _leave_alone(self, kv: KeyValue, error: Exception) -> None:

@@ -24,7 +24,7 @@ from jobguard.celery.beat.schedule.job import ScheduledJob, stored_job
 from jobguard.celery.beat.schedule.original_jobs import OriginalJobs
 from jobguard.celery.beat.schedule.scheduler_rows import SchedulerRows
 from jobguard.errors import ServerError
-from jobguard.etcd.txn import get_op
+from jobguard.etcd.txn import get_op, keys_read
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import within
 from jobguard.operate.moved_times import left_behind, owed_by_move, unless_kept_back
@@ -35,7 +35,7 @@ from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Ground, Open
 from jobguard.runs.records.schedule import CODE, Control, Cursor, StoredSchedule
 from jobguard.runs.restore import RESTORED, first_cursor, is_from_backup, start_of_new_times
-from jobguard.runs.transaction_parts import Led, Seen, Transaction, Written, first, see
+from jobguard.runs.transaction_parts import Led, Seen, Transaction, Written, see
 
 logger = get_logger("jobguard.beat")
 
@@ -202,7 +202,7 @@ class Definitions:
         if self._is_code_active:
             # By now, `begin` has installed the scheduler's jobs.
             self.rows.note_planned()
-        stored = (first(answer, position) for position in range(len(answer.responses)))
+        stored = iter(keys_read(answer))
         for name in names:
             self._stored[name] = _StoredJob(*islice(stored, len(parts)))
 

@@ -10,14 +10,14 @@ from datetime import datetime
 
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.schedule.job import ScheduledJob
-from jobguard.etcd.txn import get_op
+from jobguard.etcd.txn import get_op, keys_read
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.rows import Row, RowPast
 from jobguard.jobs.times import DAY, next_look
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.schedule import CODE, Cursor, StoredSchedule
 from jobguard.runs.restore import is_from_backup
-from jobguard.runs.transaction_parts import Seen, first, see
+from jobguard.runs.transaction_parts import Seen, see
 
 
 @dataclass
@@ -98,8 +98,9 @@ class SchedulerRows:
             return None
         keys = self.store.keys
         answer = self.store.client.txn(success=[get_op(keys.schedule(name)), get_op(keys.cursor(name))])
-        old = see(first(answer, 0), StoredSchedule)
-        cursor = see(first(answer, 1), Cursor)
+        schedule_kv, cursor_kv = keys_read(answer)
+        old = see(schedule_kv, StoredSchedule)
+        cursor = see(cursor_kv, Cursor)
         if old is None or cursor is None:
             return None
         job = own.settled(old.record, now, RowPast())

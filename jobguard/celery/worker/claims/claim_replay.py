@@ -17,13 +17,12 @@ from jobguard.celery.failover import read_failover
 from jobguard.celery.task.pool.claim_journal import ClaimJournal, remove_old_journals
 from jobguard.celery.worker.shared import Shared
 from jobguard.etcd import wire
-from jobguard.etcd.txn import get_op, put_op
+from jobguard.etcd.txn import get_op, put_op, ranges_read
 from jobguard.runs.keys import cluster_name
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.failover import Coverage, Failover, Join, JournalEntry
 from jobguard.runs.replay import replay_claim
 from jobguard.runs.state import reads, state_of
-from jobguard.runs.transaction_parts import kvs
 from jobguard.system.clock import boottime
 
 logger = get_logger(__name__)
@@ -66,7 +65,8 @@ class ClaimReplay:
         """
         key = self._shared.keys.joins()
         answer = self._shared.client.txn_until_known(success=(put_op(key, b'{"v":1}'), get_op(key)))
-        join = Join(cluster_name(answer.cluster_id), int(lease), int(kvs(answer, 1)[0].version))
+        _put, (counter,) = ranges_read(answer)
+        join = Join(cluster_name(answer.cluster_id), int(lease), int(counter.version))
         joins = (*self._coverage.joins[-_JOINS_MAX:], join)
         latest = self._coverage.latest_joins
         self._cover(joins=joins, latest_joins=latest | {join.cluster: join.number})

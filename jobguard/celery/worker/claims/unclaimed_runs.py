@@ -25,12 +25,12 @@ from jobguard.celery import compat
 from jobguard.celery.compat import Request
 from jobguard.celery.task.messages.delivery import Delivery
 from jobguard.celery.worker.shared import Shared
-from jobguard.etcd.txn import get_op
+from jobguard.etcd.txn import get_op, keys_read
 from jobguard.runs import claims
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import Identity
 from jobguard.runs.state import Standing, reads, state_of
-from jobguard.runs.transaction_parts import first, see
+from jobguard.runs.transaction_parts import see
 from jobguard.system.threads import AGAIN_S
 
 logger = get_logger(__name__)
@@ -114,7 +114,8 @@ class UnclaimedRuns:
         r = delivery.r
         answer = shared.client.txn(success=(*reads(keys, occurrence, n, r), get_op(keys.identity())))
         state = state_of(answer)
-        whose = see(first(answer, -1), Identity)
+        *_, identity = keys_read(answer)
+        whose = see(identity, Identity)
         planned_here = not header.identity or (whose is not None and whose.record.id == header.identity)
         unclaimed_here = state.standing(n, r) in (Standing.UNKNOWN, Standing.OPEN, Standing.EARLY)
         seen = state.open
