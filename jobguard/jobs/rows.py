@@ -121,14 +121,14 @@ def _completed(row: Row, past: RowPast) -> Row:
 
 def _postponed(start: datetime | None, row: Row, stored: Times | None, seen: datetime) -> datetime | None:
     """Return from when a row is due. Applications put its last run into the future to hold it back."""
-    held = stored.window.start if stored else None
+    postponed_to = stored.window.start if stored else None
     if row.last_run and row.last_run > seen:
-        held = row.last_run.replace(microsecond=0) + _SECOND
-    elif held and held > seen + _SECOND:
+        postponed_to = row.last_run.replace(microsecond=0) + _SECOND
+    elif postponed_to and postponed_to > seen + _SECOND:
         return start
     # Keep a start that has passed. Without it the times would count as new, and missed runs would not be
     # caught up.
-    return max(filter(None, (start, held)), default=None)
+    return max(filter(None, (start, postponed_to)), default=None)
 
 
 def _same_rhythm(times: Every, stored: Every) -> bool:

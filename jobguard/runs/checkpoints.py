@@ -114,10 +114,10 @@ def store(
     def read(answer: TxnResponse) -> Seen[Checkpoint] | NotWritten:
         if answer.succeeded:
             return Seen(checkpoint, answer.revision)
-        held, stored = keys_read(answer)
+        claim_kv, stored = keys_read(answer)
         there = see(stored, Checkpoint)
-        holds = held is not None and held.create_revision == token
-        return there if holds and there and there.record == checkpoint else NotWritten(holds, there, held)
+        holds = claim_kv is not None and claim_kv.create_revision == token
+        return there if holds and there and there.record == checkpoint else NotWritten(holds, there, claim_kv)
 
     return Transaction(
         compare=(compare_created(claim, token), compare_mod(key, revision)),

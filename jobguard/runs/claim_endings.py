@@ -84,7 +84,7 @@ def finish(
     has_checkpoint: bool = False,
     with_output: Attempt | None = None,
     counts_late: bool = False,
-    held: Open | None = None,
+    kept_open: Open | None = None,
     account: OpenAccount | None = None,
 ) -> Transaction[Written | ClaimGone]:
     """Write the verdict of a run whose task has ended, if its worker still has the claim with this `token`.
@@ -97,7 +97,7 @@ def finish(
     The attempt's record also keeps the `traceback` of the task's error. `with_output` is that record with the
     body's result or log lines, and replaces it.
 
-    With `held`, from `held_open`, that record is written instead of the verdict, and the run stays open.
+    With `kept_open`, from `waiting_record`, that record is written instead of the verdict.
     `account` says which subtasks the task has sent.
     """
     late_verdict = done if counts_late else _without_claim(done)
@@ -105,13 +105,13 @@ def finish(
     if attempt and traceback:
         attempt_record = msgspec.structs.replace(attempt_record or attempt, traceback=traceback)
     active = keys.active(occurrence)
-    waiting = held.waiting if held else None
-    if held and waiting and attempt:
+    waiting = kept_open.waiting if kept_open else None
+    if kept_open and waiting and attempt:
         outcome = Outcome.REPLACED if waiting.workflow else Outcome.RETURNED
         attempt_record = msgspec.structs.replace(
             attempt_record or attempt, outcome=outcome, ended=done.finished
         )
-        writes = _keep_open(keys, occurrence, held, counts_as_running=waiting.subtasks)
+        writes = _keep_open(keys, occurrence, kept_open, counts_as_running=waiting.subtasks)
     else:
         writes = put_verdict(keys, occurrence, done)
     # If subtasks fail, a repeat must send them again, and not resume after them.
@@ -121,7 +121,7 @@ def finish(
     writes += (put_op(keys.open_account(occurrence), encode(account)),) if account else ()
     late_writes = writes if counts_late else put_verdict(keys, occurrence, late_verdict)
     without_lease = (_without_lease(keys, occurrence, attempt, late_writes),) if attempt else ()
-    read_attempt = (get_op(keys.attempt(occurrence, done.n, done.r)),) if held else ()
+    read_attempt = (get_op(keys.attempt(occurrence, done.n, done.r)),) if kept_open else ()
 
     def read(answer: TxnResponse) -> Written | ClaimGone:
         if answer.succeeded:
@@ -170,7 +170,7 @@ def _has_written_late(answer: TxnResponse) -> bool:
     return any(part.response_txn.succeeded for part in answer.responses if part.response_txn)
 
 
-def held_open(record: Open, waiting: Waiting, now: datetime) -> Open:
+def waiting_record(record: Open, waiting: Waiting, now: datetime) -> Open:
     """Return the record of a run that waits from `now` on.
 
     To a beat before 0.3.0, this is a retry that only a worker can send. So it sends nothing, and starts no

@@ -15,7 +15,7 @@ from jobguard.etcd import wire
 from jobguard.etcd.client import NodeStatus
 from jobguard.jobs.times import Every
 from jobguard.observe.facts.cluster import Answer, NoStatus
-from jobguard.runs.claim_endings import held_open
+from jobguard.runs.claim_endings import waiting_record
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import NOTIFY, Receipt
@@ -100,7 +100,7 @@ class Scene:
         waiting = Waiting(
             done=done(job, seconds), workflow=workflow, subtasks=not workflow, timeout_s=7200, **fields
         )
-        record = held_open(self.waits(seconds, job, published=1), waiting, waiting.done.finished)
+        record = waiting_record(self.waits(seconds, job, published=1), waiting, waiting.done.finished)
         self.put(self.keys.open(record.occurrence), record)
         if not workflow:
             claim = Active(n=1, r=0, host="h", pid=1, nonce="x", since=record.nominal)

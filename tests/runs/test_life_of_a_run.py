@@ -576,12 +576,18 @@ def test_a_run_is_held_open_once_and_its_task_does_not_start_again(world: World,
     claimed, done = world.claimed("n1"), msgspec.structs.replace(done, n=1, result="42")
     world.client.put(keys.checkpoint(run), b"{}")
     waiting = Waiting(done=done, workflow=is_workflow, subtasks=not is_workflow, timeout_s=60)
-    held = claim_endings.held_open(claimed.open.record, waiting, TWO)
+    kept_open = claim_endings.waiting_record(claimed.open.record, waiting, TWO)
     step = claim_endings.finish(
-        keys, run, token=claimed.token, done=done, attempt=world.attempt("n1"), has_checkpoint=True, held=held
+        keys,
+        run,
+        token=claimed.token,
+        done=done,
+        attempt=world.attempt("n1"),
+        has_checkpoint=True,
+        kept_open=kept_open,
     )
     assert isinstance(world.do_twice(step), Written)
-    assert (world.open().record, held.expires, world.exists(keys.done(run))) == (held, None, False)
+    assert (world.open().record, kept_open.expires, world.exists(keys.done(run))) == (kept_open, None, False)
     assert world.exists(keys.checkpoint(run)) is is_workflow, "a repeat must send the subtasks again"
     assert world.rejected("n2").done == (None if is_workflow else done), "a redelivery passes the result on"
     assert isinstance(world.claim("n3", minute=1), Claimed) is is_workflow

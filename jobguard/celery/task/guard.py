@@ -95,8 +95,8 @@ class TaskGuard:
             run = ClaimedRun.start(process, claimed, delivery, delivery.nonce)
 
             def begin() -> Any:
-                held = held_tokens(process, [claimed], process.keys.active(delivery.occurrence))
-                if why := run.why_gone(held):
+                tokens = claim_tokens(process, [claimed], process.keys.active(delivery.occurrence))
+                if why := run.why_gone(tokens):
                     raise RunAborted(why)
                 return body()
 
@@ -127,7 +127,7 @@ class TaskGuard:
         return process
 
 
-def held_tokens(process: PoolProcess, claims: Sequence[Claim], prefix: bytes) -> dict[bytes, int] | None:
+def claim_tokens(process: PoolProcess, claims: Sequence[Claim], prefix: bytes) -> dict[bytes, int] | None:
     """Return the tokens of the claims below `prefix`, by key, if this process was frozen after `claims`.
 
     During the freeze, an operator may have released a run, and it may have run elsewhere. Returns None if the
@@ -211,12 +211,12 @@ class ClaimedRun:
             self._finish(verdict, reason=reason, ground=ground)
         resend.drop(self.delivery, self.delivery.fate(NotRun.OVER), reason)
 
-    def why_gone(self, held: Mapping[bytes, int] | None) -> str:
-        """Return why the claim is gone, or "" if it holds. `held` is the result of `held_tokens`."""
+    def why_gone(self, tokens: Mapping[bytes, int] | None) -> str:
+        """Return why the claim is gone, or "" if it holds. `tokens` is the result of `claim_tokens`."""
         if not self.process.holds(self.claim.lease):
             return LEASE_ENDED
         key = self.process.keys.active(self.delivery.occurrence)
-        return CLAIM_TAKEN if held is not None and held.get(key) != self.claim.token else ""
+        return CLAIM_TAKEN if tokens is not None and tokens.get(key) != self.claim.token else ""
 
     def call(self, body: Callable[[], Any]) -> Any:
         process = self.process
@@ -337,7 +337,9 @@ class ClaimedRun:
             has_checkpoint=bool(self.progress and self.progress.revision),
             with_output=kept,
             counts_late=self._counts_late,
-            held=claim_endings.held_open(claim.opened.record, waiting, store_time()) if waiting else None,
+            kept_open=claim_endings.waiting_record(claim.opened.record, waiting, store_time())
+            if waiting
+            else None,
             account=subtasks.opened_account(notes),
         )
         answer = self._send(step)

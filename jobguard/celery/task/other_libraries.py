@@ -26,7 +26,7 @@ from jobguard.celery.compat import Context, Task
 from jobguard.celery.task import body_end
 from jobguard.celery.task.body_end import BodyEnd
 from jobguard.celery.task.claiming import Claim, claim
-from jobguard.celery.task.guard import ClaimedRun, held_tokens
+from jobguard.celery.task.guard import ClaimedRun, claim_tokens
 from jobguard.celery.task.messages import delivery
 from jobguard.celery.task.messages.delivery import Delivery, noted, notes_of
 from jobguard.celery.task.pool.pool_process import PoolProcess
@@ -78,8 +78,8 @@ def run_batch(task: Task, previous: Callable[..., Any], /, requests: Any, *args:
                 seen.add(name)
         claimed = {at: run for at, run in runs.items() if isinstance(run, ClaimedRun)}
         # This process may have been frozen since its claims.
-        held = held_tokens(process, [run.claim for run in claimed.values()], process.keys.prefix("active"))
-        gone = {at: (run, why) for at, run in claimed.items() if (why := run.why_gone(held))}
+        tokens = claim_tokens(process, [run.claim for run in claimed.values()], process.keys.prefix("active"))
+        gone = {at: (run, why) for at, run in claimed.items() if (why := run.why_gone(tokens))}
         runs |= dict.fromkeys(gone)
         accepted = [request for position, request in enumerate(requests) if runs.get(position, True)]
         started = [run for run in runs.values() if run]

@@ -107,5 +107,7 @@ def _refusal(record: RejectedDelivery) -> Refusal:
 
 def _why(record: RejectedDelivery) -> str:
     attempt = f"attempt {record.n}" + (f", retry {record.r}" if record.r else "")
-    held = f" ({record.holder_worker or record.holder_host}, token {record.token})" if record.token else ""
-    return f"{record.worker or record.host} pid {record.pid} rejected {attempt}: {record.text}{held}."
+    claimed_by = (
+        f" ({record.holder_worker or record.holder_host}, token {record.token})" if record.token else ""
+    )
+    return f"{record.worker or record.host} pid {record.pid} rejected {attempt}: {record.text}{claimed_by}."

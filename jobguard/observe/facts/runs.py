@@ -406,7 +406,7 @@ def open_runs(reader: Reader, ranges: Sequence[KeyValues]) -> list[Run]:
 
 def _open_run(keys: Keys, state: RunState, record: Open) -> Run:
     """Return a run that a beat has planned. One that waits for its subtasks has its task's verdict ready."""
-    held = state.active
+    claim_kv = state.active
     claim = state.active or state.running
     holder = claim.record if claim else None
     if (waiting := record.waiting) and state.phase is Phase.WAITING:
@@ -436,7 +436,7 @@ def _open_run(keys: Keys, state: RunState, record: Open) -> Run:
         host=holder.host if holder else "",
         pid=holder.pid if holder else 0,
         worker=holder.worker if holder else "",
-        fencing_token=int(held.create_revision) if held else None,
+        fencing_token=int(claim_kv.create_revision) if claim_kv else None,
         sent_at=record.published_at,
         retry_at=record.retry_at,
         retrying=record.retries,
@@ -459,14 +459,18 @@ def _runs_of_hosts(reader: Reader, hosts: Iterable[KeyValue], once: Iterable[Key
     with_hosts = {keys.parts(key)[1] for key in places}
     for job in readable(once, OnceJob):
         # Only the first of a job's runs can be held.
-        held = places.get(holder_key(keys, job.job))
+        claim_kv = places.get(holder_key(keys, job.job))
         for run in job.runs:
-            yield _run_of_host(reader, job, run, held if run is job.runs[0] else None, job.job in with_hosts)
+            yield _run_of_host(
+                reader, job, run, claim_kv if run is job.runs[0] else None, job.job in with_hosts
+            )
 
 
-def _run_of_host(reader: Reader, job: OnceJob, run: OnceRun, held: KeyValue | None, has_hosts: bool) -> Run:
+def _run_of_host(
+    reader: Reader, job: OnceJob, run: OnceRun, claim_kv: KeyValue | None, has_hosts: bool
+) -> Run:
     keys = reader.keys
-    holder = first_readable([held], OnceHolder)
+    holder = first_readable([claim_kv], OnceHolder)
     is_ignored = run.offered and reader.client.store_time() - run.offered > HOSTS_GRACE
     abandoned = bool(not holder and (run.is_lost or is_ignored) and not has_hosts)
     if holder:
@@ -487,11 +491,11 @@ def _run_of_host(reader: Reader, job: OnceJob, run: OnceRun, held: KeyValue | No
         lost=run.lost,
         host=holder.host if holder else "",
         pid=holder.pid if holder else 0,
-        fencing_token=int(held.create_revision) if held else None,
+        fencing_token=int(claim_kv.create_revision) if claim_kv else None,
         started_at=holder.since if holder else None,
         time_limit_seconds=holder.time_limit_s if holder else None,
         own_time_limit_seconds=holder.time_limit_s if holder else None,
-        lock_id=lock_id(keys, held.key) if held else None,
+        lock_id=lock_id(keys, claim_kv.key) if claim_kv else None,
     )
 
 

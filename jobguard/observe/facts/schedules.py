@@ -296,8 +296,8 @@ def _due_next(definition: StoredSchedule, planned_until: datetime, since: dateti
         return None
     try:
         # After a change of the zone, the job's times may begin in the future.
-        held_from = max(since - definition.delay, min(planned_until, since), definition.since)
-        fires = preview(definition.times, held_from, 1)
+        delayed_from = max(since - definition.delay, min(planned_until, since), definition.since)
+        fires = preview(definition.times, delayed_from, 1)
     # The job may be paused until the year 9999, for example.
     except (ValueError, OverflowError):
         return None

@@ -156,8 +156,8 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         would be dropped, even by a change that keeps its time, such as another end date.
         """
         since = max(now - self.delay, self.since)
-        held = next(self.times.after(since), None) if self.times else None
-        return since if held and held <= now else now
+        delayed_run = next(self.times.after(since), None) if self.times else None
+        return since if delayed_run and delayed_run <= now else now
 
     def had_until(self, new: Times | None, cursor: "Cursor") -> datetime | None:
         """Return up to when the `new` times have had their runs, because only the zone has changed."""

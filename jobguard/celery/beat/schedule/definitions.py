@@ -392,8 +392,8 @@ class Definitions:
         # that looks held back here.
         if old and cursor and not is_from_backup(cursor.record, self.store.cluster):
             # The policy `spread` is still holding back a run of the old times.
-            if (held := old.record.since_of_new_times(change)) < change:
-                since = min(since, held)
+            if (delayed_from := old.record.since_of_new_times(change)) < change:
+                since = min(since, delayed_from)
             owed = owed_by_move(self.store.client, self.store.keys, old.record, job.times, cursor.record, now)
             job = replace(job, owed=owed)
         start = max(cursor.record.nominal, since) if cursor else since

@@ -122,7 +122,7 @@ class Dispatcher:
 
     def _note_intent(self, part: Sequence[Seen[Open]]) -> list[Seen[Open]]:
         """Write this leader's nonce into the records of these runs. Return those that need not wait."""
-        part = [planned for planned in part if not self._is_held_back(planned.record)]
+        part = [planned for planned in part if not self._is_paused(planned.record)]
         signed = [seen for seen in part if seen.record.planner == self.nonce]
         unsigned = [seen for seen in part if seen.record.planner != self.nonce]
         keys = self.store.keys
@@ -140,14 +140,14 @@ class Dispatcher:
                 signed.append(Seen(record, outcome.revision, intended.create_revision))
         return signed
 
-    def _is_held_back(self, record: Open) -> bool:
+    def _is_paused(self, record: Open) -> bool:
         until = max(self._paused.get(_message_key(record), LONG_AGO), self._broker_down_until)
         return until > LONG_AGO and until > self.store.clock()
 
     def _try_to_publish(self, planned: Seen[Open]) -> tuple[Seen[Open], str] | None:
         """Publish a run's message. If the broker took it, return the record to note, and the queue."""
         record = planned.record
-        if self._is_held_back(record):
+        if self._is_paused(record):
             self._note_failure(planned, record.send_error)
             return None
         job = self.definitions.job_of(planned)

@@ -73,18 +73,18 @@ def _end_attempt(
     """Record that the attempt of a dead process is lost, or that its run has failed. Return that verdict."""
     keys = shared.keys
     run = record.occurrence
-    held = claim.record
+    active = claim.record
     token = int(claim.create_revision)
-    log = log_left_by(shared.directory, held.pid, held.nonce) if shared.settings.record_output else None
+    log = log_left_by(shared.directory, active.pid, active.nonce) if shared.settings.record_output else None
     if ending is Verdict.LOST:
-        killed = bool(shared.directory.why_killed(held.pid))
-        shared.send(abandoning(keys, run, held, token, reason, log, killed=killed))
+        killed = bool(shared.directory.why_killed(active.pid))
+        shared.send(abandoning(keys, run, active, token, reason, log, killed=killed))
         return None
-    done = verdict_of(record, held, token, Verdict.FAILED, reason=reason, error=reason)
-    with_log = None if log is None else held.as_attempt(log=log)
+    done = verdict_of(record, active, token, Verdict.FAILED, reason=reason, error=reason)
+    with_log = None if log is None else active.as_attempt(log=log)
     finish = partial(claim_endings.finish, keys, run, token=token, done=done, with_output=with_log)
     was_spared = report.sparing.keeps_claim
-    shared.send(finish(attempt=held.as_attempt(), counts_late=True) if was_spared else finish())
+    shared.send(finish(attempt=active.as_attempt(), counts_late=True) if was_spared else finish())
     return done
 
 

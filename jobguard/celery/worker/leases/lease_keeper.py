@@ -101,10 +101,10 @@ class LeaseKeeper:
             deadline = session.deadline
             ttl = session.ttl
             # Session renews the lease when two thirds of its TTL are left, so the next answer is due then.
-            held = WorkerLease(session.lease_id, deadline, ttl, deadline - ttl * 2 / 3)
+            renewed = WorkerLease(session.lease_id, deadline, ttl, deadline - ttl * 2 / 3)
             # Read the state last, because the deadline of a lost session is not valid.
             if session.state is not State.LOST:
-                now = held
+                now = renewed
         while self._shared.events:
             self._spared = self._spared.after(self._shared.events.popleft())
         before = self._published
