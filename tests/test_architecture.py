@@ -245,6 +245,19 @@ def test_every_path_in_a_page_for_maintainers_exists(page: str, packages: tuple[
     assert [name for name in named if not any((folder / name).exists() for folder in folders)] == []
 
 
+def test_every_file_that_a_decision_names_exists() -> None:
+    """A decision may name a file by the end of its path, and without .py."""
+    folders = (*SOURCES.values(), ROOT / "tests", ROOT / "benchmarks", ROOT / "examples", ROOT / "docs")
+    paths = [str(path) for folder in folders for path in folder.rglob("*")]
+    missing = [
+        f"{page.name}: {name}"
+        for page in ROOT.glob("docs/decisions/*.md")
+        for name in re.findall(r"`(\w+/[\w/.]*|\w+\.py)`", page.read_text())
+        if not any(path.endswith((f"/{name.rstrip('/')}", f"/{name}.py")) for path in paths)
+    ]
+    assert not missing, "\n".join(missing)
+
+
 def test_no_test_module_is_imported() -> None:
     """A rig that several files need has a module of its own."""
     statement = re.compile(r"^ *(?:from|import) tests\b[^(\n]*(?:\([^)]*)?", re.MULTILINE)
