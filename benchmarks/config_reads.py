@@ -1,5 +1,7 @@
 """Compare a read of `jobguard.Config` in a Django site with Celery, with and without an explicit client."""
 
+import os
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -7,7 +9,6 @@ from statistics import median
 from timeit import timeit
 
 from celery import Celery
-from django.conf import settings
 
 import jobguard
 from tests.harness.stores import running
@@ -22,7 +23,9 @@ def microseconds(config: jobguard.Config) -> float:
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder, running("jobguard", Path(folder)) as store:
-        settings.configure(CELERY_JOBGUARD_ENDPOINTS=store.endpoints)
+        Path(folder, "shop_settings.py").write_text(f"CELERY_JOBGUARD_ENDPOINTS = {store.endpoints!r}")
+        sys.path.append(folder)
+        os.environ["DJANGO_SETTINGS_MODULE"] = "shop_settings"
         Celery("shop").config_from_object("django.conf:settings", namespace="CELERY")
         configs = (jobguard.Config("flags", jobguard.client()), jobguard.Config("flags"))
         for config in configs:

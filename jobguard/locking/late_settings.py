@@ -13,10 +13,10 @@ and the handlers of `on_after_configure` that are connected later would never be
 import logging
 import os
 import sys
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from copy import copy
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -53,8 +53,17 @@ def _choice_of(app: Any) -> Hashable:
 def _written(variable: str, app: Any, layers: list[Any]) -> list[Any]:
     """Return all values that these layers of an app's configuration have for a setting."""
     # `conf.get` is too slow. It derives four keys from each spelling, and raises an exception for each.
-    values = [layer.get(key) for key in _spellings(variable, app.namespace) for layer in layers]
-    return [value for value in values if value is not None]
+    getters = [_getter(layer) for layer in layers]
+    keys = _spellings(variable, app.namespace)
+    return [value for key in keys for get in getters if (value := get(key, None)) is not None]
+
+
+def _getter(layer: Any) -> Callable[[str, None], Any]:
+    """Read Django's settings past Celery's and Django's proxies, which both raise for each missing name."""
+    lazy = getattr(sys.modules.get("django.conf"), "settings", None)
+    if getattr(layer, "obj", None) is lazy and lazy is not None:
+        return partial(getattr, lazy._wrapped)
+    return layer.get  # type: ignore[no-any-return]
 
 
 @cache
