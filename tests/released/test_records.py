@@ -20,6 +20,7 @@ from jobguard.celery.task.pool.claim_journal import ClaimJournal
 from jobguard.operate.holds import hold_state
 from jobguard.runs.backlog import backlog_of
 from jobguard.runs.call_limits import Completed
+from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.periods import RunKind, kind_of
 from jobguard.runs.records.alarm import Acknowledgement, Alarm, LastReports, Message, Receipt, Silence
@@ -48,6 +49,7 @@ from tests.harness.releases import (
     SINCE_0_6,
     SINCE_0_7,
     SINCE_0_8,
+    SINCE_1_0,
 )
 from tests.harness.stores import Cluster, Kind, make
 from tests.released.readings import FLAGS, keys_of, readings
@@ -176,6 +178,17 @@ def test_a_backlog_is_read_whole_and_in_its_order(client: Client) -> None:
     runs = [each for each, _ in backlog_of(Keys("night"), "bill").send(client).runs]
     assert [kind_of(each) for each in runs[:4]] == 2 * [RunKind.REPEAT] + 2 * [RunKind.REGULAR]
     assert all(each.takes_turns for each in runs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recorded", SINCE_1_0, indirect=True)
+def test_apschedulers_missed_and_passed_over_runs_are_read_whole(client: Client) -> None:
+    keys = Keys("site")
+    assert_read_whole(client, keys, {"done": Done, "once": OnceJob})
+    assert "missed" in {decode(kv.value, Done).verdict for kv in client.prefix(keys.prefix("done")).kvs}
+    stored = client.get(keys.once("sync"))
+    assert stored
+    assert decode(stored.value, OnceJob).passed_over
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py postgres   # a dump, in FOLDER/postgres
 
 FOLDER is where this file is. The records name the path of CHECKOUT, so put that in /tmp.
-CHECKOUT is one of 9c45243d, so the imports below are those of that commit. Its beat, worker and library write
+CHECKOUT is one of 443a1041, so the imports below are those of that commit. Its beat, worker and library write
 the records; only verdicts that take a disaster are written here, with the library's record types.
 For the next release, move this file into its folder, and add what that release stores.
 """
@@ -17,12 +17,14 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import msgspec
+from apscheduler.schedulers.background import BackgroundScheduler
 
 HERE = Path(__file__).parent
 sys.path[:0] = [os.getcwd(), str(HERE.parent)]
@@ -30,7 +32,8 @@ sys.path[:0] = [os.getcwd(), str(HERE.parent)]
 from readings import FLAGS, keys_of, readings  # noqa: E402
 
 from jobguard import Client, Config, observe, schedules  # noqa: E402
-from jobguard.celery.task.claim_journal import ROOT  # noqa: E402
+from jobguard.apscheduler import OnceExecutor  # noqa: E402
+from jobguard.celery.task.pool.claim_journal import ROOT  # noqa: E402
 from jobguard.operate import people  # noqa: E402
 from jobguard.operate.acknowledge import acknowledge, close  # noqa: E402
 from jobguard.operate.config import put_config  # noqa: E402
@@ -50,6 +53,7 @@ from tests.harness.stores import eventually, running  # noqa: E402
 
 FIRST = datetime(2026, 11, 24, 2, tzinfo=UTC)
 ANN = schedules.Actor(by="ann", via="cli", reason="customers asked")
+DEPLOY_S = 25
 MONTHS_S = 9_000_000
 """Of leases that are to be there when the data is read: a new leader gives each its full time."""
 
@@ -185,6 +189,7 @@ def write(kind: str, folder: Path, target: Path) -> None:
         Client(store.endpoints, namespace="shop", timeout=30) as shop,
         Client(store.endpoints, namespace="mail", timeout=30) as mail,
         Client(store.endpoints, namespace="night", timeout=30) as night,
+        Client(store.endpoints, namespace="site", timeout=30) as site,
     ):
         with project("app", folder, TEST_STORE=store.endpoints[0], TEST_JOURNAL=str(journal)):
             eventually(
@@ -194,6 +199,7 @@ def write(kind: str, folder: Path, target: Path) -> None:
         with_subtasks(mail, folder)
         shutil.copy(folder / "headers.txt", target)
         with_a_bad_night(night, folder, target if kind == "postgres" else None)
+        with_apscheduler(site)
         by_hand(client)
         by_programs(client)
         disasters(client)
@@ -349,6 +355,29 @@ def with_a_backlog(client: Client) -> None:
     eventually(lambda: waiting()[1:], 60, "the backlog")
     last = schedules.Definition(task="night.bill", at=datetime(2199, 1, 1, tzinfo=UTC))
     schedules.change(client, "bill", last, actor=ANN)
+
+
+def with_apscheduler(client: Client) -> None:
+    """Runs that no process has started: some are recorded as missed, and later ones are only passed over."""
+
+    def count(verdict: str) -> int:
+        return sum(run.verdict == verdict for run in observe.runs(client).items)
+
+    def serve_until(condition: Callable[[], object]) -> None:
+        scheduler = BackgroundScheduler(timezone=UTC, executors={"default": OnceExecutor(client)})
+        scheduler.add_job(int, "interval", seconds=10, id="sync", misfire_grace_time=3)
+        scheduler.start()
+        try:
+            eventually(condition, 150)
+        finally:
+            scheduler.shutdown()
+
+    serve_until(lambda: count("ran"))
+    time.sleep(DEPLOY_S)
+    serve_until(lambda: count("missed") >= 2)
+    time.sleep(DEPLOY_S)
+    ran = count("ran")
+    serve_until(lambda: count("ran") > ran)
 
 
 def copy_journal(planned: datetime, target: Path) -> None:
