@@ -64,9 +64,8 @@ class Config(MutableMapping[str, Any]):
         return self._values().key(name)
 
     def __getitem__(self, name: str) -> Any:
-        values = self._values()
         try:
-            return read_value(values.mirror[values.key(name).encode()].value)
+            return read_value(self._values().mirror[self.key(name).encode()].value)
         except KeyError:
             raise KeyError(name) from None
 
@@ -76,12 +75,12 @@ class Config(MutableMapping[str, Any]):
             raise KeyError("a configuration value needs a name")
         client, values = self._look_up()
         with explained_limits(f"{self.prefix}/{name}".lstrip("/")):
-            answer = client.put(values.key(name), write_value(value))
+            answer = client.put(self.key(name), write_value(value))
         values.mirror.wait_for(answer.revision, client.timeout)
 
     def __delitem__(self, name: str) -> None:
         client, values = self._look_up()
-        answer = client.delete(values.key(name))
+        answer = client.delete(self.key(name))
         if not answer.deleted:
             raise KeyError(name)
         values.mirror.wait_for(answer.revision, client.timeout)
@@ -114,8 +113,8 @@ class Config(MutableMapping[str, Any]):
             values.mirror.close()
 
     def _choice(self) -> Hashable:
-        # A subclass may choose the client itself, for example by tenant.
-        if self._given_client is None and type(self).client is Config.client:
+        # A subclass may choose the client itself, for example by tenant, and a test may patch it.
+        if self._given_client is None and type(self).client is _CLIENT_OF_SETTINGS:
             return self.prefix, store_choice()
         client = self.client
         return self.prefix, client.urls, client.namespace
@@ -134,6 +133,9 @@ class Config(MutableMapping[str, Any]):
             self._by_store_and_root.setdefault(where, _Values(root, Mirror(client, root)))
         self._by_choice[choice] = values = self._by_store_and_root[where]
         return client, values
+
+
+_CLIENT_OF_SETTINGS = Config.client
 
 
 def write_value(value: Any) -> bytes:

@@ -124,3 +124,25 @@ def test_a_subclass_chooses_the_client_for_each_read(client: Client, other: Clie
         flags["sale"] = True
         tenant = other
         assert "sale" not in flags
+
+
+def test_a_test_may_patch_the_client_after_a_read(
+    early: Client, other: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other.namespace += "-other"
+    with closing(Config("flags")) as flags:
+        flags["sale"] = True
+        monkeypatch.setattr(Config, "client", other)
+        assert "sale" not in flags
+
+
+def test_a_subclass_chooses_the_keys(client: Client) -> None:
+    class InAnyCase(Config):
+        def key(self, name: str) -> str:
+            return super().key(name.lower())
+
+    with closing(InAnyCase("flags", client)) as flags:
+        flags["Sale"] = True
+        assert (list(flags), flags["SALE"]) == (["sale"], True)
+        del flags["SALE"]
+        assert not flags
