@@ -41,7 +41,8 @@ def _isolate(config: pytest.Config) -> None:
     from jobguard.testing import isolated
 
     try:
-        config.add_cleanup(isolated().start().stop)
+        # This never stops, because the app's threads and exit handlers would then use the real store.
+        isolated().start()
     except ConfigurationError as error:
         raise pytest.UsageError(str(error)) from None
 

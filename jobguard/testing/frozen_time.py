@@ -11,6 +11,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+# If these were first loaded in frozen time, their records would keep freezegun's class for `datetime`.
+import jobguard.once
+import jobguard.schedules  # noqa: F401
+
 
 def real_monotonic() -> float:
     return getattr(sys.modules.get("freezegun.api"), "real_monotonic", time.monotonic)()
@@ -28,10 +32,6 @@ class _TimeThatRuns:
 @contextmanager
 def running_timeouts() -> Iterator[None]:
     """Give all our modules that clock, because they pass deadlines to each other."""
-    # These are otherwise loaded at their first use, which may be in frozen time.
-    import jobguard.once
-    import jobguard.schedules  # noqa: F401
-
     ours = [
         vars(module)
         for name, module in list(sys.modules.items())

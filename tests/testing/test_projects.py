@@ -76,6 +76,24 @@ class Tests(unittest.TestCase):
     test_two = test_one
 """
 
+FROZEN_FROM_THE_START = """
+import unittest, freezegun, jobguard.testing
+
+@freezegun.freeze_time("2020-03-01 02:00")
+class Tests(unittest.TestCase):
+    def test_backup(self):
+        with jobguard.testing.isolated():
+            backup = jobguard.client().once("backup", every="1h")(lambda: "done")
+            assert (backup(), backup()) == ("done", None)
+"""
+
+WITH_EXIT_HANDLER = """
+import atexit, shop
+
+def test_it():
+    atexit.register(lambda: print("at exit:", shop.stock.acquire(timeout=0)))
+"""
+
 DJANGO_SETTINGS = """
 SECRET_KEY = "test"
 INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "jobguard.django", "shop"]
@@ -111,6 +129,16 @@ def test_one_option_isolates_pytest_from_its_first_import_on(tmp_path: Path, wor
 def test_a_conftest_may_load_the_plugin(tmp_path: Path) -> None:
     write(tmp_path, test_shop=WITH_PYTEST, conftest='pytest_plugins = ["jobguard.testing"]')
     assert "6 passed" in run(tmp_path, "pytest -o jobguard_isolate=true", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+
+
+def test_code_that_outlives_the_last_test_keeps_the_test_store(tmp_path: Path) -> None:
+    write(tmp_path, test_shop=WITH_EXIT_HANDLER)
+    assert "at exit: True" in run(tmp_path, "pytest -o jobguard_isolate=true")
+
+
+def test_the_first_isolation_may_begin_in_frozen_time(tmp_path: Path) -> None:
+    write(tmp_path, test_shop=FROZEN_FROM_THE_START)
+    assert "Ran 1 test" in run(tmp_path, "unittest")
 
 
 def test_without_the_option_pytest_loads_nothing_else_of_jobguard(tmp_path: Path) -> None:
