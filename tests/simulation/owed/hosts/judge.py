@@ -267,10 +267,15 @@ class Judge:
         if is_early or self._done_at(due) < at:
             return None
         own = [call for call in begun if call.due == due]
-        failed_at = min((call.ended for call in own if call.how == "failed"), default=at)
+        failures = (call.ended for call in own if call.how == "failed")
+        # A restore erases the failures since its backup.
+        restores = [span for span in ledger.spans if span.what == "restore" and span.until < at]
+        kept = (end for end in failures if not any(span.since < end < span.until for span in restores))
+        failed_at = min(kept, default=at)
+        is_continued = self._script.starter == "apscheduler" and self._script.resumable
         is_excused = self._excused(
             PAUSED=ledger.meets(due - 1, due + 1, "pause") or ledger.meets(at - 1, at, "pause"),
-            NEXT_LOOK=own and self._script.resumable and ledger.meets(at - 6, at, "pause"),
+            NEXT_LOOK=own and is_continued and ledger.meets(at - 6, at, "pause"),
             OVERLAP=not own and self._between(due - _SETTLES_S, due + _SETTLES_S),
             STOPPED=self._asked(due - _EARLY_S, failed_at, "stop"),
             # A claim in the backup looks alive until its lease ends.
