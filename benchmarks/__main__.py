@@ -3,7 +3,9 @@
 make bench                                      all, into RESULTS.md and RESULTS.svg: 30 minutes at most
 make bench ARGS="--only crash"                  one part. Like all that follow, it writes no file
 make bench ARGS="--only burst --jobs 1000"      one size of the burst
-make bench ARGS="--against main"                the burst on this checkout and on a commit, or a folder
+make bench ARGS="--against main"                the CPU time of a run, compared with a commit or a folder
+make bench ARGS="--against ."                   the noise of that comparison
+make bench ARGS="--against . --plant 0.3"       whether it finds a cost of 0.3 ms in each run
 make bench ARGS=--quick                         only whether it still runs
 """
 
@@ -13,10 +15,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from benchmarks import burst, crash, machine, other_builds, report, requests, tasks
+from benchmarks import burst, crash, machine, other_builds, report, requests, tasks, two_builds
 from benchmarks.plan import FULL, QUICK, Plan
 from benchmarks.session import ON_DISK, Session, new_session
-from benchmarks.systems import System, available
+from benchmarks.systems import ROOT, Jobguard, System, available
 from benchmarks.turns import WIDEST, WIDEST_AROUND_ONE, Turns
 
 PARTS = "burst", "crash", "tasks", "requests"
@@ -41,12 +43,21 @@ def main() -> None:
         plan = replace(plan, bursts=one_size, rounds=options.rounds or plan.rounds)
     with new_session(options.folder) as session:
         if options.against:
-            other = other_builds.built(options.against, session.folder)
-            print(burst.compare_builds(session, options.against, other, options.nodes, *plan.bursts[0]))
+            _compare_builds(session, options, *plan.bursts[0])
             return
         sections, bursts = _measure(session, plan, options.only or PARTS, options.no_peers)
     if plan == FULL and not options.only and not options.no_peers:
         _write(sections, bursts)
+
+
+def _compare_builds(session: Session, options: argparse.Namespace, jobs: int, rounds: int) -> None:
+    def system(name: str, source: str) -> System:
+        return System(name, Jobguard, options.nodes, build=other_builds.built(source, session.folder))
+
+    theirs = system(options.against, options.against)
+    # This checkout is built too, so that the processes of both start in the same way.
+    ours = replace(system("this checkout", str(ROOT)), planted_ms=options.plant)
+    print(two_builds.report(two_builds.measure(session, ours, theirs, jobs, rounds)))
 
 
 def _measure(
@@ -102,12 +113,13 @@ def _parse() -> argparse.Namespace:
     add("--no-peers", action="store_true", help="leave out Procrastinate and Oban")
     add("--against", metavar="BUILD", help="compare the burst with a commit or another checkout's folder")
     add("--nodes", type=int, choices=(1, 3), help="the size of the store for --against (default: 3)")
+    add("--plant", type=float, default=0.0, metavar="MS", help="for --against, add CPU time to our runs")
     add("--folder", type=Path, default=ON_DISK, help=f"a folder on the disk to measure (default: {ON_DISK})")
     options = parser.parse_args()
     if options.against and options.only not in (None, ["burst"]):
         parser.error("--against compares only the burst, so leave out --only")
-    if options.nodes and not options.against:
-        parser.error("--nodes needs --against")
+    if (options.nodes or options.plant) and not options.against:
+        parser.error("--nodes and --plant need --against")
     if not options.folder.is_dir():
         parser.error(f"--folder must exist, and {options.folder} is no folder")
     options.nodes = options.nodes or 3

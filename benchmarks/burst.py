@@ -6,7 +6,6 @@ In its turn, a system has the machine to itself, with new servers and new proces
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from benchmarks.other_builds import OtherBuild
 from benchmarks.report import cell, section, table
 from benchmarks.session import Session
 from benchmarks.systems import (
@@ -50,24 +49,50 @@ def measure(session: Session, systems: Sequence[System], jobs: int, rounds: int)
 
 
 def turn(session: Session, system: System, jobs: int) -> Sample:
-    with ready_before_due(session, [system], jobs, _start) as ((deployment, _),):
-        scenario = deployment.scenario
-        sleep_until(scenario.due - 0.2)
-        before, network = deployment.cpu_s(), deployment.network
-        trips_before = network.round_trips if network else 0
+    (sample,) = together(session, [system], jobs)
+    return sample
 
-        def all_began() -> bool:
-            return scenario.ledger.read_bytes().count(b"\n") >= jobs
 
-        deployment.wait(all_began, "the last body", scenario.due + LONGEST_S)
-        sleep_until(max(each.at for each in scenario.entries()) + deployment.settle_s)
-        deployment.wait(deployment.is_quiet, "the end of its work")
-        cost = deployment.cpu_ms_since(before, jobs)
-        if network:
-            cost["round trips"] = (network.round_trips - trips_before) / jobs
-        began = [each.at - scenario.due for each in scenario.entries()]
-        _check(deployment, min(began))
+def together(session: Session, systems: Sequence[System], jobs: int) -> list[Sample]:
+    """Let systems burst in the same second, each on its own servers."""
+    with ready_before_due(session, systems, jobs, _start) as started:
+        deployments = [deployment for deployment, _ in started]
+        sleep_until(deployments[0].scenario.due - 0.2)
+        meters = [_Meter(deployment) for deployment in deployments]
+        for deployment in deployments:
+            _wait_until_idle(deployment)
+        samples = [meter.read() for meter in meters]
+        for deployment, sample in zip(deployments, samples, strict=True):
+            _check(deployment, sample["first"])
+        return samples
+
+
+class _Meter:
+    """Measures a deployment's burst, from the moment at which it is made."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        self._deployment = deployment
+        self._cpu_s = deployment.cpu_s()
+        self._round_trips = deployment.network.round_trips if deployment.network else 0
+
+    def read(self) -> Sample:
+        scenario = self._deployment.scenario
+        cost = self._deployment.cpu_ms_since(self._cpu_s, scenario.jobs)
+        if network := self._deployment.network:
+            cost["round trips"] = (network.round_trips - self._round_trips) / scenario.jobs
+        began = [entry.at - scenario.due for entry in scenario.entries()]
         return {"last": max(began), "first": min(began), **cost}
+
+
+def _wait_until_idle(deployment: Deployment) -> None:
+    scenario = deployment.scenario
+
+    def all_began() -> bool:
+        return scenario.ledger.read_bytes().count(b"\n") >= scenario.jobs
+
+    deployment.wait(all_began, "the last body", scenario.due + LONGEST_S)
+    sleep_until(max(entry.at for entry in scenario.entries()) + deployment.settle_s)
+    deployment.wait(deployment.is_quiet, "the end of its work")
 
 
 def _start(deployment: Deployment, until: float) -> None:
@@ -130,17 +155,3 @@ def report(bursts: Mapping[int, Turns], left_out: Sequence[str]) -> str:
 
 def _our_match(name: str) -> str:
     return ONE_NODE if name in (ONE_SERVER, ON_POSTGRESQL) else THREE_NODES
-
-
-def compare_builds(session: Session, name: str, other: OtherBuild, nodes: int, jobs: int, rounds: int) -> str:
-    """Let this checkout and another build take turns, and report how they differ."""
-    ours, theirs = System("this checkout", Jobguard, nodes), System(name, Jobguard, nodes, build=other)
-    turns = measure(session, [ours, theirs], jobs, rounds)
-    labels = {"last": "last body, s", "first": "first body, s"} | {
-        part: f"CPU ms for each run, {part}" for part in ("all", *PARTS)
-    }
-    rows = [
-        (label, turns.median(ours.name, each), turns.median(name, each), turns.ratio(ours.name, name, each))
-        for each, label in labels.items()
-    ]
-    return table((f"{jobs:,} jobs; nodes: {nodes}; rounds: {rounds}", ours.name, name, "ratio"), rows)

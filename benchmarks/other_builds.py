@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -89,7 +90,7 @@ def released() -> OtherBuild:
 def built(source: str, workplace: Path) -> OtherBuild:
     """Build a commit, or else a checkout with its uncommitted changes."""
     if Path(source, "pyproject.toml").exists():
-        target = workplace / "other-build"
+        target = Path(tempfile.mkdtemp(prefix="build-", dir=workplace))
         output_of([sys.executable, *PIP_INSTALL, "--no-deps", "--target", target, Path(source).resolve()])
         return OtherBuild(target)
     resolve = ["git", "rev-parse", "--verify", "--quiet", "--end-of-options", f"{source}^{{commit}}"]

@@ -45,6 +45,7 @@ class System:
     reruns: bool = False
     build: OtherBuild | None = None
     delay_s: float = 0.0  # of each round trip to the database
+    planted_ms: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -78,7 +79,9 @@ class Deployment(ABC):
         self.processes: list[Process] = []  # the schedulers and workers that should be alive
         self.pids: dict[str, list[int]] = {}  # by part
         self.network: Network | None = None
-        self.scenario = Scenario(folder=str(self.folder), server="", reruns=system.reruns)
+        self.scenario = Scenario(
+            folder=str(self.folder), server="", reruns=system.reruns, planted_ms=system.planted_ms
+        )
         self.scenario.ledger.touch()
         self.start_servers(session)
 

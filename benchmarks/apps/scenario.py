@@ -41,6 +41,8 @@ class Scenario:
     crash: bool = False  # the first wave is long, and a second wave of short jobs follows
     imports: Sequence[str] = ()
     freezes: bool = False
+    # Each body wastes this much CPU time, to show that a comparison finds it.
+    planted_ms: float = 0.0
 
     @classmethod
     def of_this_process(cls) -> Self:
@@ -80,6 +82,10 @@ class Scenario:
     def begin(self, job: int) -> float:
         """Write down that a body began, and return how many seconds it must take."""
         self._write("began", job)
+        if self.planted_ms:
+            until = time.thread_time() + self.planted_ms / 1000
+            while time.thread_time() < until:
+                pass
         return max(self.due + LONG_JOBS_END_S - time.time(), 0) if self.crash and job < self.jobs else 0
 
     def end(self, job: int) -> None:
