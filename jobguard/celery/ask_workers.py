@@ -217,6 +217,8 @@ def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **argumen
 
 def broadcast(app: Celery, command: str, **how: Any) -> Any:
     """Do what `app.control.broadcast` does, on a pooled connection that has timeouts."""
+    # At its first use, `app.pool` sets the limit of all pools. That fails while one of them is in use.
+    _ = app.pool
     with pools.connections[connection_with_timeouts(app)].acquire(block=True) as connection:
         try:
             return control_without_pool(app).broadcast(command, connection=connection, **how)

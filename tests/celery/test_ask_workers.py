@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import redis
 from celery import Celery
+from kombu import pools
 from kombu.exceptions import OperationalError
 
 from jobguard.celery import ask_workers
@@ -39,3 +40,17 @@ def test_the_apps_own_timeout_comes_first_and_sentinel_needs_one(chosen: int | N
         warnings = [finding.check for finding in messages(app, {}, {}) if finding.status == "warn"]
     assert (options["master_name"], options["socket_timeout"]) == ("main", used)
     assert ("sentinel" in warnings) == (chosen is None)
+
+
+def test_an_app_with_a_small_pool_can_begin_to_send_during_a_question(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # Kombu's pools and their limit belong to the whole process.
+    connections = pools.Connections(limit=pools.use_global_limit)
+    monkeypatch.setattr(pools, "connections", connections)
+    monkeypatch.setattr(pools, "_groups", [connections])
+    monkeypatch.setattr(pools, "_limit", [10])
+    with Celery(broker="memory://", set_as_current=False) as app:
+        app.conf.broker_pool_limit = 3
+        monkeypatch.setattr(app.control, "broadcast", lambda *_, **__: app.pool.limit)
+        assert ask_workers.broadcast(app, "ping") == 3
