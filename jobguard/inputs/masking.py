@@ -66,7 +66,12 @@ _QUOTED = r""" "[^"\\]*(?:\\.[^"\\]*)*" | '[^'\\]*(?:\\.[^'\\]*)*' """
 # The last line break stays, because it ends a frame of a traceback.
 _UNCLOSED = r"""["'].*[^\n]"""
 _BARE = r"[^\s,;&)\]}]+"
-_IN_TEXT = re.compile(rf"{_NAMED}(?s:{_QUOTED}|{_UNCLOSED}|{_BARE})", re.IGNORECASE | re.VERBOSE)
+_IN_CUT_TEXT = re.compile(rf"{_NAMED}(?s:{_QUOTED}|{_UNCLOSED}|{_BARE})", re.IGNORECASE | re.VERBOSE)
+# In `expected "Password:", but the host hung up`, the quote ends a word and begins no secret.
+_ENDS_WORD = r"""["'][,.:)\]]{0,3}\s"""
+_IN_TEXT = re.compile(
+    rf"{_NAMED}(?s:{_QUOTED}|(?!{_ENDS_WORD}){_UNCLOSED}|{_BARE})", re.IGNORECASE | re.VERBOSE
+)
 # A command is never cut. Hosts compare their masked commands, so `grep "token=" log` must keep its end.
 _IN_COMMAND = re.compile(rf"{_NAMED}(?:{_QUOTED}|{_BARE})", re.IGNORECASE | re.VERBOSE)
 # A row may be quoted without its names. These are the hashes of Werkzeug, Django, bcrypt and Argon2.
@@ -200,7 +205,7 @@ def kept_text(text: str, longest: int = ERROR_TEXT_MAX) -> str:
     # Read more than is kept, because masks shorten the text.
     start = text[: 2 * longest]
     is_cut = len(start) < len(text)
-    shown = _storable(_masked_text(start, is_cut=is_cut))
+    shown = _storable(_masked_text(start, _IN_CUT_TEXT if is_cut else _IN_TEXT, is_cut=is_cut))
     return cut(shown + MARK if is_cut else shown, longest)
 
 

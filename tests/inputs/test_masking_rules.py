@@ -73,3 +73,14 @@ def test_a_quote_that_ends_a_commands_word_hides_no_other_word() -> None:
 
 def test_a_key_without_its_end_uncovers_no_later_secret() -> None:
     assert "Z" not in masked("-----BEGIN PRIVATE KEY-----\nZZ, password='Z'")
+
+
+@pytest.mark.parametrize(
+    "start", ['expected "Password:"', "no prompt 'password: ',", 'url = "/?token="', "Unexpected token: '"]
+)
+def test_a_quote_that_ends_a_word_hides_no_more_of_an_error(start: str) -> None:
+    assert kept_text(f"{start} on sw3\nIt has hung up.").endswith(" on sw3\nIt has hung up.")
+
+
+def test_a_long_secret_that_begins_with_a_blank_is_masked() -> None:
+    assert "Z" not in kept_text(f'private_key="\n{"Z " * 200}"', 100)
