@@ -119,12 +119,13 @@ class Judge:
             since = self._success_before(look.at - _SETTLES_S)
             calls = self._between(since, look.at)
             begun = {each.due for each in self._calls if each.began < each.due + _SETTLES_S}
+            is_left = "to abandon the run" in look.text or "[replaced] Its host died" in look.text
             is_missed = any(since < due < look.at and due not in begun for due in self._dues)
             if not (is_missed or any(each.how == "failed" for each in calls)) and not self._excused(
                 NO_STANDBY=any(map(self._may_be_lost, calls)),
                 UNSAVED=any(map(self._has_no_checkpoint, calls)),
                 IN_DOUBT=self._restored(since, look.at),
-                NO_SUCCESSOR="to abandon the run" in look.text and self._was_down_for_long(look.at),
+                NO_SUCCESSOR=is_left and self._was_down_for_long(look.at),
                 # Only the sender of alarms reaches the store in a hang, and it sees the hosts' leases end.
                 CUT_OFF=look.kind == "failure" and self._ledger.meets(look.at - _SETTLES_S, look.at, "hang"),
             ):
