@@ -25,7 +25,7 @@ from tests.harness import rabbitmq, redis_broker
 from tests.harness.missing import HAS_PROC
 from tests.harness.own_processes import for_all_tests
 from tests.harness.ports import own_ports
-from tests.harness.stores import IN_PLACE_OF_OURS, PLUGINS_KINDS, Cluster, Kind, Node
+from tests.harness.stores import IN_PLACE_OF_OURS, KINDS, Cluster, Kind, Node
 from tests.harness.workers import PATIENCE_S, Bench, until
 
 _number = itertools.count(1)
@@ -121,7 +121,7 @@ def _disconnect_other_consumers(broker: redis.Redis) -> None:
             broker.client_kill_filter(_id=client["id"])
 
 
-@pytest.fixture(scope="session", params=(*PLUGINS_KINDS, "postgres"))
+@pytest.fixture(scope="session", params=(*KINDS, "postgres"))
 def client(request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster]) -> Iterator[Client]:
     """Of each kind of store, for tests of one leader's term."""
     with Client(stores(request.param).endpoints, timeout=30) as client:

@@ -12,7 +12,7 @@ from jobguard.runs.records.run import Done, Verdict
 from tests.harness.accounts import PASSWORD, ROOT_PASSWORD, add_user, as_, enabled, token
 from tests.harness.beats import PATIENT, Beats, beats
 from tests.harness.gateway import Gateway
-from tests.harness.stores import PLUGINS_KINDS, Node
+from tests.harness.stores import KINDS, Node
 from tests.harness.workers import Bench, until
 
 CHECKED_SLOWLY = {"TEST_TIMEOUT": "20"}
@@ -21,7 +21,7 @@ CHECKED_SLOWLY = {"TEST_TIMEOUT": "20"}
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.of_nodes,
-    pytest.mark.parametrize("store", PLUGINS_KINDS, indirect=True, scope="session"),
+    pytest.mark.parametrize("store", KINDS, indirect=True, scope="session"),
 ]
 
 

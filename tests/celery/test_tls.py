@@ -11,13 +11,13 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done
 from tests.harness.beats import PATIENT, beats
 from tests.harness.certificates import Tls
-from tests.harness.stores import PLUGINS_KINDS, Kind, Node, running
+from tests.harness.stores import KINDS, Kind, Node, running
 from tests.harness.workers import Bench, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.covers("P12", "E25")]
 
 
-@pytest.fixture(params=PLUGINS_KINDS)
+@pytest.fixture(params=KINDS)
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Node]:
     kind: Kind = request.param
     with running(kind, tmp_path / "store", tls=Tls.make(tmp_path / "certificates")) as cluster:

@@ -8,7 +8,7 @@ import pytest
 from jobguard.client import Client
 from tests.harness.certificates import Tls
 from tests.harness.clocks import VirtualTime
-from tests.harness.stores import CLIENTS_KINDS, KINDS, SURVIVES_KILLS, Cluster, Kind, running
+from tests.harness.stores import CLIENTS_KINDS, KINDS, Cluster, Kind, running
 
 also_over_tls = pytest.mark.parametrize(
     ("kind", "tls"),
@@ -46,7 +46,7 @@ def store(
 @pytest.fixture
 def own_store(kind: Kind, tmp_path: Path) -> Iterator[Cluster]:
     """One node for this test alone, which may kill it."""
-    with running(kind, tmp_path, extra=SURVIVES_KILLS[kind]) as cluster:
+    with running(kind, tmp_path) as cluster:
         yield cluster
 
 

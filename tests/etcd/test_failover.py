@@ -15,13 +15,13 @@ from jobguard.etcd.wire import ErrorBody, encode
 from tests.harness.clocks import HOUR_S, VirtualTime
 from tests.harness.ports import free_ports
 from tests.harness.proxy import proxied
-from tests.harness.stores import SURVIVES_KILLS, Cluster, Kind, eventually, leader_of, running
+from tests.harness.stores import Cluster, Kind, eventually, leader_of, running
 
 
 @pytest.fixture(scope="module")
 def _three_nodes(kind: Kind, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp(f"{kind}-cluster")
-    with running(kind, directory, nodes=3, extra=SURVIVES_KILLS[kind]) as cluster:
+    with running(kind, directory, nodes=3) as cluster:
         yield cluster
 
 

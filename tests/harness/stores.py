@@ -23,7 +23,7 @@ from typing import Any, Literal, TypeVar, get_args
 from tests.harness import debian, forked
 from tests.harness.certificates import Tls
 from tests.harness.folders import ON_DISK
-from tests.harness.gateway import Gateway, b64
+from tests.harness.gateway import Gateway
 from tests.harness.patience import ANSWER_S, OutOfTime
 from tests.harness.ports import free_ports
 
@@ -31,7 +31,6 @@ from tests.harness.ports import free_ports
 # "in-memory" is the store of users' isolated tests.
 Kind = Literal["jobguard", "etcd", "etcd34", "etcd-now", "postgres", "in-memory"]
 KINDS: tuple[Kind, ...] = ("jobguard", "etcd-now")
-PLUGINS_KINDS = KINDS
 # The client promises to work also with etcd 3.4.
 CLIENTS_KINDS: tuple[Kind, ...] = (*KINDS, "etcd34", "postgres", "in-memory")
 CHAOS_STORES = ("jobguard", "postgres", "pgbouncer")
@@ -42,17 +41,6 @@ assert IN_PLACE_OF_OURS in ("", "postgres", "pgbouncer"), "JOBGUARD_TEST_STORE i
 # For clusters whose elections are not the subject of a test: a leader that pauses for a second stays the
 # leader.
 CALM = ("--election-timeout", "2000")
-
-# For clusters that a test kills. A real etcd 3.5.1 may write down that it has applied an entry just before it
-# does; killed within the tenth of a second until it writes again, it has forgotten that entry
-# (etcd-io/etcd#13766). One that writes once an hour applies its whole log again.
-SURVIVES_KILLS: dict[Kind, tuple[str, ...]] = {
-    "jobguard": (),
-    "etcd": ("--backend-batch-interval", "1h"),
-    "etcd34": (),
-    "etcd-now": (),
-    "postgres": (),
-}
 
 BIN = Path(sys.executable).parent
 T = TypeVar("T")
@@ -178,15 +166,8 @@ class Cluster:
                 node.wait_until_ready(within)
 
     def crash(self) -> None:
-        """Kill the only node after it has written all that it acknowledged.
-
-        A single node of etcd 3.5.1 answers a write before its log is on disk (etcd-io/etcd#14370). One more
-        write makes sure of the ones before it.
-        """
+        """Kill the only node."""
         (node,) = self.nodes
-        if self.kind == "etcd":
-            with node.gateway() as gateway:
-                gateway.ok("/v3/kv/put", {"key": b64("one more")})
         node.kill()
 
     def stop(self) -> None:

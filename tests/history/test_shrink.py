@@ -19,11 +19,11 @@ from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.summary.job_summary import JobSummary
 from jobguard.runs.summary.trimming import budget, weight
-from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind
+from tests.harness.stores import KINDS, Cluster, Kind
 from tests.history.past_runs import MINUTE, THEN, ended, left, planned
 
 
-@pytest.fixture(params=PLUGINS_KINDS)
+@pytest.fixture(params=KINDS)
 def client(request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster]) -> Iterator[Client]:
     with Client(stores(request.param).endpoints, namespace=request.node.nodeid[-60:], timeout=30) as client:
         yield client

@@ -23,7 +23,7 @@ from tests.harness import forked, redis_broker
 from tests.harness.accounts import PASSWORD, ROOT_PASSWORD, add_user, enable
 from tests.harness.beats import beats
 from tests.harness.forked import JOBGUARD
-from tests.harness.stores import PLUGINS_KINDS, Kind, Node, eventually, running
+from tests.harness.stores import KINDS, Kind, Node, eventually, running
 from tests.harness.workers import Bench, until
 
 pytestmark = pytest.mark.slow
@@ -87,7 +87,7 @@ def jobguard(node: Node, *arguments: str, **user: str) -> subprocess.CompletedPr
     return forked.run([JOBGUARD, *arguments], env=environment)
 
 
-@pytest.mark.parametrize("kind", PLUGINS_KINDS)
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.release
 @pytest.mark.timeout(900)
 def test_jobs_keep_running_for_three_times_what_used_to_fill_the_store(
@@ -113,7 +113,7 @@ def test_jobs_keep_running_for_three_times_what_used_to_fill_the_store(
         assert len(client.prefix(bench.keys.prefix("done")).kvs) >= 20
 
 
-@pytest.mark.parametrize("kind", PLUGINS_KINDS)
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.release
 @pytest.mark.timeout(900)
 def test_hosts_keep_the_budget_without_a_beat(
@@ -157,7 +157,7 @@ def test_a_beat_empties_a_store_that_is_too_full_to_elect_it(tmp_path: Path, red
         assert len(client.prefix(bench.keys.prefix("done")).kvs) > 100
 
 
-@pytest.mark.parametrize("kind", PLUGINS_KINDS)
+@pytest.mark.parametrize("kind", KINDS)
 def test_status_names_the_command_that_empties_a_full_store(kind: Kind, tmp_path: Path) -> None:
     with small_store(kind, tmp_path) as (node, client):
         fill(client, summarised=False)

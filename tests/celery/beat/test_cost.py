@@ -28,7 +28,7 @@ from jobguard.runs.records.schedule import Cursor, Deploy, Identity
 from jobguard.runs.transaction_parts import TOGETHER, Fence
 from tests.celery.stage import begun_term, publish
 from tests.harness.ports import REFUSING
-from tests.harness.stores import PLUGINS_KINDS, Kind, running
+from tests.harness.stores import KINDS, Kind, running
 
 pytestmark = pytest.mark.slow
 
@@ -174,7 +174,7 @@ def test_a_tick_compares_no_entry_that_nobody_touched(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.covers("T6", "B14", "P15")
-@pytest.mark.parametrize("kind", PLUGINS_KINDS)
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_thousand_that_are_due_at_once_are_planned_in_few_requests(
     kind: Kind, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,7 +19,7 @@ from jobguard.runs.records.run import Done, Open, Verdict
 from tests.celery.beat.each_second import assert_every_second_once, planned, runs_per_occurrence
 from tests.harness.beats import BeatProcess, Beats, beats
 from tests.harness.clocks import HOUR_S
-from tests.harness.stores import PLUGINS_KINDS, Kind, etcd, running
+from tests.harness.stores import KINDS, Kind, etcd, running
 from tests.harness.workers import PATIENCE_S, Bench, until
 
 pytestmark = pytest.mark.slow
@@ -174,7 +174,7 @@ def test_without_the_store_nothing_is_published_and_with_it_again_it_goes_on(ben
         assert_the_latest_is_caught_up(stage)
 
 
-@pytest.mark.parametrize("kind", PLUGINS_KINDS)
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_lone_beat_leads_again_after_the_store_was_killed(
     kind: Kind, tmp_path: Path, redis_url: str
 ) -> None:

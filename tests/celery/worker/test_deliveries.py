@@ -17,10 +17,10 @@ from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.transaction_parts import next_attempt
 from tests.harness.ports import refusing_port
-from tests.harness.stores import PLUGINS_KINDS
+from tests.harness.stores import KINDS
 from tests.harness.workers import Bench, until
 
-both_stores = pytest.mark.parametrize("store", PLUGINS_KINDS, indirect=True, scope="session")
+both_stores = pytest.mark.parametrize("store", KINDS, indirect=True, scope="session")
 
 
 @pytest.mark.promise

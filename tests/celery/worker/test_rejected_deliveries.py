@@ -27,10 +27,10 @@ from jobguard.settings import Settings
 from tests.celery.stage import shared_of
 from tests.harness.ports import refusing_port
 from tests.harness.sample_records import NOW
-from tests.harness.stores import PLUGINS_KINDS, Node
+from tests.harness.stores import KINDS, Node
 from tests.harness.workers import Bench, until
 
-both_stores = pytest.mark.parametrize("store", PLUGINS_KINDS, indirect=True, scope="session")
+both_stores = pytest.mark.parametrize("store", KINDS, indirect=True, scope="session")
 
 
 def rejected_deliveries(bench: Bench, times: int, what: str) -> list[Refusal]:

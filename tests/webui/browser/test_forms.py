@@ -16,7 +16,7 @@ from jobguard_webui import create_app
 from jobguard_webui.app import STORE_TIMEOUT_S
 from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOW, put, queue, run_of, worker
-from tests.harness.stores import SURVIVES_KILLS, eventually, running
+from tests.harness.stores import eventually, running
 from tests.webui.browser.conftest import signed_in
 from tests.webui.conftest import TOKEN
 
@@ -93,7 +93,7 @@ def test_a_run_that_begins_meanwhile_is_named_before_the_job_is_started(client: 
 
 
 def test_a_release_works_again_by_itself_once_the_store_does(browser: Browser, tmp_path: Path) -> None:
-    with running("jobguard", tmp_path, 3, SURVIVES_KILLS["jobguard"]) as cluster:
+    with running("jobguard", tmp_path, 3) as cluster:
         patient = Client(cluster.endpoints, timeout=30)
         of_pages = patient.at(patient.urls, timeout=STORE_TIMEOUT_S)
         with queue(patient, "nightly"), signed_in(create_app(of_pages, token=TOKEN), browser) as tab:
@@ -172,7 +172,7 @@ def test_one_box_selects_all_jobs(client: Client, tab: Page) -> None:
 
 
 def test_open_pages_say_that_the_store_is_down_and_recover(browser: Browser, tmp_path: Path) -> None:
-    with running("jobguard", tmp_path, 1, SURVIVES_KILLS["jobguard"]) as cluster:
+    with running("jobguard", tmp_path, 1) as cluster:
         app = create_app(Client(cluster.endpoints, timeout=STORE_TIMEOUT_S), token=TOKEN)
         with signed_in(app, browser) as tab:
             said = "The store does not answer in time. If it is down, no job can start."
