@@ -29,7 +29,7 @@ _DJANGO_ROOT = namespaced_key(TEST_PREFIX).encode()
 _ROOT = _DJANGO_ROOT.removesuffix(TEST_PREFIX.encode())
 
 
-class Store:
+class SharedNode:
     """A node that all threads share. A forked child continues with a copy."""
 
     def __init__(self, node: "MemoryNode") -> None:
@@ -46,28 +46,28 @@ class Store:
             if self._node.machine.revision != before:
                 self.changed.get().notify_all()
 
-    def connect(self, url: str) -> "Connection":
-        return DjangoConnection(self) if url == isolation.DJANGO_URL else Connection(self)
+    def connect(self, url: str) -> "DirectConnection":
+        return DjangoConnection(self) if url == isolation.DJANGO_URL else DirectConnection(self)
 
 
 @cache
-def the_store() -> Store:
+def the_store() -> SharedNode:
     """Return this process's test store, which answers at `isolation.URL`. Raises ConfigurationError."""
     if find_spec("sortedcontainers") is None:
         raise ConfigurationError(f"isolated tests need the extra testing: {install_command('testing')}")
     from jobguard_store.in_memory import MemoryNode
 
-    store = Store(MemoryNode(isolation.CLUSTER_ID, isolation.URL, real_monotonic))
+    store = SharedNode(MemoryNode(isolation.CLUSTER_ID, isolation.URL, real_monotonic))
     isolation.connect = store.connect
     return store
 
 
-class Connection:
+class DirectConnection:
     """A `Transport` whose requests the calling thread carries out itself."""
 
     reusable = True
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: SharedNode) -> None:
         self._store = store
         self._is_open = True
         self._watch = wire.WatchCreateRequest()
@@ -120,7 +120,7 @@ class Connection:
         self._is_open = False
 
 
-class DjangoConnection(Connection):
+class DjangoConnection(DirectConnection):
     """A connection on which the namespace `test_shop` is the namespace `shop`.
 
     Django imports the models before its tests begin, and the views afterwards. So only the views' clients
