@@ -422,8 +422,10 @@ def test_a_run_that_has_waited_is_not_said_to_have_run_if_its_subtasks_are_in_do
     claimed = stage.claim(1)
     record, run = claimed.open.record, claimed.open.record.occurrence
     done = record.ended(Verdict.RAN, finished=stage.now, nonce="f")
-    held = claim_endings.waiting_record(record, Waiting(done=done, subtasks=True, timeout_s=20), stage.now)
-    ends = {"token": claimed.token, "done": done, "attempt": stage.attempt(record), "held": held}
+    kept_open = claim_endings.waiting_record(
+        record, Waiting(done=done, subtasks=True, timeout_s=20), stage.now
+    )
+    ends = {"token": claimed.token, "done": done, "attempt": stage.attempt(record), "kept_open": kept_open}
     claim_endings.finish(stage.keys, run, **ends).send(stage.client)
     origin = Origin(ns=stage.keys.namespace, job=run.job, nominal=run.stamp, timeout_s=20, waits=True)
     for seconds in (61, 90):
