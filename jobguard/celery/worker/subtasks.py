@@ -195,7 +195,10 @@ class SubtaskReports:
                 report.workflow = report.workflow or (ended if ends_workflow else None)
             else:
                 report.cut = True
-        for name in directory.subtask_counters():
+        self._read_counters()
+
+    def _read_counters(self) -> None:
+        for name in self._shared.directory.subtask_counters():
             try:
                 self._read_counter(name)
             # A locked counter raises OSError, too. It is in use then, and must stay.
