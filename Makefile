@@ -29,7 +29,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help redis demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery chaos-network hosts late-writers sim fuzz parity check docs screenshots bench failover isolation scale lock-crowd config-reads growth viewers subtasks footprint rows schedules database release clean
+.PHONY: help redis demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery chaos-network hosts late-writers sim fuzz parity check docs screenshots bench failover isolation scale lock-crowd config-reads growth isolated-tests viewers subtasks footprint rows schedules database release clean
 
 help:
 	@echo "Try it"
@@ -178,6 +178,9 @@ lock-crowd: $(READY)
 
 config-reads: $(READY)
 	@$(BIN)/python -m benchmarks.config_reads $(ARGS)
+
+isolated-tests: $(READY)
+	@$(BIN)/python -m benchmarks.isolated_tests
 
 growth: $(READY)
 	@$(BIN)/python -m benchmarks.growth $(ARGS)

@@ -1,4 +1,4 @@
-"""Measure what `jobguard_isolate` adds to a test: `python -m benchmarks.isolated_tests`.
+"""Measure what `jobguard_isolate` adds to a test: `make isolated-tests`.
 
 Each turn is a whole run of pytest, so the figures include a share of its start.
 """

@@ -82,6 +82,11 @@ def test_switched_on_it_names_the_systems_that_it_needs(python: Python, words: t
     assert "Traceback" not in ended.stderr
 
 
+def test_isolation_stops_no_test_that_does_without_jobguard(python: Python) -> None:
+    ended = python("-c", "import jobguard.testing; jobguard.testing.isolated().start().stop()")
+    assert ended.returncode == 0, ended.stderr
+
+
 def test_a_lock_names_the_systems_that_it_needs(python: Python) -> None:
     ended = python("-c", "import jobguard; jobguard.client().lock('reports').acquire()")
     assert ended.stderr.endswith(f"ConfigurationError: {NEEDS_POSIX}\n")
