@@ -21,8 +21,6 @@ from celery import Celery, signals
 from celery.app import utils
 from celery.utils.log import get_logger
 
-from jobguard.system.posix import IS_POSIX, NEEDS_POSIX
-
 STEPS = frozenset(("jobguard.celery.worker.boot:GuardTasks", "jobguard.celery.worker.boot:KeepLease"))
 
 _SPAWNED = "jobguard.celery.spawned"
@@ -88,6 +86,8 @@ def _warn_of_typo(sender: Any, **_: object) -> None:
 
 def _refuse_windows(sender: Any, **_: object) -> None:
     """End a guarded worker before it loads our boot steps, which cannot be imported on Windows."""
+    from jobguard.system.posix import IS_POSIX, NEEDS_POSIX
+
     if not IS_POSIX and sender.app.steps["worker"] >= STEPS:
         raise SystemExit(f"jobguard: {NEEDS_POSIX}")
 
