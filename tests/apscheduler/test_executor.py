@@ -92,7 +92,7 @@ def test_the_pages_show_the_job_and_notice_when_it_is_late(
     (job,) = stored.schedules(client).items
     assert (job.job, job.task, job.text, job.words) == (
         "report",
-        f"{__name__}.work",
+        f"{work.__module__}.work",
         "cron[month='1'] UTC",
         "",
     )

@@ -101,6 +101,9 @@ def test_no_other_module_uses_a_private_name_of_celery() -> None:
     assert found.pop("celery/compat.py") >= {"_context", "_orig_run", "__trace__"}
     # Settings are also read without Celery, so they cannot import compat. It checks these names, too.
     assert found.pop("settings.py") == {"_state", "_tls", "_apps"}
+    # Nor can a lock. `_wrapped` is Django's, and test_late_settings.py fails if one of Celery's disappears.
+    of_settings = {"_state", "_tls", "_preconf", "_config_source", "_wrapped"}
+    assert found.pop("locking/late_settings.py") == of_settings
     assert found.pop("django/rights.py") == {"_registry"}  # of Django's admin site
     # That one is django-celery-beat's. `test_a_bad_row_is_named_and_affects_no_other` checks it.
     assert found.pop("celery/kept_scheduler/django_rows.py") == {"_disable"}

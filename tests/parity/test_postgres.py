@@ -63,7 +63,8 @@ def sendable(message: Any) -> Any:
 def as_read(message: msgspec.Struct) -> Any:
     """etcd leaves out a number that is 0, and PostgreSQL sends it. The client reads 0 in both cases."""
     return json.loads(
-        wire.encode(message), object_hook=lambda fields: {name: v for name, v in fields.items() if v != "0"}
+        wire.encode(message),
+        object_hook=lambda fields: {name: v for name, v in fields.items() if str(v) != "0"},
     )
 
 
