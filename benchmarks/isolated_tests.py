@@ -52,7 +52,7 @@ def main() -> None:
         }
         turns = take_turns(subjects, 3)
     for subject in subjects:
-        print(f"{subject}: {turns.median(subject, 'ms')} ms")
+        print(f"{subject}: {turns.median(subject, 'ms'):.1f} ms")
 
 
 if __name__ == "__main__":
