@@ -10,6 +10,7 @@ import pytest
 
 from jobguard import Client
 from tests.harness import postgres
+from tests.harness.leftovers import threads_ended
 from tests.harness.postgres import DRIVERS, Postgres
 from tests.harness.stores import Cluster, Kind
 
@@ -31,7 +32,9 @@ def own_server(tmp_path: Path) -> Iterator[Postgres]:
 
 @pytest.fixture
 def database(server: Postgres) -> Iterator[str]:
-    yield (name := server.new_database())
+    # A thread may still be revoking a lease. Without its database, it would log in during later tests.
+    with threads_ended():
+        yield (name := server.new_database())
     with server.admin() as admin:
         admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
 

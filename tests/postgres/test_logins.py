@@ -14,7 +14,7 @@ from jobguard.client import put_op
 from jobguard.doctor.store import check_store
 from jobguard.errors import JobguardError, Unavailable
 from jobguard.postgres import login
-from jobguard.postgres.link import Link
+from jobguard.postgres.link import Link, Parameters
 from jobguard.postgres.refusals import Refusals
 from tests.harness.clocks import HOUR_S
 from tests.harness.postgres import Postgres
@@ -26,10 +26,16 @@ pytestmark = pytest.mark.usefixtures("each_driver")
 
 
 @pytest.fixture
-def logins(monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    """Has an item for each login that begins."""
+def logins(database: str, monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Has an item for each login to the test's database that begins."""
     begun: list[object] = []
-    monkeypatch.setattr(login, "Link", lambda parameters: begun.append(parameters) or Link(parameters))  # type: ignore[func-returns-value]
+
+    def counted(parameters: Parameters) -> Link:
+        if parameters["dbname"] == database:
+            begun.append(parameters)
+        return Link(parameters)
+
+    monkeypatch.setattr(login, "Link", counted)
     return begun
 
 
