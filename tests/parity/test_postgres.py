@@ -146,9 +146,20 @@ def test_it_does_so_for_a_process_of_0_4_on_this_schema(
 ) -> None:
     with Client(url, timeout=60) as upgraded:
         upgraded.put("schema", "")
-    with of_release("c577a33b") as dial:
-        monkeypatch.setattr(DatabaseEndpoint, "dial", lambda self, _, deadline: dial(self.url, deadline))
+    dial_today = DatabaseEndpoint.dial
+    dialed = []
+
+    def dial(endpoint: DatabaseEndpoint, credentials: Any, deadline: float) -> Any:
+        # A thread of an earlier test may still be trying to reach its own database.
+        if endpoint.url != url:
+            return dial_today(endpoint, credentials, deadline)
+        dialed.append(dial_released(url, deadline))
+        return dialed[-1]
+
+    with of_release("c577a33b") as dial_released:
+        monkeypatch.setattr(DatabaseEndpoint, "dial", dial)
         compare(url, oracle, examples)
+    assert dialed
 
 
 def test_it_does_so_over_tls_and_also_with_values_that_fill_many_records(
