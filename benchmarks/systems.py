@@ -370,7 +370,7 @@ def ready_before_due(
     `start` starts a system's processes, and waits for them until the given Unix time at most. They must know
     beforehand when the jobs are due. So that is a guess, and if it was too early, everything starts again.
     """
-    case = (*systems, jobs)
+    case = frozenset(systems), jobs
     start_s = session.start_s.get(case, sum(5 + jobs * each.kind.load_s_per_job for each in systems))
     for _ in range(5):
         with ExitStack() as stack:
