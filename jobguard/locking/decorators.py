@@ -18,7 +18,6 @@ class Holdable(Protocol):
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None: ...
     async def __aenter__(self) -> object: ...
     async def __aexit__(self, failure: type[BaseException] | None, *_: object) -> None: ...
-    def _must_wait(self) -> bool: ...
 
 
 def in_async_block(block: Holdable, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
@@ -34,15 +33,8 @@ def in_block(block: Holdable, function: Callable[..., Any]) -> Callable[..., Any
     innermost = inspect.unwrap(function, stop=_is_async)
     is_async_view = _is_async_view(innermost)
     hides_async_def = inspect.iscoroutinefunction(innermost)
-    # This is None until a call on an event loop has returned.
-    returns_coroutine: bool | None = None
-
-    def is_awaited() -> bool:
-        if is_async_view:
-            return True
-        if not hides_async_def:
-            return False
-        return block._must_wait() if returns_coroutine is None else returns_coroutine
+    # This is false until a call on an event loop has returned. A coroutine that nobody awaits would not run.
+    returns_coroutine = False
 
     def call_and_learn(*args: Any, **kwargs: Any) -> Any:
         nonlocal returns_coroutine
@@ -54,7 +46,7 @@ def in_block(block: Holdable, function: Callable[..., Any]) -> Callable[..., Any
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         body = partial(call_and_learn if hides_async_def else function, *args, **kwargs)
-        if would_block_a_loop() and is_awaited():
+        if would_block_a_loop() and (is_async_view or returns_coroutine):
             return _await_in_block(block, body)
         with block:
             result = body()

@@ -55,21 +55,26 @@ async def until_one_waits(client: Client) -> None:
     await asyncio.to_thread(eventually, lambda: waiting(client) == 1)
 
 
-async def test_a_hidden_async_def_waits_without_blocking_the_loop(
+async def test_after_its_first_call_a_hidden_async_def_waits_without_blocking_the_loop(
     client: Client, other: Client, make: Make
 ) -> None:
     async def export() -> int:
         return held(client)
 
     decorated = make(client)(logged(export))
-    for _ in range(2):
-        async with make(other):
-            task = asyncio.create_task(decorated())
-            await until_one_waits(other)
-        assert await task == 1
+    async with make(other):
+        with pytest.raises(RuntimeError, match="forever"):
+            decorated()
+    assert await decorated() == 1
+    async with make(other):
+        task = asyncio.create_task(decorated())
+        await until_one_waits(other)
+    assert await task == 1
 
 
-async def test_a_decorator_that_runs_the_coroutine_itself_stays_a_plain_call(client: Client) -> None:
+async def test_a_decorator_that_runs_the_coroutine_itself_stays_a_plain_call(
+    client: Client, other: Client
+) -> None:
     async def export() -> int:
         return held(client)
 
@@ -79,6 +84,15 @@ async def test_a_decorator_that_runs_the_coroutine_itself_stays_a_plain_call(cli
         with ThreadPoolExecutor(1) as pool:
             return pool.submit(asyncio.run, export()).result()
 
+    def release_for_the_waiter() -> None:
+        eventually(lambda: waiting(other) == 1)
+        taken.release()
+
+    taken = other.lock("x")
+    with ThreadPoolExecutor(1) as holder:
+        holder.submit(taken.acquire).result()
+        holder.submit(release_for_the_waiter)
+        assert run() == 1
     assert (run(), run(), await asyncio.to_thread(run)) == (1, 1, 1)
 
 
