@@ -5,10 +5,12 @@ Invariant: the folder dist exists only if all checks have passed.
 """
 
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 
 from tests.harness import helm
@@ -20,6 +22,18 @@ DIST = ROOT / "dist"
 def run(*command: str | Path, **variables: str) -> None:
     if subprocess.run(command, cwd=ROOT, env=os.environ | variables, check=False).returncode:
         sys.exit(f"Nothing was released, because this command failed: {' '.join(map(str, command))}")
+
+
+def refuse_old_figures(root: Path) -> None:
+    """Exit unless the published benchmarks have measured this minor version."""
+    version = tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"]
+    results = (root / "benchmarks" / "RESULTS.md").read_text()
+    (measured,) = re.findall(r"^\| packages \| jobguard ([^,]+),", results, re.MULTILINE)
+    if measured.split(".")[:2] != version.split(".")[:2]:
+        sys.exit(
+            f"The benchmarks have measured {measured}, so run `make bench` and update docs/performance.md "
+            f"before you release {version}."
+        )
 
 
 def build(source: Path, out: Path) -> None:
@@ -43,6 +57,7 @@ def main() -> None:
     shutil.rmtree(DIST, ignore_errors=True)
     if subprocess.check_output(["git", "status", "--porcelain", "--untracked-files=no"], cwd=ROOT):
         sys.exit("Commit your changes first, because the release is built from the last commit.")
+    refuse_old_figures(ROOT)
     run("make", "check", "test-all", "docs", "REQUIRE=--require-programs --require-history")
     with tempfile.TemporaryDirectory() as workplace:
         out = Path(workplace, "dist")
