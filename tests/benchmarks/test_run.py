@@ -81,6 +81,15 @@ def test_a_quick_run_measures_each_system() -> None:
     assert re.search(r"^\| range \| 64 \| \d", output, re.MULTILINE)
 
 
+def test_a_comparison_of_two_builds_charges_a_planted_cost_to_ours(tmp_path: Path) -> None:
+    with benchmark(tmp_path, "--against=.", "--nodes=1", "--plant=100") as (process, mark):
+        output, progress = process.communicate(timeout=PATIENCE_S)
+        assert process.returncode == 0, progress
+        assert not marked(mark)
+    ((ours, theirs),) = re.findall(r"^\| pool \| ([\d.]+) \| ([\d.]+) \|", output, re.MULTILINE)
+    assert float(ours) - float(theirs) > 50
+
+
 def test_a_run_that_is_interrupted_leaves_nothing_behind(tmp_path: Path) -> None:
     with benchmark(tmp_path, "--only=tasks", "--rounds=1000") as (process, mark):
         assert process.stderr is not None
