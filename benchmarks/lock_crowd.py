@@ -1,4 +1,7 @@
-"""Let a crowd wait for one lock in one process, and compare the time with an earlier release."""
+"""Let a crowd wait for one lock in one process, and compare the time with an earlier release.
+
+Also count the threads and files of a process that has many lock objects.
+"""
 
 import argparse
 import json
@@ -14,6 +17,8 @@ from tests.harness import releases
 from tests.harness.stores import Kind, running
 
 FORMS = ("threads", "tasks", "greenlets")
+UNSHARED = {"objects": "objects wait for one lock", "locks": "locks are held"}
+OBJECTS = 300
 STORES: tuple[Kind, ...] = ("jobguard", "postgres")
 
 
@@ -33,6 +38,9 @@ def main() -> None:
     args = parser.parse_args()
     for kind in STORES:
         with tempfile.TemporaryDirectory() as folder, running(kind, Path(folder)) as store:
+            for form, situation in UNSHARED.items():
+                used = measure(store.endpoints[0], form, OBJECTS)
+                print(f"{kind}, {OBJECTS} {situation}: {used['threads']} threads, {used['files']} files")
             for form in FORMS:
                 turn = partial(measure, store.endpoints[0], form)
                 subjects = {
