@@ -6,15 +6,15 @@ keep what it has read for as long as that result stays the same.
 A lock that was made before the Celery app keeps the environment's namespace. To move it would let old and new
 processes hold it together during an upgrade. So it stays, and warns.
 
-Invariant: this module never makes a Celery app load its configuration. During an import that is too early,
-and the handlers of `on_after_configure` that are connected later would never be called.
+Invariant: this module never makes a Celery app load its configuration, and never imports that itself. During
+an import it is too early: Django's settings may be half loaded, and the handlers of `on_after_configure` that
+are connected later would never be called.
 """
 
 import logging
 import os
 import sys
 from collections.abc import Callable, Hashable
-from copy import copy
 from dataclasses import dataclass, field
 from functools import cache, partial
 from types import SimpleNamespace
@@ -127,22 +127,19 @@ def _difference(then: Settings, now: Settings) -> str:
 
 
 def _settings_so_far() -> Settings | None:
-    """Return the settings, or None if only loading several Celery apps would show which of them applies."""
+    """Return the settings, or None if only loading a Celery app's configuration would show them."""
     apps = _apps()
     if all(app.configured for app in apps):
         return Settings.current()
     # This leaves out Celery's stand-in for a missing app.
     own = [app for app in apps if app.set_as_current or app.fixups]
-    return Settings.from_app(_preview(own[0])) if len(own) == 1 else None
-
-
-def _preview(app: Any) -> Any:
-    """Return an object whose `conf` has the store and the namespace that the app has been given so far."""
+    if len(own) != 1:
+        return None
+    (app,) = own
     if app.configured:
-        return app
-    loader = copy(app.loader)
+        return Settings.from_app(app)
     if app._config_source:
-        loader.config_from_object(app._config_source)
-    layers = [layer for layer in (app._preconf, loader.conf) if layer is not None]
-    written = {name: _written(name, app, layers) for name in _VARIABLES}
-    return SimpleNamespace(conf={name: values[0] for name, values in written.items() if values})
+        return None
+    written = {name: _written(name, app, [app._preconf]) for name in _VARIABLES}
+    conf = {name: values[0] for name, values in written.items() if values}
+    return Settings.from_app(SimpleNamespace(conf=conf))

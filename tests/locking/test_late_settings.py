@@ -1,5 +1,6 @@
 """A program may name its store after it has made a lock or a configuration."""
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -61,7 +62,25 @@ def test_only_another_store_is_worth_a_warning_and_the_app_is_not_loaded_for_it(
         app.conf.get("timezone")
     with early.lock("x"):
         assert app.configured is is_loaded
-    assert ("the settings now name" in caplog.text) is warns
+    assert ("the settings now name" in caplog.text) is (warns and is_loaded)
+    app.conf.get("timezone")
+    with early.lock("x"):
+        assert ("the settings now name" in caplog.text) is warns
+
+
+def test_a_lock_does_not_import_the_apps_configuration(
+    early: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "late_shop_config.py").write_text("import os\ntimezone = os.environ.get('SHOP_ZONE')")
+    monkeypatch.syspath_prepend(tmp_path)
+    app = Celery("shop")
+    app.config_from_object("late_shop_config")
+    with early.lock("x"):
+        monkeypatch.setenv("SHOP_ZONE", "Europe/Oslo")
+    try:
+        assert app.conf.timezone == "Europe/Oslo"
+    finally:
+        del sys.modules["late_shop_config"]
 
 
 @pytest.mark.usefixtures("early")
