@@ -98,7 +98,7 @@ class _TakesNegativeNumbers(click.Command):
 def put(call: Invocation, key: str, value: str, reason: str) -> None:
     """Set KEY to VALUE. If VALUE is not JSON, it is plain text.
 
-    The command waits a moment, and warns if a running program refuses the value.
+    At a terminal, the command waits a moment, and warns if a running program refuses the value.
     """
     stored = typed_value(value)
     audit = put_config(call.client, key, stored, actor=by_cli(reason))
@@ -115,7 +115,13 @@ def put(call: Invocation, key: str, value: str, reason: str) -> None:
             "no comment and no comma at the end.",
             err=True,
         )
-    _wait_for_refusals(call, key)
+    # A script that sets many values would wait for each of them.
+    if _is_watched():
+        _wait_for_refusals(call, key)
+
+
+def _is_watched() -> bool:
+    return sys.stderr.isatty()
 
 
 def _wait_for_refusals(call: Invocation, key: str) -> None:

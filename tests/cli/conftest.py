@@ -2,8 +2,6 @@
 
 import subprocess
 from collections.abc import Callable, Iterator
-from importlib import import_module
-from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -60,10 +58,3 @@ def jobguard_run(client: Client) -> Iterator[Start]:
     for each in started:
         each.kill()
         each.communicate(timeout=60)
-
-
-@pytest.fixture(autouse=True)
-def refusal_wait(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    """Replaces the second for which `config set` waits for the reports of programs."""
-    monkeypatch.setattr(import_module("jobguard.cli.config"), "sleep", wait := Mock())
-    return wait

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from importlib import import_module
 from unittest.mock import Mock
 
 import pytest
@@ -18,6 +19,24 @@ class App:
     version: str = "1"
 
 
+@pytest.fixture
+def refusal_wait(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Replaces the second for which `config set` waits for the reports of programs."""
+    monkeypatch.setattr(import_module("jobguard.cli.config"), "sleep", wait := Mock())
+    return wait
+
+
+@pytest.fixture
+def terminal(refusal_wait: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(import_module("jobguard.cli.config"), "_is_watched", lambda: True)
+
+
+def test_a_script_does_not_wait(run: Run, refusal_wait: Mock) -> None:
+    assert run("config", "set", "a", "1").exit_code == 0
+    refusal_wait.assert_not_called()
+
+
+@pytest.mark.usefixtures("terminal")
 def test_it_warns_while_a_running_program_refuses_the_value(
     client: Client, run: Run, refusal_wait: Mock
 ) -> None:
@@ -33,6 +52,7 @@ def test_it_warns_while_a_running_program_refuses_the_value(
     assert run("config", "set", "app/version", '"2.10"').stderr == ""
 
 
+@pytest.mark.usefixtures("terminal")
 def test_an_outage_after_the_change_is_no_failure(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(observe, "config_value", Mock(side_effect=Unavailable("no node answers")))
     answer = run("config", "set", "a", "1")
