@@ -16,3 +16,8 @@ def test_the_audit_page_shows_the_masked_start_of_both_values(client: Client, pa
     words = ("old-hosts", "new-hosts", "new-secret", "hunter2", "the-end")
     assert [word for word in words if word in page] == ["old-hosts", "new-hosts"]
     assert "the-end" in observe.audit(client, about="hosts").items[0].what
+
+
+def test_a_first_value_gets_the_whole_row_of_the_audit_page(client: Client, pages: FlaskClient) -> None:
+    put_config(client, "hosts", "host " * 30 + "the-end", actor=Actor(by="ann", via="test", reason=""))
+    assert "the-end" in pages.get("/audit/").text

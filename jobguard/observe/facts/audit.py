@@ -63,7 +63,7 @@ def audit(
     """Return a page of the audit log, the latest changes first.
 
     `about` is a part of the target's name, and `by` a part of the name of whoever made the change.
-    Configuration values are cut to `longest` characters, which saves masking the rest.
+    The values of a configuration change are cut to `longest` characters in all, which saves masking the rest.
     """
 
     def wanted(record: Audit, revision: int) -> Entry | None:
@@ -129,6 +129,8 @@ def _what(record: Audit, longest: int | None = None) -> str:
     """Say in a few words what an action has changed."""
     match record.action:
         case "config":
+            if longest and record.before and record.after:
+                longest //= 2
             before, after = (
                 shown_value(record.target, value, longest) for value in (record.before, record.after)
             )

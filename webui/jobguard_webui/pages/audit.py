@@ -10,8 +10,8 @@ from jobguard_webui.reading import read
 
 bp = Blueprint("audit", __name__, url_prefix="/audit")
 
-# A row has room for the start of both the old and the new value.
-VALUE_MAX = 95
+# The old and the new value share this room in a row.
+VALUES_MAX = 190
 
 
 @bp.get("/")
@@ -19,7 +19,7 @@ def index() -> ResponseReturnValue:
     about = request.args.get("about", "").strip()
     by = request.args.get("by", "").strip()
     cursor = request.args.get("cursor")
-    page = read(observe.audit, about=about or None, by=by or None, longest=VALUE_MAX, cursor=cursor)
+    page = read(observe.audit, about=about or None, by=by or None, longest=VALUES_MAX, cursor=cursor)
     rows = [list(together) for _, together in groupby(page.items, _row)]
     return render_template("audit/index.html", page=page, rows=rows, about=about, by=by, cursor=cursor)
 
