@@ -229,7 +229,7 @@ def named_zone(zone: tzinfo) -> tzinfo:
     with suppress(ValueError):
         named = zone_called(zone_name(zone))
         # A fixed offset may have any name, such as EST in Sydney.
-        if not isinstance(zone, timezone) or _agree(named, zone):
+        if not isinstance(zone, timezone) or named == zone or _agree(named, zone):
             return named
     return _equal_zone(zone)
 
