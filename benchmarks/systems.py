@@ -241,7 +241,9 @@ class Jobguard(PlainCelery):
         nodes = stores.running("jobguard", self.folder / "store", self.system.nodes, program=program)
         cluster = self.stack.enter_context(nodes)
         self.pids["store"] = [node.process.pid for node in cluster.nodes if node.process]
-        return cluster.endpoints
+        # A follower has to forward requests. So the first endpoint is always one, and not just usually.
+        leader = stores.leader_of(cluster.nodes)
+        return sorted(cluster.endpoints, key=lambda url: url == leader.url)
 
     def is_ready(self) -> bool:
         beats = sum(each.pid in self.pids.get("beat", ()) for each in self.processes)
