@@ -2,7 +2,7 @@
 
 New log entries are written at once. The rows that applied entries change wait a little, because one fsync can
 serve them and newer log entries together. Once 32 entries have been applied, their rows are written with the
-next log entries. After 50 ms, all rows are written in any case. A crash loses nothing, because the next start
+next log entries. After 0.5 s, all rows are written in any case. A crash loses nothing, because the next start
 applies the log entries again.
 
 One command may change a million rows. They are written in parts, so that new log entries need not wait for
@@ -39,7 +39,8 @@ log = logging.getLogger("jobguard_store.writer")
 T = TypeVar("T")
 
 DISK_FULL_RETRY_S = 1.0
-IDLE_FLUSH_S = 0.05
+# Each such flush is a commit of its own, so it must be rare while entries keep coming.
+IDLE_FLUSH_S = 0.5
 # Once so many entries are applied, their rows go with the next log entries. Waiting longer saves little.
 ENTRIES_WITH_ROWS_MIN = 32
 # A transaction takes so many rows of one command. A put behind them waits for some hundredths of a second.
