@@ -24,11 +24,16 @@ def run(*command: str | Path, **variables: str) -> None:
         sys.exit(f"Nothing was released, because this command failed: {' '.join(map(str, command))}")
 
 
+def measured_version(root: Path) -> str:
+    results = (root / "benchmarks" / "RESULTS.md").read_text()
+    (measured,) = re.findall(r"^\| packages \| jobguard ([^,]+),", results, re.MULTILINE)
+    return str(measured)
+
+
 def refuse_old_figures(root: Path) -> None:
     """Exit unless the published benchmarks have measured this minor version."""
     version = tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"]
-    results = (root / "benchmarks" / "RESULTS.md").read_text()
-    (measured,) = re.findall(r"^\| packages \| jobguard ([^,]+),", results, re.MULTILINE)
+    measured = measured_version(root)
     if measured.split(".")[:2] != version.split(".")[:2]:
         sys.exit(
             f"The benchmarks have measured {measured}, so run `make bench` and update docs/performance.md "

@@ -16,6 +16,7 @@ from jobguard.runs.records.run import Verdict
 from jobguard.settings import Settings
 from tests.harness.source_tree import ROOT, texts
 from tests.manual.links import anchors, check_links
+from tests.release import measured_version
 
 DOCS = ROOT / "docs"
 PAGES = [*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/*.md"), ROOT / "tests/README.md"]
@@ -105,9 +106,7 @@ def test_the_readmes_figures_are_the_manuals() -> None:
 
 
 def test_the_figures_name_the_release_that_was_measured() -> None:
-    (release,) = re.findall(
-        r"packages \| jobguard ([\d.]+)", (ROOT / "benchmarks" / "RESULTS.md").read_text()
-    )
+    release = measured_version(ROOT)
     assert f"Measured with {release} " in (ROOT / "README.md").read_text()
     assert f"are from {release}" in (DOCS / "performance.md").read_text()
 
