@@ -241,7 +241,7 @@ class Jobguard(PlainCelery):
         nodes = stores.running("jobguard", self.folder / "store", self.system.nodes, program=program)
         cluster = self.stack.enter_context(nodes)
         self.pids["store"] = [node.process.pid for node in cluster.nodes if node.process]
-        # A follower has to forward requests. So the first endpoint is always one, and not just usually.
+        # Put the leader last, so that clients begin at a follower in every turn.
         leader = stores.leader_of(cluster.nodes)
         return sorted(cluster.endpoints, key=lambda url: url == leader.url)
 

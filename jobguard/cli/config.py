@@ -116,11 +116,11 @@ def put(call: Invocation, key: str, value: str, reason: str) -> None:
             err=True,
         )
     # A script that sets many values would wait for each of them.
-    if _is_watched():
+    if _stderr_is_terminal():
         _wait_for_refusals(call, key)
 
 
-def _is_watched() -> bool:
+def _stderr_is_terminal() -> bool:
     return sys.stderr.isatty()
 
 

@@ -33,7 +33,8 @@ def in_block(block: Holdable, function: Callable[..., Any]) -> Callable[..., Any
     innermost = inspect.unwrap(function, stop=_is_async)
     is_async_view = _is_async_view(innermost)
     hides_async_def = inspect.iscoroutinefunction(innermost)
-    # This is false until a call on an event loop has returned. A coroutine that nobody awaits would not run.
+    # Treat `function` as synchronous until it has returned a coroutine on an event loop. If we returned a
+    # coroutine to a caller who does not await it, the function's body would never run.
     returns_coroutine = False
 
     def call_and_learn(*args: Any, **kwargs: Any) -> Any:

@@ -28,7 +28,7 @@ def refusal_wait(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 @pytest.fixture
 def terminal(refusal_wait: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(import_module("jobguard.cli.config"), "_is_watched", lambda: True)
+    monkeypatch.setattr(import_module("jobguard.cli.config"), "_stderr_is_terminal", lambda: True)
 
 
 def test_a_script_does_not_wait(run: Run, refusal_wait: Mock) -> None:
