@@ -3,6 +3,7 @@
     make failover                             # the table of docs/performance.md, about five minutes
     make failover ARGS="--rounds 3 SIGSTOP"   # less of it
     make failover ARGS="logins --against 11e1b162"   # the locks that 500 clients lose: see lock_holders.py
+    make failover ARGS="logins --tls --clients 1000"
 
 Three processes of each store with default timeouts are up at once and take turns, so that a machine that
 slows down slows both; only the one whose turn it is has load and faults. etcd is Debian's build.
@@ -47,7 +48,7 @@ from tests.harness.stores import KINDS, Cluster, Kind, Node, eventually, leader_
 from tests.processes.chaos import between
 
 CLIENTS = 8
-LOGINS, LOCK_HOLDERS = "logins", 500
+LOGINS = "logins"
 PUT_TIMEOUTS_S = [0.1 + 0.01 * number for number in range(CLIENTS)]
 PAUSE_S = 0.01
 ANSWERS_BEFORE = 500
@@ -66,6 +67,7 @@ def main() -> int:
     )
     parser.add_argument("--against", metavar="COMMIT", help=f"run the case {LOGINS} on this build, too")
     parser.add_argument("--tls", action="store_true", help=f"give the clients of the case {LOGINS} TLS")
+    parser.add_argument("--clients", type=int, default=500, help=f"for the case {LOGINS} (default 500)")
     options = parser.parse_args()
     if unknown := set(options.faults) - {*FAULTS, LOGINS}:
         parser.error(f"no such fault: {', '.join(sorted(unknown))}")
@@ -73,9 +75,8 @@ def main() -> int:
     cases = options.faults or [*FAULTS, LOGINS]
     faults = [name for name in cases if name in FAULTS]
     missed = report_outages(faults, options.rounds) if faults else []
-    missed += (
-        report_lost_locks(options.against, "https" if options.tls else "http") if LOGINS in cases else []
-    )
+    if LOGINS in cases:
+        missed += report_lost_locks(options.clients, options.against, "https" if options.tls else "http")
     if missed:
         print(f"\nmissed: {', '.join(missed)}")
     return 1 if missed else 0
@@ -97,24 +98,24 @@ def report_outages(faults: list[str], rounds: int) -> list[str]:
     return missed
 
 
-def report_lost_locks(against: str | None, scheme: str) -> list[str]:
+def report_lost_locks(clients: int, against: str | None, scheme: str) -> list[str]:
     """Print how many locks each fault costs, and return the faults that cost this build any."""
     missed = []
-    print(f"\nlocks lost, of {LOCK_HOLDERS} clients that log in\n")
+    print(f"\nlocks lost, of {clients} clients that log in\n")
     for fault in ("rolling restart", "kill -9"):
-        if lost := lost_locks(fault, None, scheme):
+        if lost := lost_locks(fault, clients, None, scheme):
             missed.append(f"{LOGINS} ({fault})")
         print(f"{fault}: {lost}", flush=True)
         if against:
-            print(f"{fault} on {against}: {lost_locks(fault, against, scheme)}", flush=True)
+            print(f"{fault} on {against}: {lost_locks(fault, clients, against, scheme)}", flush=True)
     return missed
 
 
-def lost_locks(fault: str, build: str | None, scheme: str) -> int:
+def lost_locks(fault: str, clients: int, build: str | None, scheme: str) -> int:
     with tempfile.TemporaryDirectory(prefix="jobguard-failover-") as folder:
         path = [f"PYTHONPATH={built(build, Path(folder)).folder}"] if build else []
         script = Path(__file__).with_name("lock_holders.py")
-        words = script, fault, LOCK_HOLDERS, Path(folder, "cluster"), scheme, *free_ports(6)[::2]
+        words = script, fault, clients, Path(folder, "cluster"), scheme, *free_ports(6)[::2]
         command = ["env", "PYTHONSAFEPATH=1", *path, sys.executable, *map(str, words)]
         with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
             try:
