@@ -78,7 +78,9 @@ class Loop:
         self._roll_call = RollCall(client)
         lost_messages = LostMessages(app, client, self._keys, all_guarded=settings.all_workers_guarded)
         publish = partial(publisher.publish, source.send)
-        self._lasting = Lasting(source, publish, lost_messages, settings.allowed_tasks, self.pace)
+        self._lasting = Lasting(
+            source, publish, lost_messages, settings.allowed_tasks, self.pace, self._show_progress
+        )
         # This maps the source's `loaded_at`, by this host's clock, to that moment by the store's clock.
         self._registered: dict[float, datetime] = {}
         # These say how the last ticks went.
@@ -166,8 +168,13 @@ class Loop:
             self._has_started = True
             for service in self._services:
                 service.start()
-        self._pulse.tick(decided.state, decided.why, self._election.known_cluster_id)
+        self._show_progress()
         self._log.note(decided)
+
+    def _show_progress(self) -> None:
+        """Tell the watchdog and `jobguard health` that the loop does not hang."""
+        self.status = status = replace(self.status, at=time.monotonic())
+        self._pulse.tick(status.role.state, status.role.why, self._election.known_cluster_id)
 
     # --- carrying out its role ---
 

@@ -52,6 +52,7 @@ class Lasting:
     lost_messages: LostMessages
     allowed_tasks: Sequence[str] | None = None
     pace: ResendPace = PACE
+    on_progress: Callable[[], None] = lambda: None
     outage: OutageReport = field(default_factory=OutageReport)
     # This has, by job, the planned times of the runs that were sent while the store was unreachable.
     sent_offline: dict[str, set[datetime]] = field(default_factory=dict)
@@ -78,7 +79,7 @@ class Term:
         self.definitions = definitions = Definitions(registration, beat.source.reading.jobs)
         self.dispatcher = Dispatcher(store, definitions, self._publish)
         self.planner = Planner(
-            store, definitions, self.dispatcher, beat.sent_offline, beat.outage.note_planned
+            store, definitions, self.dispatcher, beat.sent_offline, beat.outage.note_planned, beat.on_progress
         )
         self.recovery = Recovery(store, definitions, self.dispatcher, beat.lost_messages, beat.pace, cut_off)
         self._unsent = UnsentReport(store)

@@ -33,7 +33,7 @@ CLEAN_UP = "celery.backend_cleanup"
 """Celery's own entry, which every schedule has."""
 
 JOBS_MAX = 100_000
-"""How many jobs a namespace should have at most. A new leader must read them all within one tick."""
+"""How many jobs a namespace should have at most. A new leader sends nothing until it has read them all."""
 TOO_MANY_JOBS = (
     f"A namespace is tested with up to {JOBS_MAX:,} jobs. With far more, a beat may be unable to take over"
 )

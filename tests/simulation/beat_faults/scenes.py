@@ -1,13 +1,17 @@
 """What happens to the beats in each scene, and what must follow from it."""
 
+import time
 from collections import Counter
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from unittest import mock
 
 from celery.schedules import crontab
 
 from jobguard.celery.beat.leader_store import Stale
+from jobguard.celery.beat.plan import planner
+from jobguard.celery.beat.schedule.definitions import Definitions, Installation
 from jobguard.celery.beat.term import Term
 from jobguard.observe.problems import Kind
 from tests.simulation.beat_faults import outside
@@ -118,6 +122,25 @@ def a_beat_is_no_candidate_while_its_tick_hangs(stage: Stage) -> None:
     expect_health(stage, a="stalled")
     stage.repair()
     stage.wait(25)
+    expect_all_well(stage)
+
+
+def a_new_leader_may_take_long_to_read_many_jobs(stage: Stage) -> None:
+    """It resigned after 30 s, and so did each successor. Each job here stands for a thousand."""
+    reconcile = Definitions.reconcile
+
+    def slowly(definitions: Definitions, name: str, now: datetime) -> Installation | None:
+        time.sleep(25)
+        return reconcile(definitions, name, now)
+
+    stage.start("ab")
+    with mock.patch.object(Definitions, "reconcile", slowly), mock.patch.object(planner, "_TICK", 1):
+        stage.kill("a")
+        stage.wait(45)
+        expect((stage.terms(), stage.lately()), ("ab", set()))
+        expect_health(stage, b="leader")
+        stage.wait(75)
+    expect(stage.terms(), "ab")
     expect_all_well(stage)
 
 
@@ -287,6 +310,7 @@ SCENES: dict[str, Callable[[Stage], None]] = {
             a_beat_whose_database_is_back_takes_over_again,
             a_refused_login_shows_in_a_single_job,
             a_beat_is_no_candidate_while_its_tick_hangs,
+            a_new_leader_may_take_long_to_read_many_jobs,
             only_finished_ticks_count,
             a_beat_starts_while_its_questions_to_the_workers_hang,
             a_wrong_clock_is_logged_once,

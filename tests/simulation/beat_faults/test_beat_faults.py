@@ -69,3 +69,9 @@ def test_an_idle_beat_and_worker_write_nothing_and_ask_little() -> None:
 @pytest.mark.covers("B8", "P5")
 def test_a_beat_of_django_leads_again_when_its_database_is_back() -> None:
     play("a_beat_whose_database_is_back_takes_over_again")
+
+
+@pytest.mark.slow
+@pytest.mark.covers("B8", "P5")
+def test_a_slow_takeover_is_not_taken_for_a_hang() -> None:
+    play("a_new_leader_may_take_long_to_read_many_jobs")

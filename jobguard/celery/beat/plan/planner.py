@@ -103,6 +103,9 @@ class Planner:
     `sent_offline` has, by job, the runs that were sent while the store was unreachable. `faults` says why
     each postponed job cannot be planned. The next run of a job in `_starving` may wait for a day: see
     planning.py. A job in `_lined_up` has a backlog: see runs/backlog.py.
+
+    A new leader reads all jobs in one tick, however many there are. Meanwhile it calls `on_progress`, so that
+    it is not taken for hanging.
     """
 
     store: LeaderStore
@@ -110,6 +113,7 @@ class Planner:
     dispatcher: Dispatcher
     sent_offline: Mapping[str, Collection[datetime]]
     on_planned: Callable[[list[Open], list[Done], datetime], None]
+    on_progress: Callable[[], None]
     faults: dict[str, str] = field(default_factory=dict)
     _starving: set[str] = field(default_factory=set)
     _lined_up: Set[str] = frozenset()
@@ -165,7 +169,9 @@ class Planner:
 
     def _reconcile(self, names: Iterable[str], now: datetime) -> None:
         waiting: list[Installation] = []
-        for name in names:
+        for count, name in enumerate(names, 1):
+            if count % _TICK == 0:
+                self.on_progress()
             # Install a renamed row before its old name is withdrawn, or it would look new to the next leader.
             if len(waiting) == TOGETHER or (waiting and name not in self.definitions.code):
                 self._install(waiting)
