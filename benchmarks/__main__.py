@@ -1,6 +1,6 @@
 """Compare jobguard with other schedulers and job queues, and its store with etcd.
 
-make bench                                      all, into RESULTS.md and RESULTS.svg: 30 minutes at most
+make bench                                      all, into RESULTS.md and RESULTS.svg: about half an hour
 make bench ARGS="--only crash"                  one part. Like all that follow, it writes no file
 make bench ARGS="--only burst --jobs 1000"      one size of the burst
 make bench ARGS="--against main"                the CPU time of a run, compared with a commit or a folder

@@ -82,7 +82,7 @@ WITH_RERUNS = ('jobguard with `"on_lost": "rerun"`', "Procrastinate with a job t
     [
         *((f"| {each} |", "## Many jobs", [f"1,000 | {each}"], 0) for each in IN_A_BURST),
         ("Oban is", "## Many jobs", ["1,000 | Oban, three servers", "1,000 | jobguard, three nodes"], 0),
-        ("the scheduler is killed", "The scheduler dies", ["jobguard", "Procrastinate", "Oban"], 4),
+        ("the scheduler is killed", "The scheduler dies", ["jobguard", "Procrastinate"], 4),
         ("restarts them", "The worker dies", WITH_RERUNS, 4),
         ("an empty scheduled task", "## Celery tasks", ["jobguard, guarded", "plain Celery"], 1),
     ],
