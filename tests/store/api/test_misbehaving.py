@@ -283,7 +283,7 @@ def test_a_rejected_request_whose_rest_never_comes_is_closed(inside: Inside, che
         )
         with link.makefile("rb") as answer:
             assert answer.readline().startswith(b"HTTP/1.1 404 ")
-            assert b"408" not in answer.read()  # our side has ended
+            assert b"HTTP/1.1 " not in answer.read()  # our side has ended
         for _ in range(2):
             inside.see(connection.close_if_slow)
         eventually(lambda: connection not in open_connections(inside), what="the end of the connection")
