@@ -45,7 +45,9 @@ _PROBE_S = 0.1
 _ABANDONED_S = 10.0
 """How long a thread may follow the store after its mirror was garbage-collected."""
 _CATCH_UP_S = 1.0
-"""How long a forked child waits for a silent store in all, and a new uWSGI worker for its callbacks."""
+"""How long a forked child waits for a silent store in all."""
+_CALLBACKS_S = 1.0
+"""How long a new uWSGI worker then waits for its callbacks."""
 _AFTER_FORK_S = 1.0
 """How long a forked child leaves the store alone. A daemon first closes all files, and many children exit."""
 
@@ -169,8 +171,12 @@ def _start_uwsgi_worker() -> None:
         _follow_soon()
         return
     followers = [mirror._own_follower() for mirror in list(_with_callbacks.values()) if mirror._followers]
-    threading.Thread(target=_follow_in_child, name="jobguard-mirror-start", daemon=True).start()
-    deadline = time.monotonic() + _CATCH_UP_S
+    starting = threading.Thread(target=_follow_in_child, name="jobguard-mirror-start", daemon=True)
+    starting.start()
+    if all(follower.has_caught_up.is_set() for follower in followers):
+        return
+    starting.join(_CATCH_UP_S)
+    deadline = time.monotonic() + _CALLBACKS_S
     for follower in followers:
         follower.has_caught_up.wait(max(deadline - time.monotonic(), 0.0))
 
@@ -212,6 +218,14 @@ def _answers(client: EtcdClient, key: str | bytes) -> bool:
     except JobguardError as error:
         return not isinstance(error, Unavailable)
     return True
+
+
+def _is_silent(client: EtcdClient, key: str | bytes, wait_s: float) -> bool:
+    """Whether a read takes longer than `wait_s`. The read continues, so a slow connection is not given up."""
+    read = threading.Thread(target=_answers, args=(client, key), name="jobguard-mirror-probe", daemon=True)
+    read.start()
+    read.join(wait_s)
+    return read.is_alive()
 
 
 # For each store, this has the follower that began a forked child's wait for it, and the end of that wait.
@@ -259,6 +273,10 @@ class _Follower:
         # Under gevent, the parent's thread is a greenlet, which survives a fork.
         return not (self._closed.is_set() or self.abandoned) and self._pid == this_process()
 
+    @property
+    def _callbacks_lag(self) -> bool:
+        return bool(self._callbacks) and not self.has_caught_up.is_set()
+
     def start(self) -> None:
         if self._thread is not None:
             return
@@ -277,9 +295,12 @@ class _Follower:
     def _start_thread(self) -> None:
         if not self._revision:
             self._load_or_fail_fast()
-        thread = threading.Thread(target=self._follow, name="jobguard-mirror", daemon=True)
+        catch_up_s = self._catch_up_s()
+        thread = threading.Thread(
+            target=self._follow, args=(catch_up_s,), name="jobguard-mirror", daemon=True
+        )
         thread.start()
-        if not self._has_loaded.wait(self._catch_up_s()):
+        if not self._has_loaded.wait(catch_up_s):
             log.warning(
                 "mirror of %r has the values from before the fork, until the store answers", self._prefix
             )
@@ -354,10 +375,13 @@ class _Follower:
         with self._changed:
             self._changed.wait_for(is_done, self._client.timeout)
 
-    def _follow(self) -> None:
+    def _follow(self, catch_up_s: float) -> None:
         if is_half_green():
             # This is a real thread, which cannot use the sockets of the program's greenlets.
             self._client = self._client.at(self._client.urls)
+        elif self._callbacks_lag and _is_silent(self._client, self._prefix, catch_up_s):
+            # Reads now return the workers' copy, so the callbacks must not wait for the store either.
+            self._report_differences()
         if not self._has_loaded.is_set():
             self._reload()
         while self._is_wanted:

@@ -42,6 +42,7 @@ def note_host(changed: Database) -> None:
 logging.basicConfig()
 # On a busy machine, a worker's first read may take longer than the product waits.
 mirror._CATCH_UP_S = 30.0
+mirror._CALLBACKS_S = 30.0
 client = jobguard.client()
 stock = client.lock("stock", ttl=600)
 with stock:

@@ -361,6 +361,7 @@ def changed_config(client: Client, uwsgi: Any, monkeypatch: pytest.MonkeyPatch) 
     """A configuration whose host is "db1" in uWSGI's master, although a worker has seen "db2"."""
     monkeypatch.setattr("jobguard.mirror._AFTER_FORK_S", 3600.0)
     monkeypatch.setattr("jobguard.mirror._CATCH_UP_S", 30.0)
+    monkeypatch.setattr("jobguard.mirror._CALLBACKS_S", 30.0)
     monkeypatch.setattr("jobguard.mirror.RETRY_S", 3600.0)
     monkeypatch.setattr("jobguard.mirror._with_callbacks", {})
     config = jobguard.Config("db", client)
@@ -397,7 +398,7 @@ def test_a_new_uwsgi_worker_calls_back_before_it_serves(
 def test_a_new_uwsgi_worker_serves_although_a_callback_hangs(
     changed_config: jobguard.Config, uwsgi: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jobguard.mirror._CATCH_UP_S", 0.1)
+    monkeypatch.setattr("jobguard.mirror._CALLBACKS_S", 0.1)
     serves = threading.Event()
     was_serving: list[bool] = []
     changed_config.on_change(lambda name, value: was_serving.append(serves.wait(30)))
@@ -582,3 +583,34 @@ def test_a_new_worker_waits_once_for_a_silent_store(
         assert first == second
         network.freeze()
         in_child(worker)
+
+
+def test_in_an_outage_a_new_uwsgi_worker_calls_back_before_it_serves(
+    client: Client, uwsgi: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise its first requests read the new host, but use a connection to the old one."""
+    monkeypatch.setattr("jobguard.mirror._AFTER_FORK_S", HOUR_S)
+    monkeypatch.setattr("jobguard.mirror._CALLBACKS_S", 30.0)
+    monkeypatch.setattr("jobguard.mirror._with_callbacks", {})
+    hosts: list[str] = []
+
+    def first_worker() -> None:
+        database["host"] = "db2"
+        cache["host"] = "cache2"
+
+    def next_worker() -> None:
+        monkeypatch.setattr("jobguard.mirror._CATCH_UP_S", 0.01)
+        uwsgi.post_fork_hook()
+        assert sorted(hosts) == ["cache2", "db2"]
+
+    with (
+        proxied(client.urls[0]) as network,
+        Client([network.url], namespace=client.namespace, timeout=HOUR_S) as far,
+    ):
+        database = jobguard.Config("db", far)
+        cache = jobguard.Config("cache", far)
+        database.on_change(lambda name, value: hosts.append(database[name]))
+        cache.on_change(lambda name, value: hosts.append(cache[name]))
+        in_child(first_worker)
+        network.freeze()
+        in_child(next_worker)
