@@ -10,7 +10,10 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from unittest.mock import patch
+
+from jobguard.history.summarise import Summariser
 
 _PATIENCE_S = 10.0
 _LOGGERS = ("", "celery", "jobguard", "jobguard_store")
@@ -21,13 +24,27 @@ _SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal
 def threads_ended() -> Iterator[None]:
     """End the threads that jobguard has started in the block, and wait for them. A slow one fails no test."""
     seen = set(threading.enumerate())
-    yield
+    with _summarisers_closed():
+        yield
     deadline = time.monotonic() + _PATIENCE_S
     while ours := [each for each in set(threading.enumerate()) - seen if each.name.startswith("jobguard-")]:
         seen.update(ours)  # they may start others before they end
         ending = [thread for thread in ours if _ask_to_end(thread)]
         for thread in filter(threading.Thread.is_alive, ending):
             thread.join(max(deadline - time.monotonic(), 0))
+
+
+@contextmanager
+def _summarisers_closed() -> Iterator[None]:
+    """Close the summarisers that the block starts. Each has a loop of its own, which `_ask_to_end` misses."""
+    start = Summariser.start
+
+    def start_and_close_later(summariser: Summariser) -> None:
+        later.callback(summariser.close)
+        start(summariser)
+
+    with ExitStack() as later, patch.object(Summariser, "start", start_and_close_later):
+        yield
 
 
 def _ask_to_end(thread: threading.Thread) -> bool:

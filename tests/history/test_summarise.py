@@ -22,6 +22,7 @@ from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.summary import trimming
 from jobguard.runs.summary.job_summary import Day, JobDays, JobSummary, Pace, Summarised
+from tests.harness.leftovers import threads_ended
 from tests.harness.stores import eventually
 
 START = datetime(2025, 3, 1, 2, tzinfo=UTC)
@@ -190,3 +191,12 @@ def test_at_the_end_of_a_day_the_last_week_is_compared_with_the_month_before(cli
     assert kv
     assert decode(kv.value, JobSummary).pace == Pace(lately=150, before=60, at_most=60)
     assert [each.state for each in job_health(client).items if each.job == "digest"] == ["slower"]
+
+
+def test_a_summariser_that_a_test_leaves_behind_is_ended(client: Client) -> None:
+    summariser = Summariser(client)
+    with threads_ended():
+        summariser.start()
+        eventually(lambda: summariser._watch)
+    assert summariser._thread._thread is not None
+    assert not summariser._thread._thread.is_alive()
