@@ -108,10 +108,10 @@ test-all: test test-slow test-release setups
 
 test-postgres: all-programs
 	@for store in postgres pgbouncer; do \
-		JOBGUARD_TEST_STORE=$$store $(PYTEST) $(SIDE_BY_SIDE) $(or $(ARGS),tests/parity/test_postgres.py $(addprefix tests/,client etcd locking system fencing body hosts celery doctor)) || exit; done
+		JOBGUARD_TEST_STORE=$$store $(PYTEST) --tier all $(SIDE_BY_SIDE) $(or $(ARGS),tests/parity/test_postgres.py $(addprefix tests/,client etcd locking system fencing body hosts celery doctor)) || exit; done
 
 systemd: $(READY)
-	@$(PYTEST) --capture=no tests/systemd/scenarios.py $(ARGS)
+	@$(PYTEST) --tier all --capture=no tests/systemd/scenarios.py $(ARGS)
 
 setups: all-programs
 	@$(SCRIPT) -m tests.celery.setups $(ARGS)
@@ -141,7 +141,7 @@ fuzz: $(READY)
 	@$(BIN)/python -m tests.fuzz --seconds $(SECONDS) $(if $(SEED),--seed $(SEED))
 
 parity: $(READY)
-	@JOBGUARD_TEST_FACTOR=$(TIMES) $(if $(SEED),JOBGUARD_TEST_SEED=$(SEED)) $(BIN)/python -m pytest tests/parity/test_generated.py tests/parity/test_concurrent.py tests/parity/test_streams.py --timeout 0 $(ARGS)
+	@JOBGUARD_TEST_FACTOR=$(TIMES) $(if $(SEED),JOBGUARD_TEST_SEED=$(SEED)) $(BIN)/python -m pytest --tier all tests/parity/test_generated.py tests/parity/test_concurrent.py tests/parity/test_streams.py --timeout 0 $(ARGS)
 
 check: $(READY)
 	@$(BIN)/ruff format --check .

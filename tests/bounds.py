@@ -66,7 +66,7 @@ def main(only: str | None, tests: tuple[str, ...]) -> None:
     failed = []
     for each in [only] if only else SETS:
         click.echo(f"Installing the {each} versions")
-        pytest = [str(environment(each)), "-m", "pytest", "-p", "no:cacheprovider"]
+        pytest = [str(environment(each)), "-m", "pytest", "--tier=all", "-p", "no:cacheprovider"]
         options = ["--numprocesses", "4", "--dist", "loadfile", "--no-loadscope-reorder"]
         chosen = tests or (CELERY_TESTS if each in BETWEEN else TESTS)
         if subprocess.run([*pytest, *options, *chosen], cwd=ROOT, check=False).returncode:

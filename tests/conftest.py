@@ -25,6 +25,7 @@ from tests.harness.leftovers import process_restored, threads_ended
 from tests.harness.members import run
 from tests.harness.missing import HAS_PROC, MissingHistory, MissingProgram
 from tests.harness.own_processes import for_all_tests
+from tests.harness.process_tree import end_family_on_sigterm
 from tests.harness.seeds import seed_hypothesis
 from tests.harness.stores import IN_PLACE_OF_OURS, Cluster, Kind, Node, etcd, kinds_of, running
 
@@ -32,6 +33,7 @@ pytest_plugins = ["tests.harness.tiers", "tests.harness.repeats"]
 
 # In the background of a shell without job control SIGINT is ignored, and stays so in all processes we start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+end_family_on_sigterm()
 
 # Dozens of processes share the processors, and inherit these. A process that wakes does not interrupt another
 # one, and a real etcd does not keep a second thread spinning. Both would cost more than the work itself.
@@ -94,7 +96,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if "in-memory" not in kinds_of(item) or _fits_in_memory(item)]
     if IN_PLACE_OF_OURS:
         items[:] = filter(_uses_postgres, items)
-    rank = {path: place for place, path in enumerate(longest_first(config.getoption("--tier")))}
+    rank = {path: place for place, path in enumerate(longest_first(config.getoption("--tier") or "first"))}
     items.sort(key=lambda item: rank.get(item.path, len(rank)))
 
 

@@ -55,7 +55,7 @@ def check(out: Path) -> None:
     run(sys.executable, "-m", "twine", "check", "--strict", wheel, sdist)
     run(helm.program(), "lint", "--strict", chart, *helm.options())
     tests = ("tests/cli/test_deploy_examples.py", "tests/processes/test_the_wheel.py")
-    run(sys.executable, "-m", "pytest", "--quiet", *tests, RELEASED_WHEEL=str(wheel))
+    run(sys.executable, "-m", "pytest", "--tier=all", "--quiet", *tests, RELEASED_WHEEL=str(wheel))
 
 
 def main() -> None:

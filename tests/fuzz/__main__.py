@@ -28,7 +28,7 @@ def main() -> int:
 
 def play(seed: int) -> int:
     quiet = ["-q", "--no-header", "--show-capture=no", "--timeout=900", "-x"]
-    command = [sys.executable, "-m", "pytest", "-m", "hypothesis or seeded", *quiet]
+    command = [sys.executable, "-m", "pytest", "--tier=all", "-m", "hypothesis or seeded", *quiet]
     asked = {"FUZZ_TIMES": str(TIMES), "JOBGUARD_TEST_SEED": str(seed), "PYTHONHASHSEED": str(seed)}
     ended = subprocess.run(command, env={**os.environ, **asked}, check=False).returncode
     if ended:

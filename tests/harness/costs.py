@@ -47,11 +47,11 @@ def pytest_terminal_summary(
         file = test.partition("::")[0]
         cpu[file] += float(used)
         wall[file] += float(took)
-    lines = file_costs.lines(config.option.tier or "all", cpu, wall)
+    lines = file_costs.lines(config.option.tier or "first", cpu, wall)
     terminalreporter.section("seconds of CPU time, and in all")
     for line in (*lines[:SHOWN], f"{sum(cpu.values()):6.0f} {sum(wall.values()):6.0f}  all files"):
         terminalreporter.line(line)
     options = config.option
     is_whole = not (options.file_or_dir or options.keyword or options.ignore or options.collectonly)
-    if is_whole and exitstatus == 0 and options.tier:
+    if is_whole and exitstatus == 0 and options.tier not in (None, "all"):
         file_costs.record(options.tier, lines)

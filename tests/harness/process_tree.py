@@ -42,10 +42,33 @@ def run_and_clean_up(command: Sequence[str]) -> int:
     try:
         return _wait_for(subprocess.Popen(command))
     finally:
-        while HAS_PROC and (left := family().keys() - {os.getpid()}):
-            for pid in left:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+        _kill_descendants()
+
+
+def end_family_on_sigterm() -> None:
+    """Let SIGTERM also end all processes below this one, as when an editor stops pytest."""
+
+    def end(number: int, _: object) -> None:
+        adopt_orphans()
+        _kill_descendants()
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+    def restore() -> None:
+        if signal.getsignal(signal.SIGTERM) is end:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    signal.signal(signal.SIGTERM, end)
+    os.register_at_fork(after_in_child=restore)
+
+
+def _kill_descendants() -> None:
+    while HAS_PROC and (left := family().keys() - {os.getpid()}):
+        for pid in left:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        # Another thread may have collected the last child.
+        with suppress(ChildProcessError):
             os.wait()
 
 
