@@ -25,11 +25,13 @@ ARGS   ?=
 SECONDS ?= 60
 TIMES  ?= 20
 SEED   ?=
+# Each of these targets is short for `make bench ARGS=NAME`.
+BENCHMARKS := failover isolation scale lock-crowd config-reads growth isolated-tests viewers subtasks footprint rows schedules database
 
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help redis demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery chaos-network hosts late-writers sim fuzz parity check docs screenshots bench failover isolation scale lock-crowd config-reads growth isolated-tests viewers subtasks footprint rows schedules database release clean
+.PHONY: help redis demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery chaos-network hosts late-writers sim fuzz parity check docs screenshots bench $(BENCHMARKS) release clean
 
 help:
 	@echo "Try it"
@@ -164,44 +166,8 @@ screenshots: $(READY)
 bench: $(READY)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
-failover: $(READY)
-	@$(BIN)/python -m benchmarks.failover $(ARGS)
-
-isolation: $(READY)
-	@$(BIN)/python -m benchmarks.isolation $(ARGS)
-
-scale: $(READY)
-	@$(BIN)/python -m benchmarks.scale $(ARGS)
-
-lock-crowd: $(READY)
-	@$(BIN)/python -m benchmarks.lock_crowd $(ARGS)
-
-config-reads: $(READY)
-	@$(BIN)/python -m benchmarks.config_reads $(ARGS)
-
-isolated-tests: $(READY)
-	@$(BIN)/python -m benchmarks.isolated_tests
-
-growth: $(READY)
-	@$(BIN)/python -m benchmarks.growth $(ARGS)
-
-viewers: $(READY)
-	@$(BIN)/python -m benchmarks.viewers $(ARGS)
-
-subtasks: $(READY)
-	@$(BIN)/python -m benchmarks.subtasks $(ARGS)
-
-footprint: $(READY)
-	@$(BIN)/python -m benchmarks.footprint $(ARGS)
-
-database: $(READY)
-	@$(BIN)/python -m benchmarks.database $(ARGS)
-
-rows: $(READY)
-	@$(BIN)/python -m benchmarks.rows $(ARGS)
-
-schedules: $(READY)
-	@$(BIN)/python -m benchmarks.many_schedules $(ARGS)
+$(BENCHMARKS): $(READY)
+	@$(BIN)/python -m benchmarks $@ $(ARGS)
 
 clean:
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -1,1 +1,1 @@
-"""Measure jobguard. `make help` lists the commands, and `__main__.py` is `make bench`."""
+"""Measure jobguard. `make bench ARGS=--help` lists the benchmarks, and `__main__.py` is `make bench`."""

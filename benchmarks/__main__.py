@@ -7,9 +7,11 @@ make bench ARGS="--against main"                the CPU time of a run, compared 
 make bench ARGS="--against ."                   the noise of that comparison
 make bench ARGS="--against . --plant 0.3"       whether it finds a cost of 0.3 ms in each run
 make bench ARGS=--quick                         only whether it still runs
+make bench ARGS="failover --rounds 3"           another benchmark, by its name, with its own options
 """
 
 import argparse
+import os
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -22,6 +24,22 @@ from benchmarks.systems import ROOT, Jobguard, System, available
 from benchmarks.turns import WIDEST, WIDEST_AROUND_ONE, Turns
 
 PARTS = "burst", "crash", "tasks", "requests"
+MODULES = {
+    "config-reads": "config_reads",
+    "database": "database",
+    "failover": "failover",
+    "footprint": "footprint",
+    "growth": "growth",
+    "isolated-tests": "isolated_tests",
+    "isolation": "isolation",
+    "lock-crowd": "lock_crowd",
+    "rows": "rows",
+    "scale": "scale",
+    "schedules": "many_schedules",
+    "subtasks": "subtasks",
+    "viewers": "viewers",
+}
+"""The other benchmarks, by their names. Each is a program of its own."""
 RESULTS = Path(__file__).with_name("RESULTS.md")
 INTRODUCTION = f"""# Benchmark results
 
@@ -35,6 +53,8 @@ spans a factor above {WIDEST:g}, or includes 1 and spans a factor above {WIDEST_
 
 
 def main() -> None:
+    if sys.argv[1:] and (module := MODULES.get(sys.argv[1])):
+        os.execv(sys.executable, [sys.executable, "-m", f"benchmarks.{module}", *sys.argv[2:]])
     options = _parse()
     plan = QUICK if options.quick else FULL
     if options.jobs or options.rounds:
@@ -106,6 +126,7 @@ def _parse() -> argparse.Namespace:
         prog="make bench", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
+    add("name", nargs="?", choices=MODULES, metavar="NAME", help="another benchmark: %(choices)s")
     add("--only", action="append", choices=PARTS, help="measure only this part; may be repeated")
     add("--quick", action="store_true", help="use tiny sizes, whose figures mean nothing")
     add("--jobs", type=_positive, help="how many jobs are due in the burst")
@@ -116,6 +137,8 @@ def _parse() -> argparse.Namespace:
     add("--plant", type=float, default=0.0, metavar="MS", help="for --against, add CPU time to our runs")
     add("--folder", type=Path, default=ON_DISK, help=f"a folder on the disk to measure (default: {ON_DISK})")
     options = parser.parse_args()
+    if options.name:
+        parser.error(f"put the name {options.name} before all options")
     if options.against and options.only not in (None, ["burst"]):
         parser.error("--against compares only the burst, so leave out --only")
     if (options.nodes or options.plant) and not options.against:

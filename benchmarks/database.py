@@ -1,8 +1,8 @@
 """What a store in PostgreSQL costs, and how it compares with Procrastinate on the same kind of server.
 
-make database                             all parts except `size`: about a quarter of an hour
-make database ARGS="--only idle"          one part
-make database ARGS="--only size"          an hour of 20 runs a second, which fails if the tables keep growing
+make bench ARGS=database                        all parts except `size`: about a quarter of an hour
+make bench ARGS="database --only idle"          one part
+make bench ARGS="database --only size"          an hour of 20 runs a second; fails if the tables keep growing
 """
 
 import argparse
@@ -96,7 +96,9 @@ def size(session: Session, minutes: float) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(
-        prog="make database", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="make bench ARGS=database",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--only", action="append", choices=PARTS, help="measure only this part")
     parser.add_argument("--jobs", type=int, default=1000, help="how many jobs are due at once")

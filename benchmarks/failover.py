@@ -1,9 +1,9 @@
 """Time without a successful put while the leader dies, hangs, is cut off or stops: ours beside a real etcd.
 
-    make failover                             # the table of docs/performance.md, about five minutes
-    make failover ARGS="--rounds 3 SIGSTOP"   # less of it
-    make failover ARGS="logins --against 11e1b162"   # the locks that 500 clients lose: see lock_holders.py
-    make failover ARGS="logins --tls --clients 1000"
+    make bench ARGS=failover                        # the table of docs/performance.md, about five minutes
+    make bench ARGS="failover --rounds 3 SIGSTOP"   # less of it
+    make bench ARGS="failover logins --against 11e1b162"   # the locks that 500 clients lose: lock_holders.py
+    make bench ARGS="failover logins --tls --clients 1000"
 
 Three processes of each store with default timeouts are up at once and take turns, so that a machine that
 slows down slows both; only the one whose turn it is has load and faults. etcd is Debian's build.

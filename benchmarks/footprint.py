@@ -1,4 +1,4 @@
-"""The memory and the start of a worker and a beat, compared with plain Celery: `make footprint`.
+"""The memory and the start of a worker and a beat, compared with plain Celery: `make bench ARGS=footprint`.
 
 Memory is the proportional set size (PSS) of a process and its pool, after a hundred scheduled runs. It counts
 a shared page once. A start is measured in CPU time, until the process is ready. The resident size (RSS) of

@@ -1,6 +1,6 @@
 """How the CPU time of masking and of three pages grows with ten times the input.
 
-    python -m benchmarks.growth        # about a minute
+    make bench ARGS=growth        # about a minute
 
 It fails if a time grows more than twelvefold. The store has its own process, whose time does not count.
 """

@@ -1,4 +1,4 @@
-"""Measure what `jobguard_isolate` adds to a test: `make isolated-tests`.
+"""Measure what `jobguard_isolate` adds to a test: `make bench ARGS=isolated-tests`.
 
 Each turn is a whole run of pytest, so the figures include a share of its start.
 """

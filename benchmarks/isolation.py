@@ -1,7 +1,7 @@
 """What puts cost while another client misbehaves, or only asks for much: ours beside a real etcd, in one run.
 
-    make isolation                          # about five minutes
-    make isolation ARGS="--rounds 5"        # less of it
+    make bench ARGS=isolation                     # about five minutes
+    make bench ARGS="isolation --rounds 5"        # less of it
 
 Three nodes of each store are up at once and take turns. The puts are one after the other on one connection,
 at the leader. In each round every neighbour has its turn, and nobody has one too, so that a machine that

@@ -1,7 +1,7 @@
 """Count the locks that are lost in a failover of a store from `cluster init`, whose clients log in.
 
 Each client has its own login, and holds one lock. A restarted node knows no token, so all log in at once.
-`make failover` runs this file as a script, so that it can use the client and the store of another build.
+failover.py runs this file as a script, so that it can use the client and the store of another build.
 
 Each process stands for a host, and has its own session, because Linux divides CPU time between sessions.
 Clients use TLS only with `--tls`, because the handshakes of 500 hosts can exhaust one small machine.

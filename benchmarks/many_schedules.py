@@ -1,7 +1,7 @@
 """What 100,000 schedules that were added at run time cost: adding, one change, a takeover, pages and memory.
 
-    make schedules                          # five to ten minutes
-    make schedules ARGS="--jobs 10000"
+    make bench ARGS=schedules                     # five to ten minutes
+    make bench ARGS="schedules --jobs 10000"
 
 Three nodes, two beats and the web UI share this machine. Each job is due once a day, and none during the run.
 """

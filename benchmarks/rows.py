@@ -1,7 +1,7 @@
 """What thousands of rows of django-celery-beat cost an idle leading beat, and how soon an edit takes effect.
 
-    make rows                               # about three minutes
-    make rows ARGS="--rows 20000"
+    make bench ARGS=rows                          # about three minutes
+    make bench ARGS="rows --rows 20000"
 
 The rows are in SQLite, so the beat's CPU time includes the database's work. None is due during the run. For
 comparison, the same beat then runs without jobguard.

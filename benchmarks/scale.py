@@ -1,7 +1,7 @@
 """A node with a million keys: how soon it serves, what memory it takes, whether another catches up with it.
 
-    make scale                                            # about three minutes
-    make scale ARGS="--revisions 10000000 --folder big"   # with a past; a folder is kept, and used again
+    make bench ARGS=scale                                       # about three minutes
+    make bench ARGS="scale --revisions 10000000 --folder big"   # with a past; the folder is used again
 
 The file is written by the node's own storage, batch by batch, without a node around it; everything else is
 the program itself, in processes of its own. One node starts on the file, after it was killed. Then a second

@@ -1,4 +1,4 @@
-"""What a fan-out costs with jobguard, compared with plain Celery: `make subtasks`.
+"""What a fan-out costs with jobguard, compared with plain Celery: `make bench ARGS=subtasks`.
 
 One task sends empty subtasks with `delay()`, and the same prefork worker runs them. They keep no results, so
 plain Celery is at its fastest. A plain worker and one with jobguard take short turns.

@@ -1,7 +1,7 @@
 """The first page of the web UI while many people look at it: how long it takes, and what it costs others.
 
-    make viewers                               # about a minute and a half
-    make viewers ARGS="--viewers 100"
+    make bench ARGS=viewers                          # about a minute and a half
+    make bench ARGS="viewers --viewers 100"
 
 A store has 5,000 jobs with 100,000 ended runs, and more runs end all the time. Each viewer has the page open,
 so it fetches the page every two seconds, as the page's own script does. Beside them, one client asks for a

@@ -6,8 +6,8 @@
 | slow | have the marker `slow`, or repeat a test on PostgreSQL or in memory | `make test-slow` |
 | release | have the marker `release`, or repeat a test on a real etcd | `make test-release` |
 
-Without `--tier`, a folder runs its first tier, and a file the earliest tier in which it has tests. A test that
-is named by its id always runs. `--tier all` runs every test.
+Without `--tier`, a folder runs its first tier, and a file the earliest tier in which it has tests. A test
+that is named by its id always runs. `--tier all` runs every test.
 
 Invariant: a test without a marker starts no process, apart from the servers that all tests share.
 """

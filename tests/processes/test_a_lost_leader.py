@@ -1,6 +1,6 @@
 """The leader goes, one way or another, under load, and its clients hardly notice.
 
-`make failover` measures the same beside a real etcd.
+`make bench ARGS=failover` measures the same beside a real etcd.
 """
 
 import signal

@@ -1,6 +1,6 @@
 """A client that hangs, asks for everything or sends half a request does not block the others.
 
-`make isolation` measures how much it delays them. tests/store/api/test_slices.py counts the turns
+`make bench ARGS=isolation` measures how much it delays them. tests/store/api/test_slices.py counts the turns
 that others get during a large answer.
 """
 
