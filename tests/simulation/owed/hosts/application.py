@@ -44,7 +44,7 @@ class Application:
         # These servers end right after `shutdown`, without waiting for their job, as uvicorn does.
         self.hasty: set[SimProcess] = set()
         self._shutting_down: set[SimProcess] = set()
-        self.at_work: dict[SimProcess, Call] = {}
+        self.at_work: dict[SimProcess, list[Call]] = {}
 
     def start_servers(self) -> None:
         while self._script.starter == "apscheduler" and len(self.servers) < self._script.hosts:
@@ -63,7 +63,7 @@ class Application:
         if process in self._shutting_down:
             self._ledger.spans.append(Span("shutdown", now(), now()))
         self.servers.pop(process, None)
-        if call := self.at_work.pop(process, None):
+        for call in self.at_work.pop(process, ()):
             call.ended, call.how = now(), "killed"
 
     def _serve(self, stop: threading.Event) -> None:
@@ -107,12 +107,16 @@ class Application:
         for piece in range(first, PIECES):
             call = Call(JOB, due_of(run.nominal_time), bool(run.nominal_time.microsecond), piece, now())
             self._ledger.calls.append(call)
-            self.at_work[process] = call
+            self.at_work.setdefault(process, []).append(call)
             try:
                 self._do(call)
             finally:
-                self.at_work.pop(process, None)
+                self._note_end(process, call)
         self._ledger.spans.append(Span(f"return of {due_of(run.nominal_time):.0f}", now(), now()))
+
+    def _note_end(self, process: SimProcess, call: Call) -> None:
+        if others := [other for other in self.at_work.pop(process, ()) if other is not call]:
+            self.at_work[process] = others
 
     def _do(self, call: Call) -> None:
         time.sleep(PIECE_S)

@@ -39,6 +39,15 @@ SCENES = {
     "restart_in_a_pause": _scene((611, "pause", 400), (619, "restart", 2), resumable=True),
     "restarts": _scene((611, "restart", 2), (1211, "restart", 2)),
     "restart_of_a_rare_job": _scene((611, "restart", 2), is_rare=True),
+    "restart_during_two_runs": _scene(
+        (603, "hang", 12),
+        (1180, "stopped_repeat", 0),
+        (1219, "restart", 2),
+        stand_by=False,
+        hosts=3,
+        trigger="interval",
+        reminder=604,
+    ),
     "new_time_in_its_deploy": _scene((1180, "roll", 200), (1203, "edit", 200)),
     "stop_after_a_hang": _scene((603, "hang", 20), (619, "kill", 2), (627, "stopped_repeat", 0)),
 }
