@@ -18,7 +18,8 @@ ROOT = Path(__file__).parents[1]
 BETWEEN = {f"celery-{release}": f"celery=={release}.*" for release in ("5.4", "5.5", "5.6")}
 SETS = ("lowest", *BETWEEN, "newest")
 WITH_THE_LOWEST_CELERY = ("kombu==5.3.4", "billiard==4.2.0", "redis==5.0.1")  # as at its release
-LOWEST_DJANGO = "django==4.2.*"  # no extra names it, because a site brings its own
+# No extra for users names these, because an application brings its own.
+LOWEST_OF_APPLICATIONS = ("django==4.2.*", "apscheduler==3.11.0")
 CELERY_TESTS = ("tests/celery",)
 TESTS = (
     "tests/released/test_surface.py",
@@ -27,9 +28,13 @@ TESTS = (
     "tests/cli",
     "tests/webui",
     "tests/django",
+    "tests/apscheduler",
+    "tests/locking",
+    "tests/body",
+    "tests/testing",
     *CELERY_TESTS,
 )
-"""What leans on dependencies: the client, the store's API, commands, pages, Django, beats and workers."""
+"""These parts lean on dependencies, and several use their private names."""
 
 
 def lowest() -> Iterator[str]:
@@ -40,7 +45,7 @@ def lowest() -> Iterator[str]:
         name, bound = re.fullmatch(r"([\w-]+)>=([\w.]+).*", each).groups()  # type: ignore[union-attr]
         yield f"{name}=={bound}"
     yield from WITH_THE_LOWEST_CELERY
-    yield LOWEST_DJANGO
+    yield from LOWEST_OF_APPLICATIONS
 
 
 def environment(called: str) -> Path:
