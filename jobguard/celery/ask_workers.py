@@ -1,4 +1,4 @@
-"""Ask the workers which tasks they can run and which they guard, and the broker how long a queue is.
+"""Ask the workers which tasks they can run and which they guard.
 
 Celery's remote control reaches every program on the broker, also beats, and workers of other projects. If a
 worker takes a message from its queue and does not know the task, it throws the message away.
@@ -9,8 +9,7 @@ Invariant: a question's connection has timeouts. Celery's own have none, and wou
 master that has frozen, even after Sentinel has replaced it.
 """
 
-from bisect import bisect
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any
@@ -19,8 +18,9 @@ from celery import Celery
 from celery.exceptions import QueueNotFound
 from kombu import pools
 from kombu.exceptions import ContentDisallowed, OperationalError
-from kombu.transport import virtual
 
+from jobguard.celery.ask_broker import connection_error
+from jobguard.celery.broker_link import connection_with_timeouts
 from jobguard.celery.compat import control_without_pool
 from jobguard.inputs.masking import error_text
 
@@ -41,13 +41,6 @@ SPARED = "jobguard_spared"
 PROMISE = "jobguard_promise"
 CLOCK = "jobguard_clock"
 """Two commands and an argument of `ping`, for bodies that outlive their lease: see spared_time.py."""
-
-_BROKER_ANSWER_S = 5.0
-# These are the transport options that limit a wait. The client of SQS has limits by default.
-_TIMEOUTS = {"redis": ("socket_timeout", "socket_connect_timeout"), "amqp": ("read_timeout", "write_timeout")}
-
-_VISIBILITY_S = {"sqs": 1800.0, "amqp": 0.0}
-_REDIS_VISIBILITY_S = 3600.0
 
 UNSEEN_WORKERS = "A worker without jobguard would go unnoticed, so a lost message is not sent again"
 SAY_ALL_GUARDED = "set JOBGUARD_ALL_WORKERS_GUARDED=1 for the beats once every worker has jobguard"
@@ -238,81 +231,3 @@ def queue_names(queues: Iterable[Mapping[str, Any]]) -> frozenset[str]:
 
 def task_names(tasks: Iterable[str]) -> frozenset[str]:
     return frozenset(text.partition(" [")[0] for text in tasks)
-
-
-# --- the broker ---
-
-
-def connection_with_timeouts(app: Celery) -> Any:
-    """Return an unopened connection that gives up on a silent broker. The app's own timeouts come first."""
-    chosen = app.conf.broker_transport_options or {}
-    timeouts = {name: chosen.get(name) or _BROKER_ANSWER_S for name in _TIMEOUTS.get(broker_kind(app), ())}
-    return app.connection_for_write(transport_options=timeouts)
-
-
-def connection_error(app: Celery) -> Exception | None:
-    """Return why a new connection does not reach the broker, or None if the broker answers."""
-    # With predefined queues, kombu calls SQS only to use one of them.
-    predefined = (app.conf.broker_transport_options or {}).get("predefined_queues") or ()
-    with connection_with_timeouts(app) as connection:
-        try:
-            connection.ensure_connection(max_retries=0)
-        except Exception as error:  # noqa: BLE001 - a refused login is no connection error for kombu
-            return error
-        try:
-            _length(connection, next(iter(predefined), None))
-        except Exception as error:  # noqa: BLE001 - other errors are answers, such as a missing permission
-            return error if isinstance(error, (OperationalError, *connection.connection_errors)) else None
-    return None
-
-
-def queue_lengths(app: Celery, queues: Iterable[str | None]) -> dict[str | None, int | None]:
-    """Return how many messages wait in each queue, at any priority; None if the broker does not say."""
-    with connection_with_timeouts(app) as connection:
-        connection.ensure_connection(max_retries=0)
-        return {queue: _length(connection, queue) for queue in queues}
-
-
-def _length(connection: Any, queue: str | None) -> int | None:
-    # Each queue gets its own channel, because RabbitMQ closes a channel after an error.
-    with connection.channel() as channel:
-        if queue is None:
-            return None
-        try:
-            # Kombu's passive declaration finds no queue on Redis if the keys have a prefix.
-            passive = not isinstance(channel, virtual.Channel)
-            return int(channel.queue_declare(queue, passive=passive).message_count)
-        except connection.connection_errors:
-            raise
-        except Exception as error:  # noqa: BLE001 - such as a missing permission, in each transport's words
-            return 0 if getattr(error, "reply_code", None) == 404 else None
-
-
-def broker_kind(app: Celery) -> str:
-    """Return kombu's name for the kind of the app's broker, such as "redis", "amqp" or "sqs"."""
-    with app.connection_for_write() as connection:
-        return str(connection.transport.driver_type)
-
-
-def redelivery_s(app: Celery, kind: str = "") -> float:
-    """Return how long the broker takes to deliver the unacknowledged messages of a dead worker again."""
-    default = _VISIBILITY_S.get(kind or broker_kind(app), _REDIS_VISIBILITY_S)
-    # Kombu reads the timeout only from the transport options.
-    chosen = (app.conf.broker_transport_options or {}).get("visibility_timeout")
-    return default and float(chosen or default)
-
-
-def urgency(app: Celery, queue: str) -> Callable[[int], int]:
-    """Return a function that ranks the priorities of a queue. A higher rank is delivered first."""
-    kind = broker_kind(app)
-    declared = app.amqp.queues.get(queue)
-    if kind == "redis":
-        steps = (app.conf.broker_transport_options or {}).get("priority_steps", (0, 3, 6, 9))
-        return lambda priority: -bisect(steps, priority)
-    if kind != "amqp" or declared is None:
-        return lambda _: 0
-    arguments = declared.queue_arguments or {}
-    if arguments.get("x-queue-type") == "quorum":
-        return lambda priority: priority
-    highest = int(declared.max_priority or arguments.get("x-max-priority") or 0)
-    return lambda priority: min(priority, highest)

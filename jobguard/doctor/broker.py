@@ -9,14 +9,10 @@ from celery import Celery
 from celery.backends.base import DisabledBackend
 from celery.exceptions import ImproperlyConfigured
 
-from jobguard.celery.ask_workers import (
-    WorkerNode,
-    connection_with_timeouts,
-    redelivery_s,
-    route_of,
-    task_names,
-)
+from jobguard.celery.ask_broker import redelivery_s
+from jobguard.celery.ask_workers import WorkerNode, route_of, task_names
 from jobguard.celery.beat.schedule.job import ScheduledJob
+from jobguard.celery.broker_link import connection_with_timeouts
 from jobguard.celery.task.options.call_limit_option import OPTION
 from jobguard.doctor.findings import Finding, failed, passed, warned
 from jobguard.observe.wording import named

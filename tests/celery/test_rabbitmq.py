@@ -7,7 +7,7 @@ import pytest
 from celery import Celery
 from kombu import Exchange, Queue
 
-from jobguard.celery.ask_workers import connection_error
+from jobguard.celery.ask_broker import connection_error
 from jobguard.runs.records.run import Open, Verdict
 from tests.harness import rabbitmq
 from tests.harness.beats import PATIENT, Message, beats

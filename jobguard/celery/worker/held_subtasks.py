@@ -12,7 +12,7 @@ from weakref import ref
 
 from celery.worker import state as worker_state
 
-from jobguard.celery.ask_workers import redelivery_s
+from jobguard.celery.ask_broker import redelivery_s
 from jobguard.celery.compat import Request
 from jobguard.runs.records.subtasks import Holding, Origin, Subtask
 

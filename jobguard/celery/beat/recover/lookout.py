@@ -14,7 +14,8 @@ from celery import Celery
 from celery.utils.log import get_logger
 from msgspec.structs import replace
 
-from jobguard.celery.ask_workers import REPORTS, ask, queue_lengths, queue_names, why_no_remote_control
+from jobguard.celery.ask_broker import queue_lengths
+from jobguard.celery.ask_workers import REPORTS, ask, queue_names, why_no_remote_control
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.etcd.txn import put_op
 from jobguard.observe.reader import Reader

@@ -16,20 +16,19 @@ from itertools import product
 from celery import Celery
 from celery.utils.log import get_logger
 
+from jobguard.celery.ask_broker import queue_lengths, urgency
 from jobguard.celery.ask_workers import (
     SAY_ALL_GUARDED,
     UNSEEN_WORKERS,
     TaskRoute,
     WorkerNode,
     ask,
-    broker_kind,
     find_workers,
-    queue_lengths,
     route_of,
-    urgency,
     why_no_remote_control,
 )
 from jobguard.celery.beat.schedule.job import ScheduledJob
+from jobguard.celery.broker_link import broker_kind
 from jobguard.celery.worker.remote_control import RECEIVED
 from jobguard.celery.worker.worker_entry import HELD_S
 from jobguard.client import Client

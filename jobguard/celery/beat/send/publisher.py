@@ -30,7 +30,7 @@ from celery.utils.log import get_logger
 from kombu.exceptions import EncodeError, OperationalError
 
 from jobguard.celery import compat, send_locks
-from jobguard.celery.ask_workers import connection_error
+from jobguard.celery.ask_broker import connection_error
 from jobguard.celery.beat.schedule.entries import stored_entry
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.send.allowed_tasks import AllowedTasks

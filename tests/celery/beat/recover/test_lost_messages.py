@@ -18,15 +18,8 @@ from kombu.exceptions import ContentDisallowed, OperationalError
 from msgspec import structs
 
 from jobguard.celery import ask_workers
-from jobguard.celery.ask_workers import (
-    TaskRoute,
-    WorkerNode,
-    ask,
-    can_be_asked,
-    queue_lengths,
-    route_of,
-    urgency,
-)
+from jobguard.celery.ask_broker import queue_lengths, urgency
+from jobguard.celery.ask_workers import TaskRoute, WorkerNode, ask, can_be_asked, route_of
 from jobguard.celery.beat.recover import lost_messages, message_search
 from jobguard.celery.beat.recover.lost_messages import LostMessages
 from jobguard.celery.worker import remote_control
