@@ -24,6 +24,13 @@ _KEY = re.compile(
     rf"(?:\) (?=already exists|is not present|is still ref|is duplicated)|{_END})",
     re.DOTALL,
 )
+# The server may translate those sentences, and the driver their label. Only the brackets stay the same.
+_DETAIL = (
+    r"(?:(?:\n|\\n)(?:D[EÉ]T{1,2}A[A-Z]{2,3}|ПОДРОБНОСТИ|ДЕТАЛІ|დეტალი|상세정보|描述|詳情|详情) ?:|'D':) "
+    r"(?![^\n]{0,700}\[values left out\])[^\n(]{0,200}"
+)
+_TRANSLATED_KEY = re.compile(rf"({_DETAIL}\([^\n=]{{1,500}}\)=)\(.*?{_END}", re.DOTALL)
+_TRANSLATED_ROW = re.compile(rf"({_DETAIL})\([^)]{{0,200}}, .*?{_END}", re.DOTALL)
 # It also quotes the statement's line, above a caret. In an error's repr, the line breaks are escaped.
 _LINE = re.compile(r"((?:\n|\\n)LINE \d+: ).*(?:\n *\^)?")
 # These come last, and may have a statement, its parameters, or a row of COPY.
@@ -38,7 +45,7 @@ def without_rows(error: str) -> str:
     """Leave out the statement and the values that a database's error quotes, because they may be personal."""
     error = _STATEMENT.sub("[statement left out]", error)
     error = _LINE.sub(r"\1[left out]", error)
-    for quoting in (_FAILING_ROW, _KEY, _CONTEXT):
+    for quoting in (_FAILING_ROW, _KEY, _TRANSLATED_KEY, _TRANSLATED_ROW, _CONTEXT):
         error = quoting.sub(r"\1[values left out] ", error)
     return error.rstrip()
 

@@ -73,3 +73,34 @@ def test_the_values_that_postgresql_quotes_are_left_out(detail: str, shown: str)
     error = f"DataError: no\n{detail}"
     assert without_rows(error) == without_rows(without_rows(error)) == f"DataError: no\n{shown}"
     assert "zoe" not in without_rows(repr(error))
+
+
+@pytest.mark.parametrize(
+    ("detail", "kept"),
+    [
+        (
+            "DETAIL:  Schlüssel »(lower(a), b)=(zoe, 7)« existiert bereits.",
+            "DETAIL:  Schlüssel »(lower(a), b)=",
+        ),
+        ('ПОДРОБНОСТИ:  Ключ "(a)=(x\nzoe)" уже существует.', 'ПОДРОБНОСТИ:  Ключ "(a)='),
+        ("DETAIL:  (a)=(zoe) 키가 이미 있습니다.", "DETAIL:  (a)="),
+        ("DÉTAIL : La ligne en échec contient (7, zoe).", "DÉTAIL : La ligne en échec contient "),
+        ("DETAIL:  失敗した行は(7, zoe)を含みます", "DETAIL:  失敗した行は"),
+    ],
+)
+def test_these_values_are_left_out_in_any_language(detail: str, kept: str) -> None:
+    error = f"IntegrityError: no\n{detail}"
+    assert (
+        without_rows(error)
+        == without_rows(without_rows(error))
+        == f"IntegrityError: no\n{kept}[values left out]"
+    )
+    assert "zoe" not in without_rows(repr(error))
+
+
+@pytest.mark.parametrize(
+    "error",
+    ["ValueError: (rows, columns)=(3, 4)", "deadlock\nDETAIL:  Process 7 waits for a lock on tuple (0,1)."],
+)
+def test_other_brackets_stay(error: str) -> None:
+    assert without_rows(error) == error
