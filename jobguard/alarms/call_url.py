@@ -18,21 +18,30 @@ import urllib3
 from urllib3.exceptions import HTTPError
 
 CALL_TIMEOUT_S = 10.0
+_BODY_READ = 32
+_FINAL_STATUSES = (401, 403, 410)
+"""404 is not among them, because proxies also answer so while a service restarts."""
 
 
 class NotTaken(Exception):
     """The other side did not accept a request. The text says why, without the URL, which may be secret.
 
-    `retry_after` is how many seconds it has asked us to wait.
+    `retry_after` is how many seconds it has asked us to wait. If `is_final`, waiting will not help.
     """
 
-    def __init__(self, why: str, retry_after: float = 0.0) -> None:
+    def __init__(self, why: str, retry_after: float = 0.0, *, is_final: bool = False) -> None:
         super().__init__(why)
         self.retry_after = retry_after
+        self.is_final = is_final
 
 
-def call(url: str, method: str = "GET", body: bytes | None = None, headers: Mapping[str, str] = {}) -> None:
-    """Send a request. Raises NotTaken unless the answer is a success."""
+def refusal(status: int, retry_after: float = 0.0) -> NotTaken:
+    hint = ", and no redirect is followed" if 300 <= status < 400 else ""
+    return NotTaken(f"it answered {status}{hint}", retry_after, is_final=status in _FINAL_STATUSES)
+
+
+def call(url: str, method: str = "GET", body: bytes | None = None, headers: Mapping[str, str] = {}) -> bytes:
+    """Send a request, and return how the answer to a GET begins. Raises NotTaken unless it is a success."""
     named = {"User-Agent": f"jobguard/{version('jobguard')}", **_login(url), **headers}
     try:
         with (
@@ -42,13 +51,21 @@ def call(url: str, method: str = "GET", body: bytes | None = None, headers: Mapp
             answer = pool.request(
                 method, url, body=body, headers=named, redirect=False, preload_content=False
             )
-            # Do not read the body. Only the status counts, and the body may have any length.
+            start = _start_of(answer) if method == "GET" else b""
             answer.close()
     except (HTTPError, OSError) as error:
         raise NotTaken(_reason(error)) from None
     if not 200 <= answer.status < 300:
-        hint = ", and no redirect is followed" if 300 <= answer.status < 400 else ""
-        raise NotTaken(f"it answered {answer.status}{hint}", _retry_after(answer))
+        raise refusal(answer.status, _retry_after(answer))
+    return start
+
+
+def _start_of(answer: "urllib3.BaseHTTPResponse") -> bytes:
+    """Read only the first bytes, because a body may have any length. If it breaks off, the status counts."""
+    try:
+        return answer.read(_BODY_READ)
+    except (HTTPError, OSError):
+        return b""
 
 
 def _login(url: str) -> dict[str, str]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from hashlib import sha256
 from typing import Any
 
-from jobguard.alarms.call_url import NotTaken, libraries_silenced
+from jobguard.alarms.call_url import NotTaken, libraries_silenced, refusal
 from jobguard.alarms.plain_text import fitted
 from jobguard.runs.records.alarm import Message
 
@@ -23,7 +23,7 @@ ThroughApprise = Callable[[str], None]
 
 
 def _pagerduty(plugin: Any, message: Message, _: ThroughApprise) -> None:
-    """Use the Events API v2, because Apprise 1.9 has no key for duplicates, and cannot resolve."""
+    """Use the Events API v2, because Apprise 1 has no key for duplicates, and cannot resolve."""
     action = _action(message, "trigger", "acknowledge", "resolve")
     event: dict[str, Any] = {
         "routing_key": plugin.integration_key,
@@ -114,4 +114,4 @@ def _post(plugin: Any, url: str, body: Mapping[str, Any], authorization: str) ->
     except (OSError, ValueError) as error:
         raise NotTaken(f"the request failed with {type(error).__name__}") from None
     if not 200 <= answer.status_code < 300:
-        raise NotTaken(f"it answered {answer.status_code}")
+        raise refusal(answer.status_code)

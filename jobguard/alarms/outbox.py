@@ -23,9 +23,10 @@ from jobguard.etcd.wire import RequestOp
 from jobguard.jobs.policy import NOTHING, About
 from jobguard.observe.reader import Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
+from jobguard.observe.wording import some_of
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Message, Receipt
-from jobguard.runs.records.encoding import Record, encode
+from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.transaction_parts import TOGETHER, Fence, only_if
 from jobguard.system.struct_types import build_decoders, structs_in
 
@@ -33,6 +34,10 @@ logger = logging.getLogger("jobguard.alarms")
 
 KEPT = timedelta(days=1)
 """For how long a message is tried again."""
+
+DEAD_AFTER = timedelta(minutes=10)
+"""A receiver may fail for this long before the others hear of it, because greylisting takes minutes."""
+_TITLES_NAMED = 8
 
 _PAUSE_S = (5.0, 300.0)
 """The shortest and the longest pause between two tries. In between, it is a fifth of the message's age."""
@@ -123,6 +128,8 @@ class Outbox(Generic[Item]):
         self._next_try: dict[str, float] = {}
         self._quiet_until = 0.0
         self._failure: Receipt | None = None
+        # The receiver has refused these messages, and has then accepted another one.
+        self._passed_over: set[str] = set()
 
     def put(self, item: Item) -> RequestOp:
         """Return the operation that adds a message to this outbox."""
@@ -145,9 +152,24 @@ class Outbox(Generic[Item]):
                 self._forget(fence, stands_for, *delivered(self._keys, self.name))
             else:
                 if self._failure:
-                    note = put_op(self._keys.undelivered(self.name), encode(self._failure))
-                    write(self._client, fence, note)
+                    self._record(fence, self._failure, item)
                 return
+
+    def _record(self, fence: Fence, failure: Receipt, refused: Item) -> None:
+        """Store that the receiver is failing. The stored time stays, because the sender may have changed."""
+        key = self._keys.undelivered(self.name)
+        stored = first_readable([self._client.get(key)], Receipt) or Receipt(at=failure.at)
+        seems_dead = failure.is_dead or datetime.now(UTC) - stored.at >= DEAD_AFTER
+        is_dead = stored.is_dead or (seems_dead and refused.id not in self._passed_over)
+        newest_first = sorted(self._stored.records.values(), key=lambda item: item.at, reverse=True)
+        titles = list(dict.fromkeys(item.summary for item in newest_first))
+        receipt = Receipt(
+            at=stored.at,
+            error=failure.error,
+            is_dead=is_dead,
+            waiting=some_of(titles[:_TITLES_NAMED], len(titles)),
+        )
+        write(self._client, fence, put_op(key, encode(receipt)))
 
     def _forget(self, fence: Fence, items: Sequence[Item], *also: RequestOp) -> None:
         deletes = [delete_op(self._keys.key(self._prefix, item.id)) for item in items]
@@ -199,19 +221,21 @@ class Outbox(Generic[Item]):
         """Send a message if it is due. Return whether it was accepted."""
         if not self._is_due(item):
             return False
+        began = datetime.now(UTC)
         try:
             self._deliver(item)
         except NotTaken as error:
-            self._put_off(item, error)
+            self._put_off(item, error, began)
             return False
         if self._failure:
             logger.info("jobguard: %s accepts alarms again", self.name)
+            self._passed_over = set(self._next_try)
             self._next_try.clear()
         self._failure = None
         self._accepted_at.append(time.monotonic())
         return True
 
-    def _put_off(self, item: Item, error: NotTaken) -> None:
+    def _put_off(self, item: Item, error: NotTaken, began: datetime) -> None:
         now = datetime.now(UTC)
         (shortest, longest) = _PAUSE_S
         pause = min(max((now - item.at).total_seconds() / 5, shortest), longest)
@@ -219,7 +243,7 @@ class Outbox(Generic[Item]):
         self._quiet_until = time.monotonic() + min(error.retry_after, _RETRY_AFTER_MAX_S)
         if self._failure is None:
             logger.warning("jobguard: %s is not accepting alarms: %s", self.name, error)
-        self._failure = Receipt(at=self._failure.at if self._failure else now, error=str(error))
+        self._failure = Receipt(at=began, error=str(error), is_dead=error.is_final)
 
 
 def _summed_up(

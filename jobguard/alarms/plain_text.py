@@ -101,6 +101,16 @@ def fitted(text: str, room: int) -> str:
     return _cut(first, room - len(kept)) + kept
 
 
+def fitted_with_link(text: str, room: int, link: str) -> str:
+    """Do what `fitted` does, but let a text that is cut have the `link` to the whole story."""
+    shortened = fitted(text, room)
+    rest = room - len(f"\n{link}")
+    if shortened == text or link in shortened or rest < 1:
+        return shortened
+    kept, mark, more = fitted(text, rest).partition("\n…")
+    return f"{kept}\n{link}{mark}{more}"
+
+
 def plain_url(url: str) -> str:
     """Percent-encode what a service could read as markup. The link leads to the same page."""
     parts = urlsplit(url)

@@ -8,13 +8,17 @@ Invariant: no text that comes from Apprise is passed on, because it may contain 
 
 import logging
 import re
+import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from inspect import signature
 from typing import Any
 
-from jobguard.alarms.call_url import NotTaken, libraries_silenced
+from jobguard.alarms.call_url import NotTaken, libraries_silenced, refusal
+from jobguard.alarms.mail_urls import with_encoded_login
 from jobguard.alarms.on_call import ON_CALL
-from jobguard.alarms.plain_text import fitted, with_underscores
+from jobguard.alarms.plain_text import fitted, fitted_with_link, with_underscores
 from jobguard.errors import ConfigurationError
 from jobguard.runs.records.alarm import Message
 from jobguard.system.extras import install_command
@@ -24,6 +28,34 @@ _STATUS = re.compile(r"\berror=([1-5]\d\d)\b")
 _RECIPIENTS = ("targets", "channels", "topics")
 # Apprise may add this many characters to a title that shares its room with the body.
 _TITLE_MARKUP = 16
+_TITLE_MIN = 40
+# Teams takes 28 kB, and JSON needs up to six bytes for a letter.
+_TEAMS_ROOM = 4000
+
+_ANSWER_S = (30.0, 1800.0)
+"""The shortest and the longest wait for an answer. In between, it is four times what the last try took.
+
+A service may show a message long before it answers, so each try that is given up may be one more copy.
+"""
+
+UNUSABLE = "Apprise cannot use its URL, and `apprise --dry-run -vv URL` says why"
+_NO_HOST = "its URL has no host. In a password, write ? as %3F, / as %2F and @ as %40"
+
+
+class _UnusableUrl(ConfigurationError):
+    """Apprise does not know the URL's scheme, or misses a part of it."""
+
+
+@dataclass(frozen=True, slots=True)
+class UnusableService:
+    """Keeps the name and the tags of a URL that Apprise cannot use. Its messages wait for a corrected URL."""
+
+    name: str
+    tags: Sequence[str]
+    has_incidents = False
+
+    def deliver(self, message: Message) -> None:
+        raise NotTaken(UNUSABLE, is_final=True)
 
 
 class Service:
@@ -38,29 +70,45 @@ class Service:
         self.name = name
         self.tags = tags
         self._url = url
-        asset = apprise.AppriseAsset(async_mode=False, interpret_emojis=False)
+        options: dict[str, Any] = {"async_mode": False, "interpret_emojis": False}
+        # With a timeout of its own, Apprise 2 sends in a thread for which Python waits at exit.
+        if "service_timeout" in signature(apprise.AppriseAsset).parameters:
+            options["service_timeout"] = 0
+        asset = apprise.AppriseAsset(**options)
         asset.app_id = asset.app_desc = "jobguard"
         asset.http_redirects = False
         self._apprise = apprise.Apprise(asset=asset)
         with libraries_silenced():
-            self._plugin: Any = apprise.Apprise.instantiate(url, asset=asset)
+            self._plugin: Any = apprise.Apprise.instantiate(with_encoded_login(url), asset=asset)
             if self._plugin is None or not self._apprise.add(self._plugin):
-                raise ConfigurationError(
+                raise _UnusableUrl(
                     f"Apprise cannot use the {name} URL in jobguard_notify: `apprise --dry-run -vv URL` "
                     "says why"
                 )
         plugin_name = type(self._plugin).__name__
         self._on_call = ON_CALL.get(plugin_name)
-        # Apprise 2 would put backslashes into commands and links. Our text has no Markdown left to escape.
-        self._format = None if type(self._plugin).notify_format == "markdown" else "text"
         self._is_fitted = not re.search("[?&]overflow=", url)
         # Apprise's own markup may make a fitted message too long again.
         if self._is_fitted:
             self._plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
-        if plugin_name == "NotifyEmail" and not re.search("[?&]format=", url):
+        self._is_teams = plugin_name == "NotifyWorkflows"
+        if self._is_teams:
+            self._plugin.body_maxlen = _TEAMS_ROOM
+        self._is_mail = plugin_name == "NotifyEmail"
+        if self._is_mail:
+            _make_copies_recipients(self._plugin)
+        if self._is_mail and not re.search("[?&]format=", url):
             # In HTML, Apprise makes each space a no-break space, so a command could not be pasted.
             self._plugin.notify_format = apprise.NotifyFormat.TEXT
-        self._is_plain_mail = plugin_name == "NotifyEmail" and self._plugin.notify_format == "text"
+        sent_as = _format_of(self._plugin)
+        self._is_plain_mail = self._is_mail and sent_as == "text"
+        self._is_html = sent_as == "html"
+        # Apprise 2 would put backslashes into commands and links. Our text has no Markdown left to escape.
+        is_markdown = type(self._plugin).notify_format == "markdown" or (
+            plugin_name == "NotifyDiscord" and sent_as == "markdown"
+        )
+        self._format = None if is_markdown else "text"
+        self._last_try_s = 0.0
 
     @property
     def has_incidents(self) -> bool:
@@ -90,50 +138,111 @@ class Service:
             self._notify(message, message.kind)
 
     def _notify(self, message: Message, kind: str) -> None:
+        if self._is_mail and not self._plugin.smtp_host:
+            raise NotTaken(_NO_HOST, is_final=True)
+        timeout_s = self._set_timeout()
+        began = time.monotonic()
         with libraries_silenced() as logged:
             try:
                 title, body = self._fitted(message) if self._is_fitted else (message.title, message.body)
-                if self._is_plain_mail:
-                    title = with_underscores(title)
-                    body = with_underscores(body)
-                accepted = self._apprise.notify(body, title, kind, body_format=self._format)
+                accepted = self._apprise.notify(
+                    self._shown(body), self._shown(title), kind, body_format=self._format
+                )
             except Exception as error:  # noqa: BLE001 - each plugin has its own, whose text may be secret
                 raise NotTaken(f"Apprise raised {type(error).__name__}") from None
+        self._last_try_s = time.monotonic() - began
         if not accepted:
-            raise NotTaken(_reason(logged))
+            raise _failure(logged, has_timed_out=self._last_try_s >= timeout_s)
+
+    def _set_timeout(self) -> float:
+        """Choose how long to wait for an answer, unless the URL says so, and return that time."""
+        # Apprise uses one timeout for all steps of a mail.
+        option, attribute = (
+            ("cto", "socket_connect_timeout") if self._is_mail else ("rto", "socket_read_timeout")
+        )
+        if not re.search(f"[?&]{option}=", self._url):
+            shortest, longest = _ANSWER_S
+            setattr(self._plugin, attribute, min(max(4 * self._last_try_s, shortest), longest))
+        return float(getattr(self._plugin, attribute))
+
+    def _shown(self, text: str) -> str:
+        # In a card of Teams, only an empty line ends a line.
+        if self._is_teams:
+            return text.replace("\n", "\n\n")
+        return with_underscores(text) if self._is_plain_mail else text
 
     def _fitted(self, message: Message) -> tuple[str, str]:
         title_max = self._plugin.title_maxlen
         room = self._plugin.body_maxlen
         if title_max > 0 and not self._plugin.overflow_amalgamate_title:
-            return fitted(message.title, title_max), fitted(message.body, room)
-        title = fitted(message.title, room // 2)
-        return title, fitted(message.body, room - len(title) - _TITLE_MARKUP)
+            return fitted(message.title, title_max), self._fitted_body(message, room)
+        beside_link = room - _TITLE_MARKUP - len(f"…\n{message.link}")
+        title = fitted(message.title, min(room // 2, max(beside_link, _TITLE_MIN)))
+        return title, self._fitted_body(message, room - self._length(title) - _TITLE_MARKUP)
+
+    def _fitted_body(self, message: Message, room: int) -> str:
+        """Fit the body so that it also has room in the service's format. Otherwise Apprise would cut it."""
+        body = fitted_with_link(message.body, room, message.link)
+        while len(body) > 1 and (length := self._length(body)) > room:
+            body = fitted_with_link(message.body, len(body) * room // length, message.link)
+        return body
+
+    def _length(self, text: str) -> int:
+        if self._is_html:
+            return len(self._plugin.escape_html(text, convert_new_lines=True))
+        return len(self._shown(text))
 
 
-def services(urls: Sequence[str]) -> list[Service]:
+def _format_of(plugin: Any) -> object:
+    """Return the format in which a plugin sends plain text. In Apprise 2, it may choose among several."""
+    return plugin.resolve_format("text") if hasattr(plugin, "resolve_format") else plugin.notify_format
+
+
+def _make_copies_recipients(mail: Any) -> None:
+    """Give each address in `cc` and `bcc` its own mail, so that a refused one costs the others no repeat."""
+    if shown := sorted(mail.cc - mail.bcc):
+        mail.headers["Cc"] = ", ".join(shown)
+    addressed = {address for _, address in mail.targets}
+    copies = [address for address in (*shown, *sorted(mail.bcc)) if address not in addressed]
+    mail.targets += [(mail.names.get(address, False), address) for address in copies]
+    mail.cc.clear()
+    mail.bcc.clear()
+
+
+def services(urls: Sequence[str]) -> list[Service | UnusableService]:
     """Name each service after its scheme: slack, mailto, slack-2. Its second recipient is mailto.2.
 
     A service keeps its name if its token is replaced. So it then gets the messages that waited for it.
+    Raises ConfigurationError if Apprise can use none of the URLs.
     """
     seen: Counter[str] = Counter()
-    receivers = []
+    receivers: list[Service | UnusableService] = []
+    errors = []
     for text in urls:
         start, separator, rest = text.partition("://")
-        tags, _, scheme = start.lower().rpartition("=")
+        tagged, _, scheme = start.lower().rpartition("=")
+        tags = tagged.split(",") if tagged else ()
         seen[scheme] += 1
         name = scheme if seen[scheme] == 1 else f"{scheme}-{seen[scheme]}"
-        receivers += Service(name, scheme + separator + rest, tags.split(",") if tags else ()).by_recipient()
+        try:
+            receivers += Service(name, scheme + separator + rest, tags).by_recipient()
+        except _UnusableUrl as error:
+            errors.append(error)
+            receivers.append(UnusableService(name, tags))
+    if errors and len(errors) == len(urls):
+        raise ConfigurationError(str(errors[0]))
     return receivers
 
 
-def _reason(logged: Iterable[logging.LogRecord]) -> str:
+def _failure(logged: Iterable[logging.LogRecord], *, has_timed_out: bool) -> NotTaken:
     """Pick what is safe to repeat from Apprise's log, which is its only report of a failure."""
     text = " ".join(record.getMessage() for record in logged if record.levelno >= logging.WARNING)
     if status := _STATUS.search(text):
-        return f"it answered {status[1]}"
+        return refusal(int(status[1]))
+    if has_timed_out:
+        return NotTaken("it did not answer in time")
     if "connection error" in text.lower():
-        return "the connection or the login failed"
+        return NotTaken("the connection or the login failed")
     if "sending email to" in text.lower():
-        return "the mail server refused the address or the message"
-    return "Apprise could not deliver the message"
+        return NotTaken("the mail server refused the address or the message")
+    return NotTaken("Apprise could not deliver the message")

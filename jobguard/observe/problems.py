@@ -592,10 +592,10 @@ class Kind(StrEnum):
     # --- the alarms
     NOT_DELIVERED = KindRow(
         "not delivered", ALARMS, ADVICE, "{receiver} is not accepting alarms",
-        text="{sender} cannot deliver to {receiver}: {error}. It tries each message for a day.",
+        text="{sender} cannot deliver to {receiver}: {error}.{waiting} Each message is tried for a day.",
         fix="check that the recipient is up, and that its URL in {setting} is right; then try it on that "
         "host:\n  jobguard notify test",
-        check="notify",
+        check="notify", told_by=ALARM,
     )
 
     # --- the store. The facts of a problem can make it more urgent than its row says

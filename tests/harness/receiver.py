@@ -19,10 +19,12 @@ class Request:
 
 @dataclass
 class Receiver:
-    """Collects requests, and answers them with `status`."""
+    """Collects requests, and answers them with `status` and `body`, or with 400 if they contain `refuses`."""
 
     port: int
     status: int = 200
+    body: bytes = b""
+    refuses: bytes = b""
     location: str = ""
     retry_after: str = ""
     free: threading.Semaphore | None = None  # if set, each answer waits for it
@@ -43,13 +45,14 @@ class Receiver:
                 receiver.requests.append(Request(self.command, self.path, headers, body))
                 if receiver.free:
                     receiver.free.acquire(timeout=60)
-                self.send_response(receiver.status)
+                self.send_response(400 if receiver.refuses and receiver.refuses in body else receiver.status)
                 if receiver.retry_after:
                     self.send_header("Retry-After", receiver.retry_after)
                 if receiver.location:
                     self.send_header("Location", receiver.location)
-                self.send_header("Content-Length", "0")
+                self.send_header("Content-Length", str(len(receiver.body)))
                 self.end_headers()
+                self.wfile.write(receiver.body)
 
             do_GET = do_POST = answer
 

@@ -210,7 +210,7 @@ CASES = {
             RefusedConfig(prefix="db", type="Database", why="Expected `int`", host="s1", pid=7, since=NOW),
         )
     ),
-    Kind.NOT_DELIVERED: advice(Scene.is_refused),
+    Kind.NOT_DELIVERED: advice(Scene.is_refused, alarm=True),
     Kind.DOWN: Case(lambda s: s.nodes({"errors": ("memberID:1 alarm:NOSPACE ",)}), exit_code=6),
     Kind.SPLIT: Case(lambda s: s.nodes({}, {}, {"cluster": 7, "leader": 0})),
     Kind.SLOW_STORE: advice(lambda s: s.nodes({}, None, None), alarm=True),

@@ -174,7 +174,7 @@ class Scene:
     def is_refused(self) -> None:
         sender = json.dumps({"host": "a", "value": "beat slack"})
         self.client.put(self.client.key("elections", NOTIFY, "1", "a"), sender)
-        self.put(self.keys.undelivered("slack"), Receipt(at=NOW, error="it answered 503"))
+        self.put(self.keys.undelivered("slack"), Receipt(at=NOW, error="it answered 503", is_dead=True))
 
     def nodes(self, *nodes: dict[str, Any] | None) -> None:
         """Let the store's members answer with these fields in their status. None does not answer."""

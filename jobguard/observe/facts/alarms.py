@@ -1,7 +1,7 @@
 """Show whether a process sends alarms, to which receivers, and when one last got through.
 
-A team believes that it gets alarms, but Slack has refused its token for a week. No alarm can say that. So the
-senders store a receipt for each receiver, and `alarms` reads these for the pages and the doctor.
+A team believes that it gets alarms, but Slack has refused its token for a week. So the senders store a
+receipt for each receiver. `alarms` reads these for the pages, the doctor, and an alarm to the others.
 """
 
 from datetime import datetime
@@ -17,7 +17,8 @@ from jobguard.runs.records.alarm import NOTIFY, WEBHOOK, Receipt
 class AlarmReceiver(msgspec.Struct, frozen=True, kw_only=True):
     """The webhook, or a service of `jobguard_notify`, which is named after the scheme of its URL.
 
-    `sender` is the elected process. If the receiver is not accepting alarms, `error` says why.
+    `sender` is the elected process. If the receiver is not accepting alarms, `error` says why, and `waiting`
+    names its messages. It `is_dead` after a final answer, or after ten minutes.
     """
 
     name: str
@@ -25,6 +26,8 @@ class AlarmReceiver(msgspec.Struct, frozen=True, kw_only=True):
     delivered_at: datetime | None = None
     failing_since: datetime | None = None
     error: str = ""
+    waiting: str = ""
+    is_dead: bool = False
 
 
 class Alarms(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +58,8 @@ def alarms(client: Client, *, stale: bool = False) -> Alarms:
             delivered_at=delivered[name].at if name in delivered else None,
             failing_since=failing[name].at if name in failing else None,
             error=failing[name].error if name in failing else "",
+            waiting=failing[name].waiting if name in failing else "",
+            is_dead=name in failing and failing[name].is_dead,
         )
         for sender in (notify, None if older_beat else webhook)
         if sender

@@ -34,7 +34,6 @@ from jobguard.observe.wording import (
     what_outage_did,
 )
 from jobguard.runs.keys import stamp
-from jobguard.runs.records.alarm import WEBHOOK
 from jobguard.runs.records.schedule import (
     CLEAN_UP,
     JOBS_MAX,
@@ -229,9 +228,11 @@ def _held_up(outages: Sequence[Outage]) -> Iterator[Concern]:
 
 
 def _not_delivered(to: AlarmReceiver) -> Concern:
-    setting = "jobguard_webhook" if to.name == WEBHOOK else "jobguard_notify"
+    setting = "jobguard_webhook" if to.name == "webhook" else "jobguard_notify"
     facts: dict[str, Any] = {"receiver": to.name, "sender": to.sender, "error": to.error, "setting": setting}
-    return system_concern(Kind.NOT_DELIVERED, to.name, since=to.failing_since, **facts)
+    facts["waiting"] = f" It has not accepted {to.waiting}." if to.waiting else ""
+    concern = system_concern(Kind.NOT_DELIVERED, to.name, since=to.failing_since, **facts)
+    return replace(concern, is_routine=not to.is_dead)
 
 
 def _sent_twice(beat: OtherBeat) -> Concern:

@@ -53,7 +53,7 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
     - `by_hosts`: hosts start these jobs themselves, so no beat can start them again.
     - `started_by`, `route` and `repeat_warning` are as in JobHealth.
     - The `paused_` fields are set if all of its jobs are paused.
-    - `is_routine`: it is no reason for a daily report by itself.
+    - `is_routine`: it is no reason for an alarm or a daily report by itself.
     """
 
     cause: str = ""

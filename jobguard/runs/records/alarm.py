@@ -95,10 +95,15 @@ class Receipt(Record, frozen=True, kw_only=True):
 
     While the service fails, a record under undelivered/<service> says since when, and why. The same record
     under the key heartbeat says when `jobguard_heartbeat` was last called.
+
+    - `is_dead`: the failure is final, or has lasted long enough to report it to the other receivers.
+    - `waiting` has the titles of the messages that waited at the last try.
     """
 
     at: datetime
     error: str = ""
+    is_dead: bool = False
+    waiting: str = ""
 
 
 class Acknowledgement(Record, frozen=True, kw_only=True):

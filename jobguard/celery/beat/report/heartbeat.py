@@ -17,6 +17,8 @@ logger = get_logger("jobguard.beat")
 
 HEARTBEAT_S = 60.0
 HEARTBEAT_CHECK_S = 1.0
+# Healthchecks sends this with the status 200, as after a check was deleted.
+_UNKNOWN_CHECK = b"OK (not found)"
 
 
 class Heartbeat:
@@ -46,7 +48,8 @@ class Heartbeat:
 
     def _call(self) -> None:
         try:
-            call(self._url)
+            if call(self._url) == _UNKNOWN_CHECK:
+                raise NotTaken("the monitor does not know this check")
         except NotTaken as error:
             if not self._failing:
                 logger.warning("jobguard: the URL in jobguard_heartbeat is unreachable: %s", error)

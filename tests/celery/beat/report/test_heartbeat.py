@@ -8,6 +8,7 @@ import pytest
 from jobguard.alarms.call_url import NotTaken, call
 from jobguard.celery.beat.report import heartbeat
 from jobguard.celery.beat.report.heartbeat import Heartbeat
+from jobguard.doctor.store import _check_heartbeat
 from tests.harness.beats import beats
 from tests.harness.clocks import HOUR_S
 from tests.harness.ports import REFUSING
@@ -30,6 +31,15 @@ def test_each_call_follows_a_finished_tick(
         beat.look()
         assert len(service.requests) == calls
     assert {(each.method, each.path) for each in service.requests} == {("GET", "/ping/secret")}
+
+
+@pytest.mark.parametrize("body", [b"OK", b"OK (not found)", 1000 * b"x"], ids=len)
+def test_the_doctor_notices_a_check_that_healthchecks_does_not_know(
+    bench: Bench, service: Receiver, body: bytes
+) -> None:
+    service.body = body
+    Heartbeat(service.url, lambda: 1, bench.client).look()
+    assert ("does not know this check" in _check_heartbeat(bench.client, []).text) is (b"not found" in body)
 
 
 def test_no_redirect_is_followed(service: Receiver) -> None:
