@@ -50,6 +50,7 @@ from tests.harness.releases import (
     SINCE_0_7,
     SINCE_0_8,
     SINCE_1_0,
+    SINCE_1_1,
 )
 from tests.harness.stores import Cluster, Kind, make
 from tests.released.readings import FLAGS, keys_of, readings
@@ -178,6 +179,15 @@ def test_a_backlog_is_read_whole_and_in_its_order(client: Client) -> None:
     runs = [each for each, _ in backlog_of(Keys("night"), "bill").send(client).runs]
     assert [kind_of(each) for each in runs[:4]] == 2 * [RunKind.REPEAT] + 2 * [RunKind.REGULAR]
     assert all(each.takes_turns for each in runs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recorded", SINCE_1_1, indirect=True)
+def test_a_failed_subtask_keeps_its_line_and_its_traceback(client: Client) -> None:
+    (stored,) = client.prefix(Keys("mail").prefix("subtasks", "bounced")).kvs
+    (error,) = decode(stored.value, Tally).errors
+    assert "mail.py" in error.failed_in
+    assert 'raise LookupError("no such mailbox")' in error.traceback
 
 
 @pytest.mark.slow

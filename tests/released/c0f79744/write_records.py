@@ -4,7 +4,7 @@
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py postgres   # a dump, in FOLDER/postgres
 
 FOLDER is where this file is. The records name the path of CHECKOUT, so put that in /tmp.
-CHECKOUT is one of 443a1041, so the imports below are those of that commit. Its beat, worker and library write
+CHECKOUT is one of c0f79744, so the imports below are those of that commit. Its beat, worker and library write
 the records; only verdicts that take a disaster are written here, with the library's record types.
 For the next release, move this file into its folder, and add what that release stores.
 """
