@@ -25,6 +25,7 @@ from benchmarks.turns import WIDEST, WIDEST_AROUND_ONE, Turns
 
 PARTS = "burst", "crash", "tasks", "requests"
 MODULES = {
+    "backup": "backup",
     "config-reads": "config_reads",
     "database": "database",
     "failover": "failover",

@@ -409,6 +409,12 @@ class AlarmResponse(Response, frozen=True):
     alarms: tuple[AlarmMember, ...] = ()
 
 
+class SnapshotRequest(Message, frozen=True):
+    """POST /v3/maintenance/snapshot. Only jobguard's own store knows `from_memory`, since 1.2."""
+
+    from_memory: bool = False
+
+
 class SnapshotResponse(Response, frozen=True):
     """One part of the answer to POST /v3/maintenance/snapshot."""
 
@@ -436,6 +442,8 @@ class BackupStatus(Message, frozen=True):
     error: str = ""
     # Whether the node has made no backup for two intervals, or cannot until an operator helps.
     stopped: bool = False
+    # Whether they have stopped because the node's file is damaged.
+    damaged: bool = False
 
 
 class NodeReport(Message, frozen=True):

@@ -623,7 +623,6 @@ class Kind(StrEnum):
     )
     BACKUPS = KindRow(
         "backups", STORE, ADVICE, "The backups of {nodes} have stopped",
-        fix="check that the node can write to its backup folder; its log has each failure",
         check="backups",
     )
     EMPTIED = KindRow(

@@ -28,6 +28,7 @@ from jobguard_store.config import FromVariable, NodeConfig, node_folder, open_po
 from jobguard_store.errors import Removed, StartupError
 from jobguard_store.node.access_control import turn_authentication_on
 from jobguard_store.node.node import Node
+from jobguard_store.storage.file_errors import is_disk_failure
 
 log = logging.getLogger("jobguard_store")
 
@@ -256,6 +257,11 @@ def end(error: BaseException) -> None:
     """Log the error and end the process at once, so that it writes nothing more to its database."""
     if isinstance(error, StartupError):
         log.critical("%s", error)
+    elif is_disk_failure(error):
+        log.critical(
+            "the disk is failing (%s): see the kernel's log, and repair it before you start this node again",
+            str(error).partition("\n")[0],
+        )
     else:
         log.critical("internal error; the process is exiting", exc_info=error)
     logging.shutdown()

@@ -195,6 +195,16 @@ class CorruptCluster(StoreError):
     text = "etcdserver: corrupt cluster"
 
 
+class DamagedFile(StoreError):
+    """A backup of this node's file could not be restored, so none was made."""
+
+    code = GrpcCode.DATA_LOSS
+    text = (
+        "its file is damaged, but its memory still has the data. Do not restart it. If it is the only node, "
+        'run `jobguard store backup FILE --from-memory`. See "A backup finds damage" in docs/operations.md'
+    )
+
+
 class NoLeader(StoreError):
     """No leader is known. Nothing was proposed, so it is safe to try again."""
 

@@ -22,6 +22,7 @@ from jobguard import observe
 from jobguard.alarms.webhook import news
 from jobguard.celery.beat.report.heartbeat import Heartbeat
 from jobguard.doctor.store import check_store
+from jobguard.etcd.wire import BackupStatus
 from jobguard.jobs.policy import About
 from jobguard.observe.facts import workers
 from jobguard.observe.facts.cluster import State
@@ -489,3 +490,14 @@ def test_the_next_runs_are_not_promised_during_a_hold(scene: Scene, app: Flask, 
     scene.put(scene.keys.key(HOLD, "record"), hold_until(NOW + 24 * HOUR))
     expire_all(app)
     assert "No run starts until the hold has ended." in pages.get("/").text
+
+
+@pytest.mark.parametrize(("others", "advice"), [(0, "--from-memory"), (2, "replace that member")])
+def test_a_damaged_node_is_saved_from_memory_only_if_no_other_has_the_data(
+    scene: Scene, others: int, advice: str
+) -> None:
+    scene.nodes({"backups": BackupStatus(stopped=True, damaged=True)}, *others * [{}])
+    (stopped,) = [
+        concern for concern in observe.status(scene.client).attention if concern.kind is Kind.BACKUPS
+    ]
+    assert advice in stopped.fix

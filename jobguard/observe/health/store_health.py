@@ -361,7 +361,24 @@ def _stopped_backups(members: Sequence[Member]) -> Iterator[Notice]:
     stopped = {name: status for name, status in backups.items() if status.stopped}
     if stopped:
         text = " ".join(_last_backup(name, status) for name, status in stopped.items())
-        yield Notice.of(Kind.BACKUPS, urgent=stopped == backups, nodes=" and ".join(stopped), text=text)
+        fix = _backup_fix(
+            is_damaged=any(status.damaged for status in stopped.values()), is_alone=len(members) == 1
+        )
+        yield Notice.of(
+            Kind.BACKUPS, urgent=stopped == backups, nodes=" and ".join(stopped), text=text, fix=fix
+        )
+
+
+def _backup_fix(*, is_damaged: bool, is_alone: bool) -> str:
+    if not is_damaged:
+        return "check that the node can write to its backup folder; its log has each failure"
+    recipe = 'see "A backup finds damage" in docs/operations.md'
+    if not is_alone:
+        return f"replace that member, because the others have the data: {recipe}"
+    return (
+        f"{recipe}. The data is still right in the node's memory, so first save it, with root's login:\n"
+        "  jobguard store backup rescued.jobguard --from-memory"
+    )
 
 
 def _last_backup(name: str, backups: BackupStatus) -> str:

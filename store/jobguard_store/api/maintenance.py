@@ -71,12 +71,12 @@ async def downgrade(node: Node, body: bytes) -> Body:
 
 async def snapshot(node: Node, exchange: Exchange) -> None:
     """Stream a backup for `jobguard store restore`: the file in parts, and last the SHA-256 of the file."""
-    decode(await exchange.body(), wire.Message)
-    await exchange.while_there(_send_backup(node, exchange))
+    request = decode(await exchange.body(), wire.SnapshotRequest)
+    await exchange.while_there(_send_backup(node, exchange, request))
 
 
-async def _send_backup(node: Node, exchange: Exchange) -> None:
-    async with contextlib.aclosing(node.backup()) as parts:
+async def _send_backup(node: Node, exchange: Exchange, request: wire.SnapshotRequest) -> None:
+    async with contextlib.aclosing(node.backup(from_memory=request.from_memory)) as parts:
         async for part in parts:
             response = wire.SnapshotResponse(remaining_bytes=int64(part.remaining), blob=part.data)
             # The node makes only one backup at a time. So a client that hangs would block all other backups,

@@ -39,8 +39,8 @@ from jobguard_store.storage.open_sqlite import SQLITE, owner_only, sync_folder
 from jobguard_store.tls import NO_TLS, TlsFiles
 
 CONNECT_S = 5.0
-# The node may be silent for long, because it writes a snapshot before it sends anything.
-SILENT_S = 60.0
+# The node may be silent for long, because it writes and checks a snapshot before it sends anything.
+SILENT_S = 300.0
 
 Progress = Callable[[int, int], None]
 """Called with the number of bytes that have just arrived, and of those that are still to come."""
@@ -95,9 +95,15 @@ def _skip_revisions_option(help: str) -> Callable[[Function], Function]:
     envvar="JOBGUARD_PASSWORD_FILE",
     help="A file with the user's password, in place of JOBGUARD_PASSWORD.",
 )
+@click.option("--from-memory", is_flag=True, help="Save the node's memory, if its file is damaged.")
 @_explained_errors()
 def backup(
-    file: Path, endpoints: str, username: str | None, password_file: Path | None, **files: str | None
+    file: Path,
+    endpoints: str,
+    username: str | None,
+    password_file: Path | None,
+    from_memory: bool,
+    **files: str | None,
 ) -> None:
     """Save all keys and leases of a running store to FILE.
 
@@ -119,7 +125,7 @@ def backup(
             bar.update(received)
 
         account = _account(named, username, password_file)
-        size = download(urls, file, progress, TlsFiles(**given), account)
+        size = download(urls, file, progress, TlsFiles(**given), account, from_memory=from_memory)
     click.echo(f"{file}: {size} bytes, complete and synced to disk.")
 
 
@@ -279,6 +285,8 @@ def download(
     progress: Progress,
     files: TlsFiles = NO_TLS,
     account: Account | None = None,
+    *,
+    from_memory: bool = False,
 ) -> int:
     """Save a backup from the first endpoint that sends a whole one. Returns its size. Raises StartupError.
 
@@ -292,7 +300,15 @@ def download(
         file = open(part, "wb", opener=owner_only)  # noqa: SIM115 - closed below, and `part` is removed
     try:
         with _writing(target), file:
-            _fetch(endpoints, certificates, account, file, target, progress)
+            _fetch(
+                endpoints,
+                certificates,
+                account,
+                wire.SnapshotRequest(from_memory=from_memory),
+                file,
+                target,
+                progress,
+            )
             size = file.tell()
             file.flush()
             os.fsync(file.fileno())
@@ -319,6 +335,7 @@ def _fetch(
     endpoints: list[str],
     certificates: Certificates,
     account: Account | None,
+    request: wire.SnapshotRequest,
     file: BinaryIO,
     target: Path,
     progress: Progress,
@@ -326,7 +343,7 @@ def _fetch(
     failures = []
     for endpoint in endpoints:
         try:
-            with closing(_request_backup(endpoint, certificates.context(), account)) as answer:
+            with closing(_request_backup(endpoint, certificates.context(), account, request)) as answer:
                 for blob in _checked_parts(answer, progress):
                     with _writing(target):
                         file.write(blob)
@@ -344,11 +361,13 @@ class _Failed(Exception):
     """An endpoint did not send a complete backup."""
 
 
-def _request_backup(endpoint: str, context: ssl.SSLContext, account: Account | None) -> HTTPResponse:
+def _request_backup(
+    endpoint: str, context: ssl.SSLContext, account: Account | None, request: wire.SnapshotRequest
+) -> HTTPResponse:
     headers = {}
     if account is not None and (token := _token(endpoint, context, account)):
         headers["authorization"] = token
-    answer = _post(endpoint, context, "/v3/maintenance/snapshot", b"{}", headers)
+    answer = _post(endpoint, context, "/v3/maintenance/snapshot", wire.encode(request), headers)
     if answer.status != 200:
         reason = _reason(answer.read())
         if reason in (PermissionDenied.text, UserEmpty.text):

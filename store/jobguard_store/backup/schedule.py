@@ -2,6 +2,7 @@
 
 The files are the only record of what was done, so a restart neither repeats nor delays a backup.
 
+Invariant: no part of a backup leaves the node before the whole has passed the checks of a restore.
 Invariant: only backups of this member and this cluster are deleted. So a store that has come back empty never
 replaces the backups from which the old store could be restored.
 """
@@ -16,15 +17,18 @@ import shutil
 import time
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
 from jobguard.etcd import wire
 from jobguard_store.config import NodeConfig
-from jobguard_store.errors import NoSpace, OutcomeUnknown, StoreError
-from jobguard_store.snapshots.to_peers import NameOf, cut_state
-from jobguard_store.storage import open_sqlite
+from jobguard_store.errors import DamagedFile, NoSpace, OutcomeUnknown, StoreError
+from jobguard_store.machine.apply import Machine
+from jobguard_store.snapshots.to_peers import NameOf, Overtaken, cut_state, interruptible
+from jobguard_store.storage import open_sqlite, snapshot
 from jobguard_store.storage.database import Database
+from jobguard_store.storage.file_errors import is_circumstance
 
 log = logging.getLogger("jobguard_store.backups")
 
@@ -51,18 +55,22 @@ class Backups:
     truncated copy.
     """
 
-    def __init__(self, database: Database, name_of: NameOf) -> None:
+    def __init__(
+        self, database: Database, name_of: NameOf, memory: Callable[[], tuple[int, Machine]]
+    ) -> None:
+        """`memory` returns the index of the last applied entry, and the state after it."""
         self._database = database
+        self._memory = memory
         self._name_of = name_of
         self._one_at_a_time = asyncio.Lock()
 
-    async def parts(self) -> AsyncGenerator[BackupPart]:
-        """Make a new backup, and yield it in parts. Raises DiskFull, OSError, Overtaken."""
+    async def parts(self, *, from_memory: bool = False) -> AsyncGenerator[BackupPart]:
+        """Make a new backup, and yield it in parts. Raises DamagedFile, DiskFull, OSError, Overtaken."""
         async with self._one_at_a_time:
             path = self._database.backup_path
             digest = sha256()
             try:
-                await cut_state(self._database, path, self._name_of)
+                await (self._copy_memory(path) if from_memory else self._copy_file(path))
                 # The file is not opened in a thread, which would leave it open if this task were cancelled
                 # meanwhile.
                 with path.open("rb") as state:
@@ -74,6 +82,30 @@ class Backups:
                 yield BackupPart(0, digest.digest())
             finally:
                 await asyncio.to_thread(open_sqlite.remove, path)
+
+    async def _copy_file(self, path: Path) -> None:
+        try:
+            await cut_state(self._database, path, self._name_of)
+            await _check(path)
+        except snapshot.UNSOUND as error:
+            if is_circumstance(error):
+                raise
+            log.error("a backup has found damage in this node's file: %s", error)
+            raise DamagedFile from error
+
+    async def _copy_memory(self, path: Path) -> None:
+        applied_index, machine = self._memory()
+        name = self._name_of(applied_index)
+        if name is None:
+            raise Overtaken("the log was trimmed past it")
+        # If the caller leaves, wait for the thread all the same, because the next backup needs its file.
+        await interruptible(partial(snapshot.write_from_memory, path, name, machine.copy()), lambda: None)
+        await _check(path)
+
+
+async def _check(path: Path) -> None:
+    check = snapshot.RestoreCheck(path)
+    await interruptible(check.run, check.interrupt)
 
 
 class BackupSchedule:
@@ -90,6 +122,12 @@ class BackupSchedule:
         self._last: float | None = None
         self._error = ""
         self._needs_operator = False
+        self._is_damaged = False
+
+    def note_damage(self) -> None:
+        """Report that a backup has found damage, until an automatic one succeeds."""
+        self._is_damaged = True
+        self._failed("its file is damaged, so do not restart it", needs_operator=True)
 
     def status(self) -> wire.BackupStatus | None:
         """Report how the backups are going, or None if this node makes none."""
@@ -102,7 +140,8 @@ class BackupSchedule:
             interval_s=interval_s,
             age_s=None if self._last is None else max(0.0, now - self._last),
             error=self._error,
-            stopped=self._needs_operator or overdue,
+            stopped=self._needs_operator or self._is_damaged or overdue,
+            damaged=self._is_damaged,
         )
 
     async def run(self, parts: Callable[[], AsyncGenerator[BackupPart]]) -> None:
@@ -114,6 +153,8 @@ class BackupSchedule:
         while True:
             try:
                 await self._back_up_if_due(folder, parts)
+            except DamagedFile:
+                self.note_damage()
             except NoSpace:
                 self._failed("the disk of its data is full", needs_operator=True)
             except (StoreError, OutcomeUnknown) as error:
@@ -139,7 +180,8 @@ class BackupSchedule:
         # A backup from the future was made while the clock was wrong, and must not postpone the next one.
         made = await asyncio.to_thread(self._ours, folder)
         self._last = max((at for at in made.values() if at <= time.time() + LOOK_AGAIN_S), default=None)
-        if self._last is not None and time.time() - self._last < self._pause_s(len(made)):
+        is_recent = self._last is not None and time.time() - self._last < self._pause_s(len(made))
+        if is_recent and not self._is_damaged:
             return
         unfinished = folder / f".{self._config.name}.part"
         try:
@@ -157,6 +199,7 @@ class BackupSchedule:
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(unfinished.unlink)
         self._last = time.time()
+        self._is_damaged = False
         log.info("backed up to %s", target)
 
     def _pause_s(self, made: int) -> float:

@@ -105,6 +105,14 @@ class Machine:
         for name in self.__slots__:
             setattr(self, name, getattr(other, name))
 
+    def copy(self) -> "Machine":
+        """Return a machine whose keys and leases do not change with this one's."""
+        machine = Machine()
+        machine.replace_with(self)
+        machine.keys = self.keys.copy()
+        machine.leases = self.leases.copy()
+        return machine
+
     @property
     def level(self) -> int:
         """The highest level of all commands that led to this state. All members can read that level.
@@ -144,7 +152,7 @@ class Machine:
         # A refused command changes nothing, so it does not need a copy.
         with contextlib.suppress(StoreError):
             self._check_allowed(command, caller)
-            machine.keys, machine.leases = self.keys.copy(), self.leases.copy()
+            machine = self.copy()
         return machine, machine.apply(command, entry_term, caller)
 
     def apply(self, command: Command, entry_term: int, caller: Caller = ANONYMOUS) -> Applied:

@@ -239,9 +239,9 @@ class GuardedNode(Node):
         self.require_root()
         await super().give_space_back()
 
-    async def backup(self) -> AsyncGenerator[BackupPart]:
+    async def backup(self, *, from_memory: bool = False) -> AsyncGenerator[BackupPart]:
         await self._require_root()
-        async with contextlib.aclosing(super().backup()) as parts:
+        async with contextlib.aclosing(super().backup(from_memory=from_memory)) as parts:
             async for part in parts:
                 yield part
 

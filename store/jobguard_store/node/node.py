@@ -22,6 +22,7 @@ from jobguard_store.errors import (
     AuthRevisionOld,
     BadTransferee,
     Compacted,
+    DamagedFile,
     NoLeader,
     NoPasswordUser,
     NoSpace,
@@ -181,16 +182,19 @@ class Node:
     def backup_schedule(self) -> BackupSchedule:
         return self._replica.backup_schedule
 
-    async def backup(self) -> AsyncGenerator[BackupPart]:
-        """Yield a backup of everything acknowledged before this call. Raises NoSpace, TooManyRequests."""
+    async def backup(self, *, from_memory: bool = False) -> AsyncGenerator[BackupPart]:
+        """Yield a backup of all that is acknowledged now. Raises DamagedFile, NoSpace, TooManyRequests."""
         await self.read_barrier()
         await self._replica.flushed()
         try:
-            async with contextlib.aclosing(self._replica.backups.parts()) as parts:
+            async with contextlib.aclosing(self._replica.backups.parts(from_memory=from_memory)) as parts:
                 async for part in parts:
                     yield part
         except DiskFull:
             raise NoSpace from None
+        except DamagedFile:
+            self.backup_schedule.note_damage()
+            raise
         except Overtaken:
             raise TooManyRequests from None
 

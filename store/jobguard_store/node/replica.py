@@ -106,7 +106,7 @@ class Replica:
         self._adoption = Adoption(raft, journal, self._applier, peers, space.log, rounds)
         self._receiver = SnapshotReceiver(database.arriving_path, transport.welcome, self._adoption.offer)
         self._sender = SnapshotSender(database, transport, raft, on_ended=rounds.schedule)
-        self.backups = Backups(database, raft.snapshot_at)
+        self.backups = Backups(database, raft.snapshot_at, lambda: (state.applied_index, state.machine))
         self.backup_schedule = BackupSchedule(
             config, lambda: self.identity.cluster_id, lambda: space.sizes.total
         )

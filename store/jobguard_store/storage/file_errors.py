@@ -4,6 +4,7 @@ A damaged file is never repaired. The node may have lost votes or acknowledged e
 continue as if it still had them.
 """
 
+import errno
 import re
 import sqlite3
 from collections.abc import Iterator
@@ -101,18 +102,31 @@ def sqlite_code(error: Exception) -> int:
     return _extended_code(error) & 0xFF
 
 
+def is_disk_failure(error: BaseException) -> bool:
+    """Whether the operating system has refused to read or write, as with EIO."""
+    if isinstance(error, OSError):
+        return error.errno == errno.EIO
+    return isinstance(error, Exception) and sqlite_code(error) == sqlite3.SQLITE_IOERR
+
+
+def is_circumstance(error: Exception) -> bool:
+    """Whether SQLite could not use a file for a reason other than its content, such as a lock."""
+    return sqlite_code(error) in _UNUSABLE and _extended_code(error) not in _UNREADABLE
+
+
 def _extended_code(error: Exception) -> int:
     origin = error.orig if isinstance(error, DBAPIError) else error
     return getattr(origin, "sqlite_errorcode", 0)
 
 
+_UNREADABLE = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ)
 LOCKED = "is locked by another program"
 _UNUSABLE = {
     sqlite3.SQLITE_CANTOPEN: "cannot be opened",
     sqlite3.SQLITE_PERM: "may not be opened",
     sqlite3.SQLITE_READONLY: "may not be written to",
     sqlite3.SQLITE_FULL: "has no space left on its disk",
-    sqlite3.SQLITE_IOERR: "cannot be read",
+    sqlite3.SQLITE_IOERR: "is on a failing disk",
     sqlite3.SQLITE_BUSY: LOCKED,
     sqlite3.SQLITE_LOCKED: LOCKED,
 }
@@ -120,11 +134,10 @@ _UNUSABLE = {
 
 def _explained(path: Path, error: sqlite3.Error | DBAPIError) -> DatabaseDamaged | DatabaseUnusable:
     reason = str(error.orig if isinstance(error, DBAPIError) else error)
-    code = sqlite_code(error)
+    unusable = _UNUSABLE.get(sqlite_code(error))
     if _extended_code(error) == sqlite3.SQLITE_IOERR_SHMSIZE:
-        # The -shm file cannot grow, which means that the disk is full.
-        code = sqlite3.SQLITE_FULL
-    unusable = _UNUSABLE.get(code)
+        # The -shm file cannot grow, and SQLite does not say why.
+        unusable = "has no space left on its disk, or that disk is failing"
     if unusable:
         return _unusable(path, f"{unusable} ({reason})")
     return damaged(path, reason)

@@ -1,6 +1,7 @@
 """Write the state machine's changes to its tables, load it at a start, and delete compacted rows."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -10,6 +11,7 @@ from sqlalchemy import ColumnElement, Connection, FromClause, Select, Table, and
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.auth import Auth
 from jobguard_store.machine.commands import AlarmKind, AuthChange, Role, User
+from jobguard_store.machine.keyspace import CHUNK_KEYS
 from jobguard_store.machine.results import Alarm, ChangeEvent, Record
 from jobguard_store.storage.file_errors import Damage
 from jobguard_store.storage.tables import (
@@ -93,6 +95,20 @@ def write_alarms(tx: Connection, active: Mapping[Alarm, bool]) -> None:
     insert_rows(tx, alarms, [value for row in rows for value in (*row, alarm_checksum(*row))])
 
 
+def write_whole(tx: Connection, machine: Machine) -> None:
+    """Write a machine's keys, leases and users into empty tables. Each key has only its newest version."""
+    last = Position(0, 0)
+    records = sorted(machine.keys, key=attrgetter("mod_revision"))
+    for start in range(0, len(records), CHUNK_KEYS):
+        last = append_events(
+            tx, [ChangeEvent(record, None) for record in records[start : start + CHUNK_KEYS]], last
+        )
+    tx.exec_driver_sql("INSERT INTO versions SELECT key, mod_revision, sub FROM history ORDER BY key")
+    write_leases(tx, {lease: machine.leases.ttl(lease) or 0 for lease in machine.leases.ids()})
+    logins = machine.auth
+    write_auth(tx, AuthChange(logins.enabled, logins.revision, {**logins.users}, {**logins.roles}))
+
+
 def alarm_checksum(member: str, kind: int, by_hand: int) -> int:
     return crc32(f"{member} {kind} {by_hand}".encode())
 
@@ -137,6 +153,16 @@ def record_from(row: Sequence[Any]) -> Record:
 
 
 def load(tx: Connection, revision: int, compact_revision: int) -> Machine:
+    return _load_with(_records(tx, _LIVE), tx, revision, compact_revision)
+
+
+def check_loadable(tx: Connection, revision: int, compact_revision: int) -> None:
+    """Raise Damage if `load` would. This keeps only one record of each lease in memory."""
+    by_lease = {record.lease: record for record in _records(tx, _LIVE)}
+    _load_with(by_lease.values(), tx, revision, compact_revision)
+
+
+def _load_with(records: Iterable[Record], tx: Connection, revision: int, compact_revision: int) -> Machine:
     newest = tx.execute(select(func.max(history.c.mod_revision))).scalar() or 0
     if not max(newest, compact_revision, 1) <= revision:
         raise Damage(f"history reaches revision {newest}, the state only {revision}")
@@ -151,7 +177,7 @@ def load(tx: Connection, revision: int, compact_revision: int) -> Machine:
         return Machine.restore(
             revision=revision,
             compact_revision=compact_revision,
-            records=_records(tx, _LIVE),
+            records=records,
             leases=granted,
             alarms=on,
             auth=users_and_roles,

@@ -31,6 +31,11 @@ _OF_THE_STATE = (
     *("alembic_version", "history", "versions", "live", "leases", "alarms"),
     *("auth", "users", "roles"),
 )
+# SQLite does this many steps in some milliseconds.
+_STEPS_BETWEEN_LOOKS = 1_000_000
+
+UNSOUND = (Damage, Newer, sqlite3.Error, DBAPIError, KeyError, TypeError, ValueError)
+"""Reading a damaged file may raise any of these errors."""
 
 
 class Unfit(Exception):
@@ -106,6 +111,36 @@ class Cut:
                     tx.exec_driver_sql(statement)
 
 
+def write_from_memory(target: Path, name: Snapshot, machine: Machine) -> None:
+    """Write a snapshot file without reading the node's own, so without older revisions. Raises DiskFull."""
+    open_sqlite.remove(target)
+    with _explained(), _writing(target) as tx:
+        open_sqlite.upgrade(tx)
+        machine_state.write_whole(tx, machine)
+        columns = meta.new_cluster_columns(name, machine.revision)
+        meta.create(tx, replace(meta.NEW, applied_index=name.last.index, **columns))
+
+
+class RestoreCheck:
+    """Checks a new snapshot file as `stage` will, but without the memory for its keys."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._is_interrupted = False
+
+    def run(self) -> None:
+        """Raises DiskFull, or one of `UNSOUND`."""
+        with _explained(), _writing(self._path) as tx:
+            driver(tx).set_progress_handler(lambda: self._is_interrupted, _STEPS_BETWEEN_LOOKS)
+            open_sqlite.check(tx)
+            row = _verified(tx, _own_name(tx))
+            machine_state.check_loadable(tx, row.revision, row.compact_revision)
+
+    def interrupt(self) -> None:
+        """Make a `run` on another thread raise an error soon."""
+        self._is_interrupted = True
+
+
 # --- where it arrives ---------------------------------------------------------------------------------
 
 
@@ -136,12 +171,11 @@ def stage(path: Path, name: Snapshot | None) -> Staged:
                 open_sqlite.upgrade(tx)
             with engine.begin() as tx:
                 name = name or _own_name(tx)
-                row = _indexed(tx, _checked(tx, name))
-                machine_state.verify(tx)
+                row = _verified(tx, name)
                 return Staged(path, name, row, machine_state.load(tx, row.revision, row.compact_revision))
     except DBAPIError as error:
         raise Unfit(str(error.orig)) from error
-    except (Damage, Newer, sqlite3.Error, KeyError, TypeError, ValueError) as error:
+    except UNSOUND as error:
         raise Unfit(str(error)) from error
     finally:
         engine.dispose()
@@ -151,6 +185,12 @@ def _own_name(tx: Connection) -> Snapshot:
     row = meta.read(tx)
     configuration = Configuration.decode((row.base_configuration or "").encode())
     return Snapshot(EntryId(row.base_term, row.base_index), configuration)
+
+
+def _verified(tx: Connection, name: Snapshot) -> Meta:
+    row = _indexed(tx, _checked(tx, name))
+    machine_state.verify(tx)
+    return row
 
 
 def _checked(tx: Connection, name: Snapshot) -> Meta:

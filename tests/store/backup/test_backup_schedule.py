@@ -12,7 +12,7 @@ import pytest
 from jobguard.etcd import wire
 from jobguard_store.backup.schedule import BackupPart, BackupSchedule
 from jobguard_store.config import NodeConfig
-from jobguard_store.errors import NoLeader
+from jobguard_store.errors import DamagedFile, NoLeader
 
 HOUR = 3600
 
@@ -79,6 +79,13 @@ def test_backups_from_the_future_neither_postpone_nor_replace_the_next_one(tmp_p
         earlier(tmp_path, f"2999010{day}T000000Z-s1-c1", -1000 * HOUR)
     first_round(tmp_path)
     assert [each.read_bytes() for each in sorted(tmp_path.iterdir())] == [b"state", b""]
+
+
+def test_damage_stops_the_backups_at_once_and_removes_no_older_one(tmp_path: Path) -> None:
+    old = {earlier(tmp_path, f"2020010{day}T000000Z-s1-c1", 9 * HOUR) for day in (1, 2)}
+    status = first_round(tmp_path, DamagedFile())
+    assert (status.stopped, status.damaged) == (True, True)
+    assert set(tmp_path.iterdir()) == old
 
 
 def test_a_failed_backup_leaves_the_old_ones_and_no_other_file(tmp_path: Path) -> None:

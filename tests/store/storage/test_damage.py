@@ -4,11 +4,13 @@ import errno
 import random
 import resource
 import shutil
+import sqlite3
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from jobguard_store.__main__ import end
 from jobguard_store.errors import (
     DatabaseDamaged,
     DatabaseInUse,
@@ -409,3 +411,15 @@ def test_no_space_for_what_sqlite_keeps_beside_the_file(written: Path) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert "has no space left on its disk" in sentence
     start(written)
+
+
+def test_an_error_of_the_disk_is_not_called_internal(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("os._exit", lambda _: None)
+    monkeypatch.setattr("logging.shutdown", lambda: None)
+    of_sqlite = sqlite3.OperationalError("disk I/O error")
+    of_sqlite.sqlite_errorcode = sqlite3.SQLITE_IOERR_FSYNC
+    for error in (of_sqlite, OSError(errno.EIO, "Input/output error"), OSError(errno.EBADF, "Bad file")):
+        end(error)
+    assert ["the disk is failing" in message for message in caplog.messages] == [True, True, False]
