@@ -2,13 +2,14 @@
 
 from bisect import bisect
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from typing import Any
 
 from celery import Celery
 from kombu.exceptions import OperationalError
 from kombu.transport import virtual
 
-from jobguard.celery.broker_link import broker_kind, connection_with_timeouts
+from jobguard.celery.broker_link import BrokerLink, broker_kind
 
 _VISIBILITY_S = {"sqs": 1800.0, "amqp": 0.0}
 _REDIS_VISIBILITY_S = 3600.0
@@ -18,9 +19,9 @@ def connection_error(app: Celery) -> Exception | None:
     """Return why a new connection does not reach the broker, or None if the broker answers."""
     # With predefined queues, kombu calls SQS only to use one of them.
     predefined = (app.conf.broker_transport_options or {}).get("predefined_queues") or ()
-    with connection_with_timeouts(app) as connection:
+    with closing(BrokerLink(app)) as link:
         try:
-            connection.ensure_connection(max_retries=0)
+            connection = link.open()
         except Exception as error:  # noqa: BLE001 - a refused login is no connection error for kombu
             return error
         try:
@@ -32,8 +33,7 @@ def connection_error(app: Celery) -> Exception | None:
 
 def queue_lengths(app: Celery, queues: Iterable[str | None]) -> dict[str | None, int | None]:
     """Return how many messages wait in each queue, at any priority; None if the broker does not say."""
-    with connection_with_timeouts(app) as connection:
-        connection.ensure_connection(max_retries=0)
+    with BrokerLink(app) as connection:
         return {queue: _length(connection, queue) for queue in queues}
 
 

@@ -5,8 +5,6 @@ worker takes a message from its queue and does not know the task, it throws the 
 
 Invariant: every question goes through `ask`, which sends nothing where there is no remote control. On SQS, a
 question would create queues in the user's account.
-Invariant: a question's connection has timeouts. Celery's own have none, and would wait forever for a Redis
-master that has frozen, even after Sentinel has replaced it.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -16,11 +14,10 @@ from typing import Any
 
 from celery import Celery
 from celery.exceptions import QueueNotFound
-from kombu import pools
 from kombu.exceptions import ContentDisallowed, OperationalError
 
 from jobguard.celery.ask_broker import connection_error
-from jobguard.celery.broker_link import connection_with_timeouts
+from jobguard.celery.broker_link import BrokerLink
 from jobguard.celery.compat import control_without_pool
 from jobguard.inputs.masking import error_text
 
@@ -209,16 +206,10 @@ def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **argumen
 
 
 def broadcast(app: Celery, command: str, **how: Any) -> Any:
-    """Do what `app.control.broadcast` does, on a pooled connection that has timeouts."""
-    # At its first use, `app.pool` sets the limit of all pools. That fails while one of them is in use.
-    _ = app.pool
-    with pools.connections[connection_with_timeouts(app)].acquire(block=True) as connection:
-        try:
-            return control_without_pool(app).broadcast(command, connection=connection, **how)
-        except Exception:
-            # Let the next question connect again, perhaps to another server.
-            connection.collect()
-            raise
+    """Do what `app.control.broadcast` does, on a connection that fails over and has timeouts."""
+    # Keep no connection between questions, because small Redis plans count connections.
+    with BrokerLink(app) as connection:
+        return control_without_pool(app).broadcast(command, connection=connection, **how)
 
 
 def _is_error(answer: object) -> bool:

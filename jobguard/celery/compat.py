@@ -129,10 +129,16 @@ class AsksBeforeRetry:
         return self.may_retry_lost() and super()._retry_worker_lost(*how)  # type: ignore[misc]
 
 
-class ConnectsOnce:
+class ConnectsByLink:
     def _ensure_connected(self: Any) -> Any:
-        """Try only once to reach the broker, so planning continues. Celery's own beat would wait for it."""
-        return self.connection.ensure_connection(max_retries=1, interval_start=0, interval_step=0.2)
+        """Try each of the broker's nodes only once, so planning continues. Celery's own beat would wait."""
+        return self.broker_link.open()
+
+
+def replace_retries(connection: Any, ensure: Callable[..., Any]) -> None:
+    """Keep one kombu connection from changing its URL, and let `ensure` decide about its retries."""
+    connection.cycle = None
+    connection.ensure = ensure
 
 
 def keep_receivers_in_one_list(signal: Any) -> None:
@@ -239,6 +245,7 @@ REPLACED = {
     "celery.worker.consumer:Consumer": ("update_strategies",),
     "celery.worker.request:Request": ("execute_using_pool", "on_success"),
     "kombu.asynchronous:Hub": ("reset",),
+    "kombu.connection:Connection": ("cycle", "ensure"),
     "kombu.pidbox:Mailbox": ("_publish_reply",),
 }
 """What jobguard replaces, by owner. To set a name that Celery has dropped would silently do nothing."""

@@ -12,7 +12,7 @@ from celery.exceptions import ImproperlyConfigured
 from jobguard.celery.ask_broker import redelivery_s
 from jobguard.celery.ask_workers import WorkerNode, route_of, task_names
 from jobguard.celery.beat.schedule.job import ScheduledJob
-from jobguard.celery.broker_link import connection_with_timeouts
+from jobguard.celery.broker_link import BrokerLink
 from jobguard.celery.task.options.call_limit_option import OPTION
 from jobguard.doctor.findings import Finding, failed, passed, warned
 from jobguard.observe.wording import named
@@ -28,9 +28,10 @@ _ENOUGH = 2.0
 def broker(app: Celery) -> Finding:
     where = "the broker"
     try:
-        with connection_with_timeouts(app) as connection:
+        link = BrokerLink(app)
+        where = link.connection.as_uri()
+        with link as connection:
             where = connection.as_uri()
-            connection.ensure_connection(max_retries=1, interval_start=0, timeout=3)
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         fix = remedy(error, "start it, or correct broker_url")
         return failed("broker", f"{where} cannot be reached: {explained(error)}", fix)

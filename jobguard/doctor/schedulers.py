@@ -22,6 +22,7 @@ from celery.utils.time import maybe_make_aware
 from jobguard.celery.beat.schedule.former_beat import TakeoverNote
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.scheduler import Scheduler
+from jobguard.celery.broker_link import BrokerLink
 from jobguard.celery.kept_scheduler.any_scheduler import name_of
 from jobguard.celery.kept_scheduler.choose import is_kept, scheduler_class
 from jobguard.celery.scheduler_tables import (
@@ -313,7 +314,10 @@ def _is_held(app: Celery, key: str) -> bool:
     url = _redbeat_url(app)
     if not url:
         with app.connection_for_read() as connection:
-            return connection.transport_cls in _REDIS and bool(connection.default_channel.client.exists(key))
+            if connection.transport_cls not in _REDIS:
+                return False
+        with BrokerLink(app, reads=True) as connection:
+            return bool(connection.default_channel.client.exists(key))
     import redis
 
     options = _redbeat(app, "redis_options") or app.conf.broker_transport_options or {}

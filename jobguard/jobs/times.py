@@ -525,7 +525,8 @@ def _missed(
 ) -> Iterator[Missed]:
     policy = {0: "none", 1: "last"}.get(catch_up, f"all, {catch_up}")
     reason = f"no beat led when it was due; catch_up is {policy}"
-    detail = f"no beat led when it was due, and the job's catch_up policy ({policy}) does not include it"
+    # A new leader cannot tell whether the one before it was gone, or was waiting for the broker.
+    detail = f"no beat planned it in time, and the job's catch_up policy ({policy}) does not include it"
     single = rest[-_KEEP:]
     merged = rest[:-_KEEP]
     if merged:

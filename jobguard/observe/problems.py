@@ -380,7 +380,7 @@ class Kind(StrEnum):
         "no leader", BEATS, URGENT, "No beat leads, so no job is planned",
         text="Scheduled runs wait until a beat starts.{due}",
         fix="start a beat with JOBGUARD_ENABLED=1; if one runs, its log says why it does not lead. A beat "
-        "resigns if it hangs, as on a broker that does not answer",
+        "resigns if it hangs",
         check="beats",
     )
     ALONE = KindRow(

@@ -17,7 +17,7 @@ import signal
 import sys
 import threading
 import time
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import celery.beat
@@ -28,6 +28,7 @@ from jobguard.celery.beat.loop import Loop
 from jobguard.celery.beat.role import BeatAction
 from jobguard.celery.beat.schedule.job_source import BeatSchedule, JobSource
 from jobguard.celery.beat.send.publisher import Publisher
+from jobguard.celery.broker_link import BrokerLink
 from jobguard.celery.compat import in_one_sentence
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.urls import ignored_schema
@@ -44,7 +45,7 @@ _CLOSED_S = 0.5
 _FINISH_S = 2.0
 
 
-class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[misc]
+class Scheduler(compat.ConnectsByLink, celery.beat.Scheduler):  # type: ignore[misc]
     """Celery's scheduler, but it plans runs in the store, and of all beats only the leader sends them."""
 
     max_interval = 1.0
@@ -71,6 +72,14 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             logger.warning("jobguard: %s", text)
         crowd.never_pause()
         self._loop.source.load()
+
+    @cached_property
+    def broker_link(self) -> BrokerLink:
+        return BrokerLink(self.app)
+
+    @cached_property
+    def connection(self) -> Any:
+        return self.broker_link.connection
 
     @property
     def info(self) -> str:

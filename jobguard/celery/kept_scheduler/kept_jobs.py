@@ -22,8 +22,9 @@ from jobguard.celery.beat.schedule.entries import Reading
 from jobguard.celery.beat.schedule.job_source import JobSource
 from jobguard.celery.beat.schedule.original_jobs import OTHER_CALL
 from jobguard.celery.beat.send.outgoing import Departure, Outgoing
-from jobguard.celery.beat.send.publisher import Publisher, timed_options
+from jobguard.celery.beat.send.publisher import Publisher, stored_error, timed_options
 from jobguard.celery.beat.send.sending import RunToSend, SendResult, Sent
+from jobguard.celery.broker_link import BrokerLink
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, copy_of
 from jobguard.celery.kept_scheduler.main_thread import MainThread
 from jobguard.runs.keys import Occurrence
@@ -49,6 +50,8 @@ class KeptJobs(JobSource):
         self.loaded_at = boottime()
         self.reading = Reading()
         self._counter = main.counter
+        # Only the main thread uses this link, for the messages that the scheduler sends itself.
+        self._link = BrokerLink(main.source.app)
         # The messages that the scheduler has not sent in time, by run, attempt and retry.
         self._slow: dict[tuple[Occurrence, int, int], tuple[Open, Future[_Answer]]] = {}
 
@@ -116,7 +119,7 @@ class KeptJobs(JobSource):
         key = (record.occurrence, record.n, record.r)
         is_behind = not all(future.done() for _, future in self._slow.values())
         if key not in self._slow:
-            self._slow[key] = record, self._main.call(partial(_send, self._main.source, message))
+            self._slow[key] = record, self._main.call(partial(_send, self._main.source, self._link, message))
         if not wait([self._slow[key][1]], 0.0 if is_behind else _SENDING_S).done:
             logger.warning("jobguard: %s has not sent %s yet", self.name, record.job)
             return SendResult(Sent.PENDING)
@@ -131,7 +134,7 @@ class KeptJobs(JobSource):
 # --- in the main thread ---
 
 
-def _send(source: AnyScheduler, message: RunToSend) -> _Answer:
+def _send(source: AnyScheduler, link: BrokerLink, message: RunToSend) -> _Answer:
     """Have the scheduler send its own entry for a run. Never raises."""
     record = message.record
     job = message.job
@@ -148,7 +151,11 @@ def _send(source: AnyScheduler, message: RunToSend) -> _Answer:
     is_same_call = entry.task == job.task and job.digest in ("", digest_of(entry.args, entry.kwargs))
     if record.claimed and not is_same_call and (job.stored or source.reads_table):
         return SendResult(Sent.FORBIDDEN, OTHER_CALL)
-    seen = _apply_entry(source, entry, message)
+    try:
+        producer = source.app.amqp.Producer(link.open(), auto_declare=False)
+    except Exception as error:  # noqa: BLE001 - each transport has errors of its own
+        return SendResult(Sent.NO, stored_error(error))
+    seen = _apply_entry(source, entry, producer, message)
     if seen.has_left:
         # An error that the scheduler raises after the message has left does not concern the run.
         return seen._replace(error=None)
@@ -159,7 +166,7 @@ def _send(source: AnyScheduler, message: RunToSend) -> _Answer:
     return seen if seen.error or seen.locked_by else SendResult(Sent.UNCLAIMABLE, why)
 
 
-def _apply_entry(source: AnyScheduler, entry: Any, message: RunToSend) -> Departure:
+def _apply_entry(source: AnyScheduler, entry: Any, producer: Any, message: RunToSend) -> Departure:
     """Call the scheduler's `apply_entry`, and return what has left.
 
     Its methods may choose the task id, replace the options, write rows of their own, or send nothing at all.
@@ -179,7 +186,7 @@ def _apply_entry(source: AnyScheduler, entry: Any, message: RunToSend) -> Depart
 
     is_wrapped = "apply_async" in vars(scheduler)
     scheduler.apply_async = apply_async
-    with out, denied_join_result(), source.app.producer_or_acquire() as producer:
+    with out, denied_join_result():
         entry = copy_of(entry)
         entry.options = timed_options(message.record, entry.options or {})
         scheduler.apply_entry(entry, producer=producer)

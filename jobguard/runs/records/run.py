@@ -303,6 +303,7 @@ class Ground(StrEnum):
     late         NO_WORKER      no worker started it
                  NOT_PUBLISHED  it could not be sent; the detail is the error
     missed       NO_BEAT        no beat led
+                 BEAT_HELD_UP   a beat led, but planned it too late, as when it waited for the broker
                  RESTORED       it may have run before the store was restored
     unclaimed    BROADCAST      it was sent to all workers
     failed       EXIT_CODE      its command has failed
@@ -323,6 +324,7 @@ class Ground(StrEnum):
     NO_BEAT = "no-beat"
     # The run was missed, because the leading beat failed to plan its job.
     NOT_PLANNED = "not-planned"
+    BEAT_HELD_UP = "beat-held-up"
     RESTORED = "restored"
     EXIT_CODE = "exit-code"
     SUBTASKS = "subtasks"

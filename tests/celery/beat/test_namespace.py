@@ -3,6 +3,7 @@
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from copy import copy
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -133,6 +134,12 @@ class Workers:
                 for name, task in app.tasks.items()
             ],
         }[command]
+
+
+@pytest.fixture(autouse=True)
+def no_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`Workers` answers this process's questions, and its brokers do not exist."""
+    monkeypatch.setattr("jobguard.celery.ask_workers.BrokerLink", nullcontext)
 
 
 def namespace_owner(

@@ -58,7 +58,7 @@ def test_the_last_to_connect_stands_for_its_name() -> None:
     assert by_name([first, last]) == by_name([last, first]) == {NAME: last}
 
 
-def test_their_answers_count_together() -> None:
+def test_their_answers_count_together(redis_url: str) -> None:
     answers = [{NAME: [{"name": "a"}]}, {NAME: [{"name": "b"}]}]
-    with Celery(broker="redis://") as app, mock.patch.object(app.control, "broadcast", return_value=answers):
+    with Celery(broker=redis_url) as app, mock.patch.object(app.control, "broadcast", return_value=answers):
         assert ask(app, "active_queues") == {NAME: [{"name": "a"}, {"name": "b"}]}

@@ -118,12 +118,14 @@ class Planner:
     _starving: set[str] = field(default_factory=set)
     _lined_up: Set[str] = frozenset()
     _agenda: _Agenda = field(default_factory=_Agenda)
+    _leads_since: datetime | None = None
 
     # --- which jobs to plan ---
 
     def begin(self) -> None:
         """Continue where the last leader stopped, and install this beat's definitions if they are newer."""
         now = self.store.clock()
+        self._leads_since = now
         self._agenda = _Agenda()
         self.faults = {}
         names = self.definitions.begin()
@@ -341,6 +343,8 @@ class Planner:
             starves=name in self._starving,
             nonce=self.dispatcher.nonce,
             intent=intent,
+            leads_since=self._leads_since,
+            waited_at=self.dispatcher.waited_at,
             hold=self.definitions.hold,
         )
 

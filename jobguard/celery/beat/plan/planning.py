@@ -42,6 +42,9 @@ class PlanFacts:
     the runs that were sent while the store was unreachable. `was_faulty` says that the last try to plan the
     job failed, and `starves` is explained under "backlogs" below. `nonce` identifies this leader. `intent` is
     that nonce, or empty if messages have to wait. `hold` is the latest hold, which is over.
+
+    This beat has been planning without a break since `leads_since`, and a message last waited long for the
+    broker at `waited_at`.
     """
 
     job: ScheduledJob
@@ -57,6 +60,16 @@ class PlanFacts:
     nonce: str
     intent: str
     hold: HoldState = NO_HOLD
+    leads_since: datetime | None = None
+    waited_at: datetime | None = None
+
+    def why_held_up(self, nominal: datetime) -> str:
+        """Return why a run was not planned in time although this beat led; an empty string if it did not."""
+        due = nominal + self.job.delay
+        if self.leads_since is None or due < self.leads_since:
+            return ""
+        has_waited = self.waited_at is not None and due <= self.waited_at
+        return f"the leading beat was {'waiting for the broker' if has_waited else 'held up'} when it was due"
 
     def has_had(self, nominal: datetime) -> bool:
         """Return whether the job has had the run of this local time, in its crontab's former zone."""
@@ -137,6 +150,8 @@ def _missed(facts: PlanFacts, missed: Missed) -> Open | Done:
         )
     if facts.was_faulty:
         done = replace(done, reason=_FAULTY, ground=Ground.NOT_PLANNED, detail=None)
+    elif done.ground == Ground.NO_BEAT and (why := facts.why_held_up(missed.nominal)):
+        done = replace(done, reason=why, ground=Ground.BEAT_HELD_UP, detail=None)
     return unless_kept_back(done, job.delay, facts.control, facts.hold)
 
 
@@ -175,6 +190,8 @@ def _why_not_started(facts: PlanFacts, run: Open) -> tuple[Verdict, Ground, str]
                 Ground.HELD,
                 f"{facts.hold.skip_reason}, and its start_deadline has passed",
             )
+        if why := facts.why_held_up(run.nominal):
+            return Verdict.MISSED, Ground.BEAT_HELD_UP, f"{why}, and its start_deadline has passed"
         return Verdict.MISSED, Ground.NO_BEAT, "no beat led before its start_deadline"
     return None
 

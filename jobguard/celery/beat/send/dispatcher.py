@@ -10,6 +10,7 @@ Invariant: if `planner` is empty, no message of the run's present attempt is out
 
 import logging
 import secrets
+import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -35,6 +36,7 @@ MessageKey = tuple[str, datetime, int, int]
 # After the broker has failed, no message is tried for this long, because each try may take seconds.
 _WITHOUT_BROKER = timedelta(seconds=5)
 _NOT_YET = timedelta(seconds=5)
+_SLOW_S = 1.0
 # A setback is over after this time without another failure.
 _SETBACK_ENDS = 2 * AFTER_FAILURE
 
@@ -58,6 +60,8 @@ class Dispatcher:
     definitions: Definitions
     publish: PublishRun
     nonce: str = field(default_factory=lambda: secrets.token_hex(8))
+    # This is when the last slow try to send a message ended.
+    waited_at: datetime | None = None
     # The messages in `_attempted` may be out. Those in `_paused` are not sent again before their time.
     _attempted: set[MessageKey] = field(default_factory=set)
     _paused: dict[MessageKey, datetime] = field(default_factory=dict)
@@ -152,7 +156,10 @@ class Dispatcher:
             return None
         job = self.definitions.job_of(planned)
         assert job is not None, "callers publish only jobs that this beat knows"
+        began = time.monotonic()
         result = SendResult(Sent.FORBIDDEN, job.refusal) if job.refusal else self.publish(record, job)
+        if time.monotonic() - began >= _SLOW_S:
+            self.waited_at = datetime.now(UTC)
         self._remember(_message_key(record), result)
         match result.sent:
             case Sent.YES if result.task_id:
@@ -167,7 +174,7 @@ class Dispatcher:
             # A run that has begun, or that waits for its turn, waits for the lock as well.
             case Sent.LOCKED if not (record.claimed or record.takes_turns or self.maybe_sent(record)):
                 self._end(planned, Verdict.SKIPPED, reason=result.why, ground=Ground.LOCKED)
-            case Sent.NO | Sent.REJECTED | Sent.MAYBE | Sent.LOCKED | Sent.UNSEEN:
+            case Sent.NO | Sent.REJECTED | Sent.MAYBE | Sent.UNANSWERED | Sent.LOCKED | Sent.UNSEEN:
                 self._note_failure(planned, result.why)
         return None
 

@@ -84,8 +84,6 @@ class Publisher:
         # From this secret, all copies of a message get the same `result_key`.
         self._secret = secrets.token_bytes(32)
         self._sending: _Sending | None = None
-        # This says whether the broker failed at the last message.
-        self._broker_failed = False
         # These runs have sent messages that no worker can claim. Each has the reason if it was a broadcast.
         # They are remembered here, because the store may not know of them yet.
         self._sent_unclaimable: dict[Occurrence, str] = {}
@@ -105,17 +103,18 @@ class Publisher:
         if error := self._connect():
             logger.error("jobguard: no connection to the broker; %s is published later: %s", job.name, error)
             return SendResult(Sent.NO, error)
-        self._broker_failed = False
         ours = self._header(record, identity, without_store=without_store)
         return send(self, RunToSend(record, job, ours, self._allowed.refusal(job, self._own_jobs())))
 
     def _connect(self) -> str:
         try:
-            _ = self._scheduler.producer
+            self._scheduler.broker_link.open()
+            # The producer may still have a channel of an earlier connection.
+            producer = self._scheduler.producer
+            producer.revive(producer.connection)
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
             return stored_error(error)
-        # After a failure, test the broker before sending. A message that got no answer might have arrived.
-        return self.broker_error() if self._broker_failed else ""
+        return ""
 
     def send_entry(self, message: RunToSend, entry: Any) -> SendResult:
         """Send a run through Celery's `apply_entry`. Without an `entry`, send the job's stored definition."""
@@ -197,7 +196,7 @@ class Publisher:
         if not is_unanswered and not (is_refused and self.broker_error()):
             is_cut = any(isinstance(cause, OSError) for cause in _causes(error))
             return SendResult(Sent.MAYBE if seen.has_left or is_cut else Sent.REJECTED, why)
-        self._broker_failed = True
+        self._scheduler.broker_link.distrust()
         # A frozen or slow broker may still read the message. If the broker is down, it has not arrived.
         timed_out = any(isinstance(cause, TimeoutError) for cause in _causes(error))
         is_gone = not seen.has_left and not timed_out and self.broker_error()

@@ -25,7 +25,7 @@ class RunToSend:
 class Sent(Enum):
     """Whether a message was sent.
 
-    In six cases, no message has left. With NO, there is no connection to the broker. NOT_YET was not tried,
+    In six cases, no message has left. With NO, the broker is unreachable or blocked. NOT_YET was not tried,
     for a reason that concerns this job alone. Celery or the broker has REJECTED it. UNSENDABLE is a fault of
     the message itself that no later try can fix, so the run fails. LOCKED means that the task's own library
     has sent nothing, because another call has its lock. If it is FORBIDDEN, this beat must send no message

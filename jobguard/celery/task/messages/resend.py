@@ -5,7 +5,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from datetime import timedelta
 from typing import Any, NoReturn
 
@@ -16,6 +16,7 @@ from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601
 
 from jobguard.celery import send_locks
+from jobguard.celery.broker_link import BrokerLink
 from jobguard.celery.compat import confirm_option
 from jobguard.celery.message_header import header_kept, set_header
 from jobguard.celery.task.messages.delivery import Delivery, Dropped, Revoked
@@ -117,11 +118,9 @@ def publish(again: Signature, after_s: float, call: object, wait_s: float = _BRO
         # Use a new connection, and none of Celery's pool. A process that is forked in place of a dead one
         # shuts those down, perhaps before the broker has confirmed the message. kombu would then publish it a
         # second time.
-        with _undisturbed(wait_s), again.type.app.connection_for_write() as connection:
-            if wait_s:
-                # Retry only the connecting, and not the publishing. The broker may have a message that it has
-                # not confirmed, so a second try could duplicate it.
-                connection.ensure_connection(timeout=wait_s)
+        with _undisturbed(wait_s), closing(BrokerLink(again.type.app, is_patient=True)) as link:
+            # The link is patient, because this copy may be the only one. So a stalled node is waited for.
+            connection = link.open(wait_s)
             how = {"countdown": countdown, "connection": connection, confirm_option(): _CONFIRM_S}
             if apply_async := send_locks.past_the_lock(again.type):
                 apply_async(again.args, again.kwargs, **again.options | how)

@@ -12,6 +12,7 @@ from celery.worker.control import Panel, inspect_command
 
 from jobguard.celery import compat
 from jobguard.celery.ask_workers import CLOCK, PROMISE, SPARED, ask, can_be_asked
+from jobguard.celery.broker_link import BrokerLink
 from jobguard.celery.task.pool.shared_files import NOT_SPARED
 from jobguard.celery.worker.leases.spared_time import Beats, Promised, Reached
 from jobguard.celery.worker.shared import Shared
@@ -93,7 +94,6 @@ def self_check(app: Celery, shared: Shared) -> Work:
 def _listen(app: Celery, shared: Shared) -> None:
     """Answer our commands in a worker that is shutting down. Celery stops before the last task has ended."""
     mailbox = app.control.mailbox
-    node = mailbox.Node(shared.name, state=SimpleNamespace(app=app), handlers=Panel.data)
     # The queue has a name of its own, because the worker's successor may have the same name.
     queue = mailbox.get_queue(f"{shared.name}.stopping")
 
@@ -102,9 +102,8 @@ def _listen(app: Celery, shared: Shared) -> None:
             node.handle_message(body, message)
 
     try:
-        with app.connection_for_read() as connection:
-            connection.ensure_connection(max_retries=0)
-            node.channel = connection.default_channel
+        with BrokerLink(app, reads=True) as connection:
+            node = mailbox.Node(shared.name, SimpleNamespace(app=app), connection.default_channel, Panel.data)
             with connection.Consumer(
                 [queue], node.channel, no_ack=True, accept=mailbox.accept, callbacks=[answer]
             ):

@@ -9,7 +9,9 @@ import pytest
 from jobguard import schedules
 from jobguard.celery.beat.leader_store import Stale
 from jobguard.celery.beat.plan.planner import Planner
+from jobguard.celery.beat.send.sending import Sent
 from jobguard.jobs.message_times import Timing
+from jobguard.observe.wording import why_ended
 from jobguard.runs import claims
 from jobguard.runs.backlog import backlog_of
 from jobguard.runs.claims import Claimed
@@ -37,6 +39,31 @@ def test_a_start_deadline_holds_for_catching_up_too(stage: Stage) -> None:
     stage.term(job(start_deadline=5)).plan_due()
     assert stage.sent == []
     assert [each.reason for each in stage.done()] == ["no beat led before its start_deadline"]
+
+
+@pytest.mark.parametrize("policy", [{}, {"start_deadline": 5}])
+@pytest.mark.parametrize(("slow_s", "why"), [(0, "waiting for the broker"), (3600, "held up")])
+def test_a_leader_that_misses_runs_does_not_say_that_no_beat_led(
+    stage: Stage, policy: dict[str, Any], slow_s: int, why: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.celery.beat.send.dispatcher._SLOW_S", slow_s)
+    leader = stage.term(job(**policy))
+    for seconds in (60, 190):
+        stage.at(seconds)
+        leader.plan_due()
+    reasons = {why_ended(done).partition(" when")[0] for done in stage.done()}
+    assert reasons == {f"Missed: the leading beat was {why}"}
+
+
+def test_a_run_keeps_the_error_of_a_silent_broker(stage: Stage) -> None:
+    leader = stage.term()
+    stage.broker = Sent.UNANSWERED
+    stage.error = "timed out"
+    stage.at(60)
+    leader.plan_due()
+    assert [(run.send_error, leader.dispatcher.maybe_sent(run)) for run in stage.open()] == [
+        ("timed out", True)
+    ]
 
 
 @pytest.mark.covers("catch_up", "P6")

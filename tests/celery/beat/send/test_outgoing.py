@@ -102,7 +102,12 @@ def test_so_is_the_broadcast_of_a_kept_scheduler(app: Celery, sent: Any) -> None
     broadcasting(app)
     scheduler = celery.beat.Scheduler(app)
     source: Any = SimpleNamespace(scheduler=scheduler, app=app, name="theirs")
-    seen = _apply_entry(source, scheduler.schedule["work"], RunToSend(record(), Mock(), {"job": "work"}, ""))
+    seen = _apply_entry(
+        source,
+        scheduler.schedule["work"],
+        scheduler.producer,
+        RunToSend(record(), Mock(), {"job": "work"}, ""),
+    )
     assert (seen.has_left, seen.broadcast) == (True, why_broadcast(app, "all", None))
     assert [each[HEADER] for each in sent] == [None]
 
@@ -114,7 +119,12 @@ def test_a_kept_scheduler_keeps_what_the_project_has_wrapped_around_its_sending(
     wrapper = scheduler.apply_async = Mock(wraps=scheduler.apply_async)
     source: Any = SimpleNamespace(scheduler=scheduler, app=app, name="theirs")
     for _ in range(2):
-        _apply_entry(source, scheduler.schedule["work"], RunToSend(record(), Mock(), {"job": "work"}, ""))
+        _apply_entry(
+            source,
+            scheduler.schedule["work"],
+            scheduler.producer,
+            RunToSend(record(), Mock(), {"job": "work"}, ""),
+        )
     assert (wrapper.call_count, len(sent)) == (2, 2)
 
 

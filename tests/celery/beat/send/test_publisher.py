@@ -207,6 +207,9 @@ def once_connected(app: Celery, transport: str) -> Scheduler:
     app.conf.task_publish_retry = False
     scheduler = Scheduler(app)
     scheduler.producer = scheduler.Producer(scheduler.connection, auto_declare=False)
+    link = scheduler.broker_link
+    # The broker's end is not noticed before the next message is on its way.
+    link.open = lambda: delattr(link, "open")  # type: ignore[method-assign,misc,assignment]
     return scheduler
 
 

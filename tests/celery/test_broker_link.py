@@ -1,0 +1,189 @@
+"""jobguard's connections try every node of the broker, and wait for none forever."""
+
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from celery import Celery
+from kombu import Connection
+from kombu.exceptions import OperationalError
+
+from jobguard.celery import broker_link
+from jobguard.celery.ask_broker import connection_error, queue_lengths
+from jobguard.celery.ask_workers import ask
+from jobguard.celery.beat.scheduler import Scheduler
+from jobguard.celery.beat.send.sending import Sent
+from jobguard.celery.broker_link import BrokerLink
+from jobguard.doctor.broker import broker, messages
+from tests.celery.beat.messages import NOWHERE, record
+from tests.celery.stage import publish
+from tests.harness import redis_broker
+from tests.harness.ports import REFUSING
+from tests.harness.redis_broker import Broker
+from tests.harness.workers import Bench, until
+
+DEAD = [f"redis://{REFUSING}/{number}" for number in range(4)]
+
+
+@pytest.fixture
+def app(monkeypatch: pytest.MonkeyPatch) -> Iterator[Celery]:
+    monkeypatch.setattr(broker_link, "_ranks", {})
+    with Celery(set_as_current=False) as app:
+        app.conf.jobguard_endpoints = NOWHERE
+        app.conf.beat_schedule = {"work": {"task": "beats.work", "schedule": 5.0}}
+        yield app
+
+
+@pytest.fixture
+def nodes(app: Celery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Broker]]:
+    """These two servers share no data, so a test sees which of them has got a message."""
+    monkeypatch.setattr(broker_link, "BROKER_ANSWER_S", 2.0)
+    with redis_broker.running(tmp_path / "a") as first, redis_broker.running(tmp_path / "b") as second:
+        app.conf.broker_url = [first.url, second.url]
+        yield [first, second]
+
+
+@pytest.fixture
+def beat(app: Celery, nodes: list[Broker]) -> Iterator[Scheduler]:
+    """This beat has sent one message to the first node."""
+    scheduler = Scheduler(app)
+    assert publish(scheduler, record()).sent is Sent.YES
+    yield scheduler
+    scheduler.broker_link.close()
+
+
+def command(node: Broker, *words: object) -> Any:
+    with redis.Redis.from_url(node.url) as client:
+        return client.execute_command(*words)  # type: ignore[no-untyped-call]
+
+
+def queued(node: Broker) -> int:
+    return int(command(node, "LLEN", "celery"))
+
+
+# --- choosing a node ---
+
+
+@pytest.mark.parametrize("strategy", ["round-robin", "shuffle"])
+def test_every_url_is_tried_and_the_one_that_worked_comes_first_from_then_on(
+    app: Celery, redis_url: str, strategy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app.conf.broker_url = ";".join([*DEAD, redis_url])
+    app.conf.broker_failover_strategy = strategy
+    assert connection_error(app) is None
+    tried = []
+    connect = Connection.ensure_connection
+
+    def note(connection: Any, **how: Any) -> Any:
+        tried.append(connection.as_uri())
+        return connect(connection, **how)
+
+    monkeypatch.setattr(Connection, "ensure_connection", note)
+    assert queue_lengths(app, ["unused"]) == {"unused": 0}
+    assert broker(app).text == f"{Connection(redis_url).as_uri()} answers"
+    assert tried == [Connection(redis_url).as_uri()] * 2
+
+
+def test_the_broker_is_unreachable_if_all_its_nodes_are(app: Celery) -> None:
+    app.conf.broker_url = DEAD
+    assert "refused" in str(connection_error(app))
+
+
+@pytest.mark.slow
+def test_a_beat_sends_again_after_an_outage_although_the_first_node_stays_dead(
+    beat: Scheduler, nodes: list[Broker]
+) -> None:
+    os.kill(nodes[0].pid, signal.SIGKILL)
+    with redis.Redis.from_url(nodes[1].url) as only_client:
+        only_client.config_set("maxclients", 1)
+        assert publish(beat, record()).sent is Sent.NO
+        only_client.config_set("maxclients", 100)
+    assert publish(beat, record()).sent is Sent.YES
+    assert queued(nodes[1]) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "fault",
+    [("CLIENT", "PAUSE", 3_600_000, "WRITE"), ("REPLICAOF", *REFUSING.split(":"))],
+    ids=["blocks", "has become a replica"],
+)
+def test_a_message_goes_to_the_next_node_if_the_first_takes_no_writes(
+    beat: Scheduler, nodes: list[Broker], fault: tuple[object, ...]
+) -> None:
+    command(nodes[0], *fault)
+    assert publish(beat, record()).sent is Sent.YES
+    assert queued(nodes[1]) == 1
+
+
+@pytest.mark.slow
+def test_a_rejected_message_is_no_reason_to_leave_a_node(beat: Scheduler, nodes: list[Broker]) -> None:
+    command(nodes[0], "SET", "celery", "not a list")
+    assert publish(beat, record()).sent is Sent.REJECTED
+    assert queued(nodes[1]) == 0
+
+
+@pytest.mark.slow
+def test_a_frozen_node_gets_no_copy_of_a_message(
+    beat: Scheduler, nodes: list[Broker], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(broker_link, "_TRUSTED_S", 0.0)
+    os.kill(nodes[0].pid, signal.SIGSTOP)
+    assert publish(beat, record()).sent is Sent.YES
+    os.kill(nodes[0].pid, signal.SIGCONT)
+    assert [queued(node) for node in nodes] == [1, 1]
+
+
+# --- questions ---
+
+
+@pytest.mark.slow
+def test_questions_to_a_frozen_broker_fail_and_work_again_afterwards(
+    app: Celery, nodes: list[Broker]
+) -> None:
+    app.conf.broker_url = nodes[0].url
+    os.kill(nodes[0].pid, signal.SIGSTOP)
+    with pytest.raises(OperationalError):
+        ask(app, "ping")
+    with pytest.raises(OperationalError):
+        queue_lengths(app, ["celery"])
+    assert connection_error(app)
+    os.kill(nodes[0].pid, signal.SIGCONT)
+    assert ask(app, "ping") == {}
+
+
+@pytest.mark.slow
+def test_a_question_leaves_no_connection_open(app: Celery, nodes: list[Broker]) -> None:
+    assert ask(app, "ping") == {}
+    until(lambda: len(command(nodes[0], "CLIENT LIST")) == 1, "only the test is connected")
+
+
+@pytest.mark.slow
+def test_a_worker_is_heard_whatever_the_polling_interval_is(app: Celery, bench: Bench) -> None:
+    app.conf.broker_url = bench.broker
+    app.conf.broker_transport_options = {"polling_interval": 3600, "socket_timeout": 3600}
+    assert ask(app, "ping") == {}
+    bench.worker()
+    until(lambda: ask(app, "ping"), "the worker answers")
+
+
+@pytest.mark.parametrize(("chosen", "used"), [(None, 5), (30, 30)])
+def test_the_apps_own_timeout_comes_first_and_sentinel_needs_one(
+    app: Celery, chosen: int | None, used: int
+) -> None:
+    app.conf.broker_url = f"sentinel://{REFUSING}/0"
+    login = {"password": "secret"}
+    app.conf.broker_transport_options = {
+        "master_name": "main",
+        "socket_timeout": chosen,
+        "sentinel_kwargs": login,
+    }
+    options = BrokerLink(app).connection.transport_options
+    assert (options["master_name"], options["socket_timeout"]) == ("main", used)
+    assert options["sentinel_kwargs"] == {**login, "socket_timeout": used, "socket_connect_timeout": 5}
+    warnings = [finding.check for finding in messages(app, {}, {}) if finding.status == "warn"]
+    assert ("sentinel" in warnings) == (chosen is None)
