@@ -38,11 +38,12 @@ from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import Cursor
 from tests.celery.ledger_outbox import JOBS, STEPS, Effect, all_effects, metadata
 from tests.celery.ledger_plants import PLANTS
-from tests.harness import forked, postgres, postgres_faults, releases
+from tests.harness import postgres, postgres_faults, releases
+from tests.harness.actors import Actor
 from tests.harness.celery_command import CELERY
 from tests.harness.ports import free_ports
 from tests.harness.progress_lines import Minutes
-from tests.harness.redis_broker import PATIENCE_S, Server
+from tests.harness.redis_broker import Server
 from tests.harness.stores import CHAOS_STORES, Cluster, eventually, leader_of, running
 
 TTL_S = 3.0
@@ -52,6 +53,7 @@ BACKLOG_MAX = 100  # copies of copies would drown whatever else there is to do
 CALM_S = 130.0  # without a fault, and nothing ends: a message that was lost twice is sent again after 120 s
 DATABASE_CALM_S = 8.0  # after a failover, the database serves nothing for five seconds
 CURTAIN = Operator(by="the ledger", via="test", reason="the trouble is over")
+APP = (*CELERY, "-A", "tests.celery.ledger_app")
 FLAGS = ("--heartbeat-interval", "50", "--election-timeout", "500")
 
 
@@ -94,43 +96,6 @@ class Report:
 
 
 # --- the cast -------------------------------------------------------------------------------------
-
-
-class Actor:
-    """A beat or a worker, in a process group of its own; started again whenever it is gone."""
-
-    def __init__(self, name: str, command: Sequence[str], environment: dict[str, str], log: Path) -> None:
-        self.name, self._command, self._environment, self._log = name, command, environment, log
-        self._process: forked.Process | None = None
-
-    def ensure(self) -> None:
-        if self._process is None or self._process.poll() is not None:
-            with self._log.open("ab") as log:
-                command = [*CELERY, "-A", "tests.celery.ledger_app", *self._command]
-                self._process = forked.start(command, log, self._environment, own_group=True)
-
-    @property
-    def pid(self) -> int:
-        assert self._process is not None
-        return self._process.pid
-
-    def children(self) -> list[int]:
-        with suppress(FileNotFoundError, ProcessLookupError):
-            return [
-                int(pid) for pid in Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()
-            ]
-        return []
-
-    def send(self, number: signal.Signals, *, children: bool = False) -> None:
-        for pid in [self.pid, *(self.children() if children else [])]:
-            with suppress(ProcessLookupError):
-                os.kill(pid, number)
-
-    def kill(self) -> None:
-        if self._process is not None:
-            self.send(signal.SIGCONT, children=True)
-            self._process.kill()  # its children die with it
-            self._process.wait(PATIENCE_S)
 
 
 @dataclass
@@ -388,8 +353,8 @@ def _host(name: str, folder: Path, environment: dict[str, str]) -> Host:
     environment = {**environment, "TMPDIR": str(own)}
     worker = ["worker", "-n", f"{name}@test", "-c", "3", "-l", "INFO", "--without-gossip", "--without-mingle"]
     return Host(
-        Actor(f"beat of {name}", ["beat", "-l", "INFO", "--pidfile="], environment, own / "beat.log"),
-        Actor(f"worker of {name}", worker, environment, own / "worker.log"),
+        Actor(f"beat of {name}", [*APP, "beat", "-l", "INFO", "--pidfile="], environment, own / "beat.log"),
+        Actor(f"worker of {name}", [*APP, *worker], environment, own / "worker.log"),
     )
 
 

@@ -1,6 +1,7 @@
 """A real HTTP receiver on loopback, which a test can take away for a while."""
 
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ class Request:
     path: str
     headers: dict[str, str]  # with names in lower case
     body: bytes
+    at: float = field(default_factory=time.time, compare=False)
 
 
 @dataclass

@@ -6,10 +6,7 @@ import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
-from urllib.error import HTTPError
 from urllib.parse import urlencode, urlsplit
-from urllib.request import urlopen
 
 import msgspec
 import pytest
@@ -24,7 +21,8 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Active, Verdict
 from jobguard_webui import create_app
 from tests.harness import debian
-from tests.harness.ports import REFUSING, free_ports
+from tests.harness.ports import REFUSING
+from tests.harness.prometheus import ask, firing, scraping
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 from tests.harness.stores import eventually
 from tests.webui.conftest import TOKEN, served
@@ -146,32 +144,9 @@ def test_prometheus_finds_nothing_wrong_with_the_names(jobs: Client, api: FlaskC
 @pytest.fixture
 def prometheus(jobs: Client, app: Flask, tmp_path: Path) -> Iterator[str]:
     """Prometheus, which reads our metrics each second. Return the URL of its API."""
-    (port,) = free_ports(1)
-    (tmp_path / "token").write_text(people.add(jobs, "prometheus", "viewer", actor=ANN))
-    with served(app) as url, (tmp_path / "log").open("wb") as log:
-        scraped = {
-            "job_name": "jobguard",
-            "authorization": {"credentials_file": str(tmp_path / "token")},
-            "static_configs": [{"targets": [urlsplit(url).netloc]}],
-        }
-        config = {
-            "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-            "rule_files": [str(EXAMPLES / "jobguard.rules.yml")],
-            "scrape_configs": [scraped],
-        }
-        (tmp_path / "prometheus.yml").write_text(json.dumps(config))  # which is YAML, too
-        command = [
-            str(debian.program(*debian.PROMETHEUS) / "prometheus"),
-            f"--config.file={tmp_path}/prometheus.yml",
-            f"--storage.tsdb.path={tmp_path}/data",
-            f"--web.listen-address=127.0.0.1:{port}",
-        ]
-        process = subprocess.Popen(command, stdout=log, stderr=log)
-        try:
-            yield f"http://127.0.0.1:{port}/api/v1"
-        finally:
-            process.terminate()
-            process.wait(30)
+    token = people.add(jobs, "prometheus", "viewer", actor=ANN)
+    with served(app) as url, scraping(urlsplit(url).netloc, token, tmp_path, every_s=1) as api:
+        yield api
 
 
 @pytest.mark.slow
@@ -184,23 +159,3 @@ def test_prometheus_raises_the_alarm_and_answers_the_dashboard(prometheus: str) 
         query = target["expr"].replace("$schedule", ".*").replace("$__rate_interval", "1m")
         path = f"query?{urlencode({'query': query})}"
         eventually(lambda path=path: ask(prometheus, path).get("result"), 60, query)  # type: ignore[misc]
-
-
-def firing(prometheus: str) -> set[tuple[str, str | None]]:
-    alerts = [each for each in ask(prometheus, "alerts").get("alerts", ()) if each["state"] == "firing"]
-    return {(each["labels"]["alertname"], each["labels"].get("schedule")) for each in alerts}
-
-
-def ask(prometheus: str, path: str) -> dict[str, Any]:
-    """Return the data of Prometheus's answer, which is empty while it starts."""
-    try:
-        with urlopen(f"{prometheus}/{path}", timeout=10) as answer:
-            data: dict[str, Any] = json.load(answer)["data"]
-            return data
-    except HTTPError as refusal:
-        refusal.close()
-        if refusal.code != 503:
-            raise
-        return {}
-    except OSError:
-        return {}
