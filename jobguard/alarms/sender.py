@@ -5,6 +5,7 @@ by, or the web UI, can report that no beat leads.
 
 While the store is down, there is no election, so each process decides alone whether to report the outage. Two
 messages are better than none. Only a standby, which knows that another process was elected, waits longer.
+An outage is over only when a write succeeds, because a store whose disk hangs still answers reads.
 
 Invariant: no tick of the scheduler and no request waits for this. It has its own threads.
 """
@@ -23,6 +24,7 @@ from jobguard.alarms.outbox import Outbox
 from jobguard.alarms.webhook import Webhook
 from jobguard.client import Client
 from jobguard.errors import Compacted, JobguardError, NotHolder
+from jobguard.etcd.probe import try_to_write
 from jobguard.etcd.txn import compare_absent, put_op
 from jobguard.locking.lock_queue import Contender
 from jobguard.observe.facts.locks import contender
@@ -123,6 +125,8 @@ class Sender:
         try:
             # Check for an emptied store here, because there may be no beat to notice it.
             self._emptied.check()
+            if self._failing_since is not None:
+                try_to_write(self._client)
             if self._is_elected(timeout):
                 with one_look():
                     self._write_news()
@@ -166,6 +170,9 @@ class Sender:
         # SETTLED_S is a whole number of rounds. Without the margin, a millisecond could cost one more round.
         settled = time.monotonic() - self._term[1] >= SETTLED_S - ALARM_ROUND_S / 10
         view = self._page.look()
+        # An alarm about such a store could not be stored, so let the outage count from now.
+        if view.cluster.health == "down":
+            try_to_write(self._client)
         # A hold hides the problems of the beats, which must not seem to be over.
         self.channel.write_news(view, fence, settled=settled and not view.may_restart)
 

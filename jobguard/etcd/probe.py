@@ -15,3 +15,12 @@ def probe_store(client: EtcdClient, timeout_s: float | None = None) -> None:
         client.txn(success=(get_op(key),), failure=never, timeout=timeout_s)
     except OutcomeUnknown as error:
         raise Unavailable(str(error)) from error
+
+
+def try_to_write(client: EtcdClient) -> None:
+    """Raise JobguardError unless a write succeeds. Only that ends an outage.
+
+    Nodes whose disks hang still answer reads, and so pass `probe_store`. The write is a short lease, which
+    needs no permission, and leaves nothing behind.
+    """
+    client.grant(5)

@@ -39,7 +39,7 @@ from jobguard.celery.beat.store_contact import WORKERS_REPORT_S, StoreContact
 from jobguard.celery.beat.term import Lasting, Term
 from jobguard.client import Client
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable, WrongCluster
-from jobguard.etcd.probe import probe_store
+from jobguard.etcd.probe import probe_store, try_to_write
 from jobguard.operate.audited import store_time
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.schedule import CODE
@@ -223,6 +223,7 @@ class Loop:
             self._election.wait(_FOLLOW_S)
             return 0.0
         if self._store_answers():
+            try_to_write(self._client)
             self._contact.in_touch()
         else:
             self._contact.send_due()

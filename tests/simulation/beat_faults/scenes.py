@@ -14,6 +14,9 @@ from jobguard.celery.beat.plan import planner
 from jobguard.celery.beat.schedule.definitions import Definitions, Installation
 from jobguard.celery.beat.term import Term
 from jobguard.observe.problems import Kind
+from jobguard_store.errors import TooManyRequests
+from jobguard_store.machine.commands import Command, ExpireLease
+from jobguard_store.node.answers import Answer
 from tests.simulation.beat_faults import outside
 from tests.simulation.beat_faults.outside import BROKEN, REFUSED
 from tests.simulation.beat_faults.stage import Stage
@@ -200,6 +203,24 @@ def a_missing_store_is_logged_once(stage: Stage) -> None:
     expect_all_well(stage)
 
 
+def a_store_that_only_reads_is_one_outage(stage: Stage) -> None:
+    stage.start("a")
+    propose = stage.store.propose
+
+    async def refuse_clients(command: Command) -> Answer:
+        if not isinstance(command, ExpireLease):
+            raise TooManyRequests
+        return await propose(command)
+
+    with mock.patch.object(stage.store, "propose", refuse_clients):
+        stage.wait(150)
+        expect([alarm.kind for alarm in stage.alarms], ["failure"])
+        expect(stage.logged("a", "the store is reachable again"), 0)
+    stage.wait(_RECOVERY_S)
+    expect([alarm.kind for alarm in stage.alarms if not alarm.is_report], ["failure", "success"])
+    expect_all_well(stage)
+
+
 def a_former_leader_sends_without_the_store_only_until_that_answers(stage: Stage) -> None:
     stage.start("ab", jobguard_jobs={"mail": {"no_quorum": "run-unguarded"}})
     stage.fail(Call.STORE, How.RAISES, "a")
@@ -315,6 +336,7 @@ SCENES: dict[str, Callable[[Stage], None]] = {
             a_beat_starts_while_its_questions_to_the_workers_hang,
             a_wrong_clock_is_logged_once,
             a_missing_store_is_logged_once,
+            a_store_that_only_reads_is_one_outage,
             a_former_leader_sends_without_the_store_only_until_that_answers,
             runs_that_were_sent_without_the_store_are_planned_by_a_new_beat,
             a_leader_that_loses_the_store_while_it_reads_the_schedule_again_still_sends,

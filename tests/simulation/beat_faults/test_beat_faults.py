@@ -51,6 +51,7 @@ def test_a_beat_needs_one_store_and_its_time() -> None:
     play(
         "a_wrong_clock_is_logged_once",
         "a_missing_store_is_logged_once",
+        "a_store_that_only_reads_is_one_outage",
         "a_former_leader_sends_without_the_store_only_until_that_answers",
         "runs_that_were_sent_without_the_store_are_planned_by_a_new_beat",
         "a_leader_that_loses_the_store_while_it_reads_the_schedule_again_still_sends",
