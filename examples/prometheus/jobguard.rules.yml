@@ -1,10 +1,17 @@
 # Alerts about jobs. Copy this file next to your prometheus.yml, and name it there under `rule_files`.
 #
+# Whenever `jobguard status` fails, one of these rules has an alert. The rules about jobs have an alert for each job,
+# so that you can route by `schedule`. With `group_by: [alertname]`, Alertmanager makes one message of them.
+#
 # `without (instance)` makes one alert of those that several web UIs would give.
 
 groups:
   - name: jobguard
     rules:
+      # These problems delay all jobs, and have alerts of their own.
+      - record: jobguard:nothing_is_sent
+        expr: max without (instance, kind, trouble) (jobguard_problems{kind=~"down|no leader|no broker|cannot plan"})
+
       # The web UI is down, or the store has no majority, or Prometheus cannot reach them. Nobody knows how the
       # jobs stand.
       - alert: JobguardSilent
@@ -16,7 +23,9 @@ groups:
           description: Check that the web UI runs and that Prometheus reaches it. Then run jobguard status with its settings.
 
       - alert: JobguardNoBeatLeads
-        expr: max without (instance) (jobguard_beat_has_leader) == 0
+        expr: >-
+          max without (instance) (jobguard_beat_has_leader) == 0
+          unless ignoring (instance, kind, trouble) jobguard_problems{kind="down"}
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -44,9 +53,16 @@ groups:
           summary: "{{ $labels.schedule }} is {{ $labels.state }}"
           description: "jobguard status says what is in its way."
 
-      # More than five minutes late. After a takeover, or while a worker restarts, a run may be late for a moment.
+      # Overdue, or five minutes late. After a takeover, or while a worker restarts, a run may be late for a moment.
       - alert: JobguardJobLate
-        expr: max without (instance) (jobguard_fire_lag_seconds) > 300
+        expr: >-
+          max without (instance) (
+            jobguard_fire_lag_seconds > 240
+            or jobguard_fire_lag_seconds
+            and ignoring (state) jobguard_schedule_trouble{state=~"not planned|not published|not started"}
+          )
+          unless ignoring (schedule) jobguard:nothing_is_sent
+        for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.schedule }} is {{ $value | humanizeDuration }} late"
@@ -57,10 +73,29 @@ groups:
         expr: >-
           max without (instance)
           (jobguard_schedule_trouble{state=~"missed|late|expired|unclaimed|unrecorded"}) == 1
+          unless ignoring (schedule, state) jobguard:nothing_is_sent
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.schedule }}: its last run was {{ $labels.state }}"
           description: "jobguard status says why, and how to start it again."
+
+      # All other problems, also those that a later release adds. Each line leaves out the kinds of one rule above.
+      - alert: JobguardNeedsAttention
+        expr: >-
+          max without (instance, trouble) (jobguard_problems{
+            trouble="true",
+            kind!~"no leader",
+            kind!~"failed|subtasks failed|subtasks lost|lost|abandoned",
+            kind!~"hanging|subtasks hanging",
+            kind!~"blocked|crashing",
+            kind!~"not planned|not published|unconfirmed|not started|stranded|no host",
+            kind!~"missed|restored|late|replaced|never sent|expired|unclaimed|unrecorded"
+          })
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "jobguard reports a problem: {{ $labels.kind }}"
+          description: "jobguard status says what is wrong, and what to do."
 
       - alert: JobguardJobSlower
         expr: max without (instance) (jobguard_schedule_trouble{state="slower"}) == 1

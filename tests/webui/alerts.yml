@@ -127,3 +127,37 @@ tests:
             exp_annotations:
               summary: digest has been paused for a day
               description: jobguard schedules list says by whom and why.
+
+  - name: a deploy empties the schedule
+    interval: 1m
+    input_series:
+      - { series: 'jobguard_problems{instance="ui1", kind="all gone", trouble="true"}', values: 1x5 }
+      - { series: 'jobguard_problems{instance="ui2", kind="all gone", trouble="true"}', values: 1x5 }
+      - { series: 'jobguard_problems{instance="ui1", kind="alone", trouble="false"}', values: 1x5 }
+    alert_rule_test:
+      - { eval_time: 0m, alertname: JobguardNeedsAttention }
+      - eval_time: 1m
+        alertname: JobguardNeedsAttention
+        exp_alerts:
+          - exp_labels: { severity: critical, kind: all gone }
+            exp_annotations:
+              summary: "jobguard reports a problem: all gone"
+              description: jobguard status says what is wrong, and what to do.
+
+  - name: a store that accepts no writes is one alert, and hides nothing of another project
+    interval: 1m
+    input_series:
+      - { series: 'jobguard_problems{instance="ui1", job="shop", kind="down", trouble="true"}', values: 1x5 }
+      - { series: 'jobguard_problems{instance="ui1", job="shop", kind="no leader", trouble="true"}', values: 1x5 }
+      - { series: 'jobguard_beat_has_leader{instance="ui1", job="shop"}', values: 0x5 }
+      - { series: 'jobguard_fire_lag_seconds{instance="ui1", job="shop", schedule="sync"}', values: 600x5 }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="poll", state="late"}', values: 1x5 }
+      - { series: 'jobguard_problems{instance="ui2", job="blog", kind="not started", trouble="true"}', values: 1x5 }
+      - { series: 'jobguard_fire_lag_seconds{instance="ui2", job="blog", schedule="feed"}', values: 100x5 }
+      - { series: 'jobguard_schedule_trouble{instance="ui2", job="blog", schedule="feed", state="not started"}', values: 1x5 }
+    promql_expr_test:
+      - expr: count by (job, alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{job="shop", alertname="JobguardNeedsAttention"}', value: 1 }
+          - { labels: '{job="blog", alertname="JobguardJobLate"}', value: 1 }

@@ -1,6 +1,7 @@
 """Prometheus reads how each job stands, and the alert rules that users copy fire when they should."""
 
 import json
+import re
 import subprocess
 import time
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from jobguard import Client, schedules
+from jobguard.observe.problems import ADVICE, JOB, Kind
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
@@ -22,7 +24,7 @@ from jobguard.runs.records.run import Active, Verdict
 from jobguard_webui import create_app
 from tests.harness import debian
 from tests.harness.ports import REFUSING
-from tests.harness.prometheus import ask, firing, scraping
+from tests.harness.prometheus import RULES, ask, firing, scraping
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 from tests.harness.stores import eventually
 from tests.webui.conftest import TOKEN, served
@@ -114,6 +116,16 @@ def test_without_the_store_there_are_no_numbers() -> None:
     assert (answer.status_code, answer.json["type"]) == (503, "urn:jobguard:problem:unavailable")
 
 
+def test_each_problem_that_fails_status_belongs_to_exactly_one_rule() -> None:
+    rules = RULES.read_text()
+    states = "|".join(re.findall(r'jobguard_schedule_trouble\{state=~?"(.*?)"', rules)).split("|")
+    (all_others,) = re.findall(r'jobguard_problems\{\s*trouble="true",(.*?)\}', rules, re.DOTALL)
+    left_out = "|".join(re.findall(r'kind!~"(.*?)"', all_others)).split("|")
+    of_jobs = [kind for kind in Kind if kind.row.part is JOB and kind.row.level is not ADVICE]
+    with_own_rule = [kind for kind in of_jobs for state in states if state == kind.state]
+    assert sorted(left_out) == sorted([Kind.NO_LEADER, *with_own_rule])
+
+
 # --- with Prometheus itself ---------------------------------------------------------------------
 
 
@@ -151,7 +163,7 @@ def prometheus(jobs: Client, app: Flask, tmp_path: Path) -> Iterator[str]:
 
 @pytest.mark.slow
 def test_prometheus_raises_the_alarm_and_answers_the_dashboard(prometheus: str) -> None:
-    wanted = {("JobguardJobFailed", ODD), ("JobguardJobHangs", "export"), ("JobguardJobLate", "late")}
+    wanted = {("JobguardJobFailed", ODD), ("JobguardJobHangs", "export")}
     eventually(lambda: wanted <= firing(prometheus), 60, "the alarm")
     board = json.loads((EXAMPLES / "jobguard.dashboard.json").read_text())
     for panel in board["panels"]:
