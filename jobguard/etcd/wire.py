@@ -458,6 +458,9 @@ class NodeReport(Message, frozen=True):
     open_urls: tuple[str, ...] = ()
     # At these URLs, peers need no certificate, although users need passwords.
     open_peer_urls: tuple[str, ...] = ()
+    disk_hangs: bool = False
+    # These new members are running, and still copy the data. The ids are hexadecimal.
+    copying_members: tuple[str, ...] = ()
 
 
 class StatusResponse(Response, frozen=True):

@@ -188,6 +188,13 @@ class NoSpace(StoreError):
     text = "etcdserver: mvcc: database space exceeded"
 
 
+class DiskHangs(StoreError):
+    """This node's disk does not finish a write, so it refuses a login. Another node may accept it."""
+
+    code = GrpcCode.UNAVAILABLE
+    text = "jobguard: this node's disk hangs"
+
+
 class CorruptCluster(StoreError):
     """A member's data differs from the others'. Writes are rejected until an operator clears the alarm."""
 

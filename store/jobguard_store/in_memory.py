@@ -65,6 +65,8 @@ class MemoryNode:
     lease_ttl_min = 2
     backup_schedule = SimpleNamespace(status=lambda: None)
     disk_full = False
+    disk_hangs = False
+    copying_members = ()
     authentication_is_on = False
 
     def __init__(self, cluster_id: int, url: str, clock: Callable[[], float]) -> None:

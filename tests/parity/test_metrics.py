@@ -118,6 +118,7 @@ def test_every_name_has_etcds_kind_labels_and_bounds() -> None:
     ):
         original, page = read(oracle), read(gateway)
     assert page.kinds.pop("jobguard_build_info") == "gauge"
+    assert page.kinds.pop("jobguard_disk_hangs") == "gauge"
     assert page.kinds.pop("jobguard_quota_used_bytes") == "gauge"
     assert page.kinds.keys() == NAMES
     assert page.kinds.pop(ROUND_TRIPS) == "histogram"

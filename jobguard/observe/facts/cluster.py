@@ -37,6 +37,7 @@ State = Literal["leader", "follower", "learner", "no leader", "unreachable", "un
 """Unknown means that the member answers, but shows its status only to root."""
 
 EMPTY = "is new and empty, and waits for the other founders"
+COPYING = "is copying the data"
 _FULL = "the store is full (alarm:NOSPACE)"
 
 
@@ -52,6 +53,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
       are null if the member does not report them.
     - `alarms` are etcd's, such as NOSPACE.
     - `empty`: it is new, and waits for the other founders.
+    - `copying`: it is new and running, but announces no address until it has copied the data.
     - `backups` is null if it makes none.
     - `certificate_expires` is when the first of its certificates expires.
     - `certificate_errors` say why it could not start with its certificate files as they are now.
@@ -71,11 +73,13 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     trouble: str = ""
     peer_urls: list[str] = []
     disk_full: bool = False
+    disk_hangs: bool = False
     clock_error_s: float = 0.0
     open_urls: list[str] | None = None
     open_peer_urls: list[str] | None = None
     alarms: list[str] = []
     empty: bool = False
+    copying: bool = False
     backups: BackupStatus | None = None
     certificate_expires: datetime | None = None
     certificate_errors: list[str] = []
@@ -139,6 +143,7 @@ def survey(client: Client) -> Survey:
         leader_id,
         applied_index=max((int(answer.raftAppliedIndex) for answer in heard), default=0),
         clock_offset=majority_offset(offsets or [0.0]),
+        copying={id for answer in heard for id in (answer.jobguard_node or NodeReport()).copying_members},
     )
     members = [_member(member, answer, majority, release) for member, answer in answered]
     return Survey(
@@ -281,6 +286,7 @@ class _Majority:
     leader_id: int
     applied_index: int
     clock_offset: float
+    copying: set[str]
 
 
 def _member(listed: WireMember, answer: Answer, majority: _Majority, release: str) -> Member:
@@ -292,6 +298,8 @@ def _member(listed: WireMember, answer: Answer, majority: _Majority, release: st
         peer_urls=list(listed.peerURLs),
         learner=listed.isLearner,
     )
+    if known.id in majority.copying and not listed.name:
+        return replace(known, state="learner", copying=True, trouble=COPYING)
     if isinstance(answer, NoStatus):
         return replace(known, state="unknown") if answer.is_denied else replace(known, trouble=answer.why)
     report = answer.jobguard_node or NodeReport()
@@ -313,6 +321,7 @@ def _member(listed: WireMember, answer: Answer, majority: _Majority, release: st
         db_size_bytes=int(answer.dbSize),
         trouble="; ".join(troubles),
         disk_full=report.disk_full,
+        disk_hangs=report.disk_hangs,
         clock_error_s=clock_error_s,
         open_urls=None if answer.jobguard_node is None else list(report.open_urls),
         open_peer_urls=None if answer.jobguard_node is None else list(report.open_peer_urls),

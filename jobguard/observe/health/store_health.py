@@ -18,7 +18,7 @@ from jobguard.errors import JobguardError
 from jobguard.etcd.clocks import offset_text
 from jobguard.etcd.database_status import database_status
 from jobguard.etcd.wire import BackupStatus, KeyValue
-from jobguard.observe.facts.cluster import EMPTY, MEMBER_ANSWER_S, Member, Survey, survey
+from jobguard.observe.facts.cluster import COPYING, EMPTY, MEMBER_ANSWER_S, Member, Survey, survey
 from jobguard.observe.health.concern import Concern, digest, system_concern
 from jobguard.observe.problems import KINDS, URGENT, Kind
 from jobguard.observe.wording import duration
@@ -197,10 +197,16 @@ def _why_writes_are_refused(members: Sequence[Member]) -> str:
         return "the store is full: reads work, writes are refused"
     voters = [member for member in members if not member.learner]
     following = sum(voter.state in ("leader", "follower", "unknown") for voter in voters)
-    full = sum(voter.disk_full and voter.state in ("leader", "follower") for voter in voters)
-    if full and following - full <= len(voters) // 2:
+    stuck = [voter for voter in voters if not _disk_works(voter) and voter.state in ("leader", "follower")]
+    if stuck and following - len(stuck) <= len(voters) // 2:
+        if any(voter.disk_hangs for voter in stuck):
+            return "too few have a working disk: no write succeeds"
         return "too few have disk space: writes are refused"
     return ""
+
+
+def _disk_works(member: Member) -> bool:
+    return not (member.disk_full or member.disk_hangs)
 
 
 def _has_leader(members: Sequence[Member]) -> bool:
@@ -214,20 +220,21 @@ def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
     for member in members:
         if member.disk_full:
             yield f"The disk of {member.called} is full."
+        if member.disk_hangs:
+            yield f"The disk of {member.called} hangs."
         if member.clock_error_s:
             yield f"The clock of {member.called} is {offset_text(member.clock_error_s)} the majority's."
         if member.empty:
             yield f"{member.name} {EMPTY}."
         if not member.name:
-            yield f"The new member at {', '.join(member.peer_urls)} has not started yet."
+            progress = COPYING if member.copying else "has not started yet"
+            yield f"The new member at {', '.join(member.peer_urls)} {progress}."
 
 
 def _spare_voters(members: Sequence[Member]) -> int:
     """Return how many more voters may fail. It is negative if too few are known to work."""
     voters = [member for member in members if not member.learner]
-    working = sum(
-        voter.state in ("leader", "follower", "unknown") and not voter.disk_full for voter in voters
-    )
+    working = sum(voter.state in ("leader", "follower", "unknown") and _disk_works(voter) for voter in voters)
     return working - (len(voters) // 2 + 1)
 
 
@@ -287,9 +294,13 @@ def _advice_on_hosts(members: Sequence[Member]) -> Iterator[str]:
     for member in members:
         if member.disk_full:
             yield f"free some space on the disk of {member.called}; the node catches up by itself"
+        if member.disk_hangs:
+            yield f"check the disk of {member.called}, and its kernel's log; the node catches up by itself"
         if member.clock_error_s:
             yield f"correct the clock of {member.called} (NTP); until then jobs follow the other nodes"
-        if not member.name:
+        if member.copying:
+            yield "wait for the new member; if that takes long, see its log and the leader's"
+        elif not member.name:
             yield f"start the node at {', '.join(member.peer_urls)}"
 
 

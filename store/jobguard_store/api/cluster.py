@@ -141,6 +141,8 @@ def node_report(node: Node) -> wire.NodeReport:
     has_users = node.authentication_is_on
     return wire.NodeReport(
         disk_full=node.disk_full,
+        disk_hangs=node.disk_hangs,
+        copying_members=tuple(f"{member:x}" for member in node.copying_members),
         certificates=certificate_expiries(config),
         certificate_errors=_certificate_errors(config),
         open_urls=() if has_users else open_to_other_hosts(config.listen_client_urls, config.client_tls),

@@ -2,7 +2,7 @@
 
 /health and /readyz make a linearizable read, so they show whether this node can serve clients. /livez and
 /health?serializable=true test only this process. They succeed even without a quorum, because restarting this
-process would not help then.
+process would not help then. Nor would it help a disk that hangs, so only the plain /health reports that.
 """
 
 from __future__ import annotations
@@ -35,8 +35,11 @@ async def health(node: Node, query: bytes) -> Page:
     options = parse_qs(query.decode())
     alarms = {alarm.kind.name for alarm in node.alarms()}.difference(options.get("exclude", ()))
     reason = f"ALARM {min(alarms)}" if alarms else ""
+    serializable = options.get("serializable") == ["true"]
+    if not reason and not serializable and node.disk_hangs:
+        reason = "DISK HANGS"
     if not reason:
-        reason = await _read_failure(node, serializable=options.get("serializable") == ["true"])
+        reason = await _read_failure(node, serializable=serializable)
     node.counts.unhealthy += bool(reason)
     node.counts.healthy += not reason
     body = wire.encode(wire.HealthResponse(health="false" if reason else "true", reason=reason))

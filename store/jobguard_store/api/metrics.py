@@ -111,6 +111,7 @@ def _disk(node: Node) -> Iterator[str]:
     yield _histogram(
         "etcd_disk_backend_commit_duration_seconds", "Duration of a whole transaction.", {"": load.commits}
     )
+    yield _gauge("jobguard_disk_hangs", node.disk_hangs, "Whether a write has been waiting for ten seconds.")
     yield _gauge("etcd_mvcc_db_total_size_in_bytes", status.db_size, "Bytes of the database file.")
     yield _gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes", status.db_size_in_use, "Bytes of the file in use."

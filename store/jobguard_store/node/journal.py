@@ -323,6 +323,9 @@ class Writer:
     written, no other is written.
     """
 
+    # Each write has an object of its own here while it lasts. Any thread may read it.
+    current_write: object | None = None
+
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._queue: SimpleQueue[QueuedBatch | _Call | _Stop] = SimpleQueue()
@@ -409,7 +412,7 @@ class Writer:
         full = False
         while True:
             try:
-                self._when_unlocked(lambda: self._write_batch(batch))
+                self._watched(lambda: self._write_batch(batch))
             except DiskFull:
                 if self._gave_up:
                     return False
@@ -427,6 +430,13 @@ class Writer:
                     log.warning("there is space on the disk again")
                     self._notify(self._on_full, False)
                 return True
+
+    def _watched(self, work: Callable[[], T]) -> T:
+        self.current_write = object()
+        try:
+            return self._when_unlocked(work)
+        finally:
+            self.current_write = None
 
     def _when_unlocked(self, work: Callable[[], T]) -> T:
         """Run `work`. If another program has locked the file, try again until it is unlocked."""
@@ -454,7 +464,7 @@ class Writer:
         try:
             if self._gave_up:
                 raise DiskFull("the node stops")
-            result = self._when_unlocked(call.work)
+            result = self._watched(call.work)
         except Exception as error:
             self._notify(_fail, call.future, error)
             # After a failed commit or fsync no batch may follow, because it would pass for durable.

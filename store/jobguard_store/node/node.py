@@ -23,6 +23,7 @@ from jobguard_store.errors import (
     BadTransferee,
     Compacted,
     DamagedFile,
+    DiskHangs,
     NoLeader,
     NoPasswordUser,
     NoSpace,
@@ -129,6 +130,16 @@ class Node:
         return self._replica.journal.disk_full
 
     @property
+    def disk_hangs(self) -> bool:
+        return self._replica.disk.hangs
+
+    @property
+    def copying_members(self) -> tuple[int, ...]:
+        """The new members that are running, but have not received enough data to introduce themselves."""
+        new = (member.id for member in self.members() if member.is_learner and not member.name)
+        return tuple(filter(self._replica.peers.transport.reaches, new))
+
+    @property
     def lease_ttl_min(self) -> int:
         """The shortest TTL that a lease may have, in seconds: 1.5 election timeouts, rounded up."""
         return -(-3 * self.config.election_timeout_ms // 2000)
@@ -147,6 +158,7 @@ class Node:
         raft = self._replica.raft
         errors = [] if self.has_leader else [NoLeader.text]
         errors += [f"memberID:{alarm.member} alarm:{alarm.kind.name} " for alarm in self.alarms()]
+        errors += ["its disk hangs"] if self.disk_hangs else []
         errors += [f"{name} runs an older jobguard" for name in replica.peers.levels.older()]
         return NodeStatus(
             db_size=replica.space.sizes.total,
@@ -367,9 +379,11 @@ class Node:
 
     async def authenticate(self, name: str, password: str) -> str:
         """Check a password, and return a new token. Raises AuthNotEnabled, AuthFailed, NoPasswordUser."""
-        # A login is a write. Refuse it before the read, which a node with a full disk may never finish.
+        # A login is a write. Refuse it before the read, which a node that cannot write may never finish.
         if self.disk_full and self.authentication_is_on:
             raise NoSpace
+        if self.disk_hangs and self.authentication_is_on:
+            raise DiskHangs
         await self.read_barrier()
         replica = self._replica
         while True:

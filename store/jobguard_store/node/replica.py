@@ -42,6 +42,7 @@ from jobguard_store.node.applier import Adoption, AppliedState, Applier
 from jobguard_store.node.compaction_and_quota import Space
 from jobguard_store.node.credentials import Passwords
 from jobguard_store.node.forward_to_leader import Requests
+from jobguard_store.node.hanging_disk import DiskWatch
 from jobguard_store.node.journal import Journal, QueuedBatch, Writer
 from jobguard_store.node.leader_duties import LeaderDuties
 from jobguard_store.node.peer_connections import PeerConnections
@@ -77,6 +78,7 @@ class Replica:
         self.limits = config.request_limits(loaded.boot)
         self.durable_term = loaded.hard_state.term
         self._database = database
+        self._writer = opened.writer
         self._loop = asyncio.get_running_loop()
         self._closed = False
         self._ticks = 0
@@ -96,6 +98,7 @@ class Replica:
             random=random.Random(secrets.randbits(64)),
         )
         self.journal = journal = Journal(database, opened.writer)
+        self.disk = DiskWatch(config.heartbeat_s)
         self.peers = peers = PeerConnections(config, opened, tls, raft, journal, self.limits, rounds)
         self._transport = transport = peers.transport
         self._outgoing = peers.outgoing
@@ -324,6 +327,7 @@ class Replica:
         late = now - self._ticked_at > LATE_HEARTBEATS * self.config.heartbeat_s
         self.state.counts.late_heartbeats += late and self.raft.role is Role.LEADER
         self._ticked_at = now
+        self.disk.tick(self._writer.current_write)
         self.raft.tick()
         self._requests.tick(now)
         self.space.trim_log()

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -21,6 +22,7 @@ from jobguard_store.errors import (
 )
 from jobguard_store.node.node import Node
 from jobguard_store.node.startup import open_file
+from jobguard_store.snapshots.from_peers import SnapshotReceiver
 from tests.harness.members import ELECTION_MS, HEARTBEAT_MS, eventually, get, members, put, soon
 from tests.harness.ports import REFUSING, free_ports
 from tests.store.cluster.newcomers import join, newcomer
@@ -66,6 +68,33 @@ async def test_a_fourth_member_joins_and_is_promoted_and_the_old_leader_removed(
             assert len(voters(node)) == 3
         with pytest.raises(StartupError, match="was removed from the cluster"):
             await cluster.start(old)
+
+
+@pytest.mark.slow
+async def test_the_others_know_that_a_new_member_is_copying(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_begun, may_end = asyncio.Event(), asyncio.Event()
+    store = SnapshotReceiver._store
+
+    async def store_slowly(*arguments: Any) -> None:
+        has_begun.set()
+        await may_end.wait()
+        await store(*arguments)
+
+    monkeypatch.setattr(SnapshotReceiver, "_store", store_slowly)
+    async with members(tmp_path, size=1, snapshot_count=10) as cluster:
+        for number in range(30):
+            await put(cluster[0], "a", str(number))
+        await eventually(lambda: cluster[0]._replica.raft.log.base.index > 10, "a shorter log")
+        config = newcomer(cluster, tmp_path, "s2")
+        added = await soon(cluster[0].add_member(config.initial_advertise_peer_urls, is_learner=True))
+        assert not cluster[0].copying_members
+        await cluster.start(join(cluster, config))
+        await soon(has_begun.wait())
+        assert list(cluster[0].copying_members) == [added]
+        may_end.set()
+        await eventually(lambda: not cluster[0].copying_members, "the end of the copy")
 
 
 async def promoted(node: Node, member: int) -> None:
