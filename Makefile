@@ -31,7 +31,7 @@ BENCHMARKS := failover isolation scale lock-crowd config-reads growth isolated-t
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help redis demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery chaos-network hosts late-writers sim fuzz parity check docs screenshots bench $(BENCHMARKS) release clean
+.PHONY: help redis demo up programs all-programs test test-slow test-release test-all test-postgres systemd setups bounds chaos chaos-celery chaos-network drills hosts late-writers sim fuzz parity check docs screenshots bench $(BENCHMARKS) release clean
 
 help:
 	@echo "Try it"
@@ -129,6 +129,9 @@ chaos-celery: $(READY)
 
 chaos-network: $(READY)
 	@$(SCRIPT) -m tests.processes.network $(ARGS)
+
+drills: all-programs
+	@$(SCRIPT) -m tests.drills $(ARGS)
 
 hosts: $(READY)
 	@$(BIN)/python -m tests.processes.once --seconds $(SECONDS) $(ARGS)

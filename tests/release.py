@@ -63,7 +63,7 @@ def main() -> None:
     if subprocess.check_output(["git", "status", "--porcelain", "--untracked-files=no"], cwd=ROOT):
         sys.exit("Commit your changes first, because the release is built from the last commit.")
     refuse_old_figures(ROOT)
-    run("make", "check", "test-all", "docs", "REQUIRE=--require-programs --require-history")
+    run("make", "check", "test-all", "drills", "docs", "REQUIRE=--require-programs --require-history")
     with tempfile.TemporaryDirectory() as workplace:
         out = Path(workplace, "dist")
         build(Path(workplace, "source"), out)

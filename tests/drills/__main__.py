@@ -1,0 +1,51 @@
+"""Check on real processes that a person is told when jobs stop: `make drills`."""
+
+import multiprocessing
+import os
+import shutil
+import tempfile
+import time
+from functools import partial
+from pathlib import Path
+
+import click
+
+from tests.drills.report import passes
+from tests.drills.table import DRILLS
+from tests.harness import folders, redis_program, releases
+
+
+@click.command(epilog=f"The drills: {', '.join(DRILLS)}.")
+@click.argument("words", nargs=-1)
+@click.option("--release", metavar="COMMIT", help="Drill that build instead of this one.")
+@click.option("--side-by-side", type=click.IntRange(1), default=15, show_default=True)
+@click.option("--keep", is_flag=True, help="Keep the logs even if all drills pass.")
+def main(words: tuple[str, ...], release: str | None, side_by_side: int, keep: bool) -> None:
+    """Play the drills that have one of the WORDS in their names, or all. Each takes about eight minutes."""
+    for word in words:
+        if not any(word in name for name in DRILLS):
+            raise click.UsageError(f"No drill has {word!r} in its name.")
+    names = [name for name in DRILLS if not words or any(word in name for word in words)]
+    redis_program.program()
+    if release:
+        releases.build(release)
+    folders.prefer_memory()
+    began = time.monotonic()
+    folder = Path(tempfile.mkdtemp(prefix="jobguard-drills-"))
+    click.echo(f"Playing {len(names)} drills, with their logs in {folder}")
+    # Linux divides CPU time evenly between sessions. With one each, a drill that starts starves no other.
+    with multiprocessing.get_context("spawn").Pool(side_by_side, os.setsid, maxtasksperchild=1) as pool:
+        results = pool.map(partial(passes, folder, release), names, chunksize=1)
+        pool.close()
+        pool.join()
+    failed = [name for name, has_passed in zip(names, results, strict=True) if not has_passed]
+    minutes = (time.monotonic() - began) / 60
+    click.echo(f"{len(names) - len(failed)} of {len(names)} drills have passed, in {minutes:.0f} minutes.")
+    if failed:
+        raise SystemExit(f"See story.txt and the logs in {folder}, for: {' '.join(failed)}")
+    if not keep:
+        shutil.rmtree(folder)
+
+
+if __name__ == "__main__":
+    main()

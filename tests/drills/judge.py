@@ -1,0 +1,121 @@
+"""Judge a drill by the promise: when jobs stop, a person is told, and otherwise left alone.
+
+Invariant: the judge knows neither the fault, nor jobguard's kinds of problem.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import pairwise
+
+from tests.drills.record import JOBS, PERIOD_S, Harm, Look, Message, Record, Span
+
+TOLD_WITHIN_S = 180
+MESSAGES_MAX = 5
+# A job or a heartbeat has stopped if it has been absent for this long.
+SILENCE_S = 120
+
+
+def violations(record: Record) -> Iterator[str]:
+    yield from _brief_fault(record)
+    yield from _lasting_fault(record)
+    yield from _repair(record)
+    for (job, _), count in Counter((start.job, start.planned) for start in record.starts).items():
+        if count > 1:
+            yield f"a run of {job} started {count} times"
+    for span in (record.brief, record.lasting):
+        if (count := len(messages_of(record, span))) > MESSAGES_MAX:
+            yield f"one fault sent {count} messages"
+
+
+def _brief_fault(record: Record) -> Iterator[str]:
+    if not brief_fault_cost_a_run(record):
+        for message in messages_of(record, record.brief):
+            yield f"the brief fault cost no run, but sent {message.title!r}"
+
+
+def _lasting_fault(record: Record) -> Iterator[str]:
+    fault = record.lasting
+    have_stopped = not _all_succeed(record, fault.repaired - SILENCE_S, fault.repaired)
+    if have_stopped != (record.harm is Harm.JOBS_STOP):
+        yield f"the ledger does not show that {record.harm.value}"
+    if have_stopped:
+        yield from _telling(record)
+        yield from _monitors(_looks_once_known(record))
+    elif record.harm is Harm.NO_SPARE:
+        yield from _telling(record)
+        if any("All is well" in look.text for look in _looks_once_known(record)):
+            yield 'status said "All is well" without a spare node'
+    else:
+        for message in messages_of(record, fault):
+            yield f"the fault did no harm, but sent {message.title!r}"
+
+
+def _telling(record: Record) -> Iterator[str]:
+    fault = record.lasting
+    if record.has_sender:
+        alarm = first_alarm(record)
+        if alarm is None or alarm.at - fault.began > TOLD_WITHIN_S:
+            yield f"no alarm came within {TOLD_WITHIN_S} s"
+    elif any(fault.began + TOLD_WITHIN_S - SILENCE_S < at < fault.repaired for at in record.heartbeats):
+        yield "the heartbeat did not stop"
+    for message in messages_of(record, fault):
+        if message.is_all_clear and message.at < fault.repaired:
+            yield f"{message.title!r} came before the repair"
+
+
+def _monitors(looks: list[Look]) -> Iterator[str]:
+    if any(look.exit_code == 0 for look in looks):
+        yield "status passed while jobs had stopped"
+    if not looks[-1].alerts:
+        yield "Prometheus fired no alert"
+    if len(looks[-1].alerts) > 1:
+        yield f"Prometheus fired several rules for one fault: {', '.join(looks[-1].alerts)}"
+
+
+def _repair(record: Record) -> Iterator[str]:
+    fault = record.lasting
+    if not _all_succeed(record, fault.ended - 2 * PERIOD_S, fault.ended):
+        yield "jobs did not resume"
+    if not any(at > fault.repaired for at in record.heartbeats):
+        yield "the heartbeat did not resume"
+    if has_open_alarm(messages_of(record, fault)):
+        yield "no Recovered came after the last alarm"
+    if record.looks[-1].exit_code:
+        yield "status still failed after the repair"
+
+
+def has_open_alarm(messages: list[Message]) -> bool:
+    news = [message for message in messages if message.is_alarm or message.is_all_clear]
+    return bool(news) and news[-1].is_alarm
+
+
+def first_alarm(record: Record) -> Message | None:
+    alarms = (message for message in messages_of(record, record.lasting) if message.is_alarm)
+    return next((alarm for alarm in alarms if alarm.at < record.lasting.repaired), None)
+
+
+def messages_of(record: Record, span: Span) -> list[Message]:
+    return [message for message in record.messages if span.began <= message.at < span.ended]
+
+
+def brief_fault_cost_a_run(record: Record) -> bool:
+    span = record.brief
+    for job in JOBS:
+        planned = [run.planned for run in record.successes if run.job == job]
+        times = sorted(at for at in (span.began, *planned, span.ended) if span.began <= at <= span.ended)
+        # The fault begins just before a run is due, so a lost first run leaves such a gap, too.
+        if any(later - earlier > PERIOD_S + 1 for earlier, later in pairwise(times)):
+            return True
+    return False
+
+
+def _looks_once_known(record: Record) -> list[Look]:
+    """Return the looks from the alarm until the repair. If the alarm is late, begin when it was due."""
+    known = record.lasting.began + TOLD_WITHIN_S
+    if alarm := first_alarm(record):
+        known = min(known, alarm.at)
+    return [look for look in record.looks if known <= look.at < record.lasting.repaired]
+
+
+def _all_succeed(record: Record, since: float, until: float) -> bool:
+    return {run.job for run in record.successes if since <= run.at < until} == {*JOBS}
