@@ -41,6 +41,7 @@ jobguard.config
 jobguard.client
 jobguard.typed_config
 jobguard.mirror
+jobguard.mirroring
 jobguard.election jobguard.once jobguard.semaphore
 jobguard.hosts
 jobguard.lock jobguard.history

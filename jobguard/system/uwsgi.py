@@ -27,6 +27,10 @@ def _server() -> Any:
     return module if hasattr(module, "worker_id") else None
 
 
+def is_server() -> bool:
+    return _server() is not None
+
+
 def is_loading_site() -> bool:
     """Whether the caller is loading a site from which uWSGI will fork its workers without Python's hooks."""
     server = _server()

@@ -23,7 +23,7 @@ from wsgiref.simple_server import WSGIServer, make_server
 import msgspec
 
 import jobguard
-from jobguard import mirror
+from jobguard.mirroring import follower, uwsgi_follower
 
 FOLDER = Path(os.environ["SITE_FOLDER"])
 LOADED_BY = os.getpid()
@@ -41,8 +41,8 @@ def note_host(changed: Database) -> None:
 
 logging.basicConfig()
 # On a busy machine, a worker's first read may take longer than the product waits.
-mirror._CATCH_UP_S = 30.0
-mirror._CALLBACKS_S = 30.0
+follower.CATCH_UP_S = 30.0
+uwsgi_follower._CALLBACKS_S = 30.0
 client = jobguard.client()
 stock = client.lock("stock", ttl=600)
 with stock:

@@ -314,7 +314,7 @@ def test_a_callback_that_calls_exit_does_not_stop_the_mirror(
 
 
 def test_a_mirror_without_references_ends(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobguard.mirror._ABANDONED_S", 0.1)
+    monkeypatch.setattr("jobguard.mirroring.follower._ABANDONED_S", 0.1)
 
     def following() -> set[threading.Thread]:
         return {thread for thread in threading.enumerate() if thread.name == "jobguard-mirror"}
@@ -344,7 +344,9 @@ def test_waiting_for_the_first_read_takes_no_longer_than_a_call(
 
 
 def test_a_closed_mirror_leaves_no_thread(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobguard.mirror._ABANDONED_S", HOUR_S)  # so only `close` can end the thread's wait
+    monkeypatch.setattr(
+        "jobguard.mirroring.follower._ABANDONED_S", HOUR_S
+    )  # so only `close` can end the thread's wait
     before = set(threading.enumerate())  # other tests of this process may have left some
     mirror = Mirror(client, client.key("m", ""))
     mirror.start()

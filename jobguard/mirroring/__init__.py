@@ -1,0 +1,1 @@
+"""The parts of `jobguard.Mirror`. Read follower.py first."""
