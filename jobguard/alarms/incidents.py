@@ -22,6 +22,7 @@ from jobguard.alarms.endings import endings
 from jobguard.alarms.memory import Memory
 from jobguard.alarms.rules import AlarmFacts, Jobs, decide, weigh
 from jobguard.observe.health.concern import Concern
+from jobguard.observe.problems import Kind
 from jobguard.runs.records.alarm import Alarm
 
 
@@ -51,6 +52,8 @@ class Causes:
         ended = endings(opened, alarming, jobs, unended, settled=settled)
         closed = {cause for change in ended for cause in change.close}
         staying = {alarm.cause: alarm for alarm in opened if alarm.cause not in closed}
+        if any(alarm.kind == Kind.NO_BROKER for alarm in opened if alarm.cause in closed):
+            self._memory = dataclasses.replace(self._memory, broker_back_at=now)
 
         facts = AlarmFacts(
             jobs=jobs,

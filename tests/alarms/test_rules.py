@@ -123,6 +123,17 @@ def test_workers_get_a_minute_to_restart() -> None:
     ]
 
 
+def test_workers_get_a_minute_to_reconnect_when_the_broker_is_back() -> None:
+    person = alarmed(well("a", 0), system("broker", "no broker"))
+    jobs = bad("a", cause="dropped", state="late"), bad("b")
+    assert [outcomes(person, second, *jobs) for second in (300, 355, 360, 365)] == [
+        [Quiet.WORKERS_RESTART, Quiet.GATHERING],
+        [Quiet.WORKERS_RESTART, Send.FIRST],
+        [Quiet.GATHERING, Quiet.RAISED],
+        [Send.FIRST, Quiet.RAISED],
+    ]
+
+
 def test_a_new_schedule_gets_ten_minutes_to_reach_every_beat() -> None:
     person, facts = Person(), (well("a", 0), system("beats", "different schedules"))
     assert [outcomes(person, second, *facts) for second in (0, 590, 600)] == [
