@@ -3,7 +3,7 @@
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -53,8 +53,10 @@ class Receiver:
                 if receiver.location:
                     self.send_header("Location", receiver.location)
                 self.send_header("Content-Length", str(len(receiver.body)))
-                self.end_headers()
-                self.wfile.write(receiver.body)
+                # The caller of a receiver that hangs may have given up.
+                with suppress(ConnectionError):
+                    self.end_headers()
+                    self.wfile.write(receiver.body)
 
             do_GET = do_POST = answer
 
