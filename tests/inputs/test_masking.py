@@ -155,3 +155,7 @@ def test_passwords_on_a_command_line_are_masked(command: str) -> None:
     shown = masked_command(shlex.join(shlex.split(given)) if "&" in given else given)
     assert shown.replace("'", "") == expected.replace("'", "")
     assert masked_command(shown) == shown
+
+
+def test_a_command_keeps_its_end_after_a_quote_that_would_open_a_secret_in_a_text() -> None:
+    assert masked_command('grep "^token="; backup north').endswith("; backup north")

@@ -12,6 +12,7 @@ import pytest
 
 from jobguard import Client, Election, holders
 from jobguard.locking.blocks import Block
+from jobguard.system.event_loops import AwaitedCallback
 from tests.harness.patience import PATIENCE_S
 from tests.harness.stores import eventually
 from tests.locking.queues import waiting
@@ -205,3 +206,78 @@ async def test_a_cancelled_release_is_completed(client: Client, make: Make) -> N
     with pytest.raises(asyncio.CancelledError):
         await task
     assert held(client) == 0
+
+
+async def test_an_awaited_campaign_publishes_its_value(client: Client) -> None:
+    election = client.election("x")
+    await election.campaign_async("web1")
+    assert [seat.contender.value for seat in [election.leader()] if seat] == ["web1"]
+    await election.resign_async()
+
+
+async def test_an_awaited_release_frees_the_place_of_its_own_task(client: Client) -> None:
+    room = client.semaphore("room", 2)
+
+    async def visit() -> None:
+        await room.acquire_async()
+        await room.release_async()
+
+    await asyncio.create_task(room.acquire_async())
+    first = client.prefix(client.key("")).kvs
+    await asyncio.create_task(visit())
+    assert client.prefix(client.key("")).kvs == first
+    room.release()
+
+
+async def test_a_task_that_waits_for_one_lock_does_not_keep_its_loop_from_another(
+    client: Client, other: Client
+) -> None:
+    await asyncio.to_thread(take, holder := other.lock("x"))
+    task = asyncio.create_task(take_async(lock := client.lock("x")))
+    await until_one_waits(other)
+    with client.lock("y"):
+        assert held(client) == 2
+    give_back(holder)
+    await task
+    give_back(lock)
+
+
+async def test_a_cancelled_campaign_keeps_the_lead_that_an_open_block_needs(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop = asyncio.get_running_loop()
+    election = client.election("x")
+    campaign = election._campaign
+    has_won = asyncio.Event()
+    may_return = threading.Event()
+
+    def win_and_linger(*arguments: Any) -> bool:
+        monkeypatch.setattr(election, "_campaign", campaign)
+        leads = campaign(*arguments)
+        loop.call_soon_threadsafe(has_won.set)
+        may_return.wait(PATIENCE_S)
+        return leads
+
+    monkeypatch.setattr(election, "_campaign", win_and_linger)
+    task = asyncio.create_task(election.campaign_async())
+    await has_won.wait()
+    async with election:
+        task.cancel()
+        may_return.set()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        assert election.is_leader()
+
+
+async def test_a_forked_child_runs_an_async_callback_without_its_parents_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    loops = []
+
+    async def note() -> None:
+        loops.append(asyncio.get_running_loop())
+
+    callback = AwaitedCallback(note)
+    monkeypatch.setattr("jobguard.system.event_loops.this_process", lambda: -1)
+    await asyncio.to_thread(callback)
+    assert [loop is asyncio.get_running_loop() for loop in loops] == [False]

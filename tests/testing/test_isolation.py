@@ -1,6 +1,7 @@
 """An isolated test has an empty store of its own, also through objects that were made before it."""
 
 import logging
+import os
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -201,3 +202,9 @@ def test_a_forked_child_has_a_copy_of_the_test_store(staging: Client) -> None:
         flags.update(checkout=False)
         in_child(reopen)
         assert (flags.value.checkout, keys_of(staging)) == (False, [])
+
+
+def test_programs_that_start_after_an_isolation_may_use_their_store() -> None:
+    with isolated():
+        assert "JOBGUARD_TEST_ISOLATED" in os.environ
+    assert "JOBGUARD_TEST_ISOLATED" not in os.environ
