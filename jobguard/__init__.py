@@ -116,13 +116,18 @@ _HOME = {
 _MODULE = {name: f"jobguard.{module}" for module, names in _HOME.items() for name in names}
 
 
-def __getattr__(name: str) -> object:
+def _load(name: str) -> object:
     # Return the module, which can be called. Importing it would bind this name to the module anyway.
     if name == "client":
         return import_module("jobguard.client")
     if name in _MODULE:
         return getattr(import_module(_MODULE[name]), name)
     raise AttributeError(f"module 'jobguard' has no attribute {name!r}")
+
+
+# With this function, a type checker would accept any name, also a misspelt one.
+if not TYPE_CHECKING:
+    __getattr__ = _load
 
 
 def __dir__() -> list[str]:

@@ -83,7 +83,10 @@ def native_thread(target: Callable[[], None], name: str, stop: Callable[[], None
     `stop` asks it to end. It is called at the end of the process, if need be.
     """
     if not green():
-        return Thread(target=target, name=name, daemon=True)
+        thread = Thread(target=target, name=name, daemon=True)
+        # The debuggers of VS Code and PyCharm stop other threads at a breakpoint, so a lease would expire.
+        vars(thread)["pydev_do_not_trace"] = True
+        return thread
     return _ThreadBesideGreenlets(target=target, name=name, daemon=True, stop=stop)
 
 

@@ -75,6 +75,9 @@ with client.lock("reports") as lock, client.semaphore("geocoder", 5) as semaphor
 leader = client.election("importer").leader()
 if leader is not None:
     assert_type(leader.contender.host, str)
+
+# A strict check fails if this comment is not needed.
+from jobguard import LockLots  # type: ignore[attr-defined]
 """
 
 
