@@ -7,12 +7,34 @@ jobguard unless the option is set.
 # Before version 7, pytest lacks the names in the annotations.
 from __future__ import annotations
 
+import os
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder
+
 import pytest
 
 _EACH_TEST = "jobguard-isolate-each-test"
+_PACKAGES = ("jobguard", "jobguard_store", "jobguard_webui", "jobguard_migrations")
+
+
+class _WithoutRewriting:
+    """Finds our modules before pytest does.
+
+    pytest compiles all modules of a distribution with a plugin again, to rewrite their assertions. Without
+    its cache, as in CI, that takes a second.
+    """
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+        return PathFinder.find_spec(name, path) if name.partition(".")[0] in _PACKAGES else None
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    # This is the first hook that pytest calls, before other plugins can import the application.
+    # An isolation that has begun already has a finder of its own, which must stay the first.
+    if "JOBGUARD_TEST_ISOLATED" not in os.environ:
+        sys.meta_path.insert(0, _WithoutRewriting)
     parser.addini(
         "jobguard_isolate",
         "give each test an empty jobguard store in place of the real one",
@@ -39,6 +61,11 @@ def _isolate(config: pytest.Config) -> None:
     config.pluginmanager.register(_EachTest(), _EACH_TEST)
     from jobguard.errors import ConfigurationError
     from jobguard.testing import isolated
+    from jobguard.testing.isolation import is_active
+
+    # Another start would remove the values that an earlier plugin has set.
+    if is_active():
+        return
 
     try:
         # This never stops, because the app's threads and exit handlers would then use the real store.

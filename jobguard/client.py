@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Self
 
 from jobguard.election import Election
+from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient, Grant, Known
 from jobguard.etcd.tls import Path
 from jobguard.etcd.txn import (
@@ -121,6 +122,8 @@ class Client(EtcdClient):
             password=password,
             password_file=password_file,
         )
+        if self._may_be_isolated:
+            isolation.clients[id(self)] = self
 
     @classmethod
     def from_settings(cls, settings: Settings, *, timeout: float | None = None) -> Self:
@@ -137,6 +140,7 @@ class Client(EtcdClient):
             password_file=settings.password_file,
         )
         client._may_be_isolated = True
+        isolation.clients[id(client)] = client
         return client
 
     def close(self) -> None:

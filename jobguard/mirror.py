@@ -11,9 +11,11 @@ what differs under uWSGI.
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from weakref import WeakValueDictionary, finalize
 
 from jobguard.errors import JobguardError
+from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
 from jobguard.mirroring.callbacks import OnChange
@@ -60,7 +62,10 @@ class Mirror(Mapping[bytes, KeyValue]):
         _with_callbacks[id(self)] = self
         if uwsgi.is_loading_site():
             uwsgi.call_in_workers(_start_uwsgi_worker)
-        self._while_followed(AwaitedCallback(callback))
+        awaited = AwaitedCallback(callback)
+        self._while_followed(awaited)
+        if isolation.on_new_callback:
+            isolation.on_new_callback(partial(self._callbacks.remove, awaited))
 
     def _while_followed(self, callback: OnChange) -> None:
         """Add a callback for which a forked child need not follow the store before it reads."""

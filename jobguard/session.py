@@ -22,6 +22,7 @@ from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from jobguard.errors import JobguardError, LeaseExpired
+from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import Compare
 from jobguard.postgres.repeats import one_look
@@ -98,7 +99,7 @@ class Session:
         self._registering = threading.Lock()
         self._watcher: threading.Thread | None = None
         _renewed.get().add(self)
-        native_thread(self._keep_alive, f"jobguard-lease-{grant.id:x}", self.abandon).start()
+        native_thread(isolation.kept(self._keep_alive), f"jobguard-lease-{grant.id:x}", self.abandon).start()
 
     def __enter__(self) -> "Session":
         return self
@@ -305,7 +306,9 @@ class Session:
 
     def _start_watching(self) -> None:
         if self._watcher is None or not self._watcher.is_alive():
-            self._watcher = threading.Thread(target=self._watch, name="jobguard-lease-watch", daemon=True)
+            self._watcher = threading.Thread(
+                target=isolation.kept(self._watch), name="jobguard-lease-watch", daemon=True
+            )
             self._watcher.start()
 
     def _watch(self) -> None:
@@ -335,7 +338,9 @@ class Session:
         if state is State.LOST and callbacks:
             note_holder_knows(self)
         for callback in callbacks:
-            threading.Thread(target=callback, name=f"jobguard-{state.value}", daemon=True).start()
+            threading.Thread(
+                target=isolation.kept(callback), name=f"jobguard-{state.value}", daemon=True
+            ).start()
 
 
 def hold_by(session: Session, key: Compare | None) -> None:

@@ -347,6 +347,8 @@ class Settings:
             raise ConfigurationError(wrong)
         given = {name: _look_up(name, configured(name)) for name in _names()}
         given = {name: (source, value) for name, (source, value) in given.items() if value is not None}
+        if isolation.applies() and not _has_usable_endpoints(given):
+            given["endpoints"] = "the test store", isolation.URL
         if folder is not None:
             given["config_dir"] = "--config-dir", folder
         if "config_dir" in given:
@@ -354,7 +356,7 @@ class Settings:
             given = _from_folder(folder, [*given, *_set_by_urls(given)]) | given
         settings = cls._of(given)
         # No person must get an alarm about a test's store.
-        if isolation.is_on:
+        if isolation.applies():
             settings = replace(settings, notify=(), webhook=None, heartbeat=None)
         # As with Django's test database, tests get a namespace of their own, so that none reaches a real job.
         if in_django_tests():
@@ -426,7 +428,7 @@ _namespaces: dict[tuple[object, ...], str] = {}
 
 def with_namespace_in_use(settings: Settings) -> Settings:
     """Keep the quotes, spaces or comment of JOBGUARD_NAMESPACE, if an older release has its data there."""
-    if isolation.is_on or not (written := _untrimmed(settings.namespace)):
+    if isolation.applies() or not (written := _untrimmed(settings.namespace)):
         return settings
     from jobguard.etcd.client import EtcdClient
     from jobguard.postgres.installing import only_reading
@@ -479,6 +481,14 @@ def former_namespace(client: "EtcdClient", namespace: str) -> str:
     if use_of(written) > (use := use_of(commented)):
         return written
     return commented if commented != namespace and any(use) else ""
+
+
+def _has_usable_endpoints(given: Mapping[str, tuple[str, Any]]) -> bool:
+    try:
+        _set_by_urls(given)
+    except ConfigurationError:
+        return False
+    return True
 
 
 def _set_by_urls(given: Mapping[str, tuple[str, Any]]) -> list[str]:

@@ -30,6 +30,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from jobguard.errors import ConfigurationError, JobguardError, ServerError
+from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_mod, name_of, put_op, segment
 from jobguard.etcd.wire import KeyValue
@@ -382,7 +383,9 @@ class _Report:
         """Report `why`, or end the report if it is empty. A thread does it, so readers do not wait."""
         if why != self._why:
             self._why = why
-            threading.Thread(target=self._write, name="jobguard-config-report", daemon=True).start()
+            threading.Thread(
+                target=isolation.kept(self._write), name="jobguard-config-report", daemon=True
+            ).start()
 
     def end(self) -> None:
         """End the report, and wait for that."""

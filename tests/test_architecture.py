@@ -322,3 +322,9 @@ def test_importing_a_package_loads_nothing_heavy(module: str) -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=110, check=True
     )
     assert done.stdout.split() == []
+
+
+def test_no_module_hides_its_clock_from_isolated_tests() -> None:
+    """Under freezegun, testing/frozen_time.py replaces only a module's name `time`."""
+    by_name = re.compile(r"^from time import .*monotonic", re.MULTILINE)
+    assert [file.name for file in (ROOT / "jobguard").rglob("*.py") if by_name.search(file.read_text())] == []

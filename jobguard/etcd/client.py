@@ -216,7 +216,7 @@ class EtcdClient:
         return self._endpoints
 
     def _isolated_endpoints(self) -> Endpoints | None:
-        if not (isolation.is_on and self._may_be_isolated):
+        if not (self._may_be_isolated and isolation.applies()):
             return None
         return _test_store_at(
             isolation.DJANGO_URL if self.namespace.startswith(TEST_PREFIX) else isolation.URL

@@ -6,7 +6,10 @@ No name server resolves the test store's addresses, so a request for them never 
 
 import os
 from collections.abc import Callable
+from contextvars import ContextVar
+from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from jobguard.errors import ConfigurationError
 
@@ -29,3 +32,24 @@ def _refuse(url: str) -> Any:
 is_on = bool(os.environ.get(VARIABLE))
 connect: Callable[[str], Any] = _refuse
 """Returns a `Transport` to the test store."""
+on_new_callback: Callable[[Callable[[], None]], None] | None = None
+"""Gets the function that removes a callback which the program has just added."""
+clients: WeakValueDictionary[int, Any] = WeakValueDictionary()
+"""The clients that follow this switch, by their ids."""
+
+_is_kept = ContextVar("stays isolated", default=False)
+
+
+def applies() -> bool:
+    """Whether the caller's requests go to the test store."""
+    return is_on or _is_kept.get()
+
+
+def kept(target: Callable[[], Any]) -> Callable[[], None]:
+    """Let a new thread's `target` keep the test store, also if it outlives the isolation that starts it."""
+    return partial(_run_isolated, target) if applies() else target
+
+
+def _run_isolated(target: Callable[[], object]) -> None:
+    _is_kept.set(True)
+    target()

@@ -20,6 +20,7 @@ from types import FrameType
 from typing import Any, ClassVar, ParamSpec, Self, TypeVar
 
 from jobguard.errors import ConfigurationError
+from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import prefix_end
 from jobguard.locking.decorators import in_async_block, in_block
@@ -99,7 +100,7 @@ async def in_own_thread(
         with suppress(RuntimeError):
             loop.call_soon_threadsafe(ended.set_result, outcome)
 
-    threading.Thread(target=run, name="jobguard-await", daemon=True).start()
+    threading.Thread(target=isolation.kept(run), name="jobguard-await", daemon=True).start()
     cancelled: asyncio.CancelledError | None = None
     while not ended.done():
         try:

@@ -1,8 +1,9 @@
 """Wait until a run and its subtasks have ended, and say whether the work was done."""
 
 import math
+import time
 from contextlib import suppress
-from time import monotonic, sleep
+from time import sleep
 
 from jobguard.client import Client
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
@@ -38,7 +39,7 @@ def wait_for(client: Client, started: Occurrence, *, timeout: float | None = Non
     through an outage of the store.
     """
     reader = Reader(client)
-    deadline = monotonic() + (math.inf if timeout is None else timeout)
+    deadline = time.monotonic() + (math.inf if timeout is None else timeout)
     while True:
         with suppress(Unavailable, OutcomeUnknown):
             # A run's verdict and the account of its subtasks are written together, so read them together.
@@ -47,7 +48,7 @@ def wait_for(client: Client, started: Occurrence, *, timeout: float | None = Non
                 if ended.shown_as not in _DONE or (ended.subtasks and ended.subtasks.skipped):
                     raise RunFailed(ended)
                 return ended
-        if monotonic() >= deadline:
+        if time.monotonic() >= deadline:
             raise StillRunning(
                 f"the run of {started.job} of {started.stamp} is not known to have ended after "
                 f"{timeout:g} s, and was not stopped"

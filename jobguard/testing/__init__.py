@@ -14,6 +14,8 @@
 
 Without that option, the fixtures need `pytest_plugins = ["jobguard.testing"]` in your conftest. Without
 pytest, use `isolated()`, `fake_run()` and `node()`.
+
+PYTEST_DONT_REWRITE keeps pytest from warning if this package was imported before pytest asks for it.
 """
 
 from importlib.util import find_spec

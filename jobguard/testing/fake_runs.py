@@ -13,11 +13,14 @@ from jobguard.body import current
 from jobguard.body.commits import Commits, commit_in_tests
 from jobguard.body.current import Run
 from jobguard.errors import LockLost
+from jobguard.etcd.isolation import CLUSTER_ID
 from jobguard.runs.checkpoints import Position
 from jobguard.runs.keys import Occurrence, run_key
+from jobguard.testing.isolation import is_active
+from jobguard.testing.store import FIRST_TOKEN, the_store
 
 # As with a real store, a later run has a larger token.
-_tokens = itertools.count(1)
+_tokens = itertools.count(FIRST_TOKEN)
 
 
 @dataclass
@@ -92,13 +95,15 @@ def fake_run(
             raise LockLost(f"{job} was lost: the test said so")
 
     nominal_time = nominal_time or datetime.now(UTC).replace(microsecond=0)
+    if fencing_token is None:
+        fencing_token = the_store().next_token() if is_active() else next(_tokens)
     run = FakeRun(
         job=job,
         nominal_time=nominal_time,
         key=run_key("testing", Occurrence(job, nominal_time)),
         attempt=attempt,
-        fencing_token=next(_tokens) if fencing_token is None else fencing_token,
-        cluster_id=1,
+        fencing_token=fencing_token,
+        cluster_id=CLUSTER_ID if is_active() else 1,
         check_held=check_held,
         _lost=lost,
         progress=_FakeProgress(check_held),

@@ -7,8 +7,10 @@ time-machine leaves the monotonic clock alone.
 
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
 from typing import Any
 
 # If these were first loaded in frozen time, their records would keep freezegun's class for `datetime`.
@@ -29,19 +31,38 @@ class _TimeThatRuns:
         return getattr(time, name)
 
 
+_RUNNING = _TimeThatRuns()
+
+
+def _replace_clock(old: object, new: object) -> None:
+    for name, module in list(sys.modules.items()):
+        if name.startswith("jobguard.") and name != __name__ and vars(module).get("time") is old:
+            vars(module)["time"] = new
+
+
+class _LoaderWithRunningTime(SourceFileLoader):
+    """Gives that clock to each of our modules that loads during an isolation."""
+
+    @classmethod
+    def find_spec(cls, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name.startswith("jobguard.") else None
+        if spec and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = cls(name, spec.loader.path)
+        return spec
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        if vars(module).get("time") is time:
+            vars(module)["time"] = _RUNNING
+
+
 @contextmanager
 def running_timeouts() -> Iterator[None]:
     """Give all our modules that clock, because they pass deadlines to each other."""
-    ours = [
-        vars(module)
-        for name, module in list(sys.modules.items())
-        if name.startswith("jobguard.") and name != __name__
-    ]
-    with_clock = [names for names in ours if names.get("time") is time]
-    for names in with_clock:
-        names["time"] = _TimeThatRuns()
+    _replace_clock(time, _RUNNING)
+    sys.meta_path.insert(0, _LoaderWithRunningTime)
     try:
         yield
     finally:
-        for names in with_clock:
-            names["time"] = time
+        sys.meta_path.remove(_LoaderWithRunningTime)
+        _replace_clock(_RUNNING, time)

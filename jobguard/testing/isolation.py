@@ -5,7 +5,7 @@ made at import outlive the tests. So they also forget their values, and lose wha
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Self
 from weakref import WeakValueDictionary
@@ -15,9 +15,11 @@ from jobguard.config import Config, write_value
 from jobguard.errors import NotHolder
 from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
+from jobguard.inputs.django_tests import TEST_PREFIX
 from jobguard.locking.lock_queue import Contender, Kind, Place, root
 from jobguard.mirror import Mirror, followed_mirrors
 from jobguard.session import Session, close_spare, end_lease, renewed_sessions
+from jobguard.testing import app_callbacks
 from jobguard.testing.frozen_time import running_timeouts
 from jobguard.testing.store import the_store
 from jobguard.typed_config import forget_values
@@ -47,6 +49,7 @@ class Isolation:
         if not _active:
             _switch.enter_context(_switched_on())
         _active.append(self)
+        app_callbacks.remove_ended(_active)
         _empty_store()
         return self
 
@@ -58,13 +61,14 @@ class Isolation:
         try:
             _empty_store()
         finally:
+            app_callbacks.remove_ended(_active)
             if not _active:
                 _switch.close()
 
     def set_config(self, name: str, value: object) -> None:
         """Set a value such as "flags/checkout", as an operator would, and wait for its callbacks."""
-        client = self._client()
-        client.put(Config("", client).key(name.strip("/")), write_value(value))
+        for client in self._clients():
+            client.put(Config("", client).key(name.strip("/")), write_value(value))
         for mirror in followed_mirrors(_is_isolated):
             mirror._wait_for_callbacks()
 
@@ -87,21 +91,29 @@ class Isolation:
         """Make your code lose the lead of an election at once. Raises NotHolder if it does not lead."""
         self._take_away("election", name)
 
-    def _client(self) -> Client:
+    def _clients(self) -> list[Client]:
+        """Return a client for each namespace, because the app's objects may be older than the settings."""
         if self not in _active:
             raise RuntimeError("this isolation is not active: use it inside `with isolated() as isolation`")
-        return shared()
+        clients = [shared(), *isolation.clients.copy().values()]
+        # The test store takes test_shop for shop.
+        return list({client.namespace.removeprefix(TEST_PREFIX): client for client in clients}.values())
 
     def _queue_up(self, kind: Kind, name: str) -> Session:
-        client = self._client()
+        client, *others = self._clients()
         contender = Contender(kind=kind, name=name, host=_OTHER_SERVER, nonce=_OTHER_SERVER)
         place = Place.enter(client, root(client, kind, name), contender, _OTHER_SERVERS_TTL_S)
         assert place is not None
+        (written,) = client.range(place.key).kvs
+        for other in others:
+            key = root(other, kind, name) + place.key.removeprefix(root(client, kind, name))
+            other.put(key, written.value, written.lease)
         return place.session
 
     def _take_away(self, kind: Kind, name: str) -> None:
-        client = self._client()
-        in_queue = {kv.lease for kv in client.prefix(f"{root(client, kind, name)}/").kvs}
+        in_queue = {
+            kv.lease for client in self._clients() for kv in client.prefix(f"{root(client, kind, name)}/").kvs
+        }
         holders = [
             session
             for session in renewed_sessions(_is_isolated)
@@ -129,6 +141,11 @@ def is_active() -> bool:
     return bool(_active)
 
 
+def _note_callback(remove: Callable[[], None]) -> None:
+    if _active:
+        app_callbacks.note(_active[-1], remove)
+
+
 def _is_isolated(client: EtcdClient) -> bool:
     return client.urls in ((isolation.URL,), (isolation.DJANGO_URL,))
 
@@ -137,6 +154,7 @@ def _is_isolated(client: EtcdClient) -> bool:
 def _switched_on() -> Iterator[None]:
     was_on = isolation.is_on
     isolation.is_on = True
+    isolation.on_new_callback = _note_callback
     os.environ[isolation.VARIABLE] = "1"
     try:
         with running_timeouts():

@@ -22,6 +22,9 @@ from jobguard.testing.frozen_time import real_monotonic
 if TYPE_CHECKING:
     from jobguard_store.in_memory import MemoryNode
 
+FIRST_TOKEN = time.time_ns() // 1000
+"""A test database may outlive this process, so fencing tokens must exceed those of all earlier test runs."""
+
 # The store has no thread of its own. So a waiting watcher looks this often for leases that have expired.
 _EXPIRY_LOOK_S = 0.1
 _KEY = re.compile(rb'("(?:key|range_end)":")([^"]+)')
@@ -46,6 +49,12 @@ class SharedNode:
             if self._node.machine.revision != before:
                 self.changed.get().notify_all()
 
+    def next_token(self) -> int:
+        """Use up a revision, as the claim of a run would."""
+        with self.node() as node:
+            node.machine.revision += 1
+            return node.machine.revision
+
     def connect(self, url: str) -> "DirectConnection":
         return DjangoConnection(self) if url == isolation.DJANGO_URL else DirectConnection(self)
 
@@ -57,7 +66,9 @@ def the_store() -> SharedNode:
         raise ConfigurationError(f"isolated tests need the extra testing: {install_command('testing')}")
     from jobguard_store.in_memory import MemoryNode
 
-    store = SharedNode(MemoryNode(isolation.CLUSTER_ID, isolation.URL, real_monotonic))
+    node = MemoryNode(isolation.CLUSTER_ID, isolation.URL, real_monotonic)
+    node.machine.revision = FIRST_TOKEN
+    store = SharedNode(node)
     isolation.connect = store.connect
     return store
 

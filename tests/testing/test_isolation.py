@@ -1,11 +1,16 @@
 """An isolated test has an empty store of its own, also through objects that were made before it."""
 
+import asyncio
+import importlib
 import logging
 import os
+import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
@@ -14,8 +19,9 @@ import time_machine
 import jobguard
 from jobguard import Client, Config, observe, schedules
 from jobguard.settings import Settings
-from jobguard.testing import isolated
+from jobguard.testing import fake_run, isolated
 from tests.harness.child_process import in_child
+from tests.harness.patience import PATIENCE_S
 from tests.harness.sample_records import ANN
 from tests.harness.stores import Cluster, Kind
 
@@ -208,3 +214,115 @@ def test_programs_that_start_after_an_isolation_may_use_their_store() -> None:
     with isolated():
         assert "JOBGUARD_TEST_ISOLATED" in os.environ
     assert "JOBGUARD_TEST_ISOLATED" not in os.environ
+
+
+def test_locks_and_fake_runs_share_their_tokens_which_exceed_those_of_earlier_processes() -> None:
+    holders = []
+    with isolated():
+        for make in (fake_run, lambda: jobguard.client().lock("x"), fake_run, fake_run):
+            with make() as holder:
+                holders.append((holder.fencing_token, holder.cluster_id))
+    tokens, clusters = zip(*holders, strict=True)
+    assert [*tokens] == sorted({*tokens})
+    assert len({*clusters}) == 1
+    assert tokens[0] > (time.time() - 86_400) * 1e6
+
+
+@pytest.mark.parametrize("shares_loop", [False, True])
+def test_the_callback_of_a_lifespan_ends_with_its_test(shares_loop: bool) -> None:
+    limits = Config("limits")
+    heard = []
+
+    async def lifespan(test: int) -> None:
+        limits.on_change(lambda _, value: heard.append((test, value)))
+
+    with asyncio.Runner() as shared:
+        for test in (1, 2):
+            with isolated() as isolation:
+                (shared.run if shares_loop else asyncio.run)(lifespan(test))
+                isolation.set_config("limits/rate", 9)
+    assert heard == [(1, 9), (1, None), (2, 9), (2, None)]
+
+
+def test_the_callback_of_an_app_that_serves_several_tests_ends_with_its_loop() -> None:
+    limits = Config("limits")
+    heard = []
+
+    async def lifespan() -> None:
+        limits.on_change(lambda _, value: heard.append(value))
+
+    def test(rate: int) -> None:
+        with isolated() as isolation:
+            isolation.set_config("limits/rate", rate)
+
+    with isolated():
+        with asyncio.Runner() as runner:
+            runner.run(lifespan())
+            test(1)
+            test(2)
+        test(3)
+    assert heard == [1, None, 2, None]
+
+
+def test_a_callback_stays_if_an_async_test_was_the_first_to_import_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "late_shop.py").write_text(
+        "import jobguard; heard = {}; limits = jobguard.Config('limits'); limits.on_change(heard.__setitem__)"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+
+    async def first_test() -> None:
+        importlib.import_module("late_shop")
+
+    with isolated():
+        asyncio.run(first_test())
+    shop = sys.modules.pop("late_shop")
+    with isolated() as isolation:
+        isolation.set_config("limits/rate", 9)
+        assert shop.heard == {"rate": 9}
+
+
+@pytest.mark.parametrize("namespace", ["shop", "test_shop", "test_test_shop"])
+def test_the_other_servers_act_in_each_namespace_of_the_app(namespace: str) -> None:
+    _alias = Client.from_settings(Settings(namespace="test_shop"))
+    with isolated() as isolation, Client.from_settings(Settings(namespace=namespace)) as client:
+        isolation.set_config("flags/checkout", False)
+        assert not client.config("flags", Flags).value.checkout
+        stock = client.lock("stock", timeout=0)
+        with (
+            isolation.hold_lock("stock"),
+            isolation.hold_lock("room"),
+            client.semaphore("room", 2, timeout=0),
+        ):
+            assert not stock.acquire()
+        assert stock.acquire()
+        isolation.lose_lock("stock")
+        assert not stock.is_valid()
+
+
+def test_a_callback_that_the_end_of_an_isolation_starts_cannot_reach_the_real_store(staging: Client) -> None:
+    has_ended = threading.Event()
+    has_written = threading.Event()
+
+    def note_loss() -> None:
+        has_ended.wait(PATIENCE_S)
+        jobguard.client().put(staging.key("importer"), "lost")
+        has_written.set()
+
+    with isolated():
+        election = jobguard.client().election("importer")
+        election.campaign()
+        election.on_lost(note_loss)
+    has_ended.set()
+    assert has_written.wait(PATIENCE_S)
+    assert keys_of(staging) == []
+
+
+@pytest.mark.parametrize("endpoints", ["$UNSET_DATABASE_URL", "sqlite:///shop.db"])
+def test_isolation_needs_no_valid_endpoints(endpoints: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("JOBGUARD_ENDPOINTS", endpoints)
+    with isolated():
+        assert jobguard.client().lock("stock").acquire(timeout=0)
+    with pytest.raises(jobguard.ConfigurationError):
+        jobguard.client()

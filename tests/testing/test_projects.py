@@ -1,6 +1,7 @@
 """Projects run their own isolated tests, with pytest, unittest and Django. No store answers them."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -94,6 +95,51 @@ def test_it():
     atexit.register(lambda: print("at exit:", shop.stock.acquire(timeout=0)))
 """
 
+FROZEN_WAITS = """
+import sys
+import freezegun, jobguard, pytest
+from jobguard import schedules
+
+def test_a_wait_for_a_run_ends(jobguard_client):
+    actor = schedules.Actor(by="test", via="python")
+    with freezegun.freeze_time("2020-03-01"):
+        schedules.add(jobguard_client, "poll", schedules.Definition(task="t", every_seconds=60), actor=actor)
+        run = schedules.trigger(jobguard_client, "poll", actor=actor)
+        with pytest.raises(TimeoutError):
+            schedules.wait_for(jobguard_client, run, timeout=0.1)
+
+def test_a_module_that_loads_later_has_the_real_time():
+    assert "jobguard.alarms.outbox" not in sys.modules
+    from jobguard.alarms import outbox
+    with freezegun.freeze_time("2020-03-01"):
+        assert len({outbox.time.monotonic() for _ in range(1000)}) > 1
+"""
+
+INVOICES = """
+import celery
+
+app = celery.Celery("shop", broker="memory://", backend="cache+memory://")
+app.conf.broker_transport_options = {"polling_interval": 0.05}
+
+@app.task(jobguard={"once": ["customer"], "window": 3600})
+def statement(customer):
+    return "sent"
+"""
+
+READS_AT_START = """
+import dataclasses, jobguard
+
+@dataclasses.dataclass(frozen=True)
+class Database:
+    host: str
+
+database = jobguard.client().config("db", Database)
+HOST = database.value.host
+
+def test_it():
+    assert HOST == database.value.host == "localhost"
+"""
+
 DJANGO_SETTINGS = """
 SECRET_KEY = "test"
 INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "jobguard.django", "shop"]
@@ -166,3 +212,38 @@ def test_a_new_venv_runs_unittest_and_the_example_without_the_extra_store(
     assert not {"sqlalchemy", "bcrypt"} & venv.packages()
     example = shutil.copytree(ROOT / "examples" / "fastapi", tmp_path / "example")
     assert "5 passed" in run(example, "pytest", venv.bin / "python")
+
+
+def test_all_timeouts_keep_the_real_time_under_freezegun(tmp_path: Path) -> None:
+    write(tmp_path, test_shop=FROZEN_WAITS)
+    assert "2 passed" in run(tmp_path, "pytest -o jobguard_isolate=true")
+
+
+def test_pytest_uses_the_bytecode_of_an_installed_jobguard(tmp_path: Path) -> None:
+    """For a wheel with a plugin, pytest marks each package as this conftest does."""
+    conftest = "import pytest; pytest.register_assert_rewrite('jobguard')"
+    test = (
+        "import jobguard.lock as lock\ndef test_it(): assert 'pytest' not in type(lock.__loader__).__module__"
+    )
+    write(tmp_path, conftest=conftest, test_it=test)
+    assert "1 passed" in run(tmp_path, "pytest")
+
+
+def example_with(words: str) -> str:
+    page = (ROOT / "docs" / "testing.md").read_text()
+    (example,) = [code for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if words in code]
+    return example
+
+
+def test_the_manuals_test_worker_obeys_a_tasks_options(tmp_path: Path) -> None:
+    write(
+        tmp_path,
+        shop=INVOICES,
+        test_shop=example_with("start_worker") + "test_again = test_a_statement_is_sent_once",
+    )
+    assert "2 passed" in run(tmp_path, "pytest -o jobguard_isolate=true")
+
+
+def test_the_manuals_seed_serves_the_start_and_each_test(tmp_path: Path) -> None:
+    write(tmp_path, seed=example_with("def seed"), test_shop=READS_AT_START)
+    assert "1 passed" in run(tmp_path, "pytest -W error -o jobguard_isolate=true -p seed")

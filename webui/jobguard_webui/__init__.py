@@ -1,6 +1,8 @@
 """The web UI and the REST API, which show what is in the store and let operators change it by hand.
 
 To serve them, run `jobguard web`, or give `jobguard_webui:create_app()` to any WSGI server.
+
+PYTEST_DONT_REWRITE keeps pytest from warning if this package was imported before pytest asks for it.
 """
 
 import inspect
