@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from celery import Celery
+from celery import VERSION, Celery
 from celery.utils.time import maybe_make_aware
 
 from jobguard.celery.beat.schedule.former_beat import TakeoverNote
@@ -210,7 +210,8 @@ def other_schedulers(app: Celery, facts: Facts, *, one_was_found: bool) -> Itera
     findings = [finding for check in checks for finding in check(app, facts)]
     yield from findings
     if not findings and not one_was_found:
-        yield passed("schedulers", "no other scheduler is set or seen")
+        doubt = "" if VERSION >= (5, 7) else "; on this Celery, a beat shows only after several of its runs"
+        yield passed("schedulers", f"no other scheduler is set or seen{doubt}")
 
 
 def _another_is_set(app: Celery, facts: Facts) -> Iterator[Finding]:

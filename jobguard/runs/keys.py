@@ -264,6 +264,9 @@ class Keys:
     def other_beats(self, nodename: str) -> bytes:
         return self.key("other-beats", nodename)
 
+    def arrivals(self, job: str) -> bytes:
+        return self.key("arrivals", job)
+
     def turns(self, name: str) -> bytes:
         return self.prefix("locks", name)
 

@@ -5,7 +5,7 @@ also run twice, if an old beat without jobguard still sends it. The beats and wo
 this module reads them.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -93,12 +93,14 @@ class OtherBeat(msgspec.Struct, frozen=True, kw_only=True):
     """A beat without jobguard that sends jobs of the active schedule, which then run twice.
 
     Workers record its messages in the store. It counts as stopped if it sent none when a job was due again.
+    With `inferred`, only the times of its messages show that it is a beat.
     """
 
     host: str
     pid: int
     jobs: list[str]
     last_at: datetime
+    inferred: bool = False
 
     @property
     def where(self) -> str:
@@ -108,6 +110,11 @@ class OtherBeat(msgspec.Struct, frozen=True, kw_only=True):
     def text(self) -> str:
         jobs = named(self.jobs)
         last = f"{self.last_at:%H:%M:%S} UTC"
+        if self.inferred:
+            return (
+                f"a process ({self.where}) keeps sending the task and arguments of {jobs} on schedule, "
+                f"as a beat without jobguard does, last at {last}"
+            )
         return f"a beat without jobguard ({self.where}) sends {jobs} a second time, last at {last}"
 
 
@@ -127,7 +134,7 @@ def other_beats(
 
 
 def still_sending(
-    schedules: Sequence[StoredSchedule], messages: Iterable[BeatMessage], now: datetime
+    schedules: Sequence[StoredSchedule], messages: Sequence[BeatMessage], now: datetime
 ) -> list[OtherBeat]:
     """Return the beats that have sent `messages` for jobs of `schedules` and have not stopped by `now`."""
     latest: dict[tuple[str, str], datetime] = {}
@@ -140,7 +147,9 @@ def still_sending(
     for origin in sorted({origin for origin, _ in latest}):
         jobs = {job: at for (by, job), at in latest.items() if by == origin}
         host, pid = _process(origin)
-        beats.append(OtherBeat(host=host, pid=pid, jobs=sorted(jobs), last_at=max(jobs.values())))
+        inferred = all(message.inferred for message in messages if message.origin == origin)
+        last_at = max(jobs.values())
+        beats.append(OtherBeat(host=host, pid=pid, jobs=sorted(jobs), last_at=last_at, inferred=inferred))
     return beats
 
 

@@ -165,7 +165,7 @@ class BeatMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     `call` is a digest of the arguments, and is empty if JSON cannot hold them. `origin` is Celery's name for
     the sending process, such as gen4121@host. With `alone`, no jobguard beat was running yet, so this was the
-    only message of its run.
+    only message of its run. With `inferred`, only the times of its messages show that the sender is a beat.
     """
 
     task: str
@@ -173,6 +173,7 @@ class BeatMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     origin: str
     at: datetime
     alone: bool = False
+    inferred: bool = False
 
 
 class OtherBeats(Record, frozen=True, kw_only=True):
@@ -180,6 +181,24 @@ class OtherBeats(Record, frozen=True, kw_only=True):
 
     worker: str
     messages: tuple[BeatMessage, ...]
+
+
+class Arrival(msgspec.Struct, frozen=True, kw_only=True):
+    """A worker got an ordinary call with a job's task and arguments. `origin` is as in `BeatMessage`."""
+
+    origin: str
+    task_id: str
+    at: datetime
+
+
+class Arrivals(Record, frozen=True, kw_only=True):
+    """A job's `latest` arrivals at all workers, stored under arrivals/<job> on its last writer's lease.
+
+    `beats` are the origins whose calls have kept to the job's schedule.
+    """
+
+    latest: tuple[Arrival, ...] = ()
+    beats: tuple[str, ...] = ()
 
 
 def call_digest(args: Any, kwargs: Any) -> str:

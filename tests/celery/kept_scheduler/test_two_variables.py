@@ -1,8 +1,10 @@
 """Two variables switch jobguard on in a project that never names it."""
 
 import os
+import random
 import re
 import signal
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
@@ -15,10 +17,13 @@ from celery import Celery
 from redbeat import RedBeatSchedulerEntry
 
 from jobguard import observe, schedules
+from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.worker import OtherBeats
 from jobguard.system import beat_pulse
 from tests.celery.kept_scheduler.conftest import Project
+from tests.celery.setups.table import CELERYS, packages_of
 from tests.harness.celery_version import SPAWNED
 from tests.harness.workers import PATIENCE_S, CeleryProcess, until
 
@@ -243,3 +248,22 @@ def test_doctor_recognises_a_scheduler_and_a_module_that_only_variables_name(pro
     code, said = doctor(shop)
     assert code == 0, said
     assert "it is in all workers that answer" in said
+
+
+@pytest.mark.release
+def test_of_random_calls_and_a_beat_of_the_oldest_celery_only_the_beat_is_reported(project: Make) -> None:
+    shop = project("plain", PYTHONPATH=str(packages_of(min(CELERYS))))
+    shop.leading_beat()
+    shop.worker("-c", "2")
+    shop.worker("-c", "2")
+    chance = random.Random(1)
+    with Celery("site", broker=shop.bench.broker, set_as_current=False) as site:
+        for a_second in [10] * 300 + [1] * 30:
+            site.signature("shop.work").delay("work")
+            time.sleep(chance.expovariate(a_second))
+    assert shop.client.get(shop.bench.keys.arrivals("work")), "the calls were compared with the schedule"
+    forgotten = shop.beat(JOBGUARD_ENABLED="0")
+    concern = until(lambda: shop.concern("sent twice"), "the beat is reported")
+    assert f"pid {forgotten.process.pid}) keeps sending" in concern.text
+    noted = Reader(shop.client).records("other-beats", OtherBeats)
+    assert len({message.origin for record in noted for message in record.messages}) == 1

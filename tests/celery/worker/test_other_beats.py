@@ -66,7 +66,7 @@ def test_times_that_only_the_code_can_tell_count_for_a_day() -> None:
 def received(**headers: Any) -> Any:
     return SimpleNamespace(
         name="news.send",
-        request_dict={"origin": "gen4121@h9", "retries": 0, **headers},
+        request_dict={"task": "news.send", "origin": "gen4121@h9", "retries": 0, **headers},
         message=SimpleNamespace(payload=(["all"], {}, {})),
     )
 

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
     from tests.simulation.fleet.world import World
 
 _OF_A_RUN = ("running", "active")  # these go with its verdict
-_OF_A_LEASE = ("active", "children", "consumers", "workers", "refusals", "other-beats", "locks", "completed")
+_OF_A_LEASE = (
+    *("active", "children", "consumers", "workers", "refusals"),
+    *("other-beats", "arrivals", "locks", "completed"),
+)
 _STAGING = Keys(STAGING).prefix()
 THREADS_MAX = 12  # of a leading beat
 _ASKING = Counter(("jobguard-namespace-owner", "jobguard-workers"))  # one more of each, until workers answer
