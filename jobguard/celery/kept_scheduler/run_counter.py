@@ -2,20 +2,15 @@
 
 import time
 from collections.abc import Callable, Container, Iterator, Mapping
-from datetime import UTC, datetime
 from math import inf
 
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.schedule.definitions import Planned
+from jobguard.celery.beat.schedule.sent_runs import SCHEDULED, sent_after
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler
-from jobguard.etcd.txn import prefix_end
-from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.reader import Reader, under
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.encoding import readable
-from jobguard.runs.records.run import Done, Open, Verdict
+from jobguard.runs.records.run import Open
 
-_SCHEDULED = ("schedule", "catch-up")
 # A long run is counted after this time. django-celery-beat itself waits at most as long.
 _HOLD_S = 180.0
 # A run that was sent without the store waits until it is planned there. If it were counted earlier, a new
@@ -57,7 +52,7 @@ class RunCounter:
 
     def sent(self, record: Open, *, without_store: bool = False) -> None:
         """Note that a run's message has left."""
-        if (record.n, record.r, record.published) != (1, 0, 0) or record.trigger not in _SCHEDULED:
+        if (record.n, record.r, record.published) != (1, 0, 0) or record.trigger not in SCHEDULED:
             return
         if without_store:
             self._due.setdefault(record.occurrence, _UNPLANNED)
@@ -124,31 +119,9 @@ class RunCounter:
 def _uncounted(store: LeaderStore, planned: Planned) -> Iterator[Occurrence]:
     """Yield the runs of a job that were sent, and that its row lacks."""
     job = planned.job
-    client = store.client
-    keys = store.keys
     if job.row is None or job.since is None:
         return
     counted = max(job.row.last_run or job.row.changed or job.since, job.since)
     if planned.cursor.record.nominal <= counted:
         return
-    ended = RangeRequest(
-        key=keys.key("done", job.name, _second_of(counted)),
-        range_end=prefix_end(keys.prefix("done", job.name)),
-    )
-    asked = [ended, under(keys.prefix("open", job.name)), under(keys.prefix("running", job.name))]
-    dones, opens, claims = Reader(client).read(*asked).ranges
-    claimed = {keys.occurrence(kv.key) for kv in claims}
-    sent: list[Open | Done] = [*filter(_was_sent, readable(dones, Done))]
-    for record in readable(opens, Open):
-        if record.published or record.occurrence in claimed:
-            sent.append(record)
-    yield from (done.occurrence for done in sent if done.trigger in _SCHEDULED and done.nominal > counted)
-
-
-def _second_of(moment: datetime) -> str:
-    """Return what the keys of all runs in this second begin with."""
-    return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%S}"
-
-
-def _was_sent(done: Done) -> bool:
-    return bool(done.blocked_by) or done.verdict not in (Verdict.MISSED, Verdict.SKIPPED)
+    yield from (run.occurrence for run in sent_after(store, job.name, counted))
