@@ -4,9 +4,10 @@ django-celery-beat, sqlalchemy-celery-beat and redbeat are the project's own pac
 one before it is needed. Their databases raise errors of their own, which the callers handle.
 """
 
+import json
 import sys
 from collections.abc import Container, Iterator, Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from importlib import import_module
 from typing import Any, NamedTuple
 
@@ -15,6 +16,17 @@ from celery import Celery
 from celery.beat import PersistentScheduler, Scheduler
 
 from jobguard.runs.records.schedule import CLEAN_UP
+
+_NEVER = datetime(1970, 1, 1, tzinfo=UTC)
+_REPLACE_META = """
+if redis.call('hget', KEYS[1], 'definition') and (redis.call('hget', KEYS[1], 'meta') or '') == ARGV[1] then
+    redis.call('hset', KEYS[1], 'meta', ARGV[2], 'jobguard', ARGV[2])
+end
+"""
+"""Replace the `meta` of a redbeat entry, unless it was changed or deleted since it was read.
+
+redbeat ignores our copy in the field `jobguard`. While both are equal, the last run is ours.
+"""
 
 
 class PeriodicTaskRow(NamedTuple):
@@ -86,6 +98,10 @@ def disabled_sqlalchemy_rows(scheduler: Any) -> list[str]:
         return [name for (name,) in rows]
 
 
+def has_redbeat() -> bool:
+    return "redbeat" in sys.modules
+
+
 class RedbeatKeys:
     """The keys of redbeat in its Redis."""
 
@@ -93,6 +109,8 @@ class RedbeatKeys:
         redbeat = import_module("redbeat.schedulers")
         self._conf = redbeat.ensure_conf(app)
         self._redis = redbeat.get_redis(app)
+        self._coding = import_module("redbeat.decoder")
+        self._zone = app.timezone
 
     def by_name(self) -> dict[str, str]:
         """Return the key of each entry that is in redbeat's schedule. It sends no other."""
@@ -111,3 +129,31 @@ class RedbeatKeys:
         """Return the key of redbeat's lock if a beat holds it, or else an empty string."""
         key = self._conf.lock_key
         return str(key) if key and self._redis.exists(key) else ""
+
+    def last_run(self, name: str) -> datetime:
+        """Return when an entry has last run; long ago if it never has."""
+        meta = self._redis.hget(self._conf.key_prefix + name, "meta")
+        return self._decoded(meta).get("last_run_at") or _NEVER
+
+    def is_last_run_ours(self, name: str) -> bool:
+        meta, ours = self._redis.hmget(self._conf.key_prefix + name, ["meta", "jobguard"])
+        return bool(ours and ours == meta)
+
+    def note_run(self, name: str, task: str, planned: datetime) -> None:
+        """Advance an entry's last run, if redbeat has an entry with this name and task."""
+        key = self._conf.key_prefix + name
+        definition, stored = self._redis.hmget(key, ["definition", "meta"])
+        meta = self._decoded(stored)
+        if self._decoded(definition).get("task") != task or (meta.get("last_run_at") or _NEVER) >= planned:
+            return
+        # Celery compares the hour of this time with a crontab's, so it must be in the app's zone.
+        meta["last_run_at"] = planned.astimezone(self._zone)
+        new = json.dumps(meta, cls=self._coding.RedBeatJSONEncoder)
+        self._redis.eval(_REPLACE_META, 1, key, stored or "", new)
+
+    def _decoded(self, field: str | None) -> dict[str, Any]:
+        """Decode a field of an entry. A damaged one counts as empty, so that it holds up no other entry."""
+        try:
+            return dict(json.loads(field or "{}", cls=self._coding.RedBeatJSONDecoder))
+        except (ValueError, TypeError, KeyError):
+            return {}

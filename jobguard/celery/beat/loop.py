@@ -33,10 +33,13 @@ from jobguard.celery.beat.report.role_log import RoleLog
 from jobguard.celery.beat.role import BeatAction, Condition, Role
 from jobguard.celery.beat.roll_call import RollCall
 from jobguard.celery.beat.schedule.job_source import JobSource
+from jobguard.celery.beat.schedule.redbeat_runs import RedbeatRuns
 from jobguard.celery.beat.send.publisher import Publisher, stored_error
+from jobguard.celery.beat.send.sending import RunToSend, SendResult
 from jobguard.celery.beat.services import BeatStatus, services, watchdog
 from jobguard.celery.beat.store_contact import WORKERS_REPORT_S, StoreContact
 from jobguard.celery.beat.term import Lasting, Term
+from jobguard.celery.scheduler_tables import has_redbeat
 from jobguard.client import Client
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable, WrongCluster
 from jobguard.etcd.probe import probe_store, try_to_write
@@ -77,7 +80,7 @@ class Loop:
         self._handover = Handover(client, publisher.broker_error, source.can_read)
         self._roll_call = RollCall(client)
         lost_messages = LostMessages(app, client, self._keys, all_guarded=settings.all_workers_guarded)
-        publish = partial(publisher.publish, source.send)
+        publish = partial(publisher.publish, self._send)
         self._lasting = Lasting(
             source, publish, lost_messages, settings.allowed_tasks, self.pace, self._show_progress
         )
@@ -100,8 +103,14 @@ class Loop:
             BackgroundWork("promises").every(1.0, self._promises.renew, first_s=0.0),
             *services(app, settings, lambda: self.status),
         ]
+        self._redbeat: RedbeatRuns | None = None
         if source.name == CODE and self._leftovers.are_possible():
-            self._services.append(BackgroundWork("leftovers").every(1.0, self._leftovers.look))
+            # One thread does both, so that they need only one connection to redbeat's Redis.
+            tables = BackgroundWork("leftovers").every(1.0, self._leftovers.look)
+            if has_redbeat():
+                self._redbeat = RedbeatRuns(app, lambda: self.status.store)
+                tables.every(1.0, self._redbeat.write)
+            self._services.append(tables)
         self._has_started = False
 
     def close(self) -> None:
@@ -110,6 +119,8 @@ class Loop:
         for service in self._services:
             service.close()
         self._pulse.close()
+        if self._redbeat:
+            self._redbeat.close()
 
     def tick(self) -> float:
         """Do what is due, and return the seconds until the next tick. Never raises."""
@@ -216,6 +227,12 @@ class Loop:
         self._worked_at = time.monotonic()
         self._ticks_led += is_healthy
         return pause
+
+    def _send(self, publisher: Publisher, message: RunToSend) -> SendResult:
+        result = self.source.send(publisher, message)
+        if self._redbeat and result.has_left:
+            self._redbeat.note_sent(message.record)
+        return result
 
     def _wait(self) -> float:
         """Wait for the leadership. After an error, find out first whether the store is back."""

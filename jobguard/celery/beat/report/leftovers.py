@@ -1,6 +1,5 @@
 """Find the entries that no beat sends, in the tables of schedulers that jobguard has replaced."""
 
-import sys
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
@@ -12,6 +11,7 @@ from jobguard.celery.scheduler_tables import (
     close_django_connections,
     enabled_django_rows,
     has_django_table,
+    has_redbeat,
 )
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
@@ -46,7 +46,7 @@ class Leftovers:
         self._has_failed = False
 
     def are_possible(self) -> bool:
-        return has_django_table() or "redbeat" in sys.modules
+        return has_django_table() or has_redbeat()
 
     def look(self) -> float | None:
         if not self._leads():
@@ -76,6 +76,6 @@ def leftovers(app: Celery, client: Client) -> dict[str, str]:
     if has_django_table():
         rows = {row.name for row in enabled_django_rows()}
         reasons |= dict.fromkeys(rows - known(DJANGO_CELERY_BEAT), _ROW)
-    if "redbeat" in sys.modules:
+    if has_redbeat():
         reasons |= dict.fromkeys(RedbeatKeys(app).enabled(but=known("redbeat")), _KEY)
     return reasons

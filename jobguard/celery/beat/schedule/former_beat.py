@@ -6,6 +6,7 @@ that beat's end and our start.
 
 That beat's record stays as it is while jobguard runs the jobs. So we note beside its file that we have taken
 over. Otherwise a move to a new store would look like the first switch, and our runs would count as missed.
+The runs that we write into redbeat's entries (redbeat_runs.py) are no part of that record.
 """
 
 import dbm
@@ -100,6 +101,8 @@ def _in_file(schedule_filename: str | None) -> Iterator[Any]:
 
 def _in_redis(app: Celery) -> Iterator[Any]:
     if redbeat := sys.modules.get("redbeat.schedulers"):
-        keys = RedbeatKeys(app).by_name()
+        stored = RedbeatKeys(app)
+        keys = stored.by_name()
         for name in keys.keys() & app.conf.beat_schedule.keys():
-            yield redbeat.RedBeatSchedulerEntry.from_key(keys[name], app)
+            if not stored.is_last_run_ours(name):
+                yield redbeat.RedBeatSchedulerEntry.from_key(keys[name], app)
