@@ -234,9 +234,9 @@ def install(call: Invocation, version: int | None, force: bool, reason: str) -> 
 @click.argument("app")
 @REASON
 def take_over(call: Invocation, app: str, reason: str) -> None:
-    """Give the namespace to the Celery app called APP.
+    """Give the namespace to the Celery app called APP, or let it move to another broker.
 
-    The jobs of the app that has the namespace now are removed. So stop the beats of that app first.
+    If another app has the namespace now, its jobs are removed. So stop the beats of that app first.
     """
     identity = operations.take_over(call.client, app, actor=by_cli(reason))
     call.answer(

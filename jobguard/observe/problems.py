@@ -414,9 +414,10 @@ class Kind(StrEnum):
         check="schedulers",
     )
     SHARED_NAMESPACE = KindRow(
-        "shared namespace", BEATS, URGENT, "Two projects share a namespace, and the jobs of one do not run",
+        "shared namespace", BEATS, URGENT, "A beat finds its namespace in use, and its jobs do not run",
         text="The beat on {beat} refuses to lead, because {objection}.",
-        fix="give each project or environment its own JOBGUARD_NAMESPACE, and restart its beats and workers",
+        fix="if the project has moved to another broker, keep its namespace, and finish the move. Otherwise "
+        "give each project or environment its own JOBGUARD_NAMESPACE, and restart its beats and workers",
         check="beats",
     )
     DIFFERENT_SCHEDULERS = KindRow(

@@ -455,6 +455,7 @@ def take_over(client: Client, app: str, *, actor: Actor) -> Identity:
     """Hand the namespace over to the Celery app with the name `app`.
 
     The app's schedule becomes active when one of its beats leads. Stop the former project's beats first.
+    If the app has the namespace already, this lets its beats move to another broker.
     Raises NotFound if no beat has led in the namespace yet.
     """
     key = Keys(client.namespace).identity()
@@ -462,7 +463,9 @@ def take_over(client: Client, app: str, *, actor: Actor) -> Identity:
         seen = see(client.get(key), Identity)
         if seen is None:
             raise observe.NotFound("the namespace is free: no beat has led in it yet")
-        new = msgspec.structs.replace(seen.record, app=app, handed_over=True)
+        # Beats on any broker may lead while none is named, and the next leader writes its own.
+        broker = "" if seen.record.app in ("", app) else seen.record.broker
+        new = msgspec.structs.replace(seen.record, app=app, broker=broker, handed_over=True)
         audit = actor.audit("take over", "namespace", before=seen.record.app, after=app)
         if commit(client, audit, [compare_mod(key, seen.mod_revision)], [put_op(key, encode(new))]):
             return new

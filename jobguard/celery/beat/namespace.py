@@ -33,6 +33,7 @@ from jobguard.client import Client
 from jobguard.etcd.txn import compare_absent, get_op, keys_read, put_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.urls import without_login
+from jobguard.observe.wording import as_argument
 from jobguard.operate.audited import store_time
 from jobguard.runs import beat_transactions
 from jobguard.runs.keys import Keys, cluster_name
@@ -340,8 +341,9 @@ class NamespaceOwner:
             return ""
         return SharedNamespace(
             f"namespace {self._settings.namespace!r} has workers on the broker {owner.broker}, and none of "
-            f"them answers on this beat's, {self.project.broker}: set another jobguard_namespace for this "
-            "project, or stop those workers if the broker has moved"
+            f"them answers on this beat's, {self.project.broker}. If the project has moved here, stop its "
+            f"old beats, and run `jobguard schedules take-over {as_argument(owner.app or 'APP')}`. If this "
+            "is another environment, set another jobguard_namespace"
         )
 
     # --- another namespace or store ---

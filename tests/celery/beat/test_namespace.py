@@ -25,7 +25,7 @@ from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
 from jobguard.runs.records.worker import Worker
 from jobguard.schedules import take_over
 from jobguard.settings import Settings
-from tests.celery.stage import START, Stage, job
+from tests.celery.stage import START, Stage, job, operators
 from tests.harness.beats import Beats, beats
 from tests.harness.ports import REFUSING
 from tests.harness.stores import Cluster, Kind
@@ -246,6 +246,17 @@ def test_a_broker_may_move_but_staging_stays_out_of_production(stage: Stage) -> 
     assert moved.objection(stage.client) == ""  # two names of one broker
     staging = namespace_owner(stage, "shop", B, Workers(w2=({"celery"}, None)), "orders")
     assert A in staging.objection(stage.client)
+
+
+@pytest.mark.parametrize(("app", "may_lead"), [("shop", True), ("blog", False)])
+def test_an_operator_confirms_a_move_while_a_worker_drains(stage: Stage, app: str, may_lead: bool) -> None:
+    led_by(stage, "shop", A, "orders")
+    guards(stage, "w1", A)
+    moved = namespace_owner(stage, "shop", B, Workers(w2=({"celery"}, None)), "orders")
+    assert "jobguard schedules take-over shop" in moved.objection(stage.client)
+    with operators(stage) as client:
+        take_over(client, app, actor=Actor("ada", "cli"))
+    assert (moved.objection(stage.client) == "") is may_lead
 
 
 def test_a_standby_finds_out_that_the_leader_is_of_another_environment(stage: Stage) -> None:

@@ -24,6 +24,7 @@ from jobguard.runs.records.worker import OtherBeats
 from jobguard.system import beat_pulse
 from tests.celery.kept_scheduler.conftest import Project
 from tests.celery.setups.table import CELERYS, packages_of
+from tests.harness import redis_broker
 from tests.harness.celery_version import SPAWNED
 from tests.harness.workers import PATIENCE_S, CeleryProcess, until
 
@@ -267,3 +268,26 @@ def test_of_random_calls_and_a_beat_of_the_oldest_celery_only_the_beat_is_report
     assert f"pid {forgotten.process.pid}) keeps sending" in concern.text
     noted = Reader(shop.client).records("other-beats", OtherBeats)
     assert len({message.origin for record in noted for message in record.messages}) == 1
+
+
+@pytest.mark.release
+def test_the_manuals_move_to_another_broker_misses_no_run(project: Make, tmp_path: Path) -> None:
+    shop = project("plain")
+    shop.worker()
+    old = shop.leading_beat()
+    shop.wait_for_runs("work")
+    with redis_broker.running(tmp_path / "new") as broker:
+        worker = shop.worker(TEST_BROKER=broker.url)
+        assert shop.command("schedules", "take-over", "shop")[0] == 0
+        new = shop.beat(TEST_BROKER=broker.url)
+        until(lambda: candidates(shop) == 2, "the new beat stands by while the old one leads")
+        old.stop()
+        until(lambda: worker.log.count("succeeded") >= 5, "the job runs on the new broker")
+        assert "refuses to lead" not in new.log
+        stray = shop.beat()
+        until(lambda: "refuses to lead" in stray.log, "a beat on the old broker stays out")
+    verdicts = shop.verdicts("work")
+    assert {done.verdict for done in verdicts} == {Verdict.RAN}
+    assert {(later.nominal - earlier.nominal).total_seconds() for earlier, later in pairwise(verdicts)} == {1}
+    task_ids = [body["id"] for body in shop.bodies("work")]
+    assert len(task_ids) == len(set(task_ids))
