@@ -427,8 +427,6 @@ class Kind(StrEnum):
     )
     DIFFERENT_SCHEDULES = KindRow(
         "different schedules", BEATS, URGENT, "The beats have different schedules",
-        text="Only the leading beat's entries run, and it lacks these entries of {beats}: {names}.",
-        fix="give all beats the same beat_schedule, and restart them",
         check="entries",
     )
     NO_WORKER = KindRow(

@@ -172,8 +172,9 @@ class Loop:
         job_count = len(term.definitions.planned) if term else 0
         clash = objection if isinstance(objection, SharedNamespace) else ""
         entries = self.source.reading.jobs if self.source.name == CODE else {}
+        other_code = term.definitions.other_code if term and term.begun else None
         self.status = BeatStatus(
-            decided, term.store if term else None, job_count, self._ticks_led, clash, entries
+            decided, term.store if term else None, job_count, self._ticks_led, clash, entries, other_code
         )
         if not self._has_started:
             self._has_started = True

@@ -23,6 +23,7 @@ from jobguard.celery.beat.report import heartbeat, overdue_log
 from jobguard.celery.beat.report.clash import ClashReport, LeasedRecord
 from jobguard.celery.beat.report.own_entries import OwnEntriesReport
 from jobguard.celery.beat.role import BeatAction, Role
+from jobguard.celery.beat.schedule.definitions import OtherCode
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.client import Client
 from jobguard.history.budget import Budget
@@ -40,7 +41,7 @@ class BeatStatus:
 
     `store` is that of its term, while it leads. `ticks_led` counts the ticks that it has finished as a
     healthy leader. `clash` says why it refuses to lead, if another project or environment has its namespace.
-    `entries` are the jobs of its own `beat_schedule`.
+    `entries` are the jobs of its own `beat_schedule`. `other_code` is set if it leads, but plans others.
     """
 
     role: Role = field(default_factory=Role)
@@ -49,6 +50,7 @@ class BeatStatus:
     ticks_led: int = 0
     clash: str = ""
     entries: Mapping[str, ScheduledJob] = field(default_factory=dict)
+    other_code: OtherCode | None = None
     at: float = field(default_factory=lambda: time.monotonic())
 
 
@@ -86,8 +88,11 @@ def services(app: Celery, settings: Settings, status: Callable[[], BeatStatus]) 
             log.look_for_other_beats()
         elif seen.role.action is BeatAction.FOLLOW:
             log.look_for_late_jobs()
-        entries = seen.entries if seen.role.action is BeatAction.FOLLOW else {}
-        own_entries.look(entries, log.lateness.jobs.schedules.revisions, datetime.now(UTC))
+        if seen.other_code:
+            own_entries.look_as_leader(seen.entries, seen.other_code, datetime.now(UTC))
+        else:
+            entries = seen.entries if seen.role.action is BeatAction.FOLLOW else {}
+            own_entries.look(entries, log.lateness.jobs.schedules.revisions, datetime.now(UTC))
 
     store_work = BackgroundWork("store").every(overdue_log.OVERDUE_CHECK_S, look_around)
     store_work.every(1.0, lambda: budget.keep(client))

@@ -34,6 +34,7 @@ from jobguard.observe.wording import (
     what_outage_did,
 )
 from jobguard.runs.keys import stamp
+from jobguard.runs.records.clash import OwnEntries
 from jobguard.runs.records.schedule import (
     CLEAN_UP,
     JOBS_MAX,
@@ -261,9 +262,14 @@ def _entries(sending: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern
     """Yield the problems of the schedule itself: entries that never run, and policies that match none."""
     unsent = sending.unsent
     names = [job.job for job in jobs]
-    if lacking := _only_in_standbys(sending, names):
+    if withdrawn := _withdrawn(sending.own_entries):
+        yield withdrawn
+    elif lacking := _only_in_standbys(sending, names):
         beats = named(standby.beat for standby in sending.own_entries)
-        yield system_concern(Kind.DIFFERENT_SCHEDULES, names=named(lacking), beats=beats)
+        own = named(lacking)
+        text = f"Only the leading beat's entries run, and it lacks these entries of {beats}: {own}."
+        fix = "give all beats the same beat_schedule, and restart them"
+        yield system_concern(Kind.DIFFERENT_SCHEDULES, text=text, fix=fix)
     is_read = bool(sending.leading) and not sending.unfit
     if unsent.count:
         yield _not_sent(unsent)
@@ -275,6 +281,24 @@ def _entries(sending: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern
         yield system_concern(Kind.STALE_POLICY, name, name=_shortened(name), hint=hint)
     if len(jobs) > JOBS_MAX:
         yield system_concern(Kind.TOO_LARGE, count=len(jobs), text=f"{TOO_MANY_JOBS}.", fix=SPLIT_THE_JOBS)
+
+
+def _withdrawn(reports: Iterable[OwnEntries]) -> Concern | None:
+    """Return the problem of a leader that plans a withdrawn release's schedule. It explains its standbys'."""
+    for report in reports:
+        if (deploy := report.withdrawn) is None:
+            continue
+        # A standby that took over would have started too early, just like the leader.
+        fix = f"restart the beat on {report.beat} and all its standbys, with the code that should run"
+        if deploy.version > report.version:
+            install = f"jobguard schedules install --force --version {report.version} --reason 'rolled back'"
+            fix += f". If version {deploy.version} was withdrawn, first run:\n  {install}"
+        text = (
+            f"The beat on {report.beat} leads, but plans the schedule that {deploy.by or 'an operator'} has "
+            f"left behind. Its own code differs in: {named(report.jobs)}."
+        )
+        return system_concern(Kind.DIFFERENT_SCHEDULES, text=text, fix=fix)
+    return None
 
 
 def _only_in_standbys(sending: Schedulers, planned: Iterable[str]) -> set[str]:

@@ -1,6 +1,7 @@
 """Define the records which say that the beats of one namespace do not belong together."""
 
 from jobguard.runs.records.encoding import Record
+from jobguard.runs.records.schedule import Deploy
 from jobguard.system.struct_types import build_decoders
 
 
@@ -12,10 +13,16 @@ class Clash(Record, frozen=True, kw_only=True):
 
 
 class OwnEntries(Record, frozen=True, kw_only=True):
-    """The first few `jobs` that only a standby has, stored under own-entries/<beat> on a lease."""
+    """The first few `jobs` that only a standby has, stored under own-entries/<beat> on a lease.
+
+    With `withdrawn`, the beat is the leader, whose code has this `version`. It plans the schedule of that
+    deploy, whose own beat is gone, and `jobs` are those that differ.
+    """
 
     beat: str
     jobs: list[str]
+    version: int = 0
+    withdrawn: Deploy | None = None
 
 
 build_decoders(Clash, OwnEntries)

@@ -33,7 +33,7 @@ from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Ground, Open
-from jobguard.runs.records.schedule import CODE, Control, Cursor, StoredSchedule
+from jobguard.runs.records.schedule import CODE, Control, Cursor, Deploy, StoredSchedule
 from jobguard.runs.restore import RESTORED, first_cursor, is_from_backup, start_of_new_times
 from jobguard.runs.transaction_parts import Led, Seen, Transaction, Written, see
 
@@ -117,6 +117,14 @@ class Installation:
     what: str
 
 
+@dataclass(frozen=True, slots=True)
+class OtherCode:
+    """Another beat's `deploy` is active, and the leader plans these `jobs` instead of its own."""
+
+    deploy: Deploy
+    jobs: Mapping[str, ScheduledJob]
+
+
 @dataclass
 class Definitions:
     """Holds the definition of each job that the leading beat plans, and the time up to which it is planned.
@@ -152,6 +160,13 @@ class Definitions:
         if self._jobs is None:
             self._jobs = {name: planned.job for name, planned in self.planned.items()}
         return self._jobs
+
+    @property
+    def other_code(self) -> OtherCode | None:
+        deploy = self.registration.deploy
+        if self._is_code_active or self.source != CODE or deploy is None:
+            return None
+        return OtherCode(deploy.record, self.jobs)
 
     def revision_of(self, name: str) -> int:
         """Return when a job's definition was stored; 0 if the job is not planned."""

@@ -1,19 +1,25 @@
-"""A standby reports the entries that the leader lacks, once a deploy can no longer explain that."""
+"""A beat reports that its code differs from the planned schedule, once no deploy can explain that."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 
+from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.report.clash import LeasedRecord
 from jobguard.celery.beat.report.own_entries import OwnEntriesReport
+from jobguard.celery.beat.schedule.job import PlainMessage, ScheduledJob
 from jobguard.client import Client
+from jobguard.observe import Concern
+from jobguard.observe.problems import Kind
 from jobguard.observe.reader import Reader
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.clash import OwnEntries
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Deploy
-from tests.celery.stage import START, Stage, job, operators
+from jobguard.schedules import install
+from tests.celery.stage import ANN, START, Stage, concerns, job, operators
 
 OWN = {"often": job("often", 3), "nightly": job("nightly", 86400), "shared": job("shared", 3)}
 
@@ -43,3 +49,50 @@ def test_an_outdated_version_is_no_news(own: Client, version: int, counts: bool)
     own.put(Keys(own.namespace).deploy(), encode(Deploy(version=41, over=42, registered=START)))
     report = OwnEntriesReport(LeasedRecord(own, "own-entries", 3600), version)
     assert (reported(report, 0), bool(reported(report, 600))) == ([], counts)
+
+
+def calling(name: str, *args: str, every_s: int = 86400) -> ScheduledJob:
+    return replace(job(name, every_s), plain=PlainMessage(list(args)))
+
+
+BLUE = [calling("shared"), calling("blue"), calling("mail", "old")]
+GREEN = [calling("shared"), calling("green"), calling("mail", "new")]
+
+
+def after_green(
+    stage: Stage, client: Client, green: list[ScheduledJob], version: int = 0, *, stands_by: bool = False
+) -> list[Concern]:
+    """Let green's beat lead, and then blue's, which started earlier. Return the problems ten minutes on."""
+    stage.term(*green)
+    deploy = Deploy(version=version, registered=START + timedelta(seconds=1), by="green pid 7")
+    client.put(stage.keys.deploy(), encode(deploy))
+    blue = stage.term(*BLUE).definitions
+    if stands_by:
+        client.put(stage.keys.key("elections", "beat", "green", "nonce"), '{"host": "green", "pid": 7}')
+    assert blue.other_code
+    report = OwnEntriesReport(LeasedRecord(client, "own-entries", 3600), 0)
+    for seconds in (0, 599, 600):
+        assert concerns(stage) == []
+        report.look_as_leader(blue.code, blue.other_code, START + timedelta(seconds=seconds))
+    return concerns(stage)
+
+
+@pytest.mark.parametrize("version", [0, 42])
+def test_a_withdrawn_schedule_names_the_beat_to_restart(stage: Stage, own: Client, version: int) -> None:
+    (problem,) = after_green(stage, own, GREEN, version)
+    assert (problem.kind, problem.urgent) == (Kind.DIFFERENT_SCHEDULES, True)
+    assert problem.text.endswith("green pid 7 has left behind. Its own code differs in: blue, green, mail.")
+    assert f"restart the beat on {beat_name()}" in problem.fix
+    assert ("install --force --version 0" in problem.fix) is bool(version)
+    if version:
+        install(own, 0, actor=ANN, force=True)
+    restarted = stage.term(*BLUE, registered=own.store_time() + timedelta(minutes=1)).definitions
+    assert (restarted.other_code, sorted(restarted.jobs)) == (None, ["blue", "mail", "shared"])
+
+
+def test_an_old_leader_may_plan_the_new_schedule_during_a_deploy(stage: Stage, own: Client) -> None:
+    assert after_green(stage, own, GREEN, stands_by=True) == []
+
+
+def test_a_beat_of_the_same_code_may_have_drawn_other_times(stage: Stage, own: Client) -> None:
+    assert after_green(stage, own, [calling("shared", every_s=86000), *BLUE[1:]]) == []
