@@ -21,7 +21,7 @@ from jobguard.etcd.txn import compare_mod, get_prefix_op, put_op, ranges_read
 from jobguard.jobs.rhythm import keeps_to
 from jobguard.jobs.times import Times
 from jobguard.runs.records.encoding import encode, first_readable, readable
-from jobguard.runs.records.schedule import CLEAN_UP, HOSTS, StoredSchedule, digest_of
+from jobguard.runs.records.schedule import CLEAN_UP, StoredSchedule, digest_of
 from jobguard.runs.records.worker import Arrival, Arrivals, BeatMessage, call_digest
 
 # One job is enough to give a beat away, so a worker need not know all of a large schedule.
@@ -138,7 +138,7 @@ class UnmarkedBeats:
 
 def _watched(schedule: StoredSchedule) -> _Watched | None:
     """Return None for a job that jobguard's beats do not send, or whose times only they know."""
-    is_sent = schedule.source != HOSTS and not (schedule.disabled or schedule.finished)
+    is_sent = not (schedule.disabled or schedule.finished)
     # Celery's clean-up is left out, because projects often share a queue for it.
     if not is_sent or schedule.job == CLEAN_UP or (times := schedule.times) is None:
         return None
