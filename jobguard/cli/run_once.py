@@ -27,7 +27,7 @@ from jobguard.cli.foreground_command import (
 from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.hosts.leased_command import CommandEnded
 from jobguard.hosts.start import Ended, is_skip
-from jobguard.inputs.masking import masked
+from jobguard.inputs.masking import masked_output
 from jobguard.once import Once, Turn
 from jobguard.runs.records.run import Ground, Verdict
 
@@ -131,7 +131,7 @@ def _finish(
         failure = "the command exited with 0 after SIGTERM: check that its work is complete"
         final = True
         say(failure)
-    printed = masked(ended.output.decode(errors="replace"))
+    printed = masked_output(ended.output.decode(errors="replace"))
     output = printed.encode()[-_OUTPUT_KEPT:].decode(errors="ignore")
     stays = not foreground.ending_signals
     # With an `error`, the exit code is ours and not the command's.

@@ -72,6 +72,15 @@ _ENDS_WORD = r"""["'][,.:)\]]{0,3}\s"""
 _IN_TEXT = re.compile(
     rf"{_NAMED}(?s:{_QUOTED}|(?!{_ENDS_WORD}){_UNCLOSED}|{_BARE})", re.IGNORECASE | re.VERBOSE
 )
+# In a command's output, one stray quote must not hide all later lines. So a secret spans lines only up to a
+# quote that ends a word. Without one, it ends with its line, or with the lines of base64 that follow.
+_QUOTED_IN_LINE = r""" "[^"\\\n]*(?:\\.[^"\\\n]*)*" | '[^'\\\n]*(?:\\.[^'\\\n]*)*' """
+_BASE64_LINES = r"(?:\s+[\w+/=-]{20,})+(?:\s+[\w+/=-]+(?![^\r\n]))?"
+_IN_OUTPUT = re.compile(
+    rf"""{_NAMED}(?:{_QUOTED_IN_LINE} | (?s:{_QUOTED})(?![^\s,;.)\]}}>])
+    | (?:["'](?=[\r\n]) | (?!{_ENDS_WORD})["'].*)(?:{_BASE64_LINES})? | {_BARE})""",
+    re.IGNORECASE | re.VERBOSE,
+)
 # A command is never cut. Hosts compare their masked commands, so `grep "token=" log` must keep its end.
 _IN_COMMAND = re.compile(rf"{_NAMED}(?:{_QUOTED}|{_BARE})", re.IGNORECASE | re.VERBOSE)
 # A row may be quoted without its names. These are the hashes of Werkzeug, Django, bcrypt and Argon2.
@@ -136,6 +145,11 @@ def _masked_conninfo(text: str, *, is_cut: bool) -> str:
     text = _AFTER_CONNINFO_KEY.sub(rf"\1{MASK}", text)
     text = _DATABASE_URL.sub(lambda url: _IN_QUERY.sub(rf"\1{MASK}", url[0]), text)
     return _PASSWORD_WORD.sub(if_key_follows, text)
+
+
+def masked_output(printed: str) -> str:
+    """Return the lines that a command has printed, with their secrets masked."""
+    return _masked_text(printed, _IN_OUTPUT)
 
 
 def masked_command(command: str) -> str:

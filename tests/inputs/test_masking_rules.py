@@ -4,7 +4,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from jobguard.inputs.masking import MASK, kept_text, masked, masked_command, value_text
+from jobguard.inputs.masking import MASK, kept_text, masked, masked_command, masked_output, value_text
 from tests.fuzz.garbage import fuzzed
 
 # Each form has the characters that its secret may have. Z occurs only in secrets.
@@ -39,7 +39,9 @@ def secrets_in(draw: st.DrawFn, forms: dict[str, str]) -> str:
 @given(st.lists(secrets_in(FORMS), min_size=1, max_size=3), st.integers(1, 3000))
 def test_no_part_of_a_secret_is_kept(secrets: list[str], longest: int) -> None:
     text = " and ".join(secrets)
-    assert "Z" not in masked(text) + kept_text(text, longest) + value_text([text], longest)
+    assert "Z" not in masked(text) + masked_output(text) + kept_text(text, longest) + value_text(
+        [text], longest
+    )
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -64,7 +66,8 @@ def test_a_secret_that_the_application_has_cut_is_masked(text: str, end: int) ->
 def test_a_repetitive_text_is_masked(pieces: list[str]) -> None:
     """In quadratic time, this would take up to an hour. benchmarks/growth.py has the figures."""
     unit = "".join(pieces)
-    assert masked(f"password=Z {unit * (1_000_000 // len(unit))}").startswith(f"password={MASK}")
+    for mask in (masked, masked_output):
+        assert mask(f"password=Z {unit * (1_000_000 // len(unit))}").startswith(f"password={MASK}")
 
 
 def test_a_quote_that_ends_a_commands_word_hides_no_other_word() -> None:
@@ -84,3 +87,22 @@ def test_a_quote_that_ends_a_word_hides_no_more_of_an_error(start: str) -> None:
 
 def test_a_long_secret_that_begins_with_a_blank_is_masked() -> None:
     assert "Z" not in kept_text(f'private_key="\n{"Z " * 200}"', 100)
+
+
+@pytest.mark.parametrize("last", ["denied to user 'backup'", 'no table "orders"', "it can't connect"])
+@pytest.mark.parametrize(
+    "start",
+    [
+        "+ grep -q '^DB_PASSWORD=' .env",
+        '{"next_token":"Z Z',
+        "secret='Z" + 500 * ("\n" + 64 * "Z") + "\nZZ==",
+        "secret='" + 500 * ("\r\n" + 64 * "Z") + "\r\nZZ==",
+        'secret="' + 500 * "Z Z\n" + '"',
+    ],
+    ids=len,
+)
+def test_a_stray_quote_hides_none_of_a_commands_later_lines(start: str, last: str) -> None:
+    later = "".join(f"\nrow {number}" for number in range(3000)) + f"\n{last}\n"
+    shown = masked_output(start + later)
+    assert shown.endswith(later)
+    assert "Z" not in shown
