@@ -5,7 +5,7 @@ Pages, commands and alarms should say the same thing in the same words. So all o
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
 from shlex import quote
@@ -59,10 +59,18 @@ def clock(moment: datetime, zone: str = "UTC", *, with_date: bool = False) -> st
     return f"{local:%H:%M:%S %Z}" if is_today and not with_date else f"{local:%Y-%m-%d %H:%M:%S %Z}"
 
 
-def in_zone(text: str, zone: str, written_in: Iterable[str] = (), *, keep: str = "") -> str:
+def in_zone(
+    text: str,
+    zone: str,
+    written_in: Iterable[str] = (),
+    *,
+    keep: str = "",
+    write: Callable[[datetime], str] | None = None,
+) -> str:
     """Put the times that a sentence has in UTC, or in a zone that it was `written_in`, into one `zone`.
 
     The part `keep` stays as it is, and so does its first line. It is a user's text, such as an error.
+    With `write`, the times also get another format.
     """
     if keep not in text:
         keep = first_line(keep).removesuffix(".")
@@ -80,6 +88,8 @@ def in_zone(text: str, zone: str, written_in: Iterable[str] = (), *, keep: str =
                     if candidate.tzname() == match["zone"]
                 ):
                     local = moment.astimezone(target)
+                    if write:
+                        return write(local)
                     has_day = match["day"] or local.date() != datetime.now(target).date()
                     time = "%H:%M:%S %Z" if match["time"].count(":") > 1 else "%H:%M %Z"
                     return local.strftime(f"%Y-%m-%d {time}" if has_day else time)

@@ -20,7 +20,7 @@ from jobguard.observe import Concern, ConfigEntry, Overview, Run, Schedule, job_
 from jobguard.observe.facts.schedules import about_facts
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.health.jobs.lateness import LATE
-from jobguard.observe.problems import word_for
+from jobguard.observe.problems import Kind, word_for
 from jobguard.observe.wording import clock as utc_clock
 from jobguard.observe.wording import duration as long_duration
 from jobguard.observe.wording import in_zone as text_in_zone
@@ -154,6 +154,8 @@ def in_viewer_zone(view: Overview) -> Overview:
     def moved(concern: Concern) -> Concern:
         # Two zones may share an abbreviation, so the zones of the concern's own jobs come first.
         written_in = [*{job.zone for job in view.jobs_of(concern)}, *zones]
+        if concern.kind is Kind.UNDONE_RUNS:
+            return replace(concern, text=text_in_zone(concern.text, "UTC", written_in, write=shortly))
         return replace(concern, text=local(concern.text, concern.error, written_in))
 
     return replace(view, attention=[moved(problem) for problem in view.attention])

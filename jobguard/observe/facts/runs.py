@@ -308,6 +308,16 @@ def runs(
     return reader.page(items, revision or history.revision, following)
 
 
+def runs_with_error(
+    client: Client, text: str, *, limit: int, cursor: str | None = None, stale: bool = False
+) -> Page[Run]:
+    """Return the ended runs whose error contains `text`. One page looks only at the next 2,000 runs or so."""
+    reader = Reader(client, stale)
+    history = ByEnd(reader, None)
+    ended, following = history.page(limit, cursor, lambda done: text.casefold() in done.error.casefold())
+    return reader.page([*map(_ended_run, ended)], history.revision, following)
+
+
 def _has_state(run: Run, verdicts: frozenset[str]) -> bool:
     """Whether an open run passes a filter. A run that waits for its subtasks also counts as running."""
     return not verdicts or run.verdict in verdicts or (run.is_at_work and Phase.RUNNING in verdicts)

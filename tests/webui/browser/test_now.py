@@ -1,5 +1,6 @@
 """The first page in a real browser: few clicks fix what is wrong, also by keyboard and on a phone."""
 
+import re
 from datetime import timedelta
 
 import msgspec
@@ -66,7 +67,9 @@ def test_the_menu_of_a_hanging_job_leads_to_its_release(client: Client, tab: Pag
     stop, menu = card.get_by_role("link", name="Stop…"), card.get_by_label("More actions for digest")
     menu.click()
     assert (overflow(tab), violations(tab)) == ([], [])
+    stop.focus()
     tab.keyboard.press("Escape")
+    expect(menu).to_be_focused()
     expect(stop).to_be_hidden()
     menu.press("Enter")
     stop.focus()
@@ -125,3 +128,23 @@ def test_a_slash_begins_a_search(client: Client, tab: Page) -> None:
     field.fill("dig")
     tab.keyboard.press("Enter")
     expect(tab.get_by_role("heading", name="digest")).to_be_visible()
+
+
+def test_undone_runs_are_one_line_on_a_phone_and_the_page_says_when_it_waits(
+    client: Client, tab: Page
+) -> None:
+    fail(client, "digest", "export", error=MARKUP + LONG)
+    ended(client, done("digest", 1), done("export", 1))
+    tab.set_viewport_size({"width": 390, "height": 800})
+    tab.reload()
+    undone, control = tab.locator("#undone"), tab.get_by_role("button", name="Auto-refresh")
+    assert undone.evaluate("part => part.offsetHeight") < 50
+    undone.get_by_text("Some runs have gone wrong").click()
+    expect(
+        undone.get_by_text(re.compile(r"digest: the run due at (\w+ \d+ \w+, )?\d\d:\d\d failed"))
+    ).to_be_visible()
+    expect(control).to_have_text("Auto-refresh is paused")
+    assert (overflow(tab), violations(tab)) == ([], [])
+    undone.get_by_text("Some runs have gone wrong").click()
+    control.focus()
+    expect(control).to_have_text("Auto-refresh")

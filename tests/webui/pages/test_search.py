@@ -48,7 +48,18 @@ def test_all_kinds_of_things_are_found_by_a_part_of_their_names(client: Client, 
 
 def test_a_job_is_found_by_its_error(client: Client, pages: FlaskClient) -> None:
     fail(client, "a", "b", error="<b>no</b> route to host")
-    assert found(pages, "no</b> route") == {"jobs": ["a", "b"]}
+    assert found(pages, "no</b> route") == {"jobs": ["a", "b"], "ended": ["b", "a"]}
+
+
+def test_an_error_is_found_after_its_job_has_recovered(
+    client: Client, pages: FlaskClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail(client, "a", "b", error="No route to host")
+    ended(client, done("a", 1), done("b", 1))
+    assert found(pages, "no ROUTE") == {"ended": ["b", "a"]}
+    monkeypatch.setattr("jobguard_webui.pages.search.SHOWN", 1)
+    (older,) = re.findall(r'href="([^"]+)">Search the errors of older', pages.get("/search/?q=route").text)
+    assert ">a</a>" in pages.get(older.replace("&amp;", "&")).text
 
 
 def test_if_only_one_job_is_found_its_page_opens(client: Client, pages: FlaskClient) -> None:

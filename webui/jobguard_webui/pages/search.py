@@ -1,4 +1,4 @@
-"""The page that finds jobs, runs, locks, elections and configuration keys by name, and runs by task id."""
+"""The page that finds things by their names, and runs also by their task ids and errors."""
 
 from collections.abc import Callable, Iterable
 from typing import TypeVar
@@ -8,6 +8,7 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe
 from jobguard.observe.facts.locks import as_shown
+from jobguard.observe.facts.runs import runs_with_error
 from jobguard.observe.views.jobs import jobs_with_task, run_with_task_id
 from jobguard_webui.reading import first_page, read
 
@@ -36,11 +37,26 @@ def show() -> ResponseReturnValue:
     )
     elections = _matches(text, view.leaders, lambda leader: (leader.election,))
     keys = read(observe.config, containing=text).items
-    if len(jobs) == 1 and not (runs or locks or elections or keys):
+    ended = read(runs_with_error, text, limit=SHOWN, cursor=request.args.get("cursor"))
+    is_one_job = len(jobs) == 1 and all(run.job == jobs[0].job for run in ended.items)
+    if is_one_job and not (runs or locks or elections or keys or "cursor" in request.args):
         return redirect(url_for("schedules.show", id=observe.job_id(jobs[0].job)))
-    results = {"jobs": jobs, "runs": runs, "locks": locks, "elections": elections, "keys": keys}
+    results = {
+        "jobs": jobs,
+        "runs": runs,
+        "locks": locks,
+        "elections": elections,
+        "keys": keys,
+        "ended": ended.items,
+    }
     return render_template(
-        "search.html", text=text, found=results, tasks=tasks, troubled=view.troubled, shown=SHOWN
+        "search.html",
+        text=text,
+        found=results,
+        tasks=tasks,
+        troubled=view.troubled,
+        shown=SHOWN,
+        older=ended.next_cursor,
     )
 
 

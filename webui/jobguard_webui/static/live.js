@@ -2,7 +2,7 @@
 //
 // The page is fetched again every 2 s while it is in use, more slowly when it is idle, and never in a hidden tab.
 // A part is left as it is while it has the focus, a checked box, an open <details> or selected text, so that it does
-// not change under the user's hands. Then "As of" keeps its old time too.
+// not change under the user's hands. Then "As of" keeps its old time too, and the button says that it is paused.
 //
 // While the store is unreachable, the page says so and greys out what it showed. It recovers when the store does.
 
@@ -87,6 +87,7 @@ function swap(fresh) {
   document.title = fresh.title;
   const parts = [...document.querySelectorAll("[data-live]")];
   const left = new Set(parts.filter(inUse));
+  if (control) control.textContent = left.size ? "Auto-refresh is paused" : "Auto-refresh";
   // "As of" is the time of the whole page, so it stays if any part does.
   if (left.size) left.add(document.getElementById("asof"));
   for (const part of parts) {
@@ -120,6 +121,7 @@ function notify(text, tone = "warn") {
 }
 
 function show() {
+  control.textContent = "Auto-refresh";
   control.setAttribute("aria-pressed", String(!paused));
   document.documentElement.toggleAttribute("data-paused", paused);
 }
@@ -148,7 +150,11 @@ function closeMenus(except) {
   for (const menu of document.querySelectorAll(".menu[open]")) menu.open = menu.contains(except);
 }
 for (const event of ["click", "focusin"]) addEventListener(event, ({ target }) => closeMenus(target));
-addEventListener("keydown", ({ key }) => key === "Escape" && closeMenus(null));
+addEventListener("keydown", ({ key }) => {
+  if (key !== "Escape") return;
+  document.querySelector(".menu[open]:focus-within > summary")?.focus();
+  closeMenus(null);
+});
 
 const search = document.querySelector(".search input");
 if (search) {
