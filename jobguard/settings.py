@@ -302,6 +302,9 @@ class Settings:
     jobs: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, hash=False, metadata={"read": _jobs})
     """The policies of each job, by the name of its beat entry. Those under `*` hold for all jobs."""
 
+    record_all_logs: bool = _setting(False, _switch)
+    """Whether workers store the last log lines of every run, also of a successful one."""
+
     def __post_init__(self) -> None:
         given = endpoints_and_login(self.endpoints)
         username, password = given.completing(self.username, self.password, self.password_file)

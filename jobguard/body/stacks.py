@@ -101,9 +101,12 @@ class StackRequests:
     It is a thread of the operating system, so it also answers while a body blocks all of gevent's greenlets.
     """
 
-    def __init__(self, client: EtcdClient, stack_of: StackOf) -> None:
+    def __init__(
+        self, client: EtcdClient, stack_of: StackOf, log_of: Callable[[str], str | None] = lambda _: None
+    ) -> None:
         self._client = client
         self._stack_of = stack_of
+        self._log_of = log_of
         self._keys = Keys(client.namespace)
         self._stopped = threading.Event()
         self._watch: Watch | None = None
@@ -139,14 +142,18 @@ class StackRequests:
 
     def _answer(self, client: EtcdClient, request: KeyValue) -> None:
         asked = first_readable([request], StackRequest)
+        if asked is None:
+            return
+        lines = None
         try:
-            calls = self._stack_of(asked.nonce) if asked else None
+            lines = self._log_of(asked.nonce)
+            calls = self._stack_of(asked.nonce)
         except OSError as error:
             write_log(log.warning, "jobguard: the stack of a body could not be read: %s", error)
             calls = []
         if calls is not None:
             own = list(dropwhile(lambda call: call.file.startswith(_around_bodies()), calls)) or calls
-            answer = StackAnswer(frames=tuple(map(_with_code, own[-_FRAMES_MAX:])))
+            answer = StackAnswer(frames=tuple(map(_with_code, own[-_FRAMES_MAX:])), log=lines)
             key = self._keys.stack_answer(self._keys.parts(request.key)[-1])
             # If the lease is gone, the operator has stopped waiting.
             with suppress(LeaseNotFound):

@@ -115,12 +115,14 @@ def _run_that_matters(call: Invocation, job: str) -> str:
 @click.argument("job")
 @DUE
 def stack(call: Invocation, job: str, due: datetime | None) -> None:
-    """Show the current Python stack of a running job, without disturbing it.
+    """Show the current Python stack of a running job, and its recorded log lines, without disturbing it.
 
     DUE is the planned time of the run. Without it, show the run of JOB that has been running longest.
     """
     due = due or _longest_running(call, job)
     call_stack = stacks.stack(call.client, run_id(Occurrence(job, due)))
+    if call_stack.log and call.output != "json":
+        _print_block("Its last log lines so far", call_stack.log)
     if not call_stack.frames and call.output != "json":
         raise click.ClickException(one_line(call_stack.why_none))
     call.answer(

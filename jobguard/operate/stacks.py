@@ -28,12 +28,14 @@ _NOT_RUNNING = "This run is not running now, so it has no stack."
 class Stack(msgspec.Struct, frozen=True, kw_only=True):
     """Where a running body was at the time `at`, without local variables.
 
-    `frames` has the most recent call last. If it is empty, `why_none` says why in a sentence.
+    `frames` has the most recent call last. If it is empty, `why_none` says why in a sentence. `log` has the
+    body's last log lines so far, or is null if its worker does not record them.
     """
 
     at: datetime
     frames: list[StackFrame] = []
     why_none: str = ""
+    log: str | None = None
 
     @property
     def own_frame(self) -> StackFrame:
@@ -56,7 +58,7 @@ def stack(client: Client, run_id: str) -> Stack:
     nonce, why_none = _whom_to_ask(client, run)
     answer = _ask(client, nonce) if nonce else None
     if answer and answer.frames:
-        return Stack(at=datetime.now(UTC), frames=list(answer.frames))
+        return Stack(at=datetime.now(UTC), frames=list(answer.frames), log=answer.log)
     if nonce and _whom_to_ask(client, run)[0] != nonce:
         why_none = _NOT_RUNNING
     elif answer:
@@ -71,7 +73,7 @@ def stack(client: Client, run_id: str) -> Stack:
         )
         if run.trigger == "host":
             why_none += " An async function never answers, nor does an older jobguard."
-    return Stack(at=datetime.now(UTC), why_none=why_none)
+    return Stack(at=datetime.now(UTC), why_none=why_none, log=answer.log if answer else None)
 
 
 def _whom_to_ask(client: Client, run: observe.Run) -> tuple[str, str]:

@@ -60,3 +60,10 @@ def chatter(name: str, gate: str) -> None:
 def returns(customer: int, token: str) -> Any:
     logger.info("a broken line: %d", "no number")
     return {"customer": customer, "api_key": token}
+
+
+@app.task(name="tolerant")
+def tolerant(gate: str) -> None:
+    logger.warning("row 7 is skipped: password=%s", "hunter2")
+    note("started")
+    wait_for(gate)

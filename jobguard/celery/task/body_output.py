@@ -1,4 +1,4 @@
-"""Keep what a body returns and its last log lines, for its attempt's record, if `record_output` is set.
+"""Keep what a body returns and its last log lines, for its attempt's record, if the settings say so.
 
 The lines are collected by a filter at the end of each log handler. So they are the lines that were really
 written, after the project's own filters, and logging works as before. A context variable says to which body a
@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from jobguard.body.current import within
 from jobguard.celery.task.pool.pool_process import PoolProcess
 from jobguard.celery.task.pool.shared_files import WorkerDirectory
+from jobguard.celery.task.pool.stacks import process_with
 from jobguard.inputs.masking import error_text, kept_text, value_text
 from jobguard.runs.records.run import Attempt, Verdict
 from jobguard.system.memory_files import MemoryFiles
@@ -41,6 +42,8 @@ class BodyOutput:
         self._files: MemoryFiles | None = None
         self._nonce = b""
         self._pid = 0
+        self._keeps_result = False
+        self._keeps_log_of_success = False
 
     @property
     def log(self) -> str | None:
@@ -49,7 +52,9 @@ class BodyOutput:
     @around_block
     def collected(self, process: PoolProcess, nonce: str) -> Iterator[None]:
         """Collect the lines that the code in a `with` block logs, if the setting asks for that."""
-        if not process.settings.record_output:
+        self._keeps_result = process.settings.record_output
+        self._keeps_log_of_success = process.settings.record_all_logs
+        if not (self._keeps_result or self._keeps_log_of_success):
             yield
             return
         self._nonce = nonce.encode()
@@ -57,8 +62,12 @@ class BodyOutput:
         self._files = process.directory.files if process.report_file else None
         self._keep(b"")
         _listen_to_handlers()
-        with within(_OUTPUT, self):
-            yield
+        _collecting[nonce] = self
+        try:
+            with within(_OUTPUT, self):
+                yield
+        finally:
+            _collecting.pop(nonce, None)
 
     def added_to(self, attempt: Attempt, verdict: Verdict) -> Attempt | None:
         """Return the attempt's record with the result or the log lines, or None if neither is kept."""
@@ -66,9 +75,12 @@ class BodyOutput:
             return None
         if verdict is not Verdict.RAN:
             return replace(attempt, log=self.log)
-        if self.returned is None:
-            return None
-        return replace(attempt, returned=value_text(self.returned, RESULT_MAX))
+        kept = {}
+        if self._keeps_result and self.returned is not None:
+            kept["returned"] = value_text(self.returned, RESULT_MAX)
+        if self._keeps_log_of_success and self._lines:
+            kept["log"] = _text(self._lines)
+        return replace(attempt, **kept) if kept else None
 
     def add(self, record: logging.LogRecord) -> None:
         # Several handlers may get one record. A process that the body has forked shares the file.
@@ -89,10 +101,20 @@ class BodyOutput:
 
 
 _OUTPUT: ContextVar[BodyOutput] = ContextVar("jobguard_output")
+# This has the output of each body that runs in this process, by the nonce of its claim.
+_collecting: dict[str, BodyOutput] = {}
+
+
+def log_so_far(directory: WorkerDirectory, nonce: str) -> str | None:
+    """Return the last log lines of a running body, in any kind of pool. None if they are not collected."""
+    if (pid := process_with(directory, nonce)) is not None:
+        return log_left_by(directory, pid, nonce)
+    output = _collecting.get(nonce)
+    return output.log if output else None
 
 
 def log_left_by(directory: WorkerDirectory, pid: int, nonce: str) -> str | None:
-    """Return the last log lines of a body whose pool process has died, or None if they were not collected."""
+    """Return the last log lines in the file of a pool process, which may have died. None if it has none."""
     owner, _, lines = (directory.files.read(f"log-{pid}") or b"").partition(b" ")
     return _text(lines) if owner == nonce.encode() else None
 

@@ -14,6 +14,7 @@ from functools import partial
 from celery.utils.log import get_logger
 
 from jobguard.body.stacks import StackRequests
+from jobguard.celery.task.body_output import log_so_far
 from jobguard.celery.task.pool.stacks import stack_of
 from jobguard.celery.worker.claims.claim_audit import compare_claims, regain_claims
 from jobguard.celery.worker.claims.claim_replay import ClaimReplay
@@ -58,7 +59,9 @@ class MainProcess:
         # hang.
         self.broker_calls = BackgroundWork("broker")
         self.subtasks = SubtaskReports(shared, worker)
-        self._stack_requests = StackRequests(shared.client, partial(stack_of, shared.directory))
+        self._stack_requests = StackRequests(
+            shared.client, partial(stack_of, shared.directory), partial(log_so_far, shared.directory)
+        )
 
     def start(self, in_loop: Callable[[Callable[[], None]], None] | None = None) -> None:
         """Start the threads. `in_loop` hands a call to the worker's event loop, if it has one."""

@@ -82,10 +82,12 @@ class StackFrame(msgspec.Struct, frozen=True):
 class StackAnswer(Record, frozen=True, kw_only=True):
     """The answer to a `StackRequest`, stored under stack-answers/<id>.
 
-    `frames` has the most recent call last. It is empty if the stack could not be read.
+    `frames` has the most recent call last. It is empty if the stack could not be read. `log` has the
+    body's last log lines, if its worker collects them.
     """
 
     frames: tuple[StackFrame, ...] = ()
+    log: str | None = None
 
 
 build_decoders(*structs_in(globals()))

@@ -218,7 +218,8 @@ class Attempt(Active, frozen=True, kw_only=True):
     - `killed`: jobguard has killed the task, so the task could not free its own locks.
     - `traceback` belongs to the error that failed the run.
     - `returned` has the body's result, masked and cut. It needs the setting `record_output`.
-    - `log` has the body's last log lines if it did not succeed. It needs the same setting.
+    - `log` has the body's last log lines if it did not succeed. It needs the same setting. With
+      `record_all_logs`, a successful attempt has them, too.
     """
 
     outcome: str = ""

@@ -7,10 +7,12 @@ from logging.handlers import BufferingHandler
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
-from jobguard.celery.task.body_output import LOG_BYTES_MAX, BodyOutput
+from jobguard.celery.task.body_output import LOG_BYTES_MAX, BodyOutput, log_so_far
 from jobguard.celery.task.pool.pool_process import PoolProcess
 from jobguard.celery.task.pool.shared_files import WorkerDirectory
+from jobguard.runs.records.run import Attempt, Verdict
 from jobguard.settings import Settings
+from tests.harness.sample_records import NOW
 
 logger = logging.getLogger(__name__)
 
@@ -62,3 +64,22 @@ def test_a_broken_line_raises_nothing_but_the_soft_time_limit_passes(output: Bod
     assert output.log == "(a line could not be formatted: TypeError)"
     with pytest.raises(SoftTimeLimitExceeded):
         logger.error("%s", Slow())
+
+
+@pytest.mark.usefixtures("handler")
+@pytest.mark.parametrize("results", [False, True])
+@pytest.mark.parametrize("all_logs", [False, True])
+def test_a_success_stores_only_what_the_project_has_chosen(
+    directory: WorkerDirectory, results: bool, all_logs: bool
+) -> None:
+    output = BodyOutput()
+    with output.collected(
+        PoolProcess(Settings(record_output=results, record_all_logs=all_logs), directory), "n"
+    ):
+        logger.error("caught")
+        output.returned = 7
+        assert ("caught" in (log_so_far(directory, "n") or "")) is (results or all_logs)
+    assert log_so_far(directory, "n") is None
+    attempt = Attempt(n=1, r=0, host="h", pid=1, nonce="n", since=NOW, worker="w", task_id="t")
+    stored = output.added_to(attempt, Verdict.RAN) or attempt
+    assert (stored.returned == "7", "caught" in (stored.log or "")) == (results, all_logs)

@@ -83,6 +83,9 @@ def test_stack_result_and_log_lines(bench: Bench, pool: str) -> None:
         bench.send(run, "chatter", 1, name, str(bench.gate("talk")))
     for run in runs.values():
         assert stack_in(bench, run, "wait_for").frames[0].code == "wait_for(gate)"
+        assert (stack_of(bench, run).log or "").partition(" ")[
+            2
+        ] == f"INFO {run.job} begins with password={MASK}"
     bench.gate("talk").touch()
     for name, run in runs.items():
         failed = shown(bench, run)

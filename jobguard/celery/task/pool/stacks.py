@@ -82,12 +82,12 @@ def _stack_here(nonce: str) -> list[Call] | None:
 
 def stack_of(directory: WorkerDirectory, nonce: str) -> list[Call] | None:
     """Return the calls of a body, or None if this worker has no claim with this nonce."""
-    pid = _process_with(directory, nonce)
+    pid = process_with(directory, nonce)
     if pid is None:
         return _stack_here(nonce)
     calls = _ask(directory.files, pid)
     # If the process has moved on meanwhile, the calls may be those of its next task.
-    return calls if _process_with(directory, nonce) == pid else []
+    return calls if process_with(directory, nonce) == pid else []
 
 
 def _ask(files: MemoryFiles, pid: int) -> list[Call]:
@@ -102,5 +102,5 @@ def _ask(files: MemoryFiles, pid: int) -> list[Call]:
     return []
 
 
-def _process_with(directory: WorkerDirectory, nonce: str) -> int | None:
+def process_with(directory: WorkerDirectory, nonce: str) -> int | None:
     return next((pid for pid, report in directory.reports().items() if report.nonce == nonce), None)

@@ -75,7 +75,7 @@ def _end_attempt(
     run = record.occurrence
     active = claim.record
     token = int(claim.create_revision)
-    log = log_left_by(shared.directory, active.pid, active.nonce) if shared.settings.record_output else None
+    log = log_left_by(shared.directory, active.pid, active.nonce)
     if ending is Verdict.LOST:
         killed = bool(shared.directory.why_killed(active.pid))
         shared.send(abandoning(keys, run, active, token, reason, log, killed=killed))
