@@ -5,9 +5,11 @@ of Celery are played side by side.
 """
 
 import json
+import os
 import shutil
+import signal
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
@@ -120,6 +122,13 @@ class Team:
         return [job for job, runs in ledger.items() if runs > 1]
 
 
+def kill_with_their_beats(workers: Iterable[CeleryProcess]) -> None:
+    """Without jobguard, the beat of `-B` would outlive its killed worker."""
+    for worker in workers:
+        if worker.process.poll() is None:
+            os.killpg(worker.process.pid, signal.SIGKILL)
+
+
 @contextmanager
 def team(
     folder: Path, store: Node, celery: str, scheduler: str, migrated: Callable[[], Path]
@@ -128,6 +137,7 @@ def team(
         broker = stack.enter_context(redis_broker.running(folder)).url
         bench = Bench(folder, store, broker, namespace=f"{folder.name}-{celery}")
         stack.callback(bench.close)
+        stack.callback(kill_with_their_beats, bench.workers)
         settings = {"timezone": "Asia/Tokyo", "beat_max_loop_interval": 5}
         if scheduler == "redbeat":
             settings |= {"beat_scheduler": "redbeat.RedBeatScheduler", "redbeat_redis_url": broker}
