@@ -253,7 +253,7 @@ class Kind(StrEnum):
     )
     ABANDONED = _job(
         "abandoned", URGENT, "lost", "A run of {job} was lost", "Runs of {jobs} were lost for one reason",
-        fix=f"{{again}}\nto abandon the run instead:{_STOP}",
+        fix=f"{{after_loss}}\nthen {{again}}\nto abandon the run instead:{_STOP}",
         state="lost",
         traits=Trait.BAD_RUN,
     )

@@ -254,6 +254,14 @@ def _why_failed(done: Done) -> str:
     return f"Failed: {done.reason.removesuffix('.') or 'no error recorded'}. It ended{last_attempt(done)}."
 
 
+def checks_after_loss(host: str) -> str:
+    """Say what makes the repeat of a lost run safe. The `host` is empty if it is not known."""
+    return (
+        f"check that the run is not still working on {host or 'its host'}. If the job takes a lock of its "
+        "own, free it, or the repeat may do nothing and count as a success"
+    )
+
+
 def the_run(due: datetime, zone: str) -> str:
     """Name a run by its planned time, without seconds if it has none."""
     return f"the run due at {clock(due, zone).replace(':00 ', ' ')}"

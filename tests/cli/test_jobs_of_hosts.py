@@ -108,9 +108,9 @@ def test_a_run_that_no_host_takes_over_is_reported(client: Client, run: Run) -> 
     turn.session.close()  # as after SIGTERM
     told = run("status")
     assert told.exit_code != 0
-    assert "no other host stood by" in told.stdout
+    assert "No other host stood by" in told.stdout
     assert told.stdout.startswith("A run of backup was lost.\n\nbackup: lost since ")
-    assert "fix: call it again on a host" in told.stdout, "its scheduler is not the cause"
+    assert "then call it again on a host" in told.stdout, "its scheduler is not the cause"
     run_once(client, "backup")
     assert run("status").exit_code == 0
 

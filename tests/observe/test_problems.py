@@ -501,3 +501,18 @@ def test_a_damaged_node_is_saved_from_memory_only_if_no_other_has_the_data(
         concern for concern in observe.status(scene.client).attention if concern.kind is Kind.BACKUPS
     ]
     assert advice in stopped.fix
+
+
+@pytest.mark.parametrize("lost", [Kind.LOST, Kind.ABANDONED])
+def test_the_advice_and_the_dialog_say_what_to_check_before_a_lost_run_is_repeated(
+    scene: Scene, pages: FlaskClient, lost: Kind
+) -> None:
+    """A host that is only cut off keeps working, and a killed task leaves its own lock behind."""
+    CASES[lost].stage(scene)
+    (concern,) = (concern for concern in observe.status(scene.client).attention if concern.kind is lost)
+    assert ("cut off" in concern.text) == (lost is Kind.ABANDONED)
+    before_repeat = concern.fix.partition("\nthen ")[0]
+    queries = f"run={concern.run_id}", f"job={observe.job_id(concern.jobs[0])}"
+    for text in (before_repeat, *(pages.get(f"/again/?{query}").text for query in queries)):
+        assert "not still working on" in text
+        assert "a lock of its own" in text

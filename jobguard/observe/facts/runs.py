@@ -516,8 +516,10 @@ def _why_no_host_has(run: OnceRun, cluster: str, *, abandoned: bool) -> str:
         return "No process has taken it up yet. If the job's arguments have changed, it has to start over."
     if run.offered:
         return "No process has taken it up yet."
+    if abandoned and run.shut_down_at:
+        return "Its process was shut down, and no other host stood by."
     if abandoned:
-        return "Its host died or was shut down, and no other host stood by."
+        return "Its host has stopped, or is only cut off from the store. No other host stood by."
     if run.holder:
         return "Its last try has ended; a host that waits for it takes over, or the next start ends it."
     return "It waits for the run before."

@@ -27,6 +27,7 @@ from jobguard.observe.problems import BEATS, RESTORE_FIRST, STORE_FIRST, WORST, 
 from jobguard.observe.wording import (
     as_argument,
     as_lines,
+    checks_after_loss,
     clock,
     named,
     sentence,
@@ -454,6 +455,7 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
         "no_host": steps.without_host(),
         "show": steps.show(),
         "again": steps.again(),
+        "after_loss": steps.after_loss(),
         "repeat": steps.repeat(),
         "only_if_not": steps.only_if_not(),
         "route": steps.route(),
@@ -504,6 +506,10 @@ class _Steps:
             return f"start it again:\n  jobguard runs again {self.run}"
         return f"see them, and start them again:\n  jobguard runs again --problem {self.cause}"
 
+    def after_loss(self) -> str:
+        """Say what to check before a lost run is repeated."""
+        return checks_after_loss(self.job.host if self.alone else "")
+
     def only_if_not(self) -> str:
         """Say how to repeat a run that may have taken place. No command starts several such runs at once."""
         if self.alone or self.job.needs_a_call:
@@ -528,13 +534,16 @@ class _Steps:
         if job.dead_queue:
             start = f"start a worker with -Q {shell_word(job.dead_queue)}"
             return f"{start}; waiting subtasks then run, unless they have expired"
+        if job.kind is Kind.LOST and not (job.subtasks or self.is_repeating):
+            details = f"{details}\n{self.after_loss()}"
         if self.warning and not self.is_repeating:
             return f"{details}\n{self.warning} Only if that is harmless, {self.again()}"
         if job.route and job.route.problem:
             return f"{self.route()}\nthen {self.again()}"
         if self.alone:
             return f"{details}\n{_WAIT_FOR_THE_OTHER}" if job.running else f"{details}\nthen {self.again()}"
-        return f"{details}\n{self.again()}" if job.needs_a_call else self.again()
+        needs_details = job.needs_a_call or job.kind is Kind.LOST
+        return f"{details}\n{self.again()}" if needs_details else self.again()
 
     def without_host(self) -> str:
         """Say what to do about a run that no host has started."""

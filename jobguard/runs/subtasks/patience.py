@@ -108,8 +108,9 @@ def _after_death(tally: Tally, worker: str, now: datetime) -> Tally:
 
 def _without_worker(name: str, series: Series, holding: Holding) -> Series:
     if series.task in holding.acks_late:
-        return replace(series, doubt=f"{holding.worker} may have finished them in the second before it died")
-    return _lost_on(holding, name, series, f"the worker {holding.worker} died", Cause.VANISHED)
+        return replace(series, doubt=f"{holding.worker} may have finished them before it died or was cut off")
+    why = f"the worker {holding.worker} died or was cut off"
+    return _lost_on(holding, name, series, why, Cause.VANISHED)
 
 
 def _lost_on(holding: Holding, name: str, series: Series, why: str, cause: Cause) -> Series:

@@ -336,7 +336,10 @@ def test_a_repeat_is_not_the_advice_for_a_subtask_that_was_killed_at_work(scene:
     store(scene, run, 5, SubtaskReport(), Sight(old_lookout(), dead={"w"}))
     assert standing(scene) == LOST
     assert "may redo work of the 1 subtask" in observe.status(scene.client).attention[0].fix
-    assert "1 lost in a: the worker w1 died\n    id-7" in scene.paste("jobguard runs show digest").stdout
+    assert (
+        "1 lost in a: the worker w1 died or was cut off\n    id-7"
+        in scene.paste("jobguard runs show digest").stdout
+    )
 
 
 def test_subtasks_that_are_not_due_are_not_even_advice(scene: Scene) -> None:

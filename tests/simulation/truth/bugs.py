@@ -243,7 +243,7 @@ _REGRESSIONS = [
             "jobguard.runs.subtasks.patience",
             "_without_worker",
             r"""
--    return _lost_on(holding, name, series, f"the worker {holding.worker} died", Cause.VANISHED)
+-    return _lost_on(holding, name, series, why, Cause.VANISHED)
 +    return series
 """,
         ),

@@ -5,7 +5,9 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe
 from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.observe.wording import checks_after_loss
 from jobguard.operate.manual_runs import AT_ONCE, CannotResume, resumable, run_again
+from jobguard.runs.records.run import Verdict
 from jobguard_webui.auth import by_form
 from jobguard_webui.reading import first_page, read, store
 
@@ -28,13 +30,25 @@ def preview() -> ResponseReturnValue:
 
 def _page(job: str, concern: object, jobs: list[JobHealth], left: int = 0) -> str:
     resumes = read(resumable, [job.run_id for job in jobs])
-    return render_template("again.html", job=job, concern=concern, jobs=jobs, left=left, resumes=resumes)
+    return render_template(
+        "again.html", job=job, concern=concern, jobs=jobs, left=left, resumes=resumes, checks=_checks(jobs)
+    )
+
+
+def _checks(jobs: list[JobHealth]) -> str:
+    """Say what to check first, if any of the runs was lost itself, and not by its subtasks."""
+    hosts = {job.host for job in jobs if job.state == Verdict.LOST and not job.subtasks}
+    if not hosts:
+        return ""
+    return checks_after_loss(hosts.pop() if len(hosts) == 1 else "")
 
 
 def _preview_one(run: observe.Run) -> str:
     ended = JobHealth(
         job=run.job,
-        state=run.shown_as,
+        state=Verdict.LOST.value if run.abandoned else run.shown_as,
+        host=run.host,
+        subtasks=run.subtasks_at_end,
         run_id=run.id,
         nominal_time=run.nominal_time,
         error=run.error or run.reason,

@@ -119,7 +119,7 @@ class Judge:
             since = self._success_before(look.at - _SETTLES_S)
             calls = self._between(since, look.at)
             begun = {each.due for each in self._calls if each.began < each.due + _SETTLES_S}
-            is_left = "to abandon the run" in look.text or "[replaced] Its host died" in look.text
+            is_left = "to abandon the run" in look.text or "[replaced] Its process was shut down" in look.text
             is_missed = any(since < due < look.at and due not in begun for due in self._dues)
             if not (is_missed or any(each.how == "failed" for each in calls)) and not self._excused(
                 NO_STANDBY=any(map(self._may_be_lost, calls)),
