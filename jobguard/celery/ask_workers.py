@@ -18,7 +18,7 @@ from kombu.exceptions import ContentDisallowed, OperationalError
 
 from jobguard.celery.ask_broker import connection_error
 from jobguard.celery.broker_link import BrokerLink
-from jobguard.celery.compat import control_without_pool
+from jobguard.celery.compat import control_without_pool, rename_reply_queue
 from jobguard.inputs.masking import error_text
 
 WORKER_ANSWER_S = 1.0
@@ -137,6 +137,8 @@ def why_no_remote_control(app: Celery, failure: Exception | None = None) -> str:
         # RabbitMQ may also refuse by closing the connection, but that error is not recoverable.
         kinds = connection.connection_errors, connection.recoverable_connection_errors
         was_cut = isinstance(cause, OSError) or all(isinstance(cause, kind) for kind in kinds)
+        # RabbitMQ does not confirm a question while a worker's queue is on a node that has failed.
+        was_nacked = type(cause).__name__ == "MessageNacked"
     if not app.conf.worker_enable_remote_control:
         return "worker_enable_remote_control is off"
     if isinstance(failure, ContentDisallowed):
@@ -144,7 +146,7 @@ def why_no_remote_control(app: Celery, failure: Exception | None = None) -> str:
             f"a worker answers in a form that this app refuses ({failure}; if it is another project's, set "
             "control_exchange to another name in one of the two projects)"
         )
-    if failure is None or was_cut or connection_error(app):
+    if failure is None or was_cut or was_nacked or connection_error(app):
         return ""
     return f"the broker refuses it ({error_text(failure)})"
 
@@ -209,7 +211,11 @@ def broadcast(app: Celery, command: str, **how: Any) -> Any:
     """Do what `app.control.broadcast` does, on a connection that fails over and has timeouts."""
     # Keep no connection between questions, because small Redis plans count connections.
     with BrokerLink(app) as connection:
-        return control_without_pool(app).broadcast(command, connection=connection, **how)
+        control = control_without_pool(app)
+        # In Redis, each failed question would leave its new name behind.
+        if connection.transport.driver_type == "amqp":
+            rename_reply_queue(control)
+        return control.broadcast(command, connection=connection, **how)
 
 
 def _is_error(answer: object) -> bool:

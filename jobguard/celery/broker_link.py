@@ -69,7 +69,7 @@ class BrokerLink:
             options["on_blocked"] = partial(self._note_blocked, True)
             options["on_unblocked"] = partial(self._note_blocked, False)
         # Discard the transport, which has read the options already.
-        connection.release()
+        self._drop()
         compat.replace_retries(connection, self._with_second_try)
 
     def __enter__(self) -> Any:
@@ -189,7 +189,7 @@ class BrokerLink:
                 if isinstance(error, connection.connection_errors) or _is_from_replica(error):
                     _ranks[self._url] = next(_events)
                     self._drop()
-                raise OperationalError(str(error)) from error
+                raise OperationalError(str(error) or type(error).__name__) from error
 
         def try_twice(*args: Any, **kwargs: Any) -> Any:
             try:
@@ -198,8 +198,10 @@ class BrokerLink:
                 user.revive(self.open().default_channel)
                 return try_once(*args, **kwargs)
 
-        # A producer declares its queue within its own request, which gets the second try.
-        return try_twice if isinstance(user, Producer) and policy.get("max_retries") != 0 else try_once
+        # A producer declares its queue within its own request, which gets the second try. A question has no
+        # policy, and is not repeated, because its answers would be read from the old connection.
+        sends_task = isinstance(user, Producer) and bool(policy)
+        return try_twice if sends_task and policy.get("max_retries") != 0 else try_once
 
 
 def _urls_of(connection: Any) -> list[str]:

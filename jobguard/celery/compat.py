@@ -2,6 +2,7 @@
 
 import pkgutil
 import sys
+import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from copy import copy
@@ -216,6 +217,19 @@ def control_without_pool(app: Any) -> Any:
     return control
 
 
+def rename_reply_queue(control: Any) -> None:
+    """Give the queue for the answers to one question a name that was never used."""
+    # Kombu names it after an address in memory, which a later question may get, too.
+    # RabbitMQ would refuse that question while a frozen or blocked connection still owns the queue.
+    control.mailbox.__class__ = _with_plain_oid(control.mailbox.__class__)
+    control.mailbox.oid = str(uuid.uuid4())
+
+
+@cache
+def _with_plain_oid(mailbox: type) -> type:
+    return type(mailbox.__name__, (mailbox,), {"oid": ""})
+
+
 def wrap_command(name: str, wrapper: Callable[..., Any]) -> None:
     """Let `wrapper` answer a command of remote control. It first gets Celery's own function."""
     from celery.worker.control import Panel
@@ -246,7 +260,7 @@ REPLACED = {
     "celery.worker.request:Request": ("execute_using_pool", "on_success"),
     "kombu.asynchronous:Hub": ("reset",),
     "kombu.connection:Connection": ("cycle", "ensure"),
-    "kombu.pidbox:Mailbox": ("_publish_reply",),
+    "kombu.pidbox:Mailbox": ("_publish_reply", "oid"),
 }
 """What jobguard replaces, by owner. To set a name that Celery has dropped would silently do nothing."""
 

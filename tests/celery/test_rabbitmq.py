@@ -6,8 +6,10 @@ import signal
 import pytest
 from celery import Celery
 from kombu import Exchange, Queue
+from kombu.exceptions import OperationalError
 
 from jobguard.celery.ask_broker import connection_error
+from jobguard.celery.ask_workers import ask, why_no_remote_control
 from jobguard.runs.records.run import Open, Verdict
 from tests.harness import rabbitmq
 from tests.harness.beats import PATIENT, Message, beats
@@ -90,6 +92,39 @@ def test_a_broker_that_takes_nothing_for_a_while_costs_no_run(
     finally:
         rabbitmq_server.control("set_vm_memory_high_watermark", "0.6")
     assert_each_ran_once(bench)
+
+
+def test_without_confirmations_an_alarm_is_named_and_its_end_is_noticed(
+    bench: Bench, rabbitmq_server: rabbitmq.Broker
+) -> None:
+    with beats(bench) as on:
+        rabbitmq_server.control("set_vm_memory_high_watermark", "0")
+        try:
+            on.start(TEST_TRANSPORT="{}", **PATIENT)
+            blocked = until(
+                lambda: [run for run, record in on.opened().items() if "disk alarm" in record.send_error],
+                "a run waits for the end of the alarm",
+            )
+        finally:
+            rabbitmq_server.control("set_vm_memory_high_watermark", "0.6")
+        until(lambda: on.opened()[blocked[0]].published, "it is sent")
+
+
+def test_an_alarm_is_no_refusal_of_remote_control(
+    broker_url: str, rabbitmq_server: rabbitmq.Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first question's blocked connection keeps its queue, whose name kombu may choose again."""
+    monkeypatch.setattr("kombu.pidbox.oid_from", lambda _: "the same address")
+    with Celery(broker=broker_url, set_as_current=False) as app:
+        app.conf.broker_transport_options = {"confirm_publish": True, "read_timeout": 2}
+        rabbitmq_server.control("set_vm_memory_high_watermark", "0")
+        try:
+            for _ in range(2):
+                with pytest.raises((OperationalError, TimeoutError)) as failure:
+                    ask(app, "ping")
+                assert why_no_remote_control(app, failure.value) == ""
+        finally:
+            rabbitmq_server.control("set_vm_memory_high_watermark", "0.6")
 
 
 def assert_each_ran_once(bench: Bench) -> None:

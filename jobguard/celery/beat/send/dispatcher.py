@@ -66,6 +66,7 @@ class Dispatcher:
     _attempted: set[MessageKey] = field(default_factory=set)
     _paused: dict[MessageKey, datetime] = field(default_factory=dict)
     _broker_down_until: datetime = LONG_AGO
+    _broker_error: str = ""
     _rejections: _Rejections | None = None
 
     def intent(self) -> str:
@@ -126,6 +127,10 @@ class Dispatcher:
 
     def _note_intent(self, part: Sequence[Seen[Open]]) -> list[Seen[Open]]:
         """Write this leader's nonce into the records of these runs. Return those that need not wait."""
+        if error := self._error_in_the_way():
+            for planned in part:
+                self._note_failure(planned, planned.record.send_error or error)
+            return []
         part = [planned for planned in part if not self._is_paused(planned.record)]
         signed = [seen for seen in part if seen.record.planner == self.nonce]
         unsigned = [seen for seen in part if seen.record.planner != self.nonce]
@@ -144,6 +149,10 @@ class Dispatcher:
                 signed.append(Seen(record, outcome.revision, intended.create_revision))
         return signed
 
+    def _error_in_the_way(self) -> str:
+        """Return the broker's error while it keeps all runs from being tried, so they share one problem."""
+        return self._broker_error if self._broker_down_until > self.store.clock() else ""
+
     def _is_paused(self, record: Open) -> bool:
         until = max(self._paused.get(_message_key(record), LONG_AGO), self._broker_down_until)
         return until > LONG_AGO and until > self.store.clock()
@@ -152,7 +161,7 @@ class Dispatcher:
         """Publish a run's message. If the broker took it, return the record to note, and the queue."""
         record = planned.record
         if self._is_paused(record):
-            self._note_failure(planned, record.send_error)
+            self._note_failure(planned, record.send_error or self._error_in_the_way())
             return None
         job = self.definitions.job_of(planned)
         assert job is not None, "callers publish only jobs that this beat knows"
@@ -190,6 +199,7 @@ class Dispatcher:
             self._note_rejection(message[0], result.why)
         if sent in (Sent.NO, Sent.UNANSWERED):
             self._broker_down_until = self.store.clock() + _WITHOUT_BROKER
+            self._broker_error = result.why
         if sent in (Sent.NOT_YET, Sent.PENDING, Sent.LOCKED):
             self._paused[message] = self.store.clock() + _NOT_YET
         if sent in (Sent.REJECTED, Sent.MAYBE, Sent.UNANSWERED, Sent.UNSEEN):

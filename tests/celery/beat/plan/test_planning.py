@@ -66,6 +66,17 @@ def test_a_run_keeps_the_error_of_a_silent_broker(stage: Stage) -> None:
     ]
 
 
+def test_runs_that_wait_behind_a_failed_message_name_its_error(stage: Stage) -> None:
+    leader = stage.term(job("a"), job("b"), job("often", 2))
+    stage.broker = Sent.NO
+    stage.error = "memory alarm"
+    for seconds in (60, 62):
+        stage.at(seconds)
+        leader.plan_due()
+    assert len(stage.tried) == 1
+    assert [stage.open(name)[-1].send_error for name in ("a", "b", "often")] == ["memory alarm"] * 3
+
+
 @pytest.mark.covers("catch_up", "P6")
 def test_caught_up_runs_run_one_after_the_other(stage: Stage) -> None:
     """With overlap skip, the second run would otherwise skip itself, because the first is running."""

@@ -521,8 +521,9 @@ def test_a_lasting_refusal_means_that_there_is_no_remote_control(
         ("redis://", redis.exceptions.NoPermissionError("no permissions to access a channel"), True),
         ("amqp://", amqp.ConnectionForced("broker forced connection closure"), False),
         ("amqp://", amqp.InternalError("transient_nonexcl_queues is deprecated"), True),
+        ("amqp://", amqp.exceptions.MessageNacked(), False),
     ],
-    ids=["Redis restarts", "Redis refuses", "RabbitMQ restarts", "RabbitMQ refuses"],
+    ids=["Redis restarts", "Redis refuses", "RabbitMQ restarts", "RabbitMQ refuses", "a node is down"],
 )
 def test_a_lost_connection_is_no_refusal_even_if_the_broker_is_back_at_once(
     monkeypatch: pytest.MonkeyPatch, broker: str, error: Exception, is_refusal: bool
