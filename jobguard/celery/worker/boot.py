@@ -36,6 +36,7 @@ from jobguard.settings import Settings, current_app
 from jobguard.system.forks import allow_forks_beside_threads
 
 _MAINTAIN_S = 0.5
+_LOOP_RUNS_S = 10.0
 _BRPOP_S = 1.0
 _MAIN = "jobguard_main"
 
@@ -177,7 +178,7 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
 
     label = "Guard's lease"
     requires = ("celery.worker.components:Hub", "celery.worker.components:Pool")
-    _timer: Any = None
+    _timers: Sequence[Any] = ()
     _held: Sequence[GuardedRequest] = ()
 
     def start(self, worker: Any) -> None:
@@ -213,13 +214,15 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
                 request.message.requeue()
 
     def register_with_event_loop(self, worker: Any, hub: Any) -> None:
-        """Let Celery soon notice a killed pool process."""
+        """Keep noting that the event loop runs, and let Celery soon notice a killed pool process."""
+        # An earlier connection to the broker may have left its timers.
+        for timer in self._timers:
+            timer.cancel()
+        entry = getattr(worker, _MAIN).entry
+        entry.note_loop_runs()
+        timers = [hub.call_repeatedly(_LOOP_RUNS_S, entry.note_loop_runs)]
         # When the pool hears that a process died, the exit status is not there yet. By itself the pool would
         # look again after up to five seconds, so make it look more often.
-        maintain = getattr(worker.pool, "maintain_pool", None)
-        if maintain is None:
-            return
-        # An earlier connection to the broker may have left a timer.
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = hub.call_repeatedly(_MAINTAIN_S, maintain)
+        if maintain := getattr(worker.pool, "maintain_pool", None):
+            timers.append(hub.call_repeatedly(_MAINTAIN_S, maintain))
+        self._timers = timers

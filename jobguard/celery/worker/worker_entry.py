@@ -36,6 +36,10 @@ HELD_S = 2.0
 _FULL_S = 10.0
 # The counts of taken messages change with every message, so they are noted only this often.
 _TAKEN_S = 10.0
+_STUCK_S = 90.0
+"""A worker lists no queues if its event loop has not run for this long. After the crash of a broker's node,
+Celery may hang or reconnect forever, and would seem busy. An ordinary reconnection takes less time.
+"""
 
 
 class WorkerEntry:
@@ -52,6 +56,11 @@ class WorkerEntry:
         self._identity: Identity | None = None
         self._deliveries = worker.deliveries
         self._held_at = self._taken_at = self._had_room_at = time.monotonic()
+        # This stays None in a pool without an event loop.
+        self._loop_ran_at: float | None = None
+
+    def note_loop_runs(self) -> None:
+        self._loop_ran_at = time.monotonic()
 
     def report_routes_of(self, celery_worker: Any) -> None:
         """List the queues and tasks of Celery's worker in the entry from now on. Both may change."""
@@ -125,6 +134,14 @@ class WorkerEntry:
             self._had_room_at = now
         return now - self._had_room_at >= _FULL_S
 
+    def _is_stuck(self, pool: str) -> bool:
+        if self._loop_ran_at is None:
+            return False
+        # This pool runs its tasks within the event loop.
+        if pool == "solo" and worker_state.active_requests:
+            self.note_loop_runs()
+        return time.monotonic() - self._loop_ran_at >= _STUCK_S
+
     def _latest_deliveries(self) -> Deliveries | None:
         now = time.monotonic()
         if self._deliveries is not None and not self._stops and now - self._held_at >= HELD_S:
@@ -142,7 +159,8 @@ class WorkerEntry:
             return entry
         # This is what Celery's `active_queues` reports. There is no consumer while the broker is unreachable.
         consumer = getattr(getattr(self._celery, "consumer", None), "task_consumer", None)
-        queues = sorted(queue.name for queue in consumer.queues) if consumer and not self._stops else ()
+        takes_messages = not (self._stops or self._is_stuck(entry.pool))
+        queues = sorted(queue.name for queue in consumer.queues) if consumer and takes_messages else ()
         # A stopping worker has no consumer to ask, but its app still knows which queues were chosen.
         chosen = [*self._celery.app.amqp.queues.consume_from.values()] if self._stops else []
         last_queues = tuple(sorted(queue.name for queue in chosen))

@@ -566,13 +566,14 @@ def _fix_route(route: Route, *, of_one_job: bool, is_urgent: bool) -> str:
         is_one_queue = route.queue and (of_one_job or route.problem == "no consumer")
         option = f" with -Q {shell_word(route.queue)}" if is_one_queue else ""
         on_demand = " (or set the policy alert_if_waiting if workers start on demand)" if is_urgent else ""
-        check = "if one is running, check that it can reach the store and the broker"
+        check = "if one is running, check that it can reach the store and the broker, and restart it"
         return f"start a worker{option}{on_demand}; {check}"
     if route.awaits_successor:
         return "add a worker, or see which tasks keep the old worker from stopping:\n  jobguard workers"
     if route.is_served:
         return (
-            "add workers, or check that the broker delivers. See whether they are busy:\n  jobguard workers"
+            "add workers if they are busy. If they are idle, check the broker, and restart them:"
+            "\n  jobguard workers"
         )
     return "ask the workers for their queues and tasks:\n  celery -A proj jobguard doctor"
 

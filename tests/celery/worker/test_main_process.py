@@ -1,10 +1,12 @@
 """The worker's main process by itself, against a store: what it does for pool processes, and to them."""
 
 import threading
+import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -27,7 +29,7 @@ from jobguard.celery.worker.claims import claim_audit, reaper
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import on_revoked
 from jobguard.celery.worker.shared import Shared
-from jobguard.celery.worker.worker_entry import advertisement
+from jobguard.celery.worker.worker_entry import WorkerEntry, advertisement
 from jobguard.client import Client
 from jobguard.errors import NotPermitted, ServerError, Unavailable
 from jobguard.etcd.wire import LeaseTimeToLiveResponse, TxnRequest, encode, int64
@@ -80,6 +82,32 @@ def test_a_pool_that_stays_full_of_any_tasks_is_listed_so(
     until(is_full, "it is listed as full")
     tasks.pop()
     until(lambda: not is_full(), "it has room again")
+
+
+@pytest.mark.parametrize(
+    ("pool", "loop_ran", "active", "queues"),
+    [
+        ("prefork", "long ago", {"a task"}, ()),
+        ("prefork", "just now", set(), ("celery",)),
+        ("solo", "long ago", set(), ()),
+        ("solo", "long ago", {"a task"}, ("celery",)),
+        ("gevent", "never", set(), ("celery",)),
+    ],
+)
+def test_a_worker_whose_event_loop_is_stuck_lists_no_queues(
+    pool: str, loop_ran: str, active: set[str], queues: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After the crash of a RabbitMQ node, it passed for a busy worker, and the alarm took an hour."""
+    monkeypatch.setattr("celery.worker.state.active_requests", active)
+    worker = advertisement("w1@test", pool, 1)
+    entry = WorkerEntry(Mock(), worker, Mock())
+    consumer = Mock(task_consumer=Mock(queues=[SimpleNamespace(name="celery")]))
+    entry.report_routes_of(Mock(consumer=consumer, app=Mock(tasks={})))
+    if loop_ran != "never":
+        entry._loop_ran_at = time.monotonic() - 3600
+    if loop_ran == "just now":
+        entry.note_loop_runs()
+    assert entry._with_routes(worker).queues == queues
 
 
 def test_a_worker_that_ends_its_last_tasks_is_no_consumer_any_more(bench: Bench, main: MainProcess) -> None:
