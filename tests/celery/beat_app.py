@@ -27,6 +27,8 @@ app.conf.worker_enable_remote_control = not os.environ.get("TEST_NO_CONTROL")
 if limit := os.environ.get("TEST_QUEUE_LIMIT"):
     full = {"x-max-length": int(limit), "x-overflow": "reject-publish"}
     app.conf.task_queues = [Queue("celery", routing_key="celery", queue_arguments=full)]
+if os.environ.get("TEST_QUORUM"):
+    app.conf.task_default_queue_type = "quorum"
 app.conf.worker_prefetch_multiplier = 1
 app.conf.task_default_queue = os.environ.get("TEST_QUEUE", "celery")
 if not os.environ.get("TEST_STOCK_BEAT"):

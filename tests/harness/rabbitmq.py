@@ -20,6 +20,7 @@ from tests.harness import debian
 from tests.harness.ports import free_ports
 
 _START_S = 200.0
+_NO_BUSY_WAIT = "+S 1 +sbwt none +sbwtdcpu none +sbwtdio none"
 _PUBLISH = b"\x00\x3c\x00\x28"  # the class and the method of basic.publish
 _TASK = b"\x04task"  # a header that Celery gives its tasks, and no ping
 
@@ -33,6 +34,8 @@ exec {bin}/erlexec "$@"
 @dataclass(frozen=True)
 class Broker:
     url: str
+    # The node leads this process group.
+    pid: int
     _ctl: Path
     _environment: dict[str, str]
 
@@ -45,15 +48,25 @@ class Broker:
 @contextmanager
 def running(directory: Path) -> Iterator[Broker]:
     """Run a broker with its files below `directory`, and wait until it answers."""
+    with cluster(directory, 1) as (broker,):
+        yield broker
+
+
+@contextmanager
+def cluster(directory: Path, size: int) -> Iterator[list[Broker]]:
+    """Run the nodes of one broker. Each starts when the one before it answers, and joins the first."""
     lib = debian.program(*debian.RABBITMQ)
     (erts,) = (lib / "erlang").glob("erts-*")
     (server,) = (lib / "rabbitmq" / "lib").glob("rabbitmq_server-*")
-    port, distribution, mapper = free_ports(3)
+    mapper, *ports = free_ports(1 + 2 * size)
     erl = directory / "bin" / "erl"
     erl.parent.mkdir(parents=True)
     erl.write_text(_ERL.format(root=lib / "erlang", bin=erts / "bin"))
     erl.chmod(0o700)
     (directory / "plugins").write_text("[].")
+    (directory / "rabbitmq.conf").write_text(
+        f"cluster_formation.classic_config.nodes.1 = test{ports[0]}@localhost\n"
+    )
     environment = {
         **os.environ,
         "PATH": f"{erl.parent}:{os.environ['PATH']}",
@@ -61,32 +74,42 @@ def running(directory: Path) -> Iterator[Broker]:
         "LD_LIBRARY_PATH": str(lib / "x86_64-linux-gnu"),
         "ERL_EPMD_ADDRESS": "127.0.0.1",
         "ERL_EPMD_PORT": str(mapper),
-        "RABBITMQ_NODENAME": f"test{port}@localhost",
         "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
-        "RABBITMQ_NODE_PORT": str(port),
-        "RABBITMQ_DIST_PORT": str(distribution),
+        "RABBITMQ_CONFIG_FILE": str(directory / "rabbitmq.conf"),
         "RABBITMQ_MNESIA_BASE": str(directory / "data"),
         "RABBITMQ_LOG_BASE": str(directory / "logs"),
         "RABBITMQ_LOGS": "-",
         "RABBITMQ_CONF_ENV_FILE": "/dev/null",
         "RABBITMQ_ENABLED_PLUGINS_FILE": str(directory / "plugins"),
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": (
-            "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}"
+            f"-start_epmd false -kernel inet_dist_use_interface {{127,0,0,1}} {_NO_BUSY_WAIT}"
         ),
+        "RABBITMQ_CTL_ERL_ARGS": _NO_BUSY_WAIT,
     }
-    commands = (
-        [str(erts / "bin" / "epmd"), "-port", str(mapper), "-address", "127.0.0.1"],
-        [str(server / "sbin" / "rabbitmq-server")],
-    )
     started = []
-    try:
-        for number, command in enumerate(commands):
-            with (directory / f"log-{number}").open("wb") as log:
-                process = subprocess.Popen(command, env=environment, stdout=log, stderr=log, process_group=0)
-            started.append(process)
+
+    def start(command: list[str], log: Path, variables: dict[str, str]) -> int:
+        with log.open("wb") as output:
+            process = subprocess.Popen(command, env=variables, stdout=output, stderr=output, process_group=0)
+        started.append(process)
+        return process.pid
+
+    def node(port: int, distribution: int) -> Broker:
+        own = environment | {
+            "RABBITMQ_NODENAME": f"test{port}@localhost",
+            "RABBITMQ_NODE_PORT": str(port),
+            "RABBITMQ_DIST_PORT": str(distribution),
+        }
+        log = directory / f"log-{port}"
+        pid = start([str(server / "sbin" / "rabbitmq-server")], log, own)
         url = f"amqp://guest:guest@127.0.0.1:{port}//"
-        _wait_until_it_answers(url, directory / "log-1")
-        yield Broker(url, server / "sbin" / "rabbitmqctl", environment)
+        _wait_until_it_answers(url, log)
+        return Broker(url, pid, server / "sbin" / "rabbitmqctl", own)
+
+    try:
+        epmd = [str(erts / "bin" / "epmd"), "-port", str(mapper), "-address", "127.0.0.1"]
+        start(epmd, directory / "log-epmd", environment)
+        yield list(map(node, ports[:size], ports[size:]))
     finally:
         for process in reversed(started):
             os.killpg(process.pid, signal.SIGKILL)
