@@ -134,6 +134,12 @@ def test_workers_get_a_minute_to_reconnect_when_the_broker_is_back() -> None:
     ]
 
 
+def test_a_late_job_that_hosts_start_does_not_wait_for_workers_to_reconnect() -> None:
+    person = alarmed(well("a", 0), system("broker", "no broker"))
+    facts = bad("a", cause="cron", state="late"), replace(system("cron", "late", "a"), by_hosts=True)
+    assert [outcomes(person, second, *facts) for second in (300, 330)] == [[Quiet.GATHERING], [Send.FIRST]]
+
+
 def test_a_new_schedule_gets_ten_minutes_to_reach_every_beat() -> None:
     person, facts = Person(), (well("a", 0), system("beats", "different schedules"))
     assert [outcomes(person, second, *facts) for second in (0, 590, 600)] == [

@@ -5,6 +5,7 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import redis
@@ -136,6 +137,20 @@ def test_a_frozen_node_gets_no_copy_of_a_message(
     assert publish(beat, record()).sent is Sent.YES
     os.kill(nodes[0].pid, signal.SIGCONT)
     assert [queued(node) for node in nodes] == [1, 1]
+
+
+@pytest.mark.parametrize(("max_retries", "tries"), [(0, 1), (3, 2)])
+def test_a_message_gets_a_second_try_unless_its_policy_allows_none(
+    app: Celery, redis_url: str, max_retries: int, tries: int
+) -> None:
+    app.conf.broker_url = redis_url
+    with (
+        patch.object(redis.Redis, "lpush", side_effect=redis.ConnectionError) as push,
+        BrokerLink(app) as connection,
+        pytest.raises(OperationalError),
+    ):
+        connection.Producer().publish("work", "unused", retry=True, retry_policy={"max_retries": max_retries})
+    assert push.call_count == tries
 
 
 # --- questions ---

@@ -4,6 +4,7 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from itertools import islice
 
 import pytest
@@ -12,10 +13,13 @@ from jobguard.client import Client, delete_op, put_op
 from jobguard.errors import Compacted, Unavailable
 from jobguard.etcd.wire import Event
 from jobguard.mirror import Mirror
+from jobguard.mirroring import follower
+from jobguard.system.forks import PerProcess
 from jobguard.watch import PulsedWatch
 from tests.client.conftest import also_over_tls
 from tests.harness.clocks import HOUR_S
 from tests.harness.compaction import compact
+from tests.harness.patience import ANSWER_S
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, Kind, eventually
 
@@ -354,3 +358,21 @@ def test_a_closed_mirror_leaves_no_thread(client: Client, monkeypatch: pytest.Mo
     eventually(lambda: len(mirror), what="a change that the thread has read")
     mirror.close()
     assert set(threading.enumerate()) <= before
+
+
+def test_once_the_store_has_answered_the_next_inherited_copy_waits_for_it_again(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key = client.key("k")
+    monkeypatch.setattr(follower, "_first_waits", PerProcess(dict))
+    with closing(follower.Follower(client, key, [], None)) as parent:
+        parent.start()
+    client.put(key, "new")
+    first, second = (follower.Follower(client, key, [], parent) for _ in range(2))
+    with closing(first), closing(second):
+        monkeypatch.setattr(follower, "CATCH_UP_S", 0.0)
+        first.start()
+        assert first._has_loaded.wait(ANSWER_S)
+        monkeypatch.setattr(follower, "CATCH_UP_S", ANSWER_S)
+        second.start()
+        assert [kv.value for kv in second.items.values()] == [b"new"]

@@ -18,11 +18,19 @@ HOUR = 3600
 
 
 def first_round(
-    folder: Path, error: Exception | None = None, size_bytes: int = 0, hours: int = 1, count: int = 2
+    folder: Path,
+    error: Exception | None = None,
+    size_bytes: int = 0,
+    hours: int = 1,
+    count: int = 2,
+    *,
+    was_damaged: bool = False,
 ) -> wire.BackupStatus:
     """Start the schedule of member s1 of cluster c1, and return its status after its first look."""
     config = NodeConfig(name="s1", backup_dir=folder, backup_interval_s=hours * HOUR, backup_count=count)
     schedule = BackupSchedule(config, lambda: 0xC1, lambda: size_bytes)
+    if was_damaged:
+        schedule.note_damage()
 
     async def parts() -> AsyncGenerator[BackupPart]:
         yield BackupPart(0, b"state")
@@ -86,6 +94,13 @@ def test_damage_stops_the_backups_at_once_and_removes_no_older_one(tmp_path: Pat
     status = first_round(tmp_path, DamagedFile())
     assert (status.stopped, status.damaged) == (True, True)
     assert set(tmp_path.iterdir()) == old
+
+
+@pytest.mark.parametrize("lasts", [True, False])
+def test_damage_is_checked_again_although_no_backup_is_due(tmp_path: Path, lasts: bool) -> None:
+    earlier(tmp_path, "20200101T000000Z-s1-c1", HOUR / 2)
+    status = first_round(tmp_path, DamagedFile() if lasts else None, was_damaged=True)
+    assert (status.stopped, status.damaged, "do not restart" in status.error) == (lasts, lasts, lasts)
 
 
 def test_a_failed_backup_leaves_the_old_ones_and_no_other_file(tmp_path: Path) -> None:

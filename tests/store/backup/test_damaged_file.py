@@ -4,6 +4,7 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner, Result
@@ -12,7 +13,9 @@ from jobguard_store.backup.commands import backup
 from jobguard_store.backup.restore import restore
 from jobguard_store.config import NodeConfig
 from jobguard_store.storage.database import Database
+from jobguard_store.storage.snapshot import RestoreCheck
 from tests.harness.gateway import Gateway, b64
+from tests.harness.members import members
 from tests.store.api.conftest import Inside
 
 
@@ -69,3 +72,13 @@ def test_the_backup_of_a_damaged_file_fails_and_its_advice_saves_all_data(
     assert not list(tmp_path.glob("spoilt*"))
     assert save(node, tmp_path / "saved", "--from-memory").exit_code == 0
     assert restored(tmp_path / "saved") == restored(tmp_path / "sound")
+
+
+async def test_a_copy_that_cannot_be_opened_is_not_called_damage(tmp_path: Path) -> None:
+    def open_in_vain(_: RestoreCheck) -> None:
+        sqlite3.connect(tmp_path / "no such folder" / "copy")
+
+    async with members(tmp_path, 1) as alone:
+        await alone.settled()
+        with patch.object(RestoreCheck, "run", open_in_vain), pytest.raises(sqlite3.OperationalError):
+            await anext(alone[0].backup())

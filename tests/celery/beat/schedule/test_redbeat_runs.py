@@ -65,6 +65,12 @@ def test_redbeat_continues_with_the_next_run(shop: Celery, step: Any) -> None:
             assert entry(shop).is_due()[0] is is_due
 
 
+def test_the_last_run_has_the_hour_of_the_apps_crontab(shop: Celery) -> None:
+    having_sent(shop, RUN).write()
+    last_run = entry(shop).last_run_at
+    assert (last_run, last_run.hour) == (DUE, 12)
+
+
 def test_our_run_is_not_taken_for_redbeats_but_its_next_one_is(shop: Celery) -> None:
     having_sent(shop, RUN).write()
     assert last_sent(shop, None) == {}
