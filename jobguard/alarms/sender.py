@@ -47,6 +47,8 @@ WEB = "web"
 ALARM_ROUND_S = 5.0
 SETTLED_S = 15.0
 """After an outage, all jobs are late until the new leader has planned them. Alarms wait this long."""
+AFTER_OUTAGE_S = 30.0
+"""After a reported outage they wait this long, because a beat pauses the jobs whose writes were refused."""
 OUTAGE_S = 30.0
 """The store may be unreachable for this long without an alarm, as when its nodes are restarted."""
 STANDBY_OUTAGE_S = 300.0
@@ -90,6 +92,7 @@ class Sender:
         self._emptied = EmptiedWatch(client)
         self._failing_since: float | None = None
         self._has_reported_outage = False
+        self._store_back_at = -math.inf
         self._closed = False
         self._thread = BackgroundWork("sender")
         self._thread.every(ALARM_ROUND_S, lambda: self.round() if may_send() else self._resign())
@@ -137,6 +140,7 @@ class Sender:
         else:
             if self._has_reported_outage:
                 self.channel.report_store("")
+                self._store_back_at = time.monotonic()
             self._failing_since = None
             self._has_reported_outage = False
 
@@ -169,6 +173,7 @@ class Sender:
             self._term = (term, time.monotonic())
         # SETTLED_S is a whole number of rounds. Without the margin, a millisecond could cost one more round.
         settled = time.monotonic() - self._term[1] >= SETTLED_S - ALARM_ROUND_S / 10
+        settled &= time.monotonic() - self._store_back_at >= AFTER_OUTAGE_S
         view = self._page.look()
         # An alarm about such a store could not be stored, so let the outage count from now.
         if view.cluster.health == "down":
