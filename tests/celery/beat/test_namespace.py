@@ -3,7 +3,6 @@
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
 from copy import copy
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -139,7 +138,7 @@ class Workers:
 @pytest.fixture(autouse=True)
 def no_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     """`Workers` answers this process's questions, and its brokers do not exist."""
-    monkeypatch.setattr("jobguard.celery.ask_workers.BrokerLink", nullcontext)
+    monkeypatch.setattr("jobguard.celery.ask_workers.BrokerLink", lambda app: app.connection_for_write())
 
 
 def namespace_owner(
@@ -168,7 +167,7 @@ def guards(stage: Stage, node: str, broker: str) -> None:
     stage.client.put(stage.keys.consumer(broker, node, lease=1), b'{"v":1}')
 
 
-A, B = "redis://a:6379/0", "redis://b:6379/0"
+A, B = f"redis://{REFUSING}/1", f"redis://{REFUSING}/2"
 
 
 @pytest.mark.parametrize(

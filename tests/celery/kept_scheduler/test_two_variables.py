@@ -33,7 +33,7 @@ Make = Callable[..., Project]
 
 def test_no_project_of_these_tests_names_jobguard() -> None:
     sources = list(Path(__file__).with_name("projects").glob("*.py"))
-    assert len(sources) == 4
+    assert len(sources) == 5
     assert [each.name for each in sources if "jobguard" in each.read_text().lower()] == []
 
 
