@@ -11,10 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from weakref import WeakSet
 
 import click
 import pytest
-from celery import Celery
+from celery import Celery, _state
 from sqlalchemy import create_engine, text
 
 import jobguard
@@ -118,6 +119,9 @@ def test_what_the_pages_show_in_python_runs(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One block after the other, as a reader would write them; addresses are those of the test's store."""
+    # Otherwise the apps of later tests would get the pages' shared tasks.
+    monkeypatch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))
+    monkeypatch.setattr(_state, "_apps", WeakSet())
     monkeypatch.setenv("JOBGUARD_TOKEN", "7")  # as `jobguard run` sets them
     monkeypatch.setenv("JOBGUARD_CLUSTER_ID", "1")
     monkeypatch.setenv("JOBGUARD_ENDPOINTS", bench.store.url)
@@ -145,6 +149,9 @@ def test_what_the_pages_show_in_python_runs(
         if page.name in WHOLE_PROGRAMS:
             continue
         for block in blocks(page, "python"):
+            # tests/testing/test_projects.py runs these, each in a process of its own.
+            if re.search(r"start_worker\(|def seed\(", block):
+                continue
             # The tests of fencing, of subtasks, of the mounts and of `trigger --wait` run such code.
             if re.search(r"fencing\.(django|redis)|send_mail\.delay|create_app\(|wait_for\(", block):
                 continue
