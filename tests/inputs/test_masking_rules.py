@@ -106,3 +106,15 @@ def test_a_stray_quote_hides_none_of_a_commands_later_lines(start: str, last: st
     shown = masked_output(start + later)
     assert shown.endswith(later)
     assert "Z" not in shown
+
+
+@pytest.mark.parametrize(
+    "printed",
+    [
+        "secret='{\n Z Z\n}': invalid",
+        'token="abc\nAWS_SECRET_ACCESS_KEY: Z',
+        f'token="\n{64 * "Z"}\npassword=Z\n',
+    ],
+)
+def test_a_commands_output_uncovers_no_secret_beside_another(printed: str) -> None:
+    assert "Z" not in masked_output(printed)
