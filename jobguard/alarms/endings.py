@@ -71,7 +71,7 @@ def _is_hidden(alarm: Alarm, system: Sequence[Concern], settled: bool) -> bool:
     # If a deploy has removed all jobs, it is likely to be rolled back, so their alarms stay open.
     if alarm.jobs:
         return any(concern.kind is Kind.ALL_GONE for concern in system)
-    if any(
+    if alarm.kind != Kind.NOT_DELIVERED and any(
         concern.subject == alarm.subject and (concern.urgent or concern.state == alarm.state)
         for concern in system
     ):

@@ -11,13 +11,14 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 from typing import Generic, TypeVar
 
 from jobguard.alarms.call_url import NotTaken
 from jobguard.client import Client
-from jobguard.errors import NotHolder
+from jobguard.errors import JobguardError, NotHolder
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.etcd.wire import RequestOp
 from jobguard.jobs.policy import NOTHING, About
@@ -138,7 +139,7 @@ class Outbox(Generic[Item]):
     def round(self, elected: Callable[[], Fence | None]) -> None:
         """Send the messages that are due, until one is not accepted."""
         while self.unstored:
-            if not (self._is_too_old(self.unstored[0]) or self._send(self.unstored[0])):
+            if not self._settle_unstored(self.unstored[0], elected):
                 return
             self.unstored.popleft()
         if elected() is None or time.monotonic() < self._quiet_until:
@@ -155,13 +156,32 @@ class Outbox(Generic[Item]):
                     self._record(fence, self._failure, item)
                 return
 
+    def _settle_unstored(self, item: Item, elected: Callable[[], Fence | None]) -> bool:
+        """Send a message about the store if it is due. Return whether it was accepted or dropped."""
+        if self._is_too_old(item):
+            return True
+        if not self._is_due(item):
+            return False
+        has_failed = self._failure is not None
+        is_accepted = self._send(item)
+        # The store may still be down, and an error here would repeat the message.
+        with suppress(JobguardError):
+            if (fence := elected()) and self._failure:
+                self._record(fence, self._failure, item)
+            elif fence and has_failed:
+                write(self._client, fence, *delivered(self._keys, self.name))
+        return is_accepted
+
     def _record(self, fence: Fence, failure: Receipt, refused: Item) -> None:
         """Store that the receiver is failing. The stored time stays, because the sender may have changed."""
         key = self._keys.undelivered(self.name)
         stored = first_readable([self._client.get(key)], Receipt) or Receipt(at=failure.at)
-        seems_dead = failure.is_dead or datetime.now(UTC) - stored.at >= DEAD_AFTER
+        waiting = [refused, *self.unstored, *self._stored.records.values()]
+        newest_first = sorted(waiting, key=lambda item: item.at, reverse=True)
+        # The stored failure may be that of a message which was dropped long ago.
+        tried_since = max(stored.at, newest_first[-1].at)
+        seems_dead = failure.is_dead or datetime.now(UTC) - tried_since >= DEAD_AFTER
         is_dead = stored.is_dead or (seems_dead and refused.id not in self._passed_over)
-        newest_first = sorted(self._stored.records.values(), key=lambda item: item.at, reverse=True)
         titles = list(dict.fromkeys(item.summary for item in newest_first))
         receipt = Receipt(
             at=stored.at,

@@ -28,7 +28,6 @@ _STATUS = re.compile(r"\berror=([1-5]\d\d)\b")
 _RECIPIENTS = ("targets", "channels", "topics")
 # Apprise may add this many characters to a title that shares its room with the body.
 _TITLE_MARKUP = 16
-_TITLE_MIN = 40
 # Teams takes 28 kB, and JSON needs up to six bytes for a letter.
 _TEAMS_ROOM = 4000
 
@@ -176,8 +175,7 @@ class Service:
         room = self._plugin.body_maxlen
         if title_max > 0 and not self._plugin.overflow_amalgamate_title:
             return fitted(message.title, title_max), self._fitted_body(message, room)
-        beside_link = room - _TITLE_MARKUP - len(f"…\n{message.link}")
-        title = fitted(message.title, min(room // 2, max(beside_link, _TITLE_MIN)))
+        title = fitted(message.title, room // 2)
         return title, self._fitted_body(message, room - self._length(title) - _TITLE_MARKUP)
 
     def _fitted_body(self, message: Message, room: int) -> str:

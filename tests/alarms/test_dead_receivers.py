@@ -1,17 +1,20 @@
 """If a receiver accepts no alarms, the others hear of it once, and a short failure is no news."""
 
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from jobguard import observe
 from jobguard.alarms import outbox
 from jobguard.cli.notify import send_test
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import Receipt
 from jobguard.settings import Settings
 from tests.alarms.desk import TOKEN, Desk, chat_texts, chat_url, titles, work
 from tests.alarms.stand_ins import PAGERDUTY, stand_ins
 from tests.harness.receiver import Receiver, receiver
+from tests.harness.sample_records import put
 
 DEAD = "mmost-2 is not accepting alarms"
 
@@ -115,3 +118,49 @@ def test_a_test_message_fails_only_for_the_unusable_url(desk: Desk, service: Rec
     assert "Apprise cannot use" in unusable.error
     assert TOKEN not in unusable.error
     assert not usable.error
+
+
+def test_a_failure_of_last_week_does_not_shorten_the_ten_minutes(
+    desk: Desk, service: Receiver, broken: Receiver
+) -> None:
+    old = Receipt(at=datetime.now(UTC) - timedelta(days=7), error="it answered 503")
+    put(desk.client, Keys(desk.client.namespace).undelivered("mmost-2"), old)
+    broken.status = 503
+    beat = desk.sender(notify=(chat_url(service), f"billing={chat_url(broken)}"))
+    work(beat, beat)
+    assert titles(service) == []
+
+
+def test_a_refused_message_about_the_store_counts_too(
+    desk: Desk, service: Receiver, broken: Receiver
+) -> None:
+    desk.succeed("invoices")
+    beat = desk.sender(notify=(f"sales={chat_url(service)}", chat_url(broken)))
+    beat.channel.report_store("no node answers")
+    work(beat, beat)
+    broken.status = 200
+    work(beat, beat)
+    assert titles(service) == [DEAD, f"Recovered: {DEAD}"]
+    assert "All jobs may have stopped" in chat_texts(service)[0]
+
+
+def test_the_first_receiver_that_works_again_hears_of_the_other(
+    desk: Desk, service: Receiver, broken: Receiver
+) -> None:
+    service.status = 410
+    beat = desk.sender(notify=(chat_url(service), chat_url(broken)))
+    work(beat, beat)
+    service.status = 200
+    service.requests.clear()
+    work(beat, beat)
+    assert titles(service) == ["invoices failed", DEAD]
+
+
+def test_a_receiver_recovers_while_another_is_still_dead(
+    desk: Desk, service: Receiver, broken: Receiver
+) -> None:
+    beat = desk.sender(notify=(chat_url(service), f"billing={chat_url(broken)}", "nosuch://"))
+    work(beat, beat)
+    broken.status = 200
+    work(beat, beat)
+    assert titles(service)[2:] == [f"Recovered: {DEAD}"]

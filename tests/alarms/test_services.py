@@ -164,3 +164,9 @@ def test_discords_markdown_gets_no_backslashes_into_a_link(posted: list[Any]) ->
     (discord,) = services([f"{DISCORD}?format=markdown"])
     discord.deliver(replace(MESSAGE, body=f"Run: {LINK}_a-b"))
     assert f"{LINK}_a-b" in posted[0]
+
+
+def test_the_title_of_an_sms_does_not_give_way_to_a_link_that_has_no_room(posted: list[Any]) -> None:
+    (sms,) = services([f"twilio://AC{'a' * 32}:{KEY}@15555550100/15555550101"])
+    sms.deliver(replace(MESSAGE, link=2 * LINK))
+    assert MESSAGE.title in unquote(posted[0].replace("+", " "))
