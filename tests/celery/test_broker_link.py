@@ -153,6 +153,20 @@ def test_a_message_gets_a_second_try_unless_its_policy_allows_none(
     assert push.call_count == tries
 
 
+def test_a_silent_connection_is_kept_only_while_rabbitmq_blocks_it(app: Celery) -> None:
+    """A new connection would not know of the alarm, and would take one more message."""
+    app.conf.broker_url = f"pyamqp://{REFUSING}//"
+    link = BrokerLink(app)
+    notices = link.connection.transport_options
+    with patch.object(link.connection, "collect") as drop:
+        notices["on_blocked"]("low on memory")
+        link.distrust()
+        drop.assert_not_called()
+        notices["on_unblocked"]()
+        link.distrust()
+        drop.assert_called_once()
+
+
 # --- questions ---
 
 

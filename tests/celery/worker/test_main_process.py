@@ -13,6 +13,7 @@ import pytest
 from celery import Celery
 from celery.exceptions import Retry
 from celery.states import RETRY
+from kombu.asynchronous.timer import Timer
 
 from jobguard.celery.task import guard
 from jobguard.celery.task.guard import TaskGuard
@@ -25,6 +26,7 @@ from jobguard.celery.task.pool.shared_files import (
     WorkerDirectory,
     WorkerLease,
 )
+from jobguard.celery.worker.boot import KeepLease
 from jobguard.celery.worker.claims import claim_audit, reaper
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import on_revoked
@@ -108,6 +110,28 @@ def test_a_worker_whose_event_loop_is_stuck_lists_no_queues(
     if loop_ran == "just now":
         entry.note_loop_runs()
     assert entry._with_routes(worker).queues == queues
+
+
+@pytest.mark.parametrize("connections", [1, 2])
+def test_a_running_event_loop_keeps_saying_so(connections: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise every worker would seem stuck soon after its start."""
+    clock = Mock(return_value=time.monotonic())
+    monkeypatch.setattr("kombu.asynchronous.timer.monotonic", clock)
+    worker = Mock(pool=object())
+    step = KeepLease(worker)
+    timer = Timer()
+    hub = Mock(call_repeatedly=timer.call_repeatedly, call_later=timer.call_after)
+    for _ in range(connections):
+        step.register_with_event_loop(worker, hub)
+    note = worker.jobguard_main.entry.note_loop_runs
+    for _ in range(3):
+        note.reset_mock()
+        clock.return_value += 60
+        due = [scheduled.entry for scheduled in timer.queue if not scheduled.entry.canceled]
+        timer.clear()
+        for entry in due:
+            entry()
+        note.assert_called_once_with()
 
 
 def test_a_worker_that_ends_its_last_tasks_is_no_consumer_any_more(bench: Bench, main: MainProcess) -> None:

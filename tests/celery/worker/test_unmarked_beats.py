@@ -13,6 +13,7 @@ from uuid import uuid4
 
 import pytest
 import time_machine
+from msgspec.structs import replace
 
 from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.client import Client
@@ -24,6 +25,15 @@ from jobguard.runs.records.schedule import StoredSchedule
 from tests.celery.stage import START, Stage, operators, shared_of
 
 EACH_MINUTE = range(7, 360, 60)
+DIGEST = StoredSchedule(
+    job="digest",
+    task="news.send",
+    text="",
+    fingerprint="every 60000000 us",
+    since=START,
+    args=["all"],
+    portable=True,
+)
 
 
 class Workers:
@@ -33,16 +43,7 @@ class Workers:
         self.client = client
         self.keys = Keys(client.namespace)
         self.began = self.now = datetime.now(UTC)
-        digest = StoredSchedule(
-            job="digest",
-            task="news.send",
-            text="",
-            fingerprint="every 60000000 us",
-            since=START,
-            args=["all"],
-            portable=True,
-        )
-        client.put(self.keys.schedule("digest"), encode(digest))
+        client.put(self.keys.schedule("digest"), encode(DIGEST))
         self.all = []
         for name in ("w1", "w2", "w3"):
             shared = shared_of(client, self.keys, client.grant(3600).id)
@@ -86,6 +87,15 @@ def test_a_beat_is_reported_with_what_was_seen_until_it_stops(workers: Workers) 
     assert "(h9 pid 4121) keeps sending the task and arguments of digest on schedule" in beat.text
     workers.now += timedelta(minutes=3)
     assert workers.reported() == []
+
+
+def test_a_disabled_job_with_the_same_call_hides_no_beat(stage: Stage) -> None:
+    with operators(stage) as client, client.election("beat", 3600):
+        former = replace(DIGEST, job="daily digest", fingerprint="every 86400000000 us", disabled=True)
+        client.put(stage.keys.schedule(former.job), encode(former))
+        workers = Workers(client)
+        workers.receive(EACH_MINUTE)
+        assert len(workers.reported()) == 1
 
 
 def test_a_busy_queue_does_not_end_the_report(workers: Workers) -> None:

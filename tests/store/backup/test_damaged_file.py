@@ -74,6 +74,14 @@ def test_the_backup_of_a_damaged_file_fails_and_its_advice_saves_all_data(
     assert restored(tmp_path / "saved") == restored(tmp_path / "sound")
 
 
+def test_the_automatic_backups_hear_of_damage_that_a_manual_one_finds(node: Inside, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(node.config.database_path)) as file, file:
+        file.execute("DELETE FROM leases")
+    with patch.object(node.node.backup_schedule, "note_damage") as note_damage:
+        assert save(node, tmp_path / "spoilt").exit_code == 1
+    note_damage.assert_called_once_with()
+
+
 async def test_a_copy_that_cannot_be_opened_is_not_called_damage(tmp_path: Path) -> None:
     def open_in_vain(_: RestoreCheck) -> None:
         sqlite3.connect(tmp_path / "no such folder" / "copy")

@@ -12,6 +12,7 @@ from jobguard_store.api.metrics import metrics
 from jobguard_store.errors import DiskHangs
 from jobguard_store.node import hanging_disk
 from jobguard_store.node.hanging_disk import DiskWatch
+from jobguard_store.node.journal import Writer
 from jobguard_store.node.node import Node
 from jobguard_store.storage.database import Database
 from jobguard_store.storage.write_batch import Batch
@@ -39,6 +40,17 @@ def test_a_disk_that_is_idle_or_always_busy_with_slow_writes_does_not_hang() -> 
         for _ in range(9):
             watch.tick(write)
             assert not watch.hangs
+
+
+async def test_each_piece_of_work_between_batches_is_watched_as_a_write_of_its_own() -> None:
+    writer = Writer()
+    try:
+        first, second = [await writer.call(lambda: writer.current_write) for _ in range(2)]
+    finally:
+        await writer.stop()
+    assert None not in (first, second)
+    assert first is not second
+    assert writer.current_write is None
 
 
 async def test_a_node_whose_disk_hangs_is_unhealthy_but_alive(

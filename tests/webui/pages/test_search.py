@@ -69,6 +69,13 @@ def test_if_only_one_job_is_found_its_page_opens(client: Client, pages: FlaskCli
     assert (answer.status_code, answer.headers["Location"]) == (302, path_of("digest"))
 
 
+def test_the_only_job_with_a_name_hides_no_error_of_another(client: Client, pages: FlaskClient) -> None:
+    planned_by_hand(client, "routes")
+    fail(client, "billing", error="No route to host")
+    ended(client, done("billing", 1))
+    assert found(pages, "route") == {"jobs": ["routes"], "ended": ["billing"]}
+
+
 def test_what_is_not_found_is_repeated_as_text(client: Client, pages: FlaskClient) -> None:
     page = pages.get("/search/?q=<script>").text
     assert "matches “&lt;script&gt;”" in page

@@ -106,6 +106,21 @@ def test_a_new_leader_writes_what_the_last_one_has_sent(shop: Celery, stage: Sta
     assert entry(shop).last_run_at == (DUE if broker is Sent.YES else DUE - DAY)
 
 
+def test_a_beat_that_leads_again_writes_what_was_sent_between_its_terms(shop: Celery, stage: Stage) -> None:
+    hourly = job(every_s=3600)
+    ours = stage.term(hourly)
+    runs = RedbeatRuns(shop, lambda: ours.store)
+    runs.write()
+    other = stage.term(hourly)
+    stage.at(3600)
+    other.plan_due()
+    stage.at(3610)
+    stage.recover(other)
+    ours = stage.term(hourly)
+    runs.write()
+    assert entry(shop).last_run_at == DUE
+
+
 def test_a_failure_is_logged_once_and_made_up_for(shop: Celery, caplog: pytest.LogCaptureFixture) -> None:
     runs = having_sent(shop, RUN)
     with patch.object(get_redis(shop), "eval", side_effect=redis.ReadOnlyError("a replica")):
