@@ -527,6 +527,8 @@ def test_a_restored_store_gets_an_identity_of_its_own(stage: Stage) -> None:
 @pytest.mark.parametrize(
     ("broker", "answering", "is_another"),
     [(A, "", False), (B, "w1", False), (None, "", False), (B, "", True), (B, "w2", True)],
+    # The brokers' port differs between the workers of xdist, which must agree on the ids.
+    ids=lambda value: {A: "A", B: "B"}.get(value),
 )
 def test_a_site_or_a_command_can_tell_that_the_jobs_are_another_environments(
     stage: Stage, broker: str | None, answering: str, is_another: bool
