@@ -176,7 +176,7 @@ class Outbox(Generic[Item]):
         """Store that the receiver is failing. The stored time stays, because the sender may have changed."""
         key = self._keys.undelivered(self.name)
         stored = first_readable([self._client.get(key)], Receipt) or Receipt(at=failure.at)
-        waiting = [refused, *self.unstored, *self._stored.records.values()]
+        waiting: list[Message | JobEvent] = [refused, *self.unstored, *self._stored.records.values()]
         newest_first = sorted(waiting, key=lambda item: item.at, reverse=True)
         # The stored failure may be that of a message which was dropped long ago.
         tried_since = max(stored.at, newest_first[-1].at)
