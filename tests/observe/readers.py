@@ -55,7 +55,7 @@ def judge(
                 [(p["kind"], p["cause"], p["urgent"], p["jobs"]) for p in status["attention"]],
             ),
             doctor=(doctor_code, [(each["check"], each["status"]) for each in doctor["findings"]]),
-            cards=[bool(each) for each in re.findall(r'<article class="concern( urgent)?"', page)],
+            cards=[bool(each) for each in re.findall(r'<article class="(?:concern|folded)( urgent)?"', page)],
             metrics=re.findall(r"^jobguard_problems(.*)$", api.get("/metrics").text, re.MULTILINE),
             alarms=[each.report.concern.cause for each in steps if isinstance(each.report, Alert)],
             events=[each.event for each in news(view.health, {}, view.at)],
