@@ -5,52 +5,62 @@ site_dir: build/site
 use_directory_urls: false
 strict: true
 theme:
-  name: readthedocs
-  highlightjs: false  # it would be loaded from another host
+  name: material
+  # The default fonts would be loaded from another host.
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/weather-sunny, name: Switch to light mode}
+extra_css: [docs/site.css]
+markdown_extensions:
+  - pymdownx.highlight: {pygments_lang_class: true}
+  - pymdownx.superfences
+  - toc: {permalink: true}
 validation:
   omitted_files: warn
   unrecognized_links: warn
   anchors: warn
 not_in_nav: /docs/decisions/0*.md
 nav:
-  - jobguard: README.md
-  - Find an answer: docs/index.md
-  - The main path:
+  - Get started:
+      - README.md
       - docs/tutorial.md
-      - docs/concepts.md
-      - docs/first-project.md
-      - docs/containers.md
-      - docs/alarms.md
-      - docs/locks.md
-  - Go to production:
+      - docs/your-project.md
       - docs/what-changes.md
-      - docs/celery.md
-      - docs/your-scheduler.md
+      - docs/concepts.md
+      - docs/index.md
+  - Guides:
+      - docs/alarms.md
       - docs/web-ui.md
-      - docs/security.md
-      - docs/django.md
-      - examples/README.md
-  - Work with jobs:
       - docs/schedules.md
+      - docs/your-scheduler.md
       - docs/policies.md
       - docs/subtasks.md
       - docs/checkpoints.md
       - docs/task-options.md
+      - docs/locks.md
       - docs/testing.md
-      - docs/applications.md
-  - Keep it running:
-      - docs/when-an-alarm-comes.md
-      - docs/day-two.md
-  - Without Celery:
       - docs/run.md
       - docs/other-schedulers.md
-  - Stores:
+      - docs/applications.md
+      - examples/README.md
+  - Production:
+      - docs/containers.md
+      - docs/django.md
+      - docs/celery.md
+      - docs/when-an-alarm-comes.md
+      - docs/day-two.md
+      - docs/security.md
       - docs/choose-a-store.md
       - docs/production.md
       - docs/operations.md
       - docs/postgresql.md
       - docs/postgresql-administrators.md
-      - docs/etcd-api.md
   - Reference:
       - docs/settings.md
       - docs/policy-reference.md
@@ -59,15 +69,15 @@ nav:
       - docs/runs.md
       - docs/api.md
       - docs/rest.md
+      - docs/etcd-api.md
       - docs/limits.md
       - docs/compatibility.md
-      - CHANGELOG.md
-  - How it works:
       - docs/performance.md
       - benchmarks/RESULTS.md
+  - The project:
+      - CHANGELOG.md
+      - CONTRIBUTING.md
       - ARCHITECTURE.md
       - docs/decisions/README.md
-  - The project:
-      - CONTRIBUTING.md
       - tests/README.md
       - SECURITY.md

@@ -37,7 +37,7 @@ ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 # These pages' programs need processes of their own, or other libraries.
-WHOLE_PROGRAMS = ("other-schedulers.md", "tutorial.md", "containers.md", "first-project.md", "web-ui.md")
+WHOLE_PROGRAMS = ("other-schedulers.md", "tutorial.md", "containers.md", "web-ui.md")
 
 
 @pytest.mark.slow

@@ -33,6 +33,7 @@ from tests.manual.containers_guide import (
     REPOSITORY,
     REQUIREMENT,
     START,
+    VARIABLES,
     Team,
     append,
 )
@@ -131,12 +132,14 @@ def test_a_team_gets_to_an_alarm_the_web_ui_and_a_deploy(wheel: Path, team: Team
 
 def set_up(team: Team, built: Path) -> None:
     shop = team.shop
-    append(shop / "requirements.txt", REQUIREMENT.replace(REPOSITORY, built.as_uri()))
+    append(
+        shop / "requirements.txt", REQUIREMENT.replace(REPOSITORY, built.as_uri()).replace("[", "[django,")
+    )
     for name, lines in zip(("settings.py", "urls.py"), MOUNT, strict=True):
         append(shop / "shop" / name, lines)
-    (variables,) = blocks(PAGE, "ini")
+    variables = VARIABLES
     for example, ours in {
-        "mailto://.*": team.mail.url,
+        "mailto://[^']*": team.mail.url,
         "https://shop.example.org": team.site,
         "https://monitor.example.org": team.monitor.url,
     }.items():
@@ -175,7 +178,7 @@ def repair_a_failure(team: Team, page: Page) -> None:
     (team.shop / "broken").touch()
     team.run("honcho run jobguard trigger digest")
     alarm = team.mail_about("digest failed")
-    assert shows(alarm, ALARM.replace("https://shop.example.org", team.site).splitlines())
+    assert shows(alarm, ALARM.replace("https://jobs.example.org", f"{team.site}/admin/jobguard").splitlines())
 
     (link,) = re.findall(r"Run: (\S+)", alarm)
     page.goto(link)

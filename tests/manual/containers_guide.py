@@ -9,10 +9,15 @@ from tests.harness.receiver import Receiver
 from tests.harness.source_tree import ROOT
 from tests.harness.stores import eventually
 from tests.harness.wheel import Environment
+from tests.manual.your_project import WITH_POSTGRESQL
 
 PAGE = (ROOT / "docs" / "containers.md").read_text()
-REQUIREMENT, ALARM, HOLD = blocks(PAGE, "text")
-(INSTALL, RELEASE, START), CHECKS, (PROBE,) = map(steps, blocks(PAGE, "console"))
+(REQUIREMENT,) = blocks(WITH_POSTGRESQL, "text")
+VARIABLES = "".join(blocks(WITH_POSTGRESQL + PAGE, "ini"))
+CHECKS = steps(blocks(WITH_POSTGRESQL, "console")[-1])
+ALARM = blocks((ROOT / "docs" / "alarms.md").read_text(), "text")[0]
+(HOLD,) = blocks(PAGE, "text")
+(INSTALL, RELEASE, START), (PROBE,) = map(steps, blocks(PAGE, "console"))
 (PROCFILE,) = blocks(PAGE, "procfile")
 REPOSITORY = "git+https://git.example.org/jobguard.git@COMMIT"
 

@@ -24,9 +24,9 @@ from tests.harness.redis_broker import running as redis
 from tests.harness.source_tree import ROOT
 from tests.harness.stores import eventually
 from tests.manual.example_site import EXAMPLE, answers
-from tests.manual.first_switch import run_former_beat, see_the_doctor
+from tests.manual.first_switch import run_former_beat
 
-_, TRY, BOTH_STORES, WEB_UI, EVERY_DAY, _ = (ROOT / "docs" / "django.md").read_text().split("\n## ")
+_, BOTH_STORES, WEB_UI, *_ = (ROOT / "docs" / "django.md").read_text().split("\n## ")
 PRODUCTION = re.sub(r"### With PostgreSQL.*?(?=###)", "", BOTH_STORES, flags=re.DOTALL)
 OWN_SERVICES = {"shop-worker": "celery -A shop worker -c 1", "shop-beat": "celery -A shop beat"}
 ADD_PEOPLE_AND_BREAK_THE_JOB = """
@@ -39,15 +39,12 @@ connection.cursor().execute("drop table shop_sent")
 """
 
 
-def test_a_first_run_takes_five_steps_and_production_fifteen() -> None:
-    assert len(steps("".join(blocks(TRY, "console")))) <= 5
+def test_production_takes_at_most_fifteen_steps() -> None:
     by_hand = 1 + len(blocks(PRODUCTION, "(?:toml|ini)"))  # a folder is moved, and files are edited
     assert len(steps("".join(blocks(PRODUCTION, "console")))) + by_hand <= 15
 
 
-def test_the_example_has_the_guides_view_and_policy() -> None:
-    (policy,) = blocks(EVERY_DAY, "python")
-    assert policy in (EXAMPLE / "shop" / "settings.py").read_text()
+def test_the_example_has_the_guides_view() -> None:
     (view,) = blocks(WEB_UI, "python")
     assert view in (EXAMPLE / "shop" / "urls.py").read_text()
 
@@ -68,7 +65,6 @@ class Server:
     def moved(self, text: str) -> str:
         for there, here in {
             r"(?<![\w/])/(?=(opt|etc|var)/)": f"{self.root}/",
-            r"~/": f"{self.root}/",
             r"sudo -u proj |\.venv/bin/": "",
             r"app1\.example\.org": f"127.0.0.1:{self.store}",
             r"relay\.example\.org:25": f"127.0.0.1:{self.mail.port}",
@@ -135,17 +131,8 @@ def server(tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.mark.release
-def test_the_first_section_leads_to_a_guarded_run(server: Server) -> None:
-    clients, peers = (f"http://127.0.0.1:{port}" for port in (server.store, server.peer))
-    server.run(f"export JOBGUARD_ENDPOINTS={clients} JOBGUARD_STORE_LISTEN_CLIENT_URLS={clients}")
-    server.run(f"export JOBGUARD_STORE_LISTEN_PEER_URLS={peers}")
-    server.follow("".join(blocks(TRY, "console")))
-    see_the_doctor(server.shell, "JOBGUARD_ENABLED=1 celery -A shop")
-
-
-@pytest.mark.release
 @pytest.mark.timeout(600)
-def test_the_other_sections_lead_to_an_alarm_and_djangos_login(server: Server) -> None:
+def test_the_steps_lead_to_an_alarm_and_djangos_login(server: Server) -> None:
     start_the_store, switch_on = blocks(PRODUCTION, "console")
     server.follow(start_the_store)
     shutil.rmtree(server.path("/etc/jobguard/admin"))

@@ -1,8 +1,11 @@
 """The README and the pages under docs/ name all that there is, and every link in them leads somewhere."""
 
+import os
 import re
+import subprocess
 from dataclasses import fields
 from pathlib import Path
+from unittest.mock import patch
 
 import celery.exceptions
 import click
@@ -14,6 +17,7 @@ from jobguard.jobs.policy import Policy
 from jobguard.operate.error_codes import KINDS
 from jobguard.runs.records.run import Verdict
 from jobguard.settings import Settings
+from tests.harness.pages import blocks
 from tests.harness.source_tree import ROOT, texts
 from tests.manual.links import anchors, check_links
 from tests.release import measured_version
@@ -109,6 +113,25 @@ def test_the_figures_name_the_release_that_was_measured() -> None:
     release = measured_version(ROOT)
     assert f"Measured with {release} " in (ROOT / "README.md").read_text()
     assert f"are from {release}" in (DOCS / "performance.md").read_text()
+
+
+@pytest.mark.slow
+def test_a_shell_and_docker_read_the_same_settings_from_each_env_file() -> None:
+    """`docker run --env-file` takes each line as it is, with its quotes."""
+    files = [
+        block for page in PAGES for block in blocks(page.read_text(), "ini") if block.startswith("JOBGUARD_")
+    ]
+    assert files
+    platform = {"DATABASE_URL": "postgres://shop@127.0.0.1/shop", "PATH": os.defpath}
+
+    def settings(lines: str) -> Settings:
+        variables = dict(line.split("=", 1) for line in lines.splitlines())
+        with patch.dict(os.environ, platform | variables, clear=True):
+            return Settings.from_environment()
+
+    for file in files:
+        sourced = subprocess.check_output(["sh", "-aec", f"{file}env"], env=platform, text=True)
+        assert settings(sourced) == settings(file), file
 
 
 def test_every_page_is_in_the_index() -> None:

@@ -1,4 +1,4 @@
-"""A reader follows docs/tutorial.md, on our store and on PostgreSQL, and sees what the page shows.
+"""A reader follows docs/tutorial.md, and sees what the page shows.
 
 Every command runs as it is written, also pip's. Only the ports, the folder and the job's hour are the test's.
 Output may differ in times, ids, ports and the names of the host and the user.
@@ -8,14 +8,13 @@ import os
 import pwd
 import re
 import socket
-from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
-from tests.harness import postgres, redis_program
+from tests.harness import redis_program
 from tests.harness.pages import Shell, steps
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
@@ -99,28 +98,11 @@ class Reader:
         self.shell.close()
 
 
-@pytest.fixture(params=["our store", "PostgreSQL"])
-def page(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
-    """The page, for PostgreSQL with the changes that it states."""
-    if request.param == "our store":
-        yield PAGE
-        return
-    ((replaced, change),) = re.findall(
-        r"```console\n([^`]*)```\n\n.*replace those two lines with `(.*?)`", PAGE
-    )
-    (added,) = re.findall(r"adds this line:\s`(.*?)`", PAGE)
-    with postgres.server(tmp_path) as server:
-        ours = f"guarded:{postgres.PASSWORD}@127.0.0.1:{server.port}/{server.new_database('guarded')}"
-        changed = PAGE.replace(replaced, f"$ {change.replace('USER:PASSWORD@HOST/DATABASE', ours)}\n")
-        changed = re.sub(r"app\.conf\.jobguard_endpoints = .*\n", "", changed)
-        yield changed.replace(" bash\nManual: ", f" JOBGUARD_USERNAME=guarded bash\n{added}\nManual: ")
-
-
 @pytest.mark.release
 @pytest.mark.timeout(1500)
-def test_a_reader_sees_what_the_tutorial_shows(page: str, tmp_path: Path) -> None:
+def test_a_reader_sees_what_the_tutorial_shows(tmp_path: Path) -> None:
     redis_program.program()
     with closing(Reader(tmp_path)) as reader:
-        reader.follow(page)
+        reader.follow(PAGE)
         eventually(lambda: not reader.shell.running(), 240, "the last step ends every process")
     assert (tmp_path / "tutorial" / "worker.log").read_text().count("Sent the digest to") == 2

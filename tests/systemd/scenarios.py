@@ -43,7 +43,6 @@ def shop() -> Iterator[Path]:
 def server(shop: Path, tmp_path: Path) -> Iterator[Server]:
     server = copy_of(shop, shop.with_name("server"))
     server.offer("/path/to/jobguard", "new")
-    server.offer("/path/to/former/jobguard", "former")
     try:
         server.boot()
         server.wait_for_a_run("digest", by="celery")
@@ -85,9 +84,10 @@ def test_an_upgrade_from_the_former_release_and_back(server: Server) -> None:
     server.offer("/path/to/jobguard", "former")
     go_to_production(server)
     server.run("jobguard schedules pause report --reason 'kept by both releases'")
-    server.offer("/path/to/jobguard", "new")
-    for recipe, release in (("Upgrade", "new"), ("Roll back", "former")):
-        server.recipe(OWN_STORE, recipe)
+    server.recipe(OWN_STORE, "Back up every night")
+    for release in ("new", "former"):
+        server.offer("/path/to/jobguard", release)
+        server.recipe(OWN_STORE, "Upgrade")
         (wheel,) = server.path(f"/wheels/{release}").iterdir()
         version = wheel.name.split("-")[1]
         for command in ("jobguard cluster status", "/srv/proj/.venv/bin/jobguard --version"):
@@ -101,12 +101,10 @@ def test_the_guide_and_the_recipes_on_postgresql(server: Server) -> None:
     reboot_during_a_job(server)
     server.recipe(POSTGRESQL, "Upgrade")
     server.assert_healthy()
-    server.run("rm /root/before-upgrade-*.dump")
     change_the_password(server, POSTGRESQL)
     server.check(
         "jobguard status --endpoints postgres://shop:PASSWORD@127.0.0.1/shop", "authentication failed"
     )
-    server.recipe(POSTGRESQL, "Renew the database's certificate")
 
     back_up, *steps = blocks(section(POSTGRESQL, "Back up and restore"), "console")
     server.follow(back_up)
@@ -134,11 +132,13 @@ def test_a_move_from_postgresql_to_our_own_store_and_back(server: Server) -> Non
 
 def go_to_production(server: Server, *, postgresql: bool = False) -> None:
     production = section("django.md", "Switch your services over")
+    # This project has no driver for PostgreSQL.
+    extras = "postgres,notify" if postgresql else "notify"
+    server.run(server.filled_in(f'sudo -u proj .venv/bin/pip install "/path/to/jobguard[{extras}]"'))
     if postgresql:
         create = "CREATE ROLE shop LOGIN PASSWORD 'PASSWORD'; CREATE DATABASE shop OWNER shop"
         server.run(f'echo "{create}" | sudo -u postgres psql')
         production = production.replace("After=jobguard-store", "After=postgresql")
-        production = production.replace("[notify]", "[postgres,notify]")  # this project has no driver
         server.recipe("django.md", "With PostgreSQL")
     else:
         server.recipe("django.md", "With jobguard's own store")
@@ -148,16 +148,17 @@ def go_to_production(server: Server, *, postgresql: bool = False) -> None:
     for service in ("shop-worker", "shop-beat"):  # systemctl edit wants a terminal, which `script` gives it
         server.run(f"SYSTEMD_EDITOR='cp /root/override' script -qec 'systemctl edit {service}' /dev/null")
     server.follow(*blocks(production, "console"))
+    server.check(".venv/bin/jobguard notify test --config-dir /etc/jobguard/app", "accepted")
     server.wait_until(server.subjects, "the test mail arrived")
     calls = server.path("/var/log/nginx/access.log")
     server.wait_until(lambda: "GET /ping/jobs" in calls.read_text(), "the heartbeat was called")
 
-    web_ui = section("django.md", "3. The web UI behind Django's login")
+    web_ui = section("django.md", "The web UI behind Django's login")
     server.append("/etc/jobguard/web.env", *blocks(web_ui, "ini"))
     server.follow(*blocks(web_ui, "console"))
     ask = "import urllib.request as r; print('HTTP', r.urlopen('http://127.0.0.1:8001/readyz').status)"
     server.check(f'python3 -c "{ask}" 2>&1 | tail -n 1', "HTTP 200")
-    server.recipe("django.md", "Before you start")
+    server.recipe("django.md", "Before each recipe")
     server.check("jobguard doctor", "pass  heartbeat", "pass  notify", "0 failed")
     server.assert_healthy()
 
@@ -175,10 +176,8 @@ def reboot_during_a_job(server: Server) -> None:
 
 def boot_with_a_certificate_that_the_node_cannot_read(server: Server) -> None:
     recipe = section(OWN_STORE, "Renew certificates")
-    shown = recipe.partition("`status` says:\n\n```\n")[2].partition("```")[0].splitlines()
-    assert shown
     server.run("chown root /etc/jobguard/node/node.pem")
-    assert shows(server.run("jobguard status || test $? = 1"), shown)
+    assert shows(server.run("jobguard status || test $? = 1"), ["node.pem cannot be read"])
     server.wait_for_a_mail("A certificate of node cannot be used")
 
     server.reboot()

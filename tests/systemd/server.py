@@ -186,7 +186,9 @@ class Server(Container):
 
     def assert_healthy(self) -> None:
         self.wait_for_a_run("digest")
-        self.follow(*blocks(section("django.md", "4. Every day"), "console"))
+        self.check(
+            "sudo -u proj /opt/jobguard/bin/jobguard status --config-dir /etc/jobguard/app", "All is well."
+        )
         self.assert_no_run_was_repeated()
 
     def subjects(self) -> list[str]:

@@ -10,7 +10,7 @@ from playwright.sync_api import Browser, expect
 
 from tests.harness import postgres
 from tests.harness.mailbox import mailbox
-from tests.harness.pages import Shell, blocks, shows
+from tests.harness.pages import Shell, shows
 from tests.harness.ports import free_ports
 from tests.harness.receiver import receiver
 from tests.harness.redis_broker import running as redis
@@ -19,12 +19,12 @@ from tests.harness.wheel import Environment, wheel  # noqa: F401
 from tests.manual.containers_guide import (
     ALARM,
     CHECKS,
-    PAGE,
     PROCFILE,
     RELEASE,
     REPOSITORY,
     REQUIREMENT,
     START,
+    VARIABLES,
     Team,
     append,
 )
@@ -68,7 +68,7 @@ def team(wheel: Path, tmp_path: Path) -> Iterator[Team]:  # noqa: F811
     (shop / "shop").mkdir(parents=True)
     for name, text in {"__init__": "", "celery": CELERY, "main": SITE}.items():
         (shop / "shop" / f"{name}.py").write_text(text)
-    ours = REQUIREMENT.replace(REPOSITORY, wheel.as_uri()).replace("django,", "")
+    ours = REQUIREMENT.replace(REPOSITORY, wheel.as_uri())
     theirs = "fastapi uvicorn celery[redis] psycopg2-binary flask a2wsgi honcho"
     (shop / "requirements.txt").write_text("\n".join([*theirs.split(), ours]))
     venv.install(f"--requirement={shop / 'requirements.txt'}")
@@ -89,9 +89,9 @@ def team(wheel: Path, tmp_path: Path) -> Iterator[Team]:  # noqa: F811
 
 def set_up(team: Team) -> None:
     append(team.shop / "shop" / "main.py", FASTAPI)
-    (variables,) = blocks(PAGE, "ini")
+    variables = VARIABLES
     for example, ours in {
-        "mailto://.*": team.mail.url,
+        "mailto://[^']*": team.mail.url,
         "https://shop.example.org.*": f"{team.site}/jobs/",
         "https://monitor.example.org": team.monitor.url,
     }.items():

@@ -1,12 +1,12 @@
-"""A reader pastes the README's quick start into a shell, in the folder of an app that knows no jobguard.
+"""A reader follows docs/your-project.md with our own store, for a Flask app that knows no jobguard.
 
 They get the mail and the page, release a lock with the README's two requests, and switch off again. Only the
-ports, the paths and the mail server are the test's. The slow tier's own venv stands in for the two installs.
+ports, the paths and the mail server are the test's. The slow tier's own venv stands in for the installs.
 """
 
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -19,21 +19,30 @@ from tests.harness.pages import Shell, blocks, shows, steps
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
 from tests.manual.first_switch import run_former_beat, see_the_doctor
+from tests.manual.your_project import WITH_OUR_STORE, follow, paste
 
 pytestmark = pytest.mark.timeout(900)
 
 ROOT = Path(__file__).resolve().parents[2]
 APP = """
 import os
-from celery import Celery
+from celery import Celery, Task
+from flask import Flask, current_app
 
-app = Celery("proj", broker="{broker}")
+site = Flask("shop")
+
+class InAppContext(Task):
+    def __call__(self, *args, **kwargs):
+        with site.app_context():
+            return self.run(*args, **kwargs)
+
+app = Celery("shop", broker="{broker}", task_cls=InAppContext)
 every = int(os.environ.get("EVERY", 365 * 86400))
-app.conf.beat_schedule = {{"digest": {{"task": "proj.digest", "schedule": every}}}}
+app.conf.beat_schedule = {{"digest": {{"task": "shop.digest", "schedule": every}}}}
 
 @app.task
 def digest():
-    raise ValueError("no subscribers")
+    raise ValueError(current_app.name + " has no subscribers")
 """
 
 
@@ -46,14 +55,15 @@ def inbox() -> Iterator[Mailbox]:
 @pytest.fixture
 def shell(tmp_path: Path) -> Iterator[Shell]:
     with redis_broker.running(tmp_path) as broker, closing(Shell(tmp_path)) as shell:
-        (tmp_path / "proj.py").write_text(APP.format(broker=broker.url))
+        (tmp_path / "shop.py").write_text(APP.format(broker=broker.url))
         # A busy machine must not look like an outage.
         shell.run("set -m; export JOBGUARD_SESSION_TTL=120 JOBGUARD_TIMEOUT=60")
         yield shell
 
 
 @pytest.fixture
-def readme(shell: Shell, inbox: Mailbox, tmp_path: Path) -> str:
+def localised(shell: Shell, inbox: Mailbox, tmp_path: Path) -> Callable[[str], str]:
+    """Return a function that puts the test's addresses and paths into a page."""
     store, peer, web = free_ports(3)
     shell.run(f"export JOBGUARD_STORE_LISTEN_CLIENT_URLS=http://127.0.0.1:{store}")
     shell.run(f"export JOBGUARD_STORE_LISTEN_PEER_URLS=http://127.0.0.1:{peer}")
@@ -64,17 +74,7 @@ def readme(shell: Shell, inbox: Mailbox, tmp_path: Path) -> str:
         "~/": f"{tmp_path}/",
         "/path/to/jobguard": str(ROOT),
     }
-    return re.sub(
-        "|".join(map(re.escape, ours)), lambda text: ours[text[0]], (ROOT / "README.md").read_text()
-    )
-
-
-def paste(shell: Shell, command: str, shown: list[str]) -> None:
-    if command == "jobguard status":
-        eventually(lambda: shell.says(command, shown), 240, f"`{command}` prints {shown}")
-    else:
-        code, printed = shell.run(command)
-        assert (code, shows(printed, shown)) == (0, True)
+    return lambda page: re.sub("|".join(map(re.escape, ours)), lambda text: ours[text[0]], page)
 
 
 def first_page(address: str, token: str) -> str:
@@ -108,9 +108,9 @@ def switch_off(shell: Shell, section: str) -> None:
     for job in ("' web '", "' beat '", "' worker '", "' store '"):
         shell.run(f"kill %?{job}; wait %?{job}")
     eventually(lambda: not shell.running(), 240, "every process has ended")
-    for command in re.findall(r"`([^`]+)`", section.partition("**To switch off**")[2]):
+    for command in re.findall(r"`([^`]+)`", section.partition("**To end this trial**")[2]):
         assert shell.run(command)[0] == 0
-    shell.run("celery -A proj beat --loglevel INFO > plain.log 2>&1 &")
+    shell.run("celery -A shop beat --loglevel INFO > plain.log 2>&1 &")
     eventually(
         lambda: shell.says("cat plain.log", ["celery.beat.PersistentScheduler"]), 240, "Celery's own beat"
     )
@@ -122,29 +122,28 @@ def switch_off(shell: Shell, section: str) -> None:
     ids=["in our venv", "with pip"],
 )
 def test_a_reader_gets_the_mail_and_the_page(
-    shell: Shell, readme: str, inbox: Mailbox, tmp_path: Path, installs: bool
+    shell: Shell, localised: Callable[[str], str], inbox: Mailbox, tmp_path: Path, installs: bool
 ) -> None:
     if installs:
         shell.run(f"unset PYTHONPATH; export PIP_CONSTRAINT={ROOT / 'constraints.txt'}")
-        paste(shell, "python3 -m venv venv && . venv/bin/activate && pip install 'celery[redis]'", [])
+        paste(shell, "python3 -m venv venv && . venv/bin/activate && pip install flask 'celery[redis]'", [])
     else:
         (tmp_path / "jobguard-venv").symlink_to(sys.prefix)
-    run_former_beat(shell, "EVERY=1 celery -A proj --broker memory://", until="proj.digest sent")
-    section = readme.partition("## Add it to your project")[2].partition("\n## ")[0]
-    for block in blocks(section, "console"):
-        for command, *shown in steps(block):
-            if installs or "pip install" not in command:
-                paste(shell, command, shown)
+    run_former_beat(shell, "EVERY=1 celery -A shop --broker memory://", until="shop.digest sent")
+    follow(localised(WITH_OUR_STORE), shell, tmp_path, installs=installs)
     assert inbox.subjects == ["jobguard: Test message"]
 
+    section = localised((ROOT / "docs" / "web-ui.md").read_text().partition("\n## ")[0])
+    follow(section, shell, tmp_path, installs=installs)
     ((address, print_token),) = re.findall(r"Open <(.+?)>.*?`(.+?)`", section)
     eventually(lambda: shell.says("cat web.log", [address]), 240, "the web UI listens")
     assert "All is well" in first_page(address, shell.run(print_token)[1].strip())
 
     assert (tmp_path / "celerybeat-schedule.taken-over").exists()
-    see_the_doctor(shell, "celery -A proj")
+    see_the_doctor(shell, "celery -A shop")
 
     shell.run("jobguard trigger digest")
     eventually(lambda: "jobguard: digest failed" in inbox.subjects, 240, "the alarm")
-    release_by_rest(shell, readme)
-    switch_off(shell, section)
+    assert shell.says("jobguard runs show digest", ["shop has no subscribers"])
+    release_by_rest(shell, localised((ROOT / "README.md").read_text()))
+    switch_off(shell, WITH_OUR_STORE)
