@@ -44,7 +44,7 @@ help:
 	@echo "  make docs          write docs/api.md, and build the manual in build/site"
 	@echo "  make test-slow     run the tests that start processes or take long, as CI does"
 	@echo "  make test-all      run all three tiers of tests, which takes over an hour"
-	@echo "  make release       run them all, and then build the packages in dist"
+	@echo "  make release       run them, the drills and the bounds, and build the packages in dist"
 	@echo "  make clean         remove .venv and the caches"
 	@echo ""
 	@echo "CONTRIBUTING.md has the simulations, the chaos tests and the benchmarks."
@@ -119,7 +119,7 @@ setups: all-programs
 	@$(SCRIPT) -m tests.celery.setups $(ARGS)
 
 bounds: all-programs
-	@$(BIN)/python -m tests.bounds $(ARGS)
+	@PYTEST_ADDOPTS="$(REQUIRE)" $(SCRIPT) -m tests.bounds $(ARGS)
 
 chaos: $(READY)
 	@$(BIN)/python -m tests.processes.chaos --seconds $(SECONDS) $(ARGS)
@@ -161,7 +161,7 @@ docs: $(READY)
 	@echo "The manual is in build/site. To search it, serve it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
 release: $(PACK)
-	@$(SCRIPT) -m tests.release
+	@$(SCRIPT) -m tests.release $(ARGS)
 
 screenshots: $(READY)
 	@$(BIN)/python -m tests.manual.screenshots

@@ -35,6 +35,9 @@ TESTS = (
     *CELERY_TESTS,
 )
 """These parts lean on dependencies, and several use their private names."""
+PYTEST = ("pytest", "--tier=all", "--timeout=900", "-p", "no:cacheprovider")
+SIDE_BY_SIDE = ("--numprocesses=6", "--dist=loadfile", "--no-loadscope-reorder")
+CHAOS = ("tests.celery.ledger", "--seconds=120")
 
 
 def lowest() -> Iterator[str]:
@@ -54,7 +57,8 @@ def environment(called: str) -> Path:
     python = folder / "bin" / "python"
     if not folder.exists():
         venv.create(folder, with_pip=True)
-        (folder / "debian").symlink_to(Path(sys.prefix) / "debian")  # the programs that tests compare with
+        for programs in ("debian", "helm", "bin/redis-server"):
+            (folder / programs).symlink_to(Path(sys.prefix) / programs)
     constraints = folder / "constraints.txt"
     constraints.write_text("\n".join(lowest()) if called == "lowest" else BETWEEN.get(called, ""))
     pip = [str(python), "-m", "pip", "--quiet", "--disable-pip-version-check", "install", "--upgrade"]
@@ -63,19 +67,24 @@ def environment(called: str) -> Path:
     return python
 
 
+def passes(versions: str, tests: tuple[str, ...]) -> bool:
+    click.echo(f"Installing the {versions} versions")
+    python = environment(versions)
+    usual_tests = CELERY_TESTS if versions in BETWEEN else TESTS
+    commands = [(*PYTEST, *SIDE_BY_SIDE, *(tests or usual_tests))]
+    if versions == "lowest" and not tests:
+        commands.append(CHAOS)
+    codes = [subprocess.call([python, "-m", *command], cwd=ROOT) for command in commands]
+    return not any(codes)
+
+
 @click.command()
 @click.option("--only", type=click.Choice(SETS), help="One set of versions.")
 @click.argument("tests", nargs=-1)
 def main(only: str | None, tests: tuple[str, ...]) -> None:
-    """Run TESTS, by default all that lean on dependencies."""
-    failed = []
-    for each in [only] if only else SETS:
-        click.echo(f"Installing the {each} versions")
-        pytest = [str(environment(each)), "-m", "pytest", "--tier=all", "-p", "no:cacheprovider"]
-        options = ["--numprocesses", "4", "--dist", "loadfile", "--no-loadscope-reorder"]
-        chosen = tests or (CELERY_TESTS if each in BETWEEN else TESTS)
-        if subprocess.run([*pytest, *options, *chosen], cwd=ROOT, check=False).returncode:
-            failed.append(each)
+    """Run TESTS. By default, run all that lean on dependencies, and the chaos test on the oldest Celery."""
+    chosen = [only] if only else SETS
+    failed = [versions for versions in chosen if not passes(versions, tests)]
     if failed:
         raise click.ClickException(f"tests fail with the {' and with the '.join(failed)} versions")
 

@@ -1,4 +1,7 @@
-"""`make release`: run all tiers of tests, build the last commit's wheel, sdist and chart, and check them.
+"""`make release`: run all checks, then build the last commit's wheel, sdist and chart, and check them.
+
+The checks take hours, so they come in parts. A part that has passed leaves a note in build/release, and is
+not repeated until the product or its dependencies change. The quick checks run before each build.
 
 Invariant: only committed files are packed. A checkout may also hold secrets, such as a cluster's keys.
 Invariant: the folder dist exists only if all checks have passed.
@@ -13,15 +16,44 @@ import tempfile
 import tomllib
 from pathlib import Path
 
+import click
+
+from tests.bounds import SETS
 from tests.harness import helm
 
 ROOT = Path(__file__).resolve().parents[1]
 DIST = ROOT / "dist"
+PRODUCT = ("jobguard", "store", "webui", "alembic", "examples", "pyproject.toml", "constraints.txt")
+PARTS = {
+    "slow": ("test-slow",),
+    "long": ("test-release",),
+    "setups": ("setups",),
+    "drills": ("drills",),
+    **{versions: ("bounds", f"ARGS=--only={versions}") for versions in SETS},
+}
+"""The arguments of `make` for each part."""
 
 
 def run(*command: str | Path, **variables: str) -> None:
     if subprocess.run(command, cwd=ROOT, env=os.environ | variables, check=False).returncode:
         sys.exit(f"Nothing was released, because this command failed: {' '.join(map(str, command))}")
+
+
+def make(*arguments: str) -> None:
+    # Otherwise the targets would inherit the ARGS of `make release`.
+    run("make", "ARGS=", "REQUIRE=--require-programs --require-history", *arguments)
+
+
+def run_once(part: str, root: Path) -> None:
+    """Run a part, unless it has passed with the same product."""
+    product = subprocess.check_output(["git", "ls-tree", "HEAD", *PRODUCT], cwd=root)
+    passed_with = root / "build" / "release" / part
+    if passed_with.exists() and passed_with.read_bytes() == product:
+        print(f"The part {part} has already passed. To repeat it, delete {passed_with}.", flush=True)
+        return
+    make(*PARTS[part])
+    passed_with.parent.mkdir(parents=True, exist_ok=True)
+    passed_with.write_bytes(product)
 
 
 def measured_version(root: Path) -> str:
@@ -58,12 +90,25 @@ def check(out: Path) -> None:
     run(sys.executable, "-m", "pytest", "--tier=all", "--quiet", *tests, RELEASED_WHEEL=str(wheel))
 
 
-def main() -> None:
+@click.command()
+@click.argument("parts", nargs=-1, type=click.Choice([*PARTS]))
+def main(parts: tuple[str, ...]) -> None:
+    """Run only the given parts. Without any, run all that have not passed, and build the packages."""
     shutil.rmtree(DIST, ignore_errors=True)
     if subprocess.check_output(["git", "status", "--porcelain", "--untracked-files=no"], cwd=ROOT):
         sys.exit("Commit your changes first, because the release is built from the last commit.")
+    if parts:
+        for part in parts:
+            run_once(part, ROOT)
+    else:
+        release()
+
+
+def release() -> None:
     refuse_old_figures(ROOT)
-    run("make", "check", "test-all", "drills", "docs", "REQUIRE=--require-programs --require-history")
+    make("check", "test", "docs")
+    for part in PARTS:
+        run_once(part, ROOT)
     with tempfile.TemporaryDirectory() as workplace:
         out = Path(workplace, "dist")
         build(Path(workplace, "source"), out)
