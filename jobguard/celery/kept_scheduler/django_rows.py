@@ -3,6 +3,9 @@
 The scheduler's own `schedule` will not do. It leaves out rows that are hours away, hides errors of the
 database, and misses changes that send no signal, such as `QuerySet.update`. So each reading fetches the bare
 columns of all enabled rows, and builds entries only for the rows that differ from the last reading.
+
+The less CPU time a reading takes, the sooner the next one comes. So an unchanged table costs little more than
+its query.
 """
 
 import sys
@@ -25,8 +28,9 @@ _CHANGED_BY_RUNS = ("last_run_at", "total_run_count", "date_changed")
 # SQLite may allow no more than 999 parameters in a query.
 _BY_NAME_MAX = 500
 
-# The first tuple has the columns that define a job, and the second its last run and its count of runs.
-_Columns = tuple[tuple[Any, ...], tuple[Any, ...]]
+# A row has its name, its last run and its count of runs, and then the columns that define a job.
+_Columns = tuple[Any, ...]
+_NAME, _LAST_RUN, _RUN_COUNT, _DEFINITION = range(4)
 
 
 def with_all_rows(kind: Any) -> Any:
@@ -92,6 +96,7 @@ class DjangoRows(AnyScheduler):
         # These are the ids of the planned rows, by their present and former names.
         self._ids: dict[str, str] = {}
         self._stamp: Any = None
+        self._expiring: list[Row] = []
 
     def has_changed(self) -> bool:
         return bool(self.scheduler.Changes.last_change() != self._stamp)
@@ -106,18 +111,29 @@ class DjangoRows(AnyScheduler):
         stamp = self.scheduler.Changes.last_change()
         columns = self._read_columns()
         now = datetime.now(UTC)
-        last = self._last
         reading = Reading(disabled=self._disabled_names(), stale_policies=self._stale(columns))
+        if columns == self._columns and not any(_has_expired(row, now) for row in self._expiring):
+            reading = replace(reading, jobs=self._last.jobs, unsent=self._last.unsent)
+        else:
+            self._fill(reading, columns, now)
+        self._stamp = stamp
+        self._last = reading
+        return reading
+
+    def _fill(self, reading: Reading, columns: dict[str, _Columns], now: datetime) -> None:
+        """Put each row's job into `reading`, or the reason why it has none."""
+        last = self._last
         stale = set()
         rewritten = set()
-        for name, (values, runs) in columns.items():
+        for name, new in columns.items():
             job = last.jobs.get(name)
-            old_values, old_runs = self._columns.get(name, ((), runs))
+            old = self._columns.get(name, new[:_DEFINITION])
             # If only the last run has changed, a person has rewritten it. Counting a run changes the count
             # too, and so does saving a row that was loaded before that.
-            if runs[0] != old_runs[0] and runs[1] == old_runs[1]:
+            if new[_LAST_RUN] != old[_LAST_RUN] and new[_RUN_COUNT] == old[_RUN_COUNT]:
                 rewritten.add(name)
-            if values != old_values or name in rewritten or (job and job.row and _has_expired(job.row, now)):
+            is_edited = new[_DEFINITION:] != old[_DEFINITION:] or name in rewritten
+            if is_edited or (job and job.row and _has_expired(job.row, now)):
                 stale.add(name)
             elif job:
                 reading.jobs[name] = job
@@ -132,9 +148,7 @@ class DjangoRows(AnyScheduler):
         ids = {name: job.row.id for name, job in reading.jobs.items() if job.row}
         planned = set(ids.values())
         self._ids = {name: id for name, id in self._ids.items() if id in planned} | ids
-        self._stamp = stamp
-        self._last = reading
-        return reading
+        self._expiring = [job.row for job in reading.jobs.values() if job.row and job.row.until]
 
     def _read_columns(self, **only: str) -> dict[str, _Columns]:
         """Return the columns of each enabled row, by name, as the database driver gives it."""
@@ -146,7 +160,7 @@ class DjangoRows(AnyScheduler):
         )
         compiler = query.query.get_compiler(query.db)
         # Read the raw values, because Django's conversion of each would take most of the time.
-        return {row[0]: (tuple(row[3:]), tuple(row[1:3])) for part in compiler.execute_sql() for row in part}
+        return {row[_NAME]: tuple(row) for part in compiler.execute_sql() for row in part}
 
     def _disabled_names(self) -> frozenset[str]:
         # One-off rows are left out, because disabled ones pile up.
@@ -226,8 +240,8 @@ class DjangoRows(AnyScheduler):
             counts = {"last_run_at": moment, "total_run_count": models.F("total_run_count") + 1}
             if rows.filter(uncounted).update(**counts) and name in self._columns:
                 # Note the new counts, so that the next reading does not take them for an edit.
-                for _, runs in self._read_columns(name=name).values():
-                    self._columns[name] = self._columns[name][0], runs
+                for counted in self._read_columns(name=name).values():
+                    self._columns[name] = counted[:_DEFINITION] + self._columns[name][_DEFINITION:]
         if once:
             for model in self._models([name]):
                 # This call disables the one-off row, which has run now.
@@ -242,9 +256,8 @@ class DjangoRows(AnyScheduler):
 def _column_names(model: Any) -> Iterator[str]:
     for column in model._meta.concrete_fields:
         if column.name in _SCHEDULE_TABLES and column.is_relation:
-            yield from (
-                f"{column.name}__{field.name}" for field in column.related_model._meta.concrete_fields
-            )
+            fields = column.related_model._meta.concrete_fields
+            yield from (f"{column.name}__{field.name}" for field in fields if not field.primary_key)
         elif column.name not in (*_CHANGED_BY_RUNS, "name"):
             yield column.attname
 
