@@ -69,7 +69,7 @@ def localised(shell: Shell, inbox: Mailbox, tmp_path: Path) -> Callable[[str], s
     shell.run(f"export JOBGUARD_STORE_LISTEN_PEER_URLS=http://127.0.0.1:{peer}")
     ours = {
         ":2379": f":{store}",
-        ":8008": f":{web}",
+        ":8000": f":{web}",
         "relay.example.org:25": f"127.0.0.1:{inbox.port}",
         "~/": f"{tmp_path}/",
         "/path/to/jobguard": str(ROOT),

@@ -100,7 +100,7 @@ def test_the_chart_passes_pod_security_restricted(server: ApiServer, maintenance
 def test_the_manuals_admin_pod_passes_pod_security_restricted(server: ApiServer) -> None:
     page = (ROOT / "docs" / "production.md").read_text()
     (command,) = re.findall(r"^\$ kubectl (run .*?)\n\$", page, re.MULTILINE | re.DOTALL)
-    started = server.kubectl(*shlex.split(command))
+    started = server.kubectl(*shlex.split(command.replace("\\\n", "")))
     assert started.returncode == 0, started.stderr
     (container,) = server.http.request("GET", "/api/v1/namespaces/default/pods/admin").json()["spec"][
         "containers"
