@@ -131,20 +131,9 @@ def survey(client: Client) -> Survey:
     release = _etcd_release(client)
     leader_id = _agreed_leader([answer for member, answer in answered if not member.isLearner])
     serves = False
-    led = [answer for answer in heard if answer.leader]
-    # Too few members may name a leader only because they are slow, or because of the user's rights or their
-    # addresses. So try a read. Skip it if every member that answered has no leader, because it would only
-    # wait.
-    if not leader_id and (led or not heard):
-        serves = _quorum_answers(client)
-        leader_id = int(led[0].leader) if led and serves else 0
-    offsets = [offset for answer in heard if (offset := _clock_offset(answer)) is not None]
-    majority = _Majority(
-        leader_id,
-        applied_index=max((int(answer.raftAppliedIndex) for answer in heard), default=0),
-        clock_offset=majority_offset(offsets or [0.0]),
-        copying={id for answer in heard for id in (answer.jobguard_node or NodeReport()).copying_members},
-    )
+    if not leader_id:
+        leader_id, serves = _leader_by_read(client, heard)
+    majority = _majority(leader_id, heard)
     members = [_member(member, answer, majority, release) for member, answer in answered]
     return Survey(
         members=sorted(members, key=lambda member: (member.name, member.id)),
@@ -242,6 +231,19 @@ def _of_one_cluster(
     return kept, sorted(strays)
 
 
+def _leader_by_read(client: Client, heard: Sequence[StatusResponse]) -> tuple[int, bool]:
+    """Try a read. Return the leader's id, or 0 if it is unknown, and whether the store serves.
+
+    Too few members may name a leader only because they are slow, or because of the user's rights or their
+    addresses. If every member that answered has no leader, the read is skipped, because it would only wait.
+    """
+    leader_id = next((int(answer.leader) for answer in heard if answer.leader), 0)
+    all_lack_a_leader = heard and not leader_id
+    if all_lack_a_leader or not _quorum_answers(client):
+        return 0, False
+    return leader_id, True
+
+
 def _quorum_answers(client: Client) -> bool:
     try:
         client.at(client.urls, timeout=min(client.timeout, 3 * MEMBER_ANSWER_S)).get(client.key(""))
@@ -287,6 +289,16 @@ class _Majority:
     applied_index: int
     clock_offset: float
     copying: set[str]
+
+
+def _majority(leader_id: int, heard: Sequence[StatusResponse]) -> _Majority:
+    offsets = [offset for answer in heard if (offset := _clock_offset(answer)) is not None]
+    return _Majority(
+        leader_id,
+        applied_index=max((int(answer.raftAppliedIndex) for answer in heard), default=0),
+        clock_offset=majority_offset(offsets or [0.0]),
+        copying={id for answer in heard for id in (answer.jobguard_node or NodeReport()).copying_members},
+    )
 
 
 def _member(listed: WireMember, answer: Answer, majority: _Majority, release: str) -> Member:
