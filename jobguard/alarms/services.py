@@ -31,10 +31,11 @@ _TITLE_MARKUP = 16
 # Teams takes 28 kB, and JSON needs up to six bytes for a letter.
 _TEAMS_ROOM = 4000
 
-_ANSWER_S = (30.0, 1800.0)
+_ANSWER_S = (30.0, 120.0)
 """The shortest and the longest wait for an answer. In between, it is four times what the last try took.
 
 A service may show a message long before it answers, so each try that is given up may be one more copy.
+But a connection may still hang when the service is back, and all later alarms wait behind it.
 """
 
 UNUSABLE = "Apprise cannot use its URL, and `apprise --dry-run -vv URL` says why"
