@@ -187,6 +187,7 @@ class Outbox(Generic[Item]):
             at=stored.at,
             error=failure.error,
             is_dead=is_dead,
+            is_unusable=stored.is_unusable,
             waiting=some_of(titles[:_TITLES_NAMED], len(titles)),
         )
         write(self._client, fence, put_op(key, encode(receipt)))

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from jobguard import observe
-from jobguard.alarms import outbox
+from jobguard.alarms import notify, outbox
 from jobguard.cli.notify import send_test
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Receipt
@@ -110,6 +110,19 @@ def test_an_unusable_url_is_reported_before_an_alarm_needs_it_and_until_it_is_co
     corrected = desk.sender(notify=(chat_url(service), f"billing={chat_url(service)}"))
     work(corrected, corrected)
     assert titles(service) == [DEAD, f"Recovered: {DEAD}"]
+
+
+def test_a_corrected_url_gets_its_ten_minutes_however_the_former_sender_has_worded_its_error(
+    desk: Desk, service: Receiver, broken: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    beat = desk.sender(notify=(chat_url(service), "billing=mmost://"))
+    work(beat, beat)
+    beat.close()
+    monkeypatch.setattr(notify, "UNUSABLE", "a later release has other words")
+    broken.status = 503
+    work(desk.sender(notify=(chat_url(service), f"billing={chat_url(broken)}")))
+    corrected = observe.overview(desk.client).alarms.receivers[1]
+    assert (corrected.error, corrected.is_dead) == ("it answered 503", False)
 
 
 def test_a_test_message_fails_only_for_the_unusable_url(desk: Desk, service: Receiver) -> None:

@@ -18,7 +18,8 @@ class AlarmReceiver(msgspec.Struct, frozen=True, kw_only=True):
     """The webhook, or a service of `jobguard_notify`, which is named after the scheme of its URL.
 
     `sender` is the elected process. If the receiver is not accepting alarms, `error` says why, and `waiting`
-    names its messages. It `is_dead` after a final answer, or after ten minutes.
+    names its messages. It `is_dead` after a final answer, or after ten minutes. It `is_unusable` if Apprise
+    cannot use its URL.
     """
 
     name: str
@@ -28,6 +29,7 @@ class AlarmReceiver(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     waiting: str = ""
     is_dead: bool = False
+    is_unusable: bool = False
 
 
 class Alarms(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +62,7 @@ def alarms(client: Client, *, stale: bool = False) -> Alarms:
             error=failing[name].error if name in failing else "",
             waiting=failing[name].waiting if name in failing else "",
             is_dead=name in failing and failing[name].is_dead,
+            is_unusable=name in failing and failing[name].is_unusable,
         )
         for sender in (notify, None if older_beat else webhook)
         if sender

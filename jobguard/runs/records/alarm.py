@@ -97,12 +97,14 @@ class Receipt(Record, frozen=True, kw_only=True):
     under the key heartbeat says when `jobguard_heartbeat` was last called.
 
     - `is_dead`: the failure is final, or has lasted long enough to report it to the other receivers.
+    - `is_unusable`: Apprise cannot use the URL, so a sender with a corrected URL deletes the record.
     - `waiting` has the titles of the messages that waited at the last try.
     """
 
     at: datetime
     error: str = ""
     is_dead: bool = False
+    is_unusable: bool = False
     waiting: str = ""
 
 
