@@ -17,10 +17,10 @@ from jobguard.etcd.isolation import CLUSTER_ID
 from jobguard.runs.checkpoints import Position
 from jobguard.runs.keys import Occurrence, run_key
 from jobguard.testing.isolation import is_active
-from jobguard.testing.store import FIRST_TOKEN, the_store
+from jobguard.testing.store import the_store
 
 # As with a real store, a later run has a larger token.
-_tokens = itertools.count(FIRST_TOKEN)
+_tokens = itertools.count(1)
 
 
 @dataclass

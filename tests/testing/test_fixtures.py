@@ -74,6 +74,11 @@ def test_a_later_run_has_a_larger_token() -> None:
     assert second.fencing_token > first.fencing_token
 
 
+def test_without_isolation_a_fake_token_fits_an_integer_column() -> None:
+    with fake_run() as run:
+        assert run.fencing_token < 2**31
+
+
 @pytest.mark.slow
 def test_a_node_imports_little_to_start() -> None:
     """Imports are most of its start. It needs about 530 modules."""
