@@ -73,11 +73,11 @@ _IN_TEXT = re.compile(
     rf"{_NAMED}(?s:{_QUOTED}|(?!{_ENDS_WORD}){_UNCLOSED}|{_BARE})", re.IGNORECASE | re.VERBOSE
 )
 # In a command's output, one stray quote must not hide all later lines. So a secret spans lines only up to a
-# quote that ends a word. Without one, it ends with its line, or with the lines of base64 that follow.
+# quote that begins no word or path. Without one, it ends with its line, or with the base64 lines that follow.
 _QUOTED_IN_LINE = r""" "[^"\\\n]*(?:\\.[^"\\\n]*)*" | '[^'\\\n]*(?:\\.[^'\\\n]*)*' """
 _BASE64_LINES = r"(?:\s+[\w+/=-]{20,}(?![^\r\n]))+(?:\s+[\w+/=-]+(?![^\r\n]))?"
 _IN_OUTPUT = re.compile(
-    rf"""{_NAMED}(?:{_QUOTED_IN_LINE} | (?s:{_QUOTED})(?![^\s,;.:&|)\]}}>])
+    rf"""{_NAMED}(?:{_QUOTED_IN_LINE} | (?s:{_QUOTED})(?![\w/])
     | (?:["'](?=[\r\n]) | (?!{_ENDS_WORD})["'].*)(?:{_BASE64_LINES})? | {_BARE})""",
     re.IGNORECASE | re.VERBOSE,
 )

@@ -118,3 +118,8 @@ def test_a_stray_quote_hides_none_of_a_commands_later_lines(start: str, last: st
 )
 def test_a_commands_output_uncovers_no_secret_beside_another(printed: str) -> None:
     assert "Z" not in masked_output(printed)
+
+
+@pytest.mark.parametrize("after", ['" failed', "\x1b[0m", "</p>", "`"])
+def test_a_secret_of_several_lines_is_masked_within_quotes_colours_and_markup(after: str) -> None:
+    assert masked_output(f"secret='Z\nZ Z'{after}") == masked("secret=Z") + after
