@@ -6,8 +6,8 @@ The leader may plan another release's schedule. Say that green's beat has led fo
 removed. Blue's beat started earlier, so it keeps sending green's jobs. It reports those that differ.
 
 Beats also differ during each deploy that adds or removes a job. So an entry is reported only after ten
-minutes, or when it has been due ten times. Times are not compared, because some applications draw them in
-each process.
+minutes, or when it has been due ten times. Times and arguments are not compared, because some applications
+compute them in each process.
 """
 
 from collections.abc import Container, Mapping
@@ -76,12 +76,12 @@ class OwnEntriesReport:
 
 
 def _differs(own: ScheduledJob | None, planned: ScheduledJob | None) -> bool:
-    """Whether only one of two releases has a job, or they call it differently."""
+    """Whether only one of two releases has a job, or its task differs."""
     if planned is None:
         return True
     if planned.stored is None or planned.stored.made_at_run_time:
         return False
-    return own is None or not planned.stored.calls_the_same(own.definition(planned.stored.since, 0))
+    return own is None or own.task != planned.task
 
 
 def _too_long(job: ScheduledJob, since: datetime) -> datetime:

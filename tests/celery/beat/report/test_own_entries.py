@@ -56,7 +56,7 @@ def calling(name: str, *args: str, every_s: int = 86400) -> ScheduledJob:
 
 
 BLUE = [calling("shared"), calling("blue"), calling("mail", "old")]
-GREEN = [calling("shared"), calling("green"), calling("mail", "new")]
+GREEN = [calling("shared"), calling("green"), replace(calling("mail"), task="mail.new")]
 
 
 def after_green(
@@ -96,3 +96,7 @@ def test_an_old_leader_may_plan_the_new_schedule_during_a_deploy(stage: Stage, o
 
 def test_a_beat_of_the_same_code_may_have_drawn_other_times(stage: Stage, own: Client) -> None:
     assert after_green(stage, own, [calling("shared", every_s=86000), *BLUE[1:]]) == []
+
+
+def test_a_beat_of_the_same_code_may_have_computed_other_arguments(stage: Stage, own: Client) -> None:
+    assert after_green(stage, own, [calling("shared", "its own host"), *BLUE[1:]]) == []
