@@ -11,9 +11,9 @@ Invariant: the event loop only calls `note`, which appends to a bounded queue. N
 
 import time
 from collections import deque
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from jobguard.celery.compat import Request
 from jobguard.celery.worker.shared import Shared
@@ -31,6 +31,7 @@ _READ_AGAIN_S = 600.0
 _JOBS_A_ROUND = 10
 _ARRIVALS_KEPT = 40
 _BEATS_KEPT = 10
+_CROWDED_WITHIN = timedelta(minutes=10)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +57,15 @@ def including(known: Arrivals, new: Iterable[Arrival], times: Times) -> Arrivals
         if keeps_to(times, [arrival.at for arrival in latest if arrival.origin == origin]):
             beats.append(origin)
     return Arrivals(latest=latest, beats=tuple(beats[-_BEATS_KEPT:]))
+
+
+def _is_crowded(known: Arrivals, now: datetime) -> bool:
+    """Whether recent calls of the application fill the record.
+
+    A site may send a job's call after each order. Each worker would then rewrite the record in each round.
+    """
+    calls = [arrival for arrival in known.latest if arrival.origin not in known.beats]
+    return len(calls) >= _ARRIVALS_KEPT and now - calls[0].at < _CROWDED_WITHIN
 
 
 class UnmarkedBeats:
@@ -125,13 +135,16 @@ class UnmarkedBeats:
             ]
         return messages
 
-    def _store(self, job: _Watched, new: Iterable[Arrival], lease: int) -> bool:
+    def _store(self, job: _Watched, new: Sequence[Arrival], lease: int) -> bool:
         """Add arrivals to the job's record, and learn its beats. False if another worker wrote first."""
         client = self._shared.client
         key = self._shared.keys.arrivals(job.name)
         kv = client.get(key)
-        record = including(first_readable([kv], Arrivals) or Arrivals(), new, job.times)
+        known = first_readable([kv], Arrivals) or Arrivals()
+        record = known if _is_crowded(known, new[-1].at) else including(known, new, job.times)
         self._beats.extend(set(record.beats).difference(self._beats))
+        if record == known:
+            return True
         unchanged = compare_mod(key, kv.mod_revision if kv else 0)
         return client.txn([unchanged], [put_op(key, encode(record), lease)]).succeeded
 

@@ -139,3 +139,13 @@ def test_random_calls_are_never_reported(workers: Workers, a_second: float, call
     workers.receive(accumulate(chance.expovariate(a_second) for _ in range(calls)))
     assert workers.client.get(workers.keys.arrivals("digest")), "the calls were compared with the schedule"
     assert not workers.client.prefix(workers.keys.prefix("other-beats")).kvs
+
+
+def test_a_crowd_of_calls_causes_few_writes_and_hides_no_later_beat(workers: Workers) -> None:
+    key = workers.keys.arrivals("digest")
+    workers.receive(range(1, 41), origin="gen7@web")
+    full = workers.client.get(key)
+    workers.receive(range(50, 600, 50), origin="gen7@web")
+    assert workers.client.get(key) == full
+    workers.receive(600 + second for second in EACH_MINUTE)
+    assert [beat.pid for beat in workers.reported()] == [4121]
