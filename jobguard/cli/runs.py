@@ -224,7 +224,7 @@ def again(
     verdict: tuple[str, ...],
     **filters: Any,
 ) -> None:
-    """Rerun runs that did not succeed.
+    """Repeat runs that did not succeed.
 
     With JOB, its latest run starts again, or the run that was due at DUE. Without JOB, this covers every job
     whose latest run did not succeed, 200 at a time. They are only listed until you --confirm their number.
