@@ -1,4 +1,4 @@
-"""Check on real processes that a person is told when jobs stop: `make drills`."""
+"""Check on real processes that a person is told when jobs stop, and not on an ordinary day: `make drills`."""
 
 import multiprocessing
 import os
@@ -10,22 +10,29 @@ from pathlib import Path
 
 import click
 
+from tests.drills.day.play import DAYS
 from tests.drills.report import passes
 from tests.drills.table import DRILLS
 from tests.harness import folders, redis_program, releases
 
+# The days come first, because they take longest.
+_NAMES = [*DAYS, *DRILLS]
 
-@click.command(epilog=f"The drills: {', '.join(DRILLS)}.")
+
+@click.command(epilog=f"The drills: {', '.join(_NAMES)}.")
 @click.argument("words", nargs=-1)
 @click.option("--release", metavar="COMMIT", help="Drill that build instead of this one.")
 @click.option("--side-by-side", type=click.IntRange(1), default=15, show_default=True)
 @click.option("--keep", is_flag=True, help="Keep the logs even if all drills pass.")
 def main(words: tuple[str, ...], release: str | None, side_by_side: int, keep: bool) -> None:
-    """Play the drills that have one of the WORDS in their names, or all. Each takes about eight minutes."""
+    """Play the drills that have one of the WORDS in their names, or all.
+
+    A fault or an upgrade takes about eight minutes, and an ordinary day 25.
+    """
     for word in words:
-        if not any(word in name for name in DRILLS):
+        if not any(word in name for name in _NAMES):
             raise click.UsageError(f"No drill has {word!r} in its name.")
-    names = [name for name in DRILLS if not words or any(word in name for word in words)]
+    names = [name for name in _NAMES if not words or any(word in name for word in words)]
     redis_program.program()
     if release:
         releases.build(release)

@@ -3,12 +3,13 @@
 import json
 import os
 import time
+from dataclasses import asdict
 from pathlib import Path
 
 from celery import Celery
 
 import jobguard
-from tests.drills.record import JOBS, PERIOD_S, Switch
+from tests.drills.record import BY_HAND, JOBS, PERIOD_S, Entry, Switch
 
 FOLDER = Path(os.environ["DRILL_FOLDER"])
 
@@ -19,17 +20,21 @@ if not (FOLDER / Switch.EMPTY_SCHEDULE).exists():
 
 
 @app.task(name="work")
-def work() -> None:
-    _note("starts")
+def work(argument: str = "") -> None:
+    _note("starts", argument)
     while (FOLDER / Switch.TASKS_HANG).exists():
         time.sleep(0.5)
     if (FOLDER / Switch.ONE_JOB_FAILS).exists() and jobguard.current().job == JOBS[0]:
         raise ConnectionError("the bank does not answer")
-    _note("successes")
+    _note("successes", argument)
 
 
-def _note(page: str) -> None:
-    run = jobguard.current()
-    entry = {"job": run.job, "planned": run.nominal_time.timestamp(), "at": time.time()}
+def _note(page: str, argument: str) -> None:
+    try:
+        run = jobguard.current()
+        job, planned = run.job, run.nominal_time.timestamp()
+    except jobguard.NotGuarded:
+        job, planned = BY_HAND, time.time()
+    entry = Entry(job, planned, time.time(), argument, build=str(Path(jobguard.__file__).parents[1]))
     with (FOLDER / page).open("a") as ledger:
-        ledger.write(json.dumps(entry) + "\n")
+        ledger.write(json.dumps(asdict(entry)) + "\n")

@@ -14,8 +14,7 @@ from tests.drills.site import Site
 from tests.harness.actors import Actor
 from tests.harness.patience import PATIENCE_S
 from tests.harness.postgres import Postgres
-from tests.harness.redis_broker import is_running
-from tests.harness.stores import Node, eventually, leader_of
+from tests.harness.stores import Node, leader_of
 from tests.harness.strace import SYNCS, trace_calls
 
 Lasting = AbstractContextManager[None]
@@ -183,16 +182,9 @@ def one_job_fails(site: Site) -> Lasting:
 @contextmanager
 def schedule_emptied(site: Site) -> Iterator[None]:
     with _switched(site, Switch.EMPTY_SCHEDULE):
-        _restart(site.beat)
+        site.beat.restart()
         yield
-    _restart(site.beat)
-
-
-def _restart(actor: Actor) -> None:
-    actor.send(signal.SIGTERM)
-    eventually(lambda: not is_running(actor.pid), PATIENCE_S, f"the end of the {actor.name}")
-    actor.kill()
-    actor.ensure()
+    site.beat.restart()
 
 
 @contextmanager

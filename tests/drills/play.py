@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.drills.judge import TOLD_WITHIN_S, has_open_alarm
 from tests.drills.record import JOBS, PERIOD_S, Harm, Look, Record, Span
-from tests.drills.site import Site
+from tests.drills.site import Layout, Site
 from tests.drills.table import DRILLS, Drill
 
 _BRIEF_S = 10
@@ -23,15 +23,8 @@ _AFTERMATH_S = 50
 
 def play(name: str, folder: Path, release: str | None) -> Record:
     drill = DRILLS[name]
-    folder.mkdir(parents=True)
     with ExitStack() as stack:
-        # A site needs the CPU mainly while it starts, so only one starts at a time.
-        with folder.with_name("starting").open("w") as turn:
-            fcntl.flock(turn, fcntl.LOCK_EX)
-            site = Site(drill.layout, folder, release, stack)
-            _wait(lambda: bool(site.heartbeats()), time.time() + _START_S)
-        has_started = _wait(lambda: _works(site, 0) and site.is_scraped(), time.time() + _START_S)
-        assert has_started, "the site did not work before the fault"
+        site = working_site(drill.layout, folder, release, stack)
         brief = _brief_fault(drill, site)
         lasting, looks = _lasting_fault(drill, site)
         return Record(
@@ -45,6 +38,18 @@ def play(name: str, folder: Path, release: str | None) -> Record:
             heartbeats=site.heartbeats(),
             looks=[*looks, site.look()],
         )
+
+
+def working_site(layout: Layout, folder: Path, release: str | None, stack: ExitStack) -> Site:
+    folder.mkdir(parents=True)
+    # A site needs the CPU mainly while it starts, so only one starts at a time.
+    with folder.with_name("starting").open("w") as turn:
+        fcntl.flock(turn, fcntl.LOCK_EX)
+        site = Site(layout, folder, release, stack)
+        _wait(lambda: bool(site.heartbeats()), time.time() + _START_S)
+    has_started = _wait(lambda: _works(site, 0) and site.is_scraped(), time.time() + _START_S)
+    assert has_started, "the site did not work after its start"
+    return site
 
 
 def _brief_fault(drill: Drill, site: Site) -> Span:
@@ -93,7 +98,7 @@ def _works(site: Site, since: float) -> bool:
 
 
 def _jobs_succeed(site: Site, since: float) -> bool:
-    return {run.job for run in site.ledger("successes") if run.at > since} == {*JOBS}
+    return {run.job for run in site.ledger("successes") if run.at > since} >= {*JOBS}
 
 
 def _wait(condition: Callable[[], bool], deadline: float) -> bool:

@@ -8,6 +8,8 @@ from enum import Enum, StrEnum
 
 JOBS = ("invoices", "reminders")
 PERIOD_S = 20
+BY_HAND = "by hand"
+"""The ledger has this in place of a job, for a call that no beat has sent."""
 
 
 class Switch(StrEnum):
@@ -28,11 +30,13 @@ class Harm(Enum):
 
 @dataclass(frozen=True)
 class Entry:
-    """A line of the ledger."""
+    """A line of the ledger. `build` is the folder from which the worker has imported jobguard."""
 
     job: str
     planned: float
     at: float
+    argument: str = ""
+    build: str = ""
 
 
 @dataclass(frozen=True)

@@ -14,13 +14,16 @@ class Actor:
     """A program in a process group of its own. `ensure` starts it, unless it is running."""
 
     def __init__(self, name: str, command: Sequence[str], environment: dict[str, str], log: Path) -> None:
-        self.name, self._command, self._environment, self._log = name, command, environment, log
+        self.name = name
+        self.environment = environment
+        self._command = command
+        self._log = log
         self._process: forked.Process | None = None
 
     def ensure(self) -> None:
         if self._process is None or self._process.poll() is not None:
             with self._log.open("ab") as log:
-                self._process = forked.start(self._command, log, self._environment, own_group=True)
+                self._process = forked.start(self._command, log, self.environment, own_group=True)
 
     @property
     def pid(self) -> int:
@@ -38,6 +41,16 @@ class Actor:
         for pid in [self.pid, *(self.children() if children else [])]:
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
+
+    def restart(self) -> None:
+        """Let the program shut down in good order, and start it again with its present `environment`."""
+        assert self._process is not None
+        self._process.terminate()
+        self._process.wait(PATIENCE_S)
+        self.ensure()
+
+    def said(self) -> str:
+        return self._log.read_text(errors="replace")
 
     def kill(self) -> None:
         if self._process is not None:

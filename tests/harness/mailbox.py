@@ -1,5 +1,6 @@
 """A real SMTP server on loopback."""
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -16,6 +17,9 @@ class Mailbox:
     port: int
     mails: list[Any] = field(default_factory=list)
     unknown: set[str] = field(default_factory=set)  # addresses that it rejects
+    # It defers all mail for this long after the first try.
+    greylists_s: float = 0.0
+    deferred_at: list[float] = field(default_factory=list)
 
     @property
     def url(self) -> str:
@@ -29,6 +33,10 @@ class Mailbox:
     async def handle_RCPT(self, server: object, session: object, envelope: Any, to: str, _: object) -> str:
         if to in self.unknown:
             return "550 No such user"
+        now = time.monotonic()
+        if now - min(self.deferred_at, default=now) < self.greylists_s:
+            self.deferred_at.append(now)
+            return "450 Greylisted, try again later"
         envelope.rcpt_tos.append(to)
         return "250 OK"
 
