@@ -119,7 +119,7 @@ setups: all-programs
 	@$(SCRIPT) -m tests.celery.setups $(ARGS)
 
 bounds: all-programs
-	@PYTEST_ADDOPTS="$(REQUIRE)" $(SCRIPT) -m tests.bounds $(ARGS)
+	@$(SCRIPT) -m tests.bounds $(addprefix --pytest=,$(REQUIRE)) $(ARGS)
 
 chaos: $(READY)
 	@$(BIN)/python -m tests.processes.chaos --seconds $(SECONDS) $(ARGS)

@@ -67,11 +67,11 @@ def environment(called: str) -> Path:
     return python
 
 
-def passes(versions: str, tests: tuple[str, ...]) -> bool:
+def passes(versions: str, options: tuple[str, ...], tests: tuple[str, ...]) -> bool:
     click.echo(f"Installing the {versions} versions")
     python = environment(versions)
     usual_tests = CELERY_TESTS if versions in BETWEEN else TESTS
-    commands = [(*PYTEST, *SIDE_BY_SIDE, *(tests or usual_tests))]
+    commands = [(*PYTEST, *SIDE_BY_SIDE, *options, *(tests or usual_tests))]
     if versions == "lowest" and not tests:
         commands.append(CHAOS)
     codes = [subprocess.call([python, "-m", *command], cwd=ROOT) for command in commands]
@@ -80,11 +80,12 @@ def passes(versions: str, tests: tuple[str, ...]) -> bool:
 
 @click.command()
 @click.option("--only", type=click.Choice(SETS), help="One set of versions.")
+@click.option("--pytest", "options", multiple=True, help="An option for pytest.")
 @click.argument("tests", nargs=-1)
-def main(only: str | None, tests: tuple[str, ...]) -> None:
+def main(only: str | None, options: tuple[str, ...], tests: tuple[str, ...]) -> None:
     """Run TESTS. By default, run all that lean on dependencies, and the chaos test on the oldest Celery."""
     chosen = [only] if only else SETS
-    failed = [versions for versions in chosen if not passes(versions, tests)]
+    failed = [versions for versions in chosen if not passes(versions, options, tests)]
     if failed:
         raise click.ClickException(f"tests fail with the {' and with the '.join(failed)} versions")
 

@@ -135,6 +135,8 @@ def test_jobs_in_a_shared_job_store_get_the_anchor_and_stay_apschedulers_own(
     before.start(paused=True)
     before.add_job(work, "interval", weeks=520, id="old")
     before.add_job(work, args=["one-off"], misfire_grace_time=600)
+    # APScheduler may otherwise start the due job while it shuts down.
+    before.remove_jobstore("default")
     before.shutdown()
     for _ in range(2):
         scheduler = processes.new(jobstores={"default": SQLAlchemyJobStore(url)})

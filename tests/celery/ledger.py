@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+import kombu
 import redis
 
 from jobguard import schedules
@@ -258,6 +259,10 @@ class Trouble:
         (self.broker.kill if self.dice.random() < 0.5 else self.broker.stop)()
         time.sleep(self.dice.uniform(0, 1))
         self.broker.start()
+        if kombu.VERSION < (5, 4):
+            # With this kombu, even a plain worker may stop consuming after it has reconnected to Redis.
+            for host in self.hosts:
+                host.worker.send(signal.SIGKILL)
         return "restart broker"
 
     def _kill_store_leader(self) -> str:

@@ -45,7 +45,10 @@ class DjangoTable:
 
         database = {"ENGINE": "django.db.backends.sqlite3", "NAME": DATABASE}
         settings.configure(
-            INSTALLED_APPS=["django_celery_beat"], DATABASES={"default": database}, TIME_ZONE="UTC"
+            USE_TZ=True,
+            INSTALLED_APPS=["django_celery_beat"],
+            DATABASES={"default": database},
+            TIME_ZONE="UTC",
         )
         django.setup()
         call_command("migrate", verbosity=0)
@@ -99,6 +102,7 @@ class TenantTables(DjangoTable):
             "tests.celery.kept_scheduler",
         ]
         settings.configure(
+            USE_TZ=True,
             DATABASES={"default": {"ENGINE": "django_tenants.postgresql_backend", **where}},
             DATABASE_ROUTERS=["django_tenants.routers.TenantSyncRouter"],
             INSTALLED_APPS=apps,

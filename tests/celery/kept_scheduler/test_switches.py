@@ -8,10 +8,11 @@ import json
 import os
 import shutil
 import signal
+import sqlite3
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from itertools import product
 from pathlib import Path
@@ -141,12 +142,16 @@ def team(
         settings = {"timezone": "Asia/Tokyo", "beat_max_loop_interval": 5}
         if scheduler == "redbeat":
             settings |= {"beat_scheduler": "redbeat.RedBeatScheduler", "redbeat_redis_url": broker}
+        database = shutil.copy(migrated(), folder)
+        # Otherwise a query that SIGTERM interrupts keeps the plain beat from saving its last runs.
+        with closing(sqlite3.connect(database)) as connection:
+            connection.execute("PRAGMA journal_mode=WAL")
         variables = {
             "PYTHONPATH": str(packages_of(celery)),
             "JOBGUARD_ENDPOINTS": store.url,
             "JOBGUARD_NAMESPACE": bench.namespace,
             "TEST_BASE": "with_django" if scheduler == "django-celery-beat" else "plain",
-            "TEST_DATABASE": str(shutil.copy(migrated(), folder)),
+            "TEST_DATABASE": str(database),
             "TEST_DJANGO": json.dumps({"TIME_ZONE": "Asia/Tokyo"}),
             "TEST_SETTINGS": json.dumps(settings),
         }

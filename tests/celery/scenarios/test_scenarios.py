@@ -9,15 +9,16 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple, dataclass, field, replace
 from typing import Any
 
+import celery
 import pytest
 from celery import Celery
 
 from jobguard import Client
 from jobguard.celery.task.pool.shared_files import WorkerDirectory
-from tests.celery.scenarios.scenarios import ALONE, GROUPS, SIMULATED
+from tests.celery.scenarios.scenarios import ALONE, GROUPS, SIMULATED, WORKER_HANGS
 from tests.celery.scenarios.steps import PATIENCE_S, Ending, Play, Scenario, play
 from tests.harness.beats import Beats, beats
 from tests.harness.forked import ROOT
@@ -31,8 +32,17 @@ Groups = dict[int, tuple[tuple[Scenario, ...], ...]]  # by the TTL of their leas
 AT_ONCE = 4  # so many scenarios that concern no whole worker
 
 
-def expected(groups: Groups, *, on_rabbitmq: bool) -> dict[str, Ending]:
+def in_a_real_pool(scenario: Scenario) -> Scenario:
+    """Before 5.5, Celery overlooks the last result of a process that died while the main process hung."""
+    if scenario in WORKER_HANGS and celery.VERSION < (5, 5):
+        return replace(scenario, ends=replace(scenario.ends, answer="WorkerLostError"))
+    return scenario
+
+
+def expected(groups: Groups, *, on_rabbitmq: bool, is_real: bool = False) -> dict[str, Ending]:
     scenarios = (each for played in groups.values() for group in played for each in group)
+    if is_real:
+        scenarios = (in_a_real_pool(each) for each in scenarios)
     return {each.name: each.ending(on_rabbitmq=on_rabbitmq) for each in scenarios}
 
 
@@ -58,7 +68,7 @@ def test_real(bench: Bench) -> None:
         with ThreadPoolExecutor(len(places)) as pool:
             played = [each for found in pool.map(play_all, places) for each in found]
         ended = {each.job: each.ending() for each in played}  # only now, when nothing more may happen
-    asked = expected(GROUPS, on_rabbitmq=bench.on_rabbitmq)
+    asked = expected(GROUPS, on_rabbitmq=bench.on_rabbitmq, is_real=True)
     assert ended.keys() == asked.keys()
     if wrong := [each for each in played if ended[each.job] != asked[each.job]]:
         told = "; ".join(f"{each.job!r}: {ended[each.job]}, not {asked[each.job]}" for each in wrong)
@@ -182,7 +192,7 @@ def play_all(place: Real) -> list[Play]:
         at_once = AT_ONCE if group is ALONE else len(group)
         place.players = threading.Barrier(at_once)
         with ThreadPoolExecutor(at_once) as pool:
-            playing = [pool.submit(play, scenario, place) for scenario in group]
+            playing = [pool.submit(play, in_a_real_pool(scenario), place) for scenario in group]
         if errors := [error for each in playing if isinstance(error := each.exception(), Exception)]:
             raise ExceptionGroup("scenarios that could not be played", errors)
         played += [each.result() for each in playing]
