@@ -17,7 +17,7 @@ from tests.harness.pages import blocks, shows
 from tests.systemd.container import pristine_root
 from tests.systemd.server import Server, section
 
-pytestmark = pytest.mark.timeout(3600)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(3600)]
 OWN_STORE, POSTGRESQL, DAY_TWO = "operations.md", "django.md", "day-two.md"
 
 
