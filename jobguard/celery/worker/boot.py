@@ -36,7 +36,9 @@ from jobguard.settings import Settings, current_app
 from jobguard.system.forks import allow_forks_beside_threads
 
 _MAINTAIN_S = 0.5
-_LOOP_RUNS_S = 10.0
+# An idle event loop sleeps until its next timer, or for a second without one. A longer period would delay
+# its shutdown, and the acknowledgements of a pool of threads.
+_LOOP_RUNS_S = 1.0
 _BRPOP_S = 1.0
 _MAIN = "jobguard_main"
 
