@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 from celery import Celery
+from celery.concurrency import solo
 from celery.worker import state as worker_state
 
 from jobguard.celery.ask_workers import can_be_asked
@@ -134,11 +135,11 @@ class WorkerEntry:
             self._had_room_at = now
         return now - self._had_room_at >= _FULL_S
 
-    def _is_stuck(self, pool: str) -> bool:
+    def _is_stuck(self) -> bool:
         if self._loop_ran_at is None:
             return False
-        # This pool runs its tasks within the event loop.
-        if pool == "solo" and worker_state.active_requests:
+        # The pool `solo` runs its tasks within the event loop. So does celery-aio-pool, which is built on it.
+        if isinstance(self._celery.pool, solo.TaskPool) and worker_state.active_requests:
             self.note_loop_runs()
         return time.monotonic() - self._loop_ran_at >= _STUCK_S
 
@@ -159,7 +160,7 @@ class WorkerEntry:
             return entry
         # This is what Celery's `active_queues` reports. There is no consumer while the broker is unreachable.
         consumer = getattr(getattr(self._celery, "consumer", None), "task_consumer", None)
-        takes_messages = not (self._stops or self._is_stuck(entry.pool))
+        takes_messages = not (self._stops or self._is_stuck())
         queues = sorted(queue.name for queue in consumer.queues) if consumer and takes_messages else ()
         # A stopping worker has no consumer to ask, but its app still knows which queues were chosen.
         chosen = [*self._celery.app.amqp.queues.consume_from.values()] if self._stops else []

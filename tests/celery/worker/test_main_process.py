@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 from celery import Celery
+from celery.concurrency import prefork, solo
 from celery.exceptions import Retry
 from celery.states import RETRY
 from kombu.asynchronous.timer import Timer
@@ -86,25 +87,30 @@ def test_a_pool_that_stays_full_of_any_tasks_is_listed_so(
     until(lambda: not is_full(), "it has room again")
 
 
+class PoolBuiltOnSolo(solo.TaskPool):
+    """celery-aio-pool has such a class."""
+
+
 @pytest.mark.parametrize(
     ("pool", "loop_ran", "active", "queues"),
     [
-        ("prefork", "long ago", {"a task"}, ()),
-        ("prefork", "just now", set(), ("celery",)),
-        ("solo", "long ago", set(), ()),
-        ("solo", "long ago", {"a task"}, ("celery",)),
-        ("gevent", "never", set(), ("celery",)),
+        (prefork.TaskPool, "long ago", {"a task"}, ()),
+        (prefork.TaskPool, "just now", set(), ("celery",)),
+        (prefork.TaskPool, "never", set(), ("celery",)),
+        (solo.TaskPool, "long ago", set(), ()),
+        (solo.TaskPool, "long ago", {"a task"}, ("celery",)),
+        (PoolBuiltOnSolo, "long ago", {"a task"}, ("celery",)),
     ],
 )
 def test_a_worker_whose_event_loop_is_stuck_lists_no_queues(
-    pool: str, loop_ran: str, active: set[str], queues: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+    pool: type, loop_ran: str, active: set[str], queues: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After the crash of a RabbitMQ node, it passed for a busy worker, and the alarm took an hour."""
     monkeypatch.setattr("celery.worker.state.active_requests", active)
-    worker = advertisement("w1@test", pool, 1)
+    worker = advertisement("w1@test", pool.__module__.rpartition(".")[2], 1)
     entry = WorkerEntry(Mock(), worker, Mock())
     consumer = Mock(task_consumer=Mock(queues=[SimpleNamespace(name="celery")]))
-    entry.report_routes_of(Mock(consumer=consumer, app=Mock(tasks={})))
+    entry.report_routes_of(Mock(consumer=consumer, pool=Mock(spec=pool), app=Mock(tasks={})))
     if loop_ran != "never":
         entry._loop_ran_at = time.monotonic() - 3600
     if loop_ran == "just now":
