@@ -30,7 +30,8 @@ _DETAIL = (
     r"(?![^\n]{0,700}\[values left out\])[^\n(]{0,200}"
 )
 _TRANSLATED_KEY = re.compile(rf"({_DETAIL}\([^\n=]{{1,500}}\)=)\(.*?{_END}", re.DOTALL)
-_TRANSLATED_ROW = re.compile(rf"({_DETAIL})\([^)]{{0,200}}, .*?{_END}", re.DOTALL)
+# Brackets directly after a name, as in `f(integer, text)`, hold no row.
+_TRANSLATED_ROW = re.compile(rf"({_DETAIL})(?<![A-Za-z0-9_])\([^)]{{0,200}}, .*?{_END}", re.DOTALL)
 # It also quotes the statement's line, above a caret. In an error's repr, the line breaks are escaped.
 _LINE = re.compile(r"((?:\n|\\n)LINE \d+: ).*(?:\n *\^)?")
 # These come last, and may have a statement, its parameters, or a row of COPY.

@@ -100,7 +100,11 @@ def test_these_values_are_left_out_in_any_language(detail: str, kept: str) -> No
 
 @pytest.mark.parametrize(
     "error",
-    ["ValueError: (rows, columns)=(3, 4)", "deadlock\nDETAIL:  Process 7 waits for a lock on tuple (0,1)."],
+    [
+        "ValueError: (rows, columns)=(3, 4)",
+        "deadlock\nDETAIL:  Process 7 waits for a lock on tuple (0,1).",
+        "cannot drop type t\nDETAIL:  function f(integer, t) depends on type t\nHINT:  Use CASCADE.",
+    ],
 )
 def test_other_brackets_stay(error: str) -> None:
     assert without_rows(error) == error
