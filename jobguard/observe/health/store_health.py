@@ -295,7 +295,7 @@ def _advice_on_hosts(members: Sequence[Member]) -> Iterator[str]:
         if member.disk_full:
             yield f"free some space on the disk of {member.called}; the node catches up by itself"
         if member.disk_hangs:
-            yield f"check the disk of {member.called}, its log and the kernel's; the node catches up by itself"
+            yield f"check the disk of {member.called}, its log and the kernel's; the node then catches up"
         if member.clock_error_s:
             yield f"correct the clock of {member.called} (NTP); until then jobs follow the other nodes"
         if member.copying:
