@@ -17,10 +17,13 @@ from celery import Celery
 from redbeat import RedBeatSchedulerEntry
 
 from jobguard import observe, schedules
+from jobguard.celery.worker.unmarked_beats import _ARRIVALS_KEPT
+from jobguard.observe.health.concern import Concern
 from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor
+from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.records.worker import OtherBeats
+from jobguard.runs.records.worker import Arrival, Arrivals, OtherBeats
 from jobguard.system import beat_pulse
 from tests.celery.kept_scheduler.conftest import Project
 from tests.celery.setups.table import CELERYS, packages_of
@@ -257,14 +260,27 @@ def test_of_random_calls_and_a_beat_of_the_oldest_celery_only_the_beat_is_report
     shop.leading_beat()
     shop.worker("-c", "2")
     shop.worker("-c", "2")
+    key = shop.bench.keys.arrivals("work")
+    compared: list[Arrival] = []
+
+    def sent_twice() -> Concern | None:
+        # Workers leave a full record alone for ten minutes. Empty it, so that they compare the later calls.
+        record = first_readable([shop.client.get(key)], Arrivals)
+        if record and len(record.latest) == _ARRIVALS_KEPT and not record.beats:
+            compared.extend(record.latest)
+            shop.client.delete(key)
+        return shop.concern("sent twice")
+
     chance = random.Random(1)
     with Celery("site", broker=shop.bench.broker, set_as_current=False) as site:
-        for a_second in [10] * 300 + [1] * 30:
-            site.signature("shop.work").delay("work")
-            time.sleep(chance.expovariate(a_second))
-    assert shop.client.get(shop.bench.keys.arrivals("work")), "the calls were compared with the schedule"
+        for a_second in [10] * 30 + [1] * 3:
+            for _ in range(10):
+                site.signature("shop.work").delay("work")
+                time.sleep(chance.expovariate(a_second))
+            assert not sent_twice()
+    assert compared, "the calls were compared with the schedule"
     forgotten = shop.beat(JOBGUARD_ENABLED="0")
-    concern = until(lambda: shop.concern("sent twice"), "the beat is reported")
+    concern = until(sent_twice, "the beat is reported")
     assert f"pid {forgotten.process.pid}) keeps sending" in concern.text
     noted = Reader(shop.client).records("other-beats", OtherBeats)
     assert len({message.origin for record in noted for message in record.messages}) == 1
