@@ -95,6 +95,10 @@ class Watch:
         self._reading = False
         # How often a new token was fetched since the last watch that succeeded.
         self._logins = 0
+        # Whether a message has come on this stream.
+        self._has_answered = False
+        # Only the first failure since the last message is worth a line in the log.
+        self._has_failed = False
 
     def __enter__(self) -> Self:
         return self
@@ -187,7 +191,9 @@ class Watch:
                 if not stream.lines and not self._read(stream, min(deadline, self._silence_limit())):
                     self._leave(stream.node, "the store ended the stream")
                 elif stream.lines:
-                    return self._parse(stream.lines.popleft())
+                    message = self._parse(stream.lines.popleft())
+                    self._note_answer(stream.node)
+                    return message
             except TimeoutError:
                 if time.monotonic() >= self._silence_limit():
                     self._after_silence(stream)
@@ -196,6 +202,13 @@ class Watch:
             except AnswerLost as error:
                 self._leave(stream.node, str(error))
         return None
+
+    def _note_answer(self, node: Node) -> None:
+        # On PostgreSQL, opening a watch sends nothing, so only its first message proves that the node works.
+        if not self._has_answered:
+            node.worked()
+        self._has_answered = True
+        self._has_failed = False
 
     def _read(self, stream: _Stream, deadline: float) -> bool:
         """Wait for a chunk and split it into lines. Returns False at the end of the stream."""
@@ -285,9 +298,9 @@ class Watch:
             if repeat is Repeat.NEVER:
                 raise reason
             return None
-        node.worked()
         self._last_message_at = time.monotonic()
         self._has_pulse = False
+        self._has_answered = False
         self._stream = _Stream(node, connection, deque(), [], token, this_process())
         return self._stream
 
@@ -348,7 +361,9 @@ class Watch:
 
     def _leave(self, node: Node, why: str) -> None:
         if not self._closed.is_set():
-            log.info("watch: %s: %s; reconnecting", node.endpoint.url, why)
+            level = logging.DEBUG if self._has_failed else logging.INFO
+            log.log(level, "watch: %s: %s; reconnecting", node.endpoint.url, why)
+            self._has_failed = True
             node.failed()
         self._disconnect()
 

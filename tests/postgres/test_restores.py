@@ -207,6 +207,17 @@ def test_the_web_uis_alarms_wait_for_the_schema(
     assert may_send()
 
 
+def test_a_watch_backs_off_and_logs_once_while_the_database_is_empty(
+    client: Client, admin: Admin, caplog: pytest.LogCaptureFixture
+) -> None:
+    client.put("k", "v")
+    (node,) = client.endpoints.nodes
+    with client.watch("k") as watch, caplog.at_level("INFO", "jobguard"):
+        admin.execute("DROP SCHEMA jobguard CASCADE")
+        eventually(lambda: watch.poll(0.05) or node.failures >= 3)
+    assert caplog.text.count("reconnecting") == 1
+
+
 def test_a_command_that_writes_creates_the_schema(url: str) -> None:
     assert run(url, "config put k v").exit_code == 0
 
