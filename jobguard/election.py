@@ -190,11 +190,14 @@ class Election(Block):
         finally:
             self._campaigning.release()
 
+    def _contender(self, value: str) -> Contender:
+        return Contender.ours("election", self.name, value)
+
     def _wait_for_turn(self, value: str, wait: Wait) -> bool:
         # Any earlier leadership has ended.
         self._waiting = wait
         self._elected = None
-        contender = Contender.ours("election", self.name, value)
+        contender = self._contender(value)
         place = None
         try:
             place = take_turn(self._client, contender, self.ttl, wait, self._earlier_keys)

@@ -20,7 +20,7 @@ from datetime import UTC, datetime, timedelta
 
 from jobguard.jobs.times import CLOCK_LIMIT_S
 from jobguard.runs.records.run import Open
-from jobguard.runs.records.schedule import Cursor, Identity, StoredSchedule
+from jobguard.runs.records.schedule import Cursor, Deploy, Identity, StoredSchedule
 
 RESTORED = "the store was restored to an older state, so it may have run"
 
@@ -83,6 +83,16 @@ def start_of_new_times(identity: Identity | None, now: datetime) -> datetime:
         return now
     # A beat that is further behind does not lead. A larger gap comes from a wrong clock at the restore.
     return identity.since if 0 < (identity.since - now).total_seconds() <= CLOCK_LIMIT_S + 1 else now
+
+
+def outranks(standby: Deploy, leader: Deploy, restored: Deploy) -> bool:
+    """Whether a standby's schedule goes before that of a leader which the `restored` deploy does not admit.
+
+    A backup may be a copy of production in staging, where no beat will ever run production's code. So its
+    deploy counts only through a running beat that it admits. Among the others, the newest code wins.
+    """
+    is_newer = leader.admits(standby) and not leader.is_of(standby.version, standby.registered)
+    return restored.admits(standby) or is_newer
 
 
 def is_of_former_store(nominal: datetime, *, replaced_at: float, began: datetime | None, stray: bool) -> bool:

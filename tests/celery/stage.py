@@ -11,6 +11,7 @@ import msgspec
 from celery import Celery
 
 from jobguard import observe
+from jobguard.celery.beat.candidates import Candidate
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.namespace import NAMELESS, Project, Registration
 from jobguard.celery.beat.plan.offline import OfflineSender
@@ -37,7 +38,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
-from jobguard.runs.records.schedule import CODE, Control, Cursor, StoredSchedule
+from jobguard.runs.records.schedule import CODE, Control, Cursor, Deploy, StoredSchedule
 from jobguard.runs.restore import DatabasePast
 from jobguard.runs.transaction_parts import Fence
 from jobguard.runs.whereabouts import Workers
@@ -121,12 +122,19 @@ class Stage:
         registered: datetime | None = None,
         project: Project = NAMELESS,
         source: str = CODE,
+        standbys: Sequence[Deploy] = (),
     ) -> Planner:
-        """Another beat wins the election."""
+        """Another beat wins the election, and beats with the code of `standbys` wait behind it."""
         registration = self._elect(version=version, registered=registered, project=project, source=source)
+        for code in standbys:
+            self.stand_by(code)
         term = begun_term(registration, jobs or (job(),), self._publish, self.fleet)
         self._terms[id(term.planner)] = term
         return term.planner
+
+    def stand_by(self, code: Deploy | None, host: str = "app2", pid: int = 7) -> None:
+        key = self.keys.key("elections", "beat", str(next(self.terms)), "nonce")
+        self.client.put(key, msgspec.json.encode(Candidate(host=host, pid=pid, code=code)))
 
     def lead(self, source: JobSource) -> Callable[[], None]:
         """A beat with this source wins the election. Return its tick, which has no threads."""
@@ -267,6 +275,19 @@ class Kept(JobSource):
 def source_of(app: Celery, **how: Any) -> JobSource:
     """Return the `beat_schedule` of an app as a beat loads it at its start."""
     return Scheduler(app, **how)._loop.source
+
+
+def real_beat(stage: Stage, broker: str, job: str, **conf: Any) -> Scheduler:
+    """Return a whole beat in the stage's namespace, whose `job` is due each second. The test ticks it."""
+    app = Celery("shop", broker=broker, set_as_current=False)
+    app.conf.update(
+        beat_schedule={job: {"task": "t", "schedule": 1.0}},
+        task_default_queue=stage.keys.namespace,
+        jobguard_endpoints=stage.client.urls,
+        jobguard_namespace=stage.keys.namespace,
+        **conf,
+    )
+    return Scheduler(app)
 
 
 def publish(scheduler: Scheduler, record: Open, **how: Any) -> SendResult:

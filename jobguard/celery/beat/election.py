@@ -15,6 +15,7 @@ import math
 import os
 import socket
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -23,6 +24,7 @@ from functools import partial
 from celery.utils.log import get_logger
 
 from jobguard.alarms.sender import EmptiedWatch
+from jobguard.celery.beat.candidates import Candidacy
 from jobguard.celery.beat.full_store import STORE_FULL, is_store_full
 from jobguard.celery.beat.leader_store import LeadershipEnded
 from jobguard.celery.beat.namespace import NamespaceOwner
@@ -31,6 +33,7 @@ from jobguard.celery.beat.role import BeatAction, Condition, ElectionSeat, is_cl
 from jobguard.client import Client
 from jobguard.errors import START_OR_ASK, JobguardError, NotHolder, OutcomeUnknown, Unavailable, WrongCluster
 from jobguard.etcd.probe import probe_store
+from jobguard.runs.records.schedule import Deploy
 from jobguard.runs.transaction_parts import Fence
 from jobguard.session import hold_by
 from jobguard.settings import Settings
@@ -84,13 +87,23 @@ class BeatElection:
     Any thread may call `fence`, `clock`, `resign` and `close`. All other methods are for the loop alone.
     """
 
-    def __init__(self, settings: Settings, owner: NamespaceOwner, source: str = "") -> None:
-        """`source` names the project's own scheduler, if this beat has its jobs from one."""
+    def __init__(
+        self,
+        settings: Settings,
+        owner: NamespaceOwner,
+        source: str = "",
+        code: Callable[[], Deploy | None] = lambda: None,
+    ) -> None:
+        """`source` names the project's own scheduler, if this beat has its jobs from one.
+
+        `code` returns what a campaign announces. It is called in the loop's thread.
+        """
+        self._code = code
         self._settings = settings
         self._owner = owner
         self._source = source
         self._client = Client.from_settings(settings)
-        self._election = self._client.election("beat", settings.session_ttl)
+        self._election = Candidacy(self._client, "beat", settings.session_ttl)
         self._emptied = EmptiedWatch(self._client)
         self._checking = Probe[_Check]("check")
         self._campaigning = Probe[Exception | None]("campaign")
@@ -130,6 +143,7 @@ class BeatElection:
         if action is BeatAction.RESIGN and self._seat is not ElectionSeat.OUTSIDE:
             self.resign()
         elif action is BeatAction.FOLLOW and has_passed:
+            self._election.code = self._code()
             self.campaigning_since, self._check_at = time.monotonic(), time.monotonic() + _STANDBY_S
             self._seat = ElectionSeat.QUEUED
             self._campaigning.ask(self._campaign)

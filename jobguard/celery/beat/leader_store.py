@@ -1,6 +1,6 @@
 """The store as the leading beat uses it: transactions that may end its term.
 
-The three exceptions here concern the whole term. An error that concerns only one job is caught by `isolated`.
+The exceptions here concern the whole term. An error that concerns only one job is caught by `isolated`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -29,6 +29,10 @@ class LeadershipEnded(Exception):
 
 class NamespaceTaken(Exception):
     """The namespace belongs to another project, so this beat stops leading. The text names that project."""
+
+
+class AwaitsStandbys(Exception):
+    """The store was restored, and this beat plans nothing until the others have had time to join it."""
 
 
 class Stale(Exception):

@@ -23,7 +23,13 @@ from jobguard.celery.beat import role
 from jobguard.celery.beat.election import BeatElection, beat_name
 from jobguard.celery.beat.full_store import log_failure
 from jobguard.celery.beat.handover import Handover
-from jobguard.celery.beat.leader_store import LeadershipEnded, LeaderStore, NamespaceTaken, Stale
+from jobguard.celery.beat.leader_store import (
+    AwaitsStandbys,
+    LeadershipEnded,
+    LeaderStore,
+    NamespaceTaken,
+    Stale,
+)
 from jobguard.celery.beat.namespace import NamespaceOwner, Registration, SharedNamespace
 from jobguard.celery.beat.recover.cut_off_workers import CutOffWorkers
 from jobguard.celery.beat.recover.lost_messages import LostMessages
@@ -45,7 +51,7 @@ from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable, WrongClu
 from jobguard.etcd.probe import probe_store, try_to_write
 from jobguard.operate.audited import store_time
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.schedule import CODE
+from jobguard.runs.records.schedule import CODE, Deploy
 from jobguard.runs.recovery import PACE
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
@@ -76,7 +82,8 @@ class Loop:
         self._keys = Keys(settings.namespace)
         self._client = client = Client.from_settings(settings)
         self._owner = NamespaceOwner(app, settings, lambda: source.reading.jobs)
-        self._election = BeatElection(settings, self._owner, "" if source.name == CODE else source.name)
+        scheduler = "" if source.name == CODE else source.name
+        self._election = BeatElection(settings, self._owner, scheduler, self._code)
         self._handover = Handover(client, publisher.broker_error, source.can_read)
         self._roll_call = RollCall(client)
         lost_messages = LostMessages(app, client, self._keys, all_guarded=settings.all_workers_guarded)
@@ -220,6 +227,8 @@ class Loop:
             self._election.resign()
             self._stop_leading()
             return _FOLLOW_S
+        except AwaitsStandbys:
+            pause = _FOLLOW_S
         except Stale as error:
             logger.warning("jobguard: %s was changed meanwhile; reading the store again", error)
             term.start_over()
@@ -274,6 +283,7 @@ class Loop:
             host=beat_name(),
             project=self._owner.project,
             source=self.source.name,
+            elected=datetime.now(UTC),
         )
         self.term = Term(self._lasting, registration, CutOffWorkers(self._app, store, self._promises.quiet_s))
         return self.term
@@ -287,6 +297,9 @@ class Loop:
         if self.term is not None:
             self.term.end()
         self.term = None
+
+    def _code(self) -> Deploy:
+        return Deploy(version=self._settings.schedule_version, registered=self._registered_at())
 
     def _registered_at(self) -> datetime:
         """Return when this beat loaded its jobs, by the store's clock."""

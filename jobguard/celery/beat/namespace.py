@@ -25,7 +25,15 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.celery.ask_workers import ask, can_be_asked, route_of
-from jobguard.celery.beat.leader_store import LONG_AGO, LeaderStore, NamespaceTaken, Stale
+from jobguard.celery.beat.candidates import candidates
+from jobguard.celery.beat.leader_store import (
+    LONG_AGO,
+    AwaitsStandbys,
+    LeadershipEnded,
+    LeaderStore,
+    NamespaceTaken,
+    Stale,
+)
 from jobguard.celery.beat.probe import Probe
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.worker.remote_control import SERVES, Serves, broker_address, read_serves
@@ -39,7 +47,7 @@ from jobguard.runs import beat_transactions
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.schedule import CLEAN_UP, CODE, Deploy, Identity, StoredSchedule
-from jobguard.runs.restore import is_from_backup
+from jobguard.runs.restore import is_from_backup, outranks
 from jobguard.runs.transaction_parts import Seen, Written, see
 from jobguard.settings import Settings, former_namespace
 
@@ -54,6 +62,10 @@ _HEAD_START = timedelta(seconds=3)
 written there afterwards is then the younger one, even if the clocks of the two stores differ a little."""
 _NEW_STORE = timedelta(minutes=1)
 """For this long after a store's first use, the workers of another store may be starting too."""
+_STANDBYS_JOIN = timedelta(seconds=10)
+"""After a restore, all running beats are in the election again within this time of the first."""
+_BACKUP_TTLS = 3
+"""The workers that a backup lists are gone after one TTL, but their environment may have set a longer one."""
 
 
 class SharedNamespace(str):
@@ -114,6 +126,9 @@ class Registration:
 
     This beat's schedule replaces the stored one if its `version` is higher or, with the same version, if it
     was `registered` later.
+
+    After a restore, the stored deploy may be another environment's. So the beat with the newest code among
+    the running ones installs its schedule, and any other beat makes way for it: see `restore.outranks`.
     """
 
     store: LeaderStore
@@ -122,6 +137,7 @@ class Registration:
     host: str = ""
     project: Project = NAMELESS
     source: str = CODE
+    elected: datetime = LONG_AGO
     # These are the store's records as of the last `register`. `owner` is None if only versions that write no
     # identity have led there.
     deploy: Seen[Deploy] | None = None
@@ -134,7 +150,8 @@ class Registration:
     def register(self, job_names: Collection[str], schedules: Iterable[KeyValue]) -> bool:
         """Activate this beat's schedule if it is newer than the stored one. Return whether it is active.
 
-        Raises NamespaceTaken if the stored schedule belongs to another project.
+        Raises NamespaceTaken if the stored schedule belongs to another project. After a restore, it may raise
+        AwaitsStandbys or LeadershipEnded.
         """
         keys = self.store.keys
         answer = self.store.client.txn(success=[get_op(keys.deploy()), get_op(keys.identity())])
@@ -145,23 +162,58 @@ class Registration:
             raise NamespaceTaken(f"the namespace belongs to the app {owner.record.app!r}")
         self.owner = owner.record if owner else None
         if deploy and deploy.record.is_of(self.version, self.registered):
+            self.look_for_newer_code()
             self._identify(owner)
             return True
+        # A deploy that has only replaced a restored one decides nothing.
+        deciding = (deploy.record.restored or deploy.record) if deploy else None
         handed_over = owner is not None and owner.record.handed_over and owner.record.app == self.project.app
-        if deploy and not handed_over and not deploy.record.gives_way_to(self.version, self.registered):
+        if deciding is None or handed_over or deciding.admits(self._code):
+            over = deciding.over if deciding and deciding.version == self.version else 0
+            self._activate(msgspec.structs.replace(self._code, over=over), owner)
+            return True
+        is_just_restored = owner is not None and self._is_restored(owner.record)
+        if not is_just_restored and not (deploy and deploy.record.restored):
             if self.source == CODE:
-                self._log_active_schedule(deploy.record)
+                self._log_active_schedule(deciding)
             return False
-        over = deploy.record.over if deploy and deploy.record.version == self.version else 0
-        ours = Deploy(version=self.version, registered=self.registered, by=self.host, over=over)
+        self._make_way_if_outranked(deciding)
+        if is_just_restored and self.store.clock() < self.elected + _STANDBYS_JOIN:
+            raise AwaitsStandbys
+        self._activate(msgspec.structs.replace(self._code, restored=deciding), owner)
+        return True
+
+    def look_for_newer_code(self) -> None:
+        """Raise LeadershipEnded if our schedule has replaced a restored one, and a standby outranks us."""
+        if self.deploy and self.deploy.record.restored:
+            self._make_way_if_outranked(self.deploy.record.restored)
+
+    def _make_way_if_outranked(self, restored: Deploy) -> None:
+        for beat in candidates(self.store.client, self.store.keys):
+            if beat.code and outranks(beat.code, self._code, restored):
+                logger.warning(
+                    "jobguard: the store was restored, and the schedule of %s pid %d (version %d) goes "
+                    "before this beat's (version %d), so this beat resigns",
+                    *(beat.host, beat.pid, beat.code.version, self.version),
+                )
+                raise LeadershipEnded
+
+    @property
+    def _code(self) -> Deploy:
+        return Deploy(version=self.version, registered=self.registered, by=self.host)
+
+    def _is_restored(self, owner: Identity) -> bool:
+        return is_from_backup(owner, self.store.cluster) and not self.store.past.is_replayed(owner)
+
+    def _activate(self, ours: Deploy, owner: Seen[Identity] | None) -> None:
+        keys = self.store.keys
         identity = self._our_identity(owner)
-        deploy_mod, owner_mod = (seen.mod_revision if seen else 0 for seen in (deploy, owner))
+        deploy_mod, owner_mod = (seen.mod_revision if seen else 0 for seen in (self.deploy, owner))
         step = beat_transactions.register(keys, self.store.fence, ours, deploy_mod, identity, owner_mod)
         if not isinstance(outcome := self.store.send(step), Written):
             raise Stale("deploy")
         self.deploy = Seen(ours, outcome.revision)
         self.owner = identity
-        return True
 
     def _identify(self, owner: Seen[Identity] | None) -> None:
         """Write which app, broker and store own the namespace, unless the record `owner` says the same."""
@@ -179,7 +231,7 @@ class Registration:
         broker = self.project.broker
         cluster = self.store.cluster
         known = owner.record if owner else None
-        if known is None or (is_from_backup(known, cluster) and not self.store.past.is_replayed(known)):
+        if known is None or self._is_restored(known):
             # The store that the backup came from may still be in use, so this one needs an identity of its
             # own.
             former = known.cluster if known else ""
@@ -234,6 +286,8 @@ class NamespaceOwner:
         # This says that, at the last question, a worker used another store that had no identity.
         self._met_new_store = False
         self._unsure = True
+        # This has the time when each restored cluster was first seen to list workers on another broker.
+        self._backup_seen_at: dict[str, float] = {}
 
     def before_leading(self, client: Client) -> str:
         """Return the `objection` to this beat's leadership. If two new stores compete, settle that first."""
@@ -284,9 +338,9 @@ class NamespaceOwner:
         if answering is None:
             return ""
         listed = {parts[1] for parts in self._keys_under(client, "workers")}
-        if owner and (objection := self._of_another_broker(client, owner, answering.keys())):
-            return objection
         cluster = cluster_name(client.known_cluster_id)
+        if owner and (objection := self._of_another_broker(client, owner, answering.keys())):
+            return self._of_a_backup(owner, cluster) or objection
         # Restored nodes list the backup's workers until their leases expire, wherever those are now.
         is_restored = owner and is_from_backup(owner, cluster)
         surely_ours = set() if is_restored and client.endpoints.kind.has_nodes else listed
@@ -318,6 +372,8 @@ class NamespaceOwner:
         owner = see(client.get(self._keys.identity()), Identity)
         if owner is None or not self._workers_elsewhere(client, owner.record)[0]:
             return ""
+        if is_from_backup(owner.record, cluster_name(client.known_cluster_id)):
+            return ""
         answering = self._ask("ping")
         if answering is None or not self._of_another_broker(client, owner.record, answering.keys()):
             return ""
@@ -344,6 +400,18 @@ class NamespaceOwner:
             f"them answers on this beat's, {self.project.broker}. If the project has moved here, stop its "
             f"old beats, and run `jobguard schedules take-over {as_argument(owner.app or 'APP')}`. If this "
             "is another environment, set another jobguard_namespace"
+        )
+
+    def _of_a_backup(self, owner: Identity, cluster: str) -> str:
+        """Return a harmless objection while the workers on another broker may be only a backup's records."""
+        if not is_from_backup(owner, cluster):
+            return ""
+        seen_at = self._backup_seen_at.setdefault(cluster, time.monotonic())
+        if time.monotonic() - seen_at >= _BACKUP_TTLS * self._settings.session_ttl:
+            return ""
+        return (
+            f"the store was restored, and still lists workers on the broker {owner.broker}. If it is a copy, "
+            "their leases expire in a moment, and this beat then leads"
         )
 
     # --- another namespace or store ---

@@ -107,6 +107,7 @@ class Term:
             self.recover(after_outage=after_outage or just_joined)
             self._recovery_at = time.monotonic() + _recovery_pause_s(len(self.recovery.open_runs))
             self.report(leftovers)
+            self.definitions.registration.look_for_newer_code()
         pause = self._recovery_at - time.monotonic()
         if upcoming is not None:
             pause = min(pause, (upcoming - datetime.now(UTC)).total_seconds())

@@ -344,12 +344,16 @@ class Deploy(Record, frozen=True, kw_only=True):
 
     `registered` is when the deploy's beat started, by the store's clock. It decides between deploys of the
     same version. After an operator's roll-back, versions up to `over` cannot become active.
+
+    `restored` is the deploy of a backup, if this one has replaced it only because it admitted none of the
+    running beats. Builds up to 1.2.0 ignore it.
     """
 
     version: int = 0
     registered: datetime
     by: str = ""
     over: int = 0
+    restored: "Deploy | None" = None
 
     def is_of(self, version: int, registered: datetime) -> bool:
         """Whether a beat runs this deploy's code. Without a version, the beat's start time decides."""
@@ -360,6 +364,10 @@ class Deploy(Record, frozen=True, kw_only=True):
         if version == self.version:
             return registered > self.registered
         return version > max(self.version, self.over)
+
+    def admits(self, code: "Deploy") -> bool:
+        """Whether a beat with this `code` may install its schedule while this deploy is active."""
+        return self.is_of(code.version, code.registered) or self.gives_way_to(code.version, code.registered)
 
 
 class Identity(Record, frozen=True, kw_only=True):

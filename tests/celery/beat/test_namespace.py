@@ -267,6 +267,21 @@ def test_a_standby_finds_out_that_the_leader_is_of_another_environment(stage: St
     assert isinstance(standby.objection(stage.client, ask_workers=False), SharedNamespace)
 
 
+def test_the_workers_that_a_copy_lists_are_no_clash_unless_they_stay(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copied = Identity(id="first", since=START, app="shop", broker=A, cluster="production")
+    stage.client.put(stage.keys.identity(), encode(copied))
+    guards(stage, "w1", A)
+    staging = namespace_owner(stage, "shop", B, Workers(w2=({"celery"}, None)), "orders")
+    objection = staging.objection(stage.client)
+    assert "was restored" in objection
+    assert not isinstance(objection, SharedNamespace)
+    assert staging.other_broker(stage.client) == ""
+    monkeypatch.setattr(namespace, "_BACKUP_TTLS", 0)
+    assert isinstance(staging.objection(stage.client), SharedNamespace)
+
+
 def test_staging_on_the_same_host_stays_out_though_its_worker_has_the_same_name(stage: Stage) -> None:
     led_by(stage, "shop", A, "orders")
     guards(stage, "celery@h", A)

@@ -14,16 +14,16 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
+from jobguard.celery.beat.candidates import candidates
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.report.clash import LeasedRecord
 from jobguard.celery.beat.schedule.definitions import OtherCode
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.times import upcoming
-from jobguard.locking.lock_queue import Contender
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.clash import OwnEntries
-from jobguard.runs.records.encoding import first_readable, readable
+from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Deploy
 
 _DEPLOY = timedelta(minutes=10)
@@ -49,7 +49,7 @@ class OwnEntriesReport:
         """Compare the leader's `own` jobs with those that it plans for `other` code."""
         jobs = {**other.jobs, **own}
         differing = {name: job for name, job in jobs.items() if _differs(own.get(name), other.jobs.get(name))}
-        is_withdrawn = differing and not self._is_running(other.deploy.by)
+        is_withdrawn = differing and not self._is_running(other.deploy)
         names = self._lasting(differing if is_withdrawn else {}, now)
         report = OwnEntries(beat=beat_name(), jobs=names, version=self.version, withdrawn=other.deploy)
         self.stored.keep(report if names else None)
@@ -63,10 +63,9 @@ class OwnEntriesReport:
         }
         return sorted(name[:NAME_BYTES_MAX] for name, at in self._report_at.items() if at <= now)[:_NAMED_MAX]
 
-    def _is_running(self, beat: str) -> bool:
+    def _is_running(self, deploy: Deploy) -> bool:
         client = self.stored.client
-        candidates = client.prefix(Keys(client.namespace).prefix("elections", "beat")).kvs
-        return any(f"{other.host} pid {other.pid}" == beat for other in readable(candidates, Contender))
+        return any(beat.runs(deploy) for beat in candidates(client, Keys(client.namespace)))
 
     def _is_outdated(self) -> bool:
         """Whether a newer version or a roll-back says that this beat's schedule does not count."""

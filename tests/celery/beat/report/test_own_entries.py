@@ -1,15 +1,18 @@
 """A beat reports that its code differs from the planned schedule, once no deploy can explain that."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 
+from jobguard.celery.beat.candidates import Candidate
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.report.clash import LeasedRecord
 from jobguard.celery.beat.report.own_entries import OwnEntriesReport
 from jobguard.celery.beat.schedule.job import PlainMessage, ScheduledJob
+from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.client import Client
 from jobguard.observe import Concern
 from jobguard.observe.problems import Kind
@@ -19,7 +22,8 @@ from jobguard.runs.records.clash import OwnEntries
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Deploy
 from jobguard.schedules import install
-from tests.celery.stage import ANN, START, Stage, concerns, job, operators
+from tests.celery.stage import ANN, START, Stage, concerns, job, operators, real_beat
+from tests.harness.stores import eventually
 
 OWN = {"often": job("often", 3), "nightly": job("nightly", 86400), "shared": job("shared", 3)}
 
@@ -60,15 +64,20 @@ GREEN = [calling("shared"), calling("green"), replace(calling("mail"), task="mai
 
 
 def after_green(
-    stage: Stage, client: Client, green: list[ScheduledJob], version: int = 0, *, stands_by: bool = False
+    stage: Stage,
+    client: Client,
+    green: list[ScheduledJob],
+    version: int = 0,
+    *,
+    standby: Candidate | None = None,
 ) -> list[Concern]:
     """Let green's beat lead, and then blue's, which started earlier. Return the problems ten minutes on."""
     stage.term(*green)
     deploy = Deploy(version=version, registered=START + timedelta(seconds=1), by="green pid 7")
     client.put(stage.keys.deploy(), encode(deploy))
     blue = stage.term(*BLUE).definitions
-    if stands_by:
-        client.put(stage.keys.key("elections", "beat", "green", "nonce"), '{"host": "green", "pid": 7}')
+    if standby:
+        stage.stand_by(standby.code, standby.host, standby.pid)
     assert blue.other_code
     report = OwnEntriesReport(LeasedRecord(client, "own-entries", 3600), 0)
     for seconds in (0, 599, 600):
@@ -90,8 +99,27 @@ def test_a_withdrawn_schedule_names_the_beat_to_restart(stage: Stage, own: Clien
     assert (restarted.other_code, sorted(restarted.jobs)) == (None, ["blue", "mail", "shared"])
 
 
-def test_an_old_leader_may_plan_the_new_schedule_during_a_deploy(stage: Stage, own: Client) -> None:
-    assert after_green(stage, own, GREEN, stands_by=True) == []
+@pytest.mark.parametrize(
+    "standby",
+    [
+        Candidate(host="green", pid=7),
+        Candidate(host="green", pid=8, code=Deploy(version=42, registered=START)),
+    ],
+    ids=["of an earlier release", "restarted"],
+)
+def test_an_old_leader_may_plan_the_new_schedule_during_a_deploy(
+    stage: Stage, own: Client, standby: Candidate
+) -> None:
+    assert after_green(stage, own, GREEN, 42, standby=standby) == []
+
+
+@pytest.mark.parametrize("version", [0, 42])
+def test_a_beat_that_inherits_a_name_hides_no_withdrawn_schedule(
+    stage: Stage, own: Client, version: int
+) -> None:
+    heir = Candidate(host="green", pid=7, code=Deploy(registered=START))
+    (problem,) = after_green(stage, own, GREEN, version, standby=heir)
+    assert problem.kind is Kind.DIFFERENT_SCHEDULES
 
 
 def test_a_beat_of_the_same_code_may_have_drawn_other_times(stage: Stage, own: Client) -> None:
@@ -100,3 +128,22 @@ def test_a_beat_of_the_same_code_may_have_drawn_other_times(stage: Stage, own: C
 
 def test_a_beat_of_the_same_code_may_have_computed_other_arguments(stage: Stage, own: Client) -> None:
     assert after_green(stage, own, [calling("shared", "its own host"), *BLUE[1:]]) == []
+
+
+@pytest.mark.slow
+def test_a_real_beat_with_the_withdrawn_beats_name_reports_its_schedule(
+    stage: Stage, redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def beat_of(version: int) -> closing[Scheduler]:
+        return closing(real_beat(stage, redis_url, f"version {version}", jobguard_schedule_version=version))
+
+    def is_reported() -> bool:
+        blue.tick()
+        return Kind.DIFFERENT_SCHEDULES in {concern.kind for concern in concerns(stage)}
+
+    monkeypatch.setattr("jobguard.celery.beat.report.overdue_log.OVERDUE_CHECK_S", 1.0)
+    monkeypatch.setattr("jobguard.celery.beat.report.own_entries._DUE_TIMES", 1)
+    with beat_of(2) as green:
+        eventually(lambda: green.tick() >= 0 and stage.schedule("version 2"))
+    with beat_of(1) as blue:
+        eventually(is_reported)

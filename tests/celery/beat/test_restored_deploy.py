@@ -1,0 +1,146 @@
+"""After a restore, the newest running code has the schedule, because the backup may be production's."""
+
+from contextlib import closing, suppress
+from dataclasses import replace
+from datetime import timedelta
+
+import msgspec
+import pytest
+
+from jobguard.celery.beat.leader_store import LeadershipEnded
+from jobguard.celery.beat.schedule.job import PlainMessage, ScheduledJob
+from jobguard.celery.beat.scheduler import Scheduler
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.schedule import Deploy, Identity
+from jobguard.runs.restore import DatabasePast
+from jobguard.schedules import install
+from tests.celery.stage import ANN, START, Stage, job, operators, real_beat
+from tests.harness.stores import eventually
+
+
+def code(version: int, started_s: int = 0) -> Deploy:
+    return Deploy(version=version, registered=START + timedelta(seconds=started_s))
+
+
+def calling(name: str, *args: str) -> ScheduledJob:
+    return replace(job(name), plain=PlainMessage(list(args)))
+
+
+def name_of(beat: Deploy) -> str:
+    return f"job {beat.version} {beat.registered:%S}"
+
+
+def lead(stage: Stage, beat: Deploy, *standbys: Deploy) -> set[str]:
+    """Elect a beat whose only job is named after it. Return the jobs that it plans."""
+    own = calling(name_of(beat))
+    leader = stage.term(own, version=beat.version, registered=beat.registered, standbys=standbys)
+    return set(leader.definitions.jobs)
+
+
+def planned_by_first_to_stay(stage: Stage, *beats: Deploy) -> set[str]:
+    """Let the beats lead in this order, until one does not resign."""
+    for beat in beats:
+        with suppress(LeadershipEnded):
+            return lead(stage, beat, *(other for other in beats if other is not beat))
+    raise AssertionError("each beat has resigned")
+
+
+def restore(stage: Stage) -> None:
+    kv = stage.client.get(stage.keys.identity())
+    assert kv
+    stage.client.put(
+        kv.key, encode(msgspec.structs.replace(decode(kv.value, Identity), cluster="the backup's"))
+    )
+
+
+def back_up(stage: Stage, active: Deploy, withdrawn: int = 0) -> None:
+    if withdrawn:
+        lead(stage, code(withdrawn))
+        with operators(stage) as client:
+            install(client, active.version, actor=ANN, force=True)
+    lead(stage, active)
+    restore(stage)
+
+
+@pytest.mark.parametrize(("production", "staging"), [(0, 0), (7, 0), (7, 3), (7, 7)])
+def test_a_copy_runs_the_jobs_and_arguments_of_its_own_code(
+    stage: Stage, production: int, staging: int
+) -> None:
+    deployed = START + timedelta(hours=1)
+    stage.term(calling("charge"), calling("sync", "live"), version=production, registered=deployed)
+    restore(stage)
+    for _ in range(2):
+        jobs = stage.term(calling("sync", "sandbox"), version=staging).definitions.jobs
+        assert {name: planned.plain for name, planned in jobs.items()} == {"sync": PlainMessage(["sandbox"])}
+    assert stage.schedule("charge") is None
+
+
+ORDERS = {
+    "a lower version leads first": (code(7), 0, [code(6), code(7)]),
+    "a withdrawn version leads first": (code(41), 42, [code(42), code(42, 1), code(41)]),
+    "no beat has the backup's version": (code(7), 0, [code(5), code(6)]),
+    "without versions, the older beat leads first": (code(0, 9), 0, [code(0, 1), code(0, 9)]),
+    "without versions, the backup's beat is gone": (code(0, 9), 0, [code(0, 1), code(0, 2)]),
+}
+
+
+@pytest.mark.parametrize(("active", "withdrawn", "beats"), ORDERS.values(), ids=ORDERS)
+def test_the_wrong_beat_makes_way(stage: Stage, active: Deploy, withdrawn: int, beats: list[Deploy]) -> None:
+    back_up(stage, active, withdrawn)
+    assert planned_by_first_to_stay(stage, *beats) == {name_of(beats[-1])}
+
+
+@pytest.mark.parametrize(("active", "withdrawn", "beats"), ORDERS.values(), ids=ORDERS)
+def test_the_wrong_beat_makes_way_for_one_that_starts_later(
+    stage: Stage, active: Deploy, withdrawn: int, beats: list[Deploy]
+) -> None:
+    back_up(stage, active, withdrawn)
+    wrong, right = beats[0], beats[-1]
+    leader = stage.term(calling("wrong"), version=wrong.version, registered=wrong.registered)
+    assert set(leader.definitions.jobs) == {"wrong"}
+    stage.stand_by(right)
+    term = stage.term_of(leader)
+    term.begun = True
+    with pytest.raises(LeadershipEnded):
+        term.step({}, after_outage=False, just_joined=False)
+    assert planned_by_first_to_stay(stage, *beats) == {name_of(right)}
+
+
+def test_a_withdrawn_version_is_blocked_again_once_the_installed_one_has_led(stage: Stage) -> None:
+    back_up(stage, code(41), withdrawn=42)
+    lead(stage, code(42))
+    lead(stage, code(41))
+    assert lead(stage, code(42)) == {name_of(code(41))}
+
+
+def test_beats_of_one_version_do_not_make_way_for_each_other(stage: Stage) -> None:
+    back_up(stage, code(7))
+    assert lead(stage, code(3, 1), code(3, 2)) == {name_of(code(3, 1))}
+
+
+def test_a_failover_whose_claims_were_replayed_keeps_the_schedule(stage: Stage) -> None:
+    back_up(stage, code(7))
+    stage.past = DatabasePast(replayed=("the backup's",))
+    assert lead(stage, code(6)) == {name_of(code(7))}
+
+
+@pytest.mark.slow
+def test_a_real_beat_waits_for_the_standbys_and_hands_over(
+    stage: Stage, redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def beat_of(version: int) -> Scheduler:
+        return real_beat(stage, redis_url, f"version {version}", jobguard_schedule_version=version)
+
+    def have_installed_41(*beats: Scheduler) -> bool:
+        for beat in beats:
+            beat.tick()
+        assert stage.schedule("version 42") is None
+        return stage.schedule("version 41") is not None
+
+    monkeypatch.setattr("jobguard.celery.beat.namespace._STANDBYS_JOIN", timedelta(hours=1))
+    back_up(stage, code(41), withdrawn=42)
+    for kv in stage.client.prefix(stage.keys.prefix("elections")).kvs:
+        stage.client.delete(kv.key)
+    with closing(beat_of(42)) as wrong, closing(beat_of(41)) as right:
+        eventually(lambda: have_installed_41(wrong) or wrong._loop.term)
+        eventually(lambda: have_installed_41(wrong, right))
