@@ -6,14 +6,20 @@ columns of all enabled rows, and builds entries only for the rows that differ fr
 
 The less CPU time a reading takes, the sooner the next one comes. So an unchanged table costs little more than
 its query.
+
+Invariant: the library saves no row that was deleted or edited since we read it. Its `save()` writes all
+columns, and inserts a row that is gone. We call it while the row's own task may be deleting it.
 """
 
 import sys
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, tzinfo
 from importlib import import_module
 from typing import Any
+
+from celery.schedules import schedstate
 
 from jobguard.celery.beat.schedule.entries import Reading
 from jobguard.celery.beat.schedule.job import ScheduledJob
@@ -27,6 +33,7 @@ _SCHEDULE_TABLES = ("interval", "crontab", "solar", "clocked")
 _CHANGED_BY_RUNS = ("last_run_at", "total_run_count", "date_changed")
 # SQLite may allow no more than 999 parameters in a query.
 _BY_NAME_MAX = 500
+_NOT_DUE = schedstate(False, 5.0)
 
 # A row has its name, its last run and its count of runs, and then the columns that define a job.
 _Columns = tuple[Any, ...]
@@ -55,13 +62,39 @@ def with_all_rows(kind: Any) -> Any:
         # disabled it.
         if isinstance(error := sys.exception(), ValueError):
             raise ValueError(f"its args or kwargs are not JSON ({error})")
-        kind.Entry._disable(self, model)
+        with _locked(model) as is_unchanged:
+            if is_unchanged:
+                kind.Entry._disable(self, model)
+        model.enabled = False
+
+    def is_due(self: Any) -> Any:
+        if not (self.model.one_off and self.model.total_run_count):
+            return kind.Entry.is_due(self)
+        # For a one-off row that has run, the library's call disables and saves the row.
+        with _locked(self.model) as is_unchanged:
+            return kind.Entry.is_due(self) if is_unchanged else _NOT_DUE
 
     # This class goes beneath the project's own, whose query may narrow `super().enabled_models_qs()`.
     stock = sys.modules[_LIBRARY].DatabaseScheduler
     all_rows = _subclass(stock, enabled_models_qs=lambda self: self.Model.objects.enabled())
     bases = (all_rows,) if kind is stock else (kind, all_rows)
-    return _subclass(*bases, Entry=_subclass(kind.Entry, __init__=entry, _disable=disable))
+    return _subclass(*bases, Entry=_subclass(kind.Entry, __init__=entry, _disable=disable, is_due=is_due))
+
+
+@contextmanager
+def _locked(model: Any) -> Iterator[bool]:
+    """Lock a row, and yield whether it still exists and defines the same job as its `model`."""
+    database = import_module("django.db")
+    alias = database.router.db_for_write(type(model), instance=model)
+    row = type(model)._base_manager.using(alias).filter(pk=model.pk)
+    with database.transaction.atomic(alias):
+        # An UPDATE that changes nothing also locks in SQLite, which has no SELECT … FOR UPDATE.
+        row.update(enabled=database.models.F("enabled"))
+        stored = row.first()
+        names = [
+            column.attname for column in model._meta.concrete_fields if column.name not in _CHANGED_BY_RUNS
+        ]
+        yield stored is not None and all(getattr(stored, name) == getattr(model, name) for name in names)
 
 
 def _subclass(base: type, *more: type, **members: Any) -> type:

@@ -136,6 +136,51 @@ def disabled_from_the_start(scene):
     return scene.seen() | {"named": seen}
 
 
+# --- a task changes its own one-off row, just after the beat has read it ---
+
+
+def raced_by(scene, change):
+    """Return the rows that are left, and how often the project's receivers saw the beat save one."""
+    from django.db.models.signals import post_save
+
+    rows, saved = scene.table.models.PeriodicTask.objects, []
+    scene.table.add("once", clocked=START + timedelta(minutes=5), one_off=True)
+    scene.at(5)
+    source = scene.source()
+    source.read()
+    read_row = source._row
+
+    def race(model):
+        change(rows.filter(pk=model.pk))
+        return read_row(model)
+
+    def note(**_):
+        saved.append(1)
+
+    post_save.connect(note, sender=rows.model)
+    with patch.object(source, "_row", race):
+        source.note_runs("once", [scene.stage.now])
+    post_save.disconnect(note, sender=rows.model)
+    left = rows.values_list("enabled", "total_run_count", "last_run_at", "args")
+    return {"rows": [(on, count, bool(last), args) for on, count, last, args in left], "saved": len(saved)}
+
+
+def left_alone(scene):
+    return raced_by(scene, lambda row: None)
+
+
+def deleted(scene):
+    return raced_by(scene, lambda row: row.delete())
+
+
+def deleted_with_its_schedule(scene):
+    return raced_by(scene, lambda row: row.get().clocked.delete())
+
+
+def edited(scene):
+    return raced_by(scene, lambda row: row.update(args="[2]", total_run_count=0))
+
+
 # --- connections ---
 
 
@@ -196,6 +241,7 @@ if __name__ == "__main__":
     )
     if is_django:
         scenes += [renamed, disabled_and_finished, connections, silent_connection]
+        scenes += [left_alone, deleted, deleted_with_its_schedule, edited]
     with (
         Client(os.environ["JOBGUARD_ENDPOINTS"], namespace=f"scenes of {sys.argv[1]}", timeout=60) as client,
         time_machine.travel(START, tick=False) as clock,
