@@ -140,11 +140,13 @@ class RedbeatKeys:
         return bool(ours and ours == meta)
 
     def note_run(self, name: str, task: str, planned: datetime) -> None:
-        """Advance an entry's last run, if redbeat has an entry with this name and task."""
+        """Advance the last run of the entry with this name, unless it is another job."""
         key = self._conf.key_prefix + name
         definition, stored = self._redis.hmget(key, ["definition", "meta"])
         meta = self._decoded(stored)
-        if self._decoded(definition).get("task") != task or (meta.get("last_run_at") or _NEVER) >= planned:
+        # At its start, redbeat gives an entry of `beat_schedule` the code's task, and keeps its last run.
+        is_same_job = name in (self._conf.schedule or ()) or self._decoded(definition).get("task") == task
+        if not is_same_job or (meta.get("last_run_at") or _NEVER) >= planned:
             return
         # Celery compares the hour of this time with a crontab's, so it must be in the app's zone.
         meta["last_run_at"] = planned.astimezone(self._zone)

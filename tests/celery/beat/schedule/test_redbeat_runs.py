@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import timedelta
 from typing import Any
 from unittest.mock import patch
@@ -22,7 +23,8 @@ from jobguard.celery.beat.send.sending import Sent
 from jobguard.celery.scheduler_tables import RedbeatKeys
 from jobguard.jobs.times import DAY
 from jobguard.runs.records.run import Open
-from tests.celery.stage import START, Stage, job
+from tests.celery.stage import START, Stage, job, real_beat
+from tests.harness.stores import eventually
 
 DUE = START + timedelta(hours=1)
 RUN = Open(n=1, r=0, job="work", nominal=DUE, task="t", trigger="schedule")
@@ -80,12 +82,22 @@ def test_our_run_is_not_taken_for_redbeats_but_its_next_one_is(shop: Celery) -> 
 
 
 @pytest.mark.parametrize(
-    "other", [{"job": "new"}, {"task": "another"}, {"trigger": "manual"}, {"nominal": DUE - 2 * DAY}], ids=str
+    "other", [{"job": "new"}, {"trigger": "manual"}, {"nominal": DUE - 2 * DAY}], ids=str
 )
 def test_other_runs_change_nothing(shop: Celery, other: dict[str, Any]) -> None:
     having_sent(shop, replace(RUN, **other)).write()
     assert entry(shop).last_run_at == DUE - DAY
     assert not get_redis(shop).exists(f"{shop.conf.redbeat_key_prefix}new")
+
+
+@pytest.mark.parametrize("is_in_code", [True, False])
+def test_an_entry_with_another_task_is_the_same_job_only_if_the_code_has_it(
+    shop: Celery, is_in_code: bool
+) -> None:
+    if not is_in_code:
+        shop.conf.beat_schedule = {}
+    having_sent(shop, replace(RUN, task="moved")).write()
+    assert entry(shop).last_run_at == (DUE if is_in_code else DUE - DAY)
 
 
 def test_a_damaged_entry_holds_up_no_other(shop: Celery) -> None:
@@ -140,3 +152,11 @@ def test_a_redis_that_hangs_holds_up_neither_a_run_nor_the_end_of_the_beat(shop:
         (waiting,) = (thread for thread in threading.enumerate() if thread.name == "jobguard-redbeat")
         answers.set()
         waiting.join()
+
+
+@pytest.mark.slow
+def test_a_real_beat_writes_its_runs_while_it_leads(stage: Stage, redis_url: str) -> None:
+    redbeat = {"redbeat_redis_url": redis_url, "redbeat_key_prefix": f"{stage.keys.namespace}:"}
+    with closing(real_beat(stage, redis_url, "work", **redbeat)) as beat, closing(get_redis(beat.app)):
+        before = next(RedBeatSchedulerEntry("work", "t", 1.0, app=beat.app).save()).last_run_at
+        eventually(lambda: beat.tick() >= 0 and entry(beat.app).last_run_at > before)
