@@ -296,18 +296,31 @@ def _is_ours(scheduler: object) -> bool:
 
 
 def _redbeat_leads(app: Celery, facts: Facts) -> Iterator[Finding]:
-    key = _redbeat(app, "lock_key") or f"{_redbeat(app, 'key_prefix') or 'redbeat:'}:lock"
-    try:
-        held = _is_held(app, key)
-    except Exception as error:  # noqa: BLE001 - redis may be missing here, or raise errors of its own
-        yield warned(
-            "schedulers",
-            f"cannot find out whether a redbeat scheduler holds {key}: {error}",
-            "correct redbeat_redis_url, or remove it once redbeat is gone",
-        )
-        return
-    if held:
-        yield failed("schedulers", f"a redbeat scheduler holds {key}", "stop that beat")
+    for key in _lock_keys(app):
+        try:
+            if _is_held(app, key):
+                yield failed("schedulers", f"a redbeat scheduler holds {key}", "stop that beat")
+        except Exception as error:  # noqa: BLE001 - redis may be missing here, or raise errors of its own
+            # The broker's user may have no right to this key, and then no redbeat has it either.
+            if _mentions_redbeat(app):
+                yield warned(
+                    "schedulers",
+                    f"cannot find out whether a redbeat scheduler holds {key}: {error}",
+                    "correct redbeat_redis_url, or remove it once redbeat is gone",
+                )
+            return
+
+
+def _lock_keys(app: Celery) -> list[str]:
+    """Return the keys that redbeat's lock may have. Since 2.3.0, it puts its prefix before a custom key."""
+    prefix = _redbeat(app, "key_prefix") or "redbeat:"
+    key = _redbeat(app, "lock_key") or f"{prefix}:lock"
+    return [key] if key.startswith(prefix) else [prefix + key, key]
+
+
+def _mentions_redbeat(app: Celery) -> bool:
+    has_setting = any("redbeat_" in str(name).lower() for name in app.conf)
+    return has_setting or "redbeat" in str(_named_scheduler(app)).lower()
 
 
 def _is_held(app: Celery, key: str) -> bool:
@@ -322,6 +335,8 @@ def _is_held(app: Celery, key: str) -> bool:
     import redis
 
     options = _redbeat(app, "redis_options") or app.conf.broker_transport_options or {}
+    use_ssl = _redbeat(app, "redis_use_ssl") or app.conf.broker_use_ssl
+    tls = use_ssl if isinstance(use_ssl, dict) else {}
     if url.startswith("redis-sentinel") and "sentinels" in options:
         sentinel: Any = import_module("redis.sentinel").Sentinel(
             options["sentinels"],
@@ -329,9 +344,11 @@ def _is_held(app: Celery, key: str) -> bool:
             socket_timeout=_REDIS_S,
             password=options.get("password"),
             db=options.get("db", 0),
+            **({"ssl": True, **tls} if tls else {}),
         )
         return bool(sentinel.master_for(options.get("service_name", "master")).exists(key))
-    with redis.Redis.from_url(url, socket_timeout=_REDIS_S, socket_connect_timeout=_REDIS_S) as connected:
+    timeouts = {"socket_timeout": _REDIS_S, "socket_connect_timeout": _REDIS_S}
+    with redis.Redis.from_url(url, **timeouts | (tls if url.startswith("rediss") else {})) as connected:
         return bool(connected.exists(key))
 
 

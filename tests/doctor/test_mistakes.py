@@ -218,6 +218,34 @@ def test_a_redbeat_whose_lock_is_not_in_the_broker(app: Celery, redis_url: str) 
     assert "cannot find out whether" in said
 
 
+@pytest.mark.parametrize("key", ["redbeat:shop-lock", "shop-lock"], ids=["since 2.3.0", "before"])
+def test_a_redbeat_with_its_own_lock_key(app: Celery, redis_url: str, key: str) -> None:
+    app.conf.update(redbeat_redis_url=redis_url, redbeat_lock_key="shop-lock")
+    facts = Facts(workers={}, tasks={}, broker_answers=True)
+    with redis.Redis.from_url(redis_url) as connection:
+        connection.set(key, "x", ex=60)
+        found = list(other_schedulers(app, facts, one_was_found=False))
+        connection.delete(key)
+    assert [(each.status, each.text) for each in found] == [("fail", f"a redbeat scheduler holds {key}")]
+
+
+@pytest.mark.parametrize(("settings", "status"), [({}, "pass"), ({"redbeat_lock_timeout": 60}, "warn")])
+def test_only_a_project_with_redbeat_hears_that_its_lock_cannot_be_read(
+    app: Celery, redis_url: str, settings: dict[str, Any], status: str
+) -> None:
+    facts = Facts(workers={}, tasks={}, broker_answers=True)
+    app.conf.update(
+        settings,
+        broker_url=redis_url.replace("//", "//shop:secret@"),
+        broker_transport_options={"global_keyprefix": "shop:"},
+    )
+    with redis.Redis.from_url(redis_url) as connection:
+        connection.execute_command("ACL", "SETUSER", "shop", "on", ">secret", "~shop:*", "&*", "+@all")  # type: ignore[no-untyped-call]
+        found = list(other_schedulers(app, facts, one_was_found=False))
+        connection.acl_deluser("shop")
+    assert [each.status for each in found] == [status]
+
+
 @pytest.mark.slow
 def test_a_redbeat_behind_sentinel(app: Celery, redis_url: str, tmp_path: Path) -> None:
     with redis.Redis.from_url(redis_url) as connection, sentinel(redis_url, tmp_path) as port:
