@@ -14,12 +14,21 @@ This needs two rules:
    the cluster the operator calls `move`, once nothing of the old cluster runs any more.
 """
 
+import logging
+import math
+import numbers
+from functools import cache
 from typing import Protocol
 
-from jobguard.errors import Fenced
+from jobguard.errors import ConfigurationError, Fenced
+
+log = logging.getLogger("jobguard.fencing")
 
 EXACT_COLLATION = "utf8mb4_bin"
 """By default, MariaDB and MySQL ignore case and accents, so two resources could share one guard."""
+
+_IDLE_SETTING = "idle_in_transaction_session_timeout"
+_IDLE_MS_MAX = 2**31 - 1
 
 
 class Holder(Protocol):
@@ -73,6 +82,35 @@ def make_names_exact(table: str) -> str:
 def stored_cluster(cluster_id: int | str) -> str:
     """Return a cluster's id as guards store it. The id is a number, or hex as the store shows it."""
     return str(int(cluster_id, 16) if isinstance(cluster_id, str) else cluster_id)
+
+
+def idle_limit(database: str, idle_timeout: float | None) -> str:
+    """Return the statement that has the `database` end this transaction once it has been idle for so long.
+
+    It is empty if there is no `idle_timeout`, or if the database is not PostgreSQL.
+    """
+    if idle_timeout is None:
+        return ""
+    if not isinstance(idle_timeout, numbers.Real) or not 0 < idle_timeout < math.inf:
+        raise ConfigurationError(f"idle_timeout must be a positive number of seconds, not {idle_timeout!r}")
+    if database != "postgresql":
+        _warn_of_no_idle_limit(database)
+        return ""
+    ms = min(math.ceil(idle_timeout * 1000), _IDLE_MS_MAX)
+    # A limit of 0 means that there is none, and a shorter one stays.
+    return (
+        f"SELECT set_config('{_IDLE_SETTING}', '{ms}', true) "
+        f"WHERE CAST(current_setting('{_IDLE_SETTING}') AS interval) NOT BETWEEN '1 ms' AND '{ms} ms'"
+    )
+
+
+@cache
+def _warn_of_no_idle_limit(database: str) -> None:
+    log.warning(
+        "jobguard: idle_timeout works only on PostgreSQL. On %s, a holder that freezes in a fenced "
+        "transaction keeps its successor waiting until you end its connection",
+        database,
+    )
 
 
 def refuse_unguarded(resource: str, token: int) -> None:

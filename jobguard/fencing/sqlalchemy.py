@@ -21,7 +21,14 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session, scoped_session
 
 from jobguard.errors import Fenced
-from jobguard.fencing import EXACT_COLLATION, Holder, explain_row, refuse_unguarded, stored_cluster
+from jobguard.fencing import (
+    EXACT_COLLATION,
+    Holder,
+    explain_row,
+    idle_limit,
+    refuse_unguarded,
+    stored_cluster,
+)
 
 # Importing these at run time would need greenlet.
 if TYPE_CHECKING:
@@ -52,17 +59,29 @@ guards = guard_table(MetaData())
 
 
 def create_guards(bind: Engine | Connection) -> None:
-    """Create the default table of guards if it does not exist."""
+    """Create the default table of guards if it does not exist. With Alembic, use `guard_table` instead."""
     guards.create(bind, checkfirst=True)
 
 
-def fence(transaction: Transaction, resource: str, holder: Holder, *, table: Table = guards) -> None:
+def fence(
+    transaction: Transaction,
+    resource: str,
+    holder: Holder,
+    *,
+    table: Table = guards,
+    idle_timeout: float | None = None,
+) -> None:
     """Lock out all earlier holders of the resource. Raises Fenced if there has been a later holder.
 
     Make it the transaction's first statement, and roll back if it raises. On MySQL and MariaDB, an earlier
     read of any table would hide the former holder's writes. The same holder may call it again.
+
+    This waits for an open transaction of the former holder. With `idle_timeout`, PostgreSQL closes this
+    connection if this transaction sends no statement for so many seconds, so a successor waits no longer.
     """
-    advance(transaction, resource, holder.fencing_token, holder.cluster_id, table=table)
+    advance(
+        transaction, resource, holder.fencing_token, holder.cluster_id, table=table, idle_timeout=idle_timeout
+    )
 
 
 async def fence_async(
@@ -71,15 +90,22 @@ async def fence_async(
     holder: Holder,
     *,
     table: Table = guards,
+    idle_timeout: float | None = None,
 ) -> None:
     """Like `fence`, but for an async connection or session."""
     # Calling a scoped session returns the session of this task.
     own = transaction() if callable(transaction) else transaction
-    await own.run_sync(fence, resource, holder, table=table)
+    await own.run_sync(fence, resource, holder, table=table, idle_timeout=idle_timeout)
 
 
 def advance(
-    transaction: Transaction, resource: str, token: int, cluster_id: int, *, table: Table = guards
+    transaction: Transaction,
+    resource: str,
+    token: int,
+    cluster_id: int,
+    *,
+    table: Table = guards,
+    idle_timeout: float | None = None,
 ) -> None:
     """Lock out all earlier holders of the resource. Raises Fenced if there has been a later holder.
 
@@ -87,6 +113,8 @@ def advance(
     """
     refuse_unguarded(resource, token)
     connection = _connection(transaction, table)
+    if statement := idle_limit(connection.dialect.name, idle_timeout):
+        connection.exec_driver_sql(statement)
     row = {"resource": resource, "cluster": str(cluster_id), "token": token}
     # In InnoDB, an UPDATE that finds no row locks the gap where the row would be. Two transactions that then
     # insert into the same gap deadlock. So there the insert comes first.

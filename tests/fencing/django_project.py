@@ -86,6 +86,19 @@ def holders_arrive_at_once() -> None:
         list(pool.map(arrive, "aab"))
 
 
+def an_idle_limit_lasts_for_one_transaction() -> None:
+    def limit() -> str:
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW idle_in_transaction_session_timeout")
+            return str(cursor.fetchone()[0])
+
+    has_limit = connection.vendor == "postgresql"
+    with transaction.atomic():
+        fence("limited", SimpleNamespace(fencing_token=1, cluster_id=1), idle_timeout=3600)
+        assert not has_limit or limit() == "1h"
+    assert not has_limit or limit() == "0"
+
+
 def the_documented_call_works() -> None:
     page = (Path(__file__).parents[2] / "docs/locks.md").read_text()
     with fake_run(fencing_token=9):
@@ -100,4 +113,5 @@ if __name__ == "__main__":
     it_needs_a_transaction_in_its_own_database()
     another_cluster_is_refused_until_moved()
     holders_arrive_at_once()
+    an_idle_limit_lasts_for_one_transaction()
     the_documented_call_works()

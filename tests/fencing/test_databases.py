@@ -15,10 +15,12 @@ import pytest
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Engine, MetaData, NullPool, create_engine, event, select, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from jobguard.errors import Fenced
+from jobguard import fencing
+from jobguard.errors import ConfigurationError, Fenced
 from jobguard.fencing.sqlalchemy import advance, create_guards, fence, fence_async, guard_table, guards, move
 from tests.harness import databases, releases
 from tests.harness.stores import eventually
@@ -241,3 +243,60 @@ def test_django_and_sqlalchemy_share_their_guards(url: str) -> None:
     subprocess.run(command, cwd=ROOT, check=True, timeout=240)
     with pytest.raises(Fenced, match="has seen token 9"):
         write(create_engine(url, poolclass=NullPool), "outbox", 5)
+
+
+# --- a holder that freezes in its transaction ---
+
+IDLE_LIMIT = text("SHOW idle_in_transaction_session_timeout")
+
+
+@on("postgresql")
+def test_a_frozen_holder_loses_its_transaction_to_its_idle_timeout(engine: Engine) -> None:
+    with engine.connect() as frozen:
+        fence(frozen, "reports", holder(1), idle_timeout=1)
+        with engine.begin() as successor:
+            successor.execute(text("SET LOCAL lock_timeout = '60s'"))
+            fence(successor, "reports", holder(2))
+        with pytest.raises(DBAPIError, match=r"idle-in-transaction|closed"):
+            frozen.execute(text("SELECT 1"))
+
+
+@on("postgresql")
+@pytest.mark.parametrize(
+    ("before", "asked", "during"),
+    [
+        ("0", None, "0"),
+        ("0", 600.5, "600500ms"),
+        ("1d", 600, "10min"),
+        ("5min", 600, "5min"),
+        ("1h", 1e99, "1h"),
+    ],
+)
+def test_an_idle_timeout_only_shortens_the_limit_of_its_own_transaction(
+    engine: Engine, before: str, asked: float | None, during: str
+) -> None:
+    with engine.connect() as connection:
+        connection.execute(text(f"SET idle_in_transaction_session_timeout = '{before}'"))
+        connection.commit()
+        fence(connection, "reports", holder(1), idle_timeout=asked)
+        assert connection.scalar(IDLE_LIMIT) == during
+        connection.commit()
+        assert connection.scalar(IDLE_LIMIT) == before
+
+
+@on("sqlite", "mariadb")
+def test_another_database_warns_once_of_an_idle_timeout(
+    engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    fencing._warn_of_no_idle_limit.cache_clear()
+    for token in (1, 2):
+        with engine.begin() as transaction:
+            fence(transaction, "reports", holder(token), idle_timeout=60)
+    assert caplog.text.count("only on PostgreSQL") == 1
+
+
+@on("sqlite")
+@pytest.mark.parametrize("wrong", [0, -1, float("nan"), float("inf"), "20s"])
+def test_an_idle_timeout_is_a_positive_number(engine: Engine, wrong: Any) -> None:
+    with engine.begin() as transaction, pytest.raises(ConfigurationError, match="positive number of seconds"):
+        fence(transaction, "reports", holder(1), idle_timeout=wrong)

@@ -14,7 +14,7 @@ from typing import Any
 from django.db import transaction
 
 from jobguard.errors import Fenced
-from jobguard.fencing import Holder, explain_row, refuse_unguarded, stored_cluster
+from jobguard.fencing import Holder, explain_row, idle_limit, refuse_unguarded, stored_cluster
 
 __all__ = ["advance", "fence", "move"]
 
@@ -25,16 +25,23 @@ _UPSERT = (
 )
 
 
-def fence(resource: str, holder: Holder, *, using: str | None = None) -> None:
+def fence(
+    resource: str, holder: Holder, *, using: str | None = None, idle_timeout: float | None = None
+) -> None:
     """Lock out all earlier holders of the resource. Raises Fenced if there has been a later holder.
 
     Make it the first statement in the outermost `transaction.atomic(using)`. On MySQL and MariaDB, an earlier
     read of any table may hide the former holder's writes. The same holder may call it again.
+
+    This waits for an open transaction of the former holder. With `idle_timeout`, PostgreSQL closes this
+    connection if this transaction sends no statement for so many seconds, so a successor waits no longer.
     """
-    advance(resource, holder.fencing_token, holder.cluster_id, using=using)
+    advance(resource, holder.fencing_token, holder.cluster_id, using=using, idle_timeout=idle_timeout)
 
 
-def advance(resource: str, token: int, cluster_id: int, *, using: str | None = None) -> None:
+def advance(
+    resource: str, token: int, cluster_id: int, *, using: str | None = None, idle_timeout: float | None = None
+) -> None:
     """Like `fence`, for when you know only the holder's token, such as one from a message."""
     refuse_unguarded(resource, token)
     connection = transaction.get_connection(using)
@@ -43,6 +50,9 @@ def advance(resource: str, token: int, cluster_id: int, *, using: str | None = N
             f"fence {resource!r} and write in one transaction.atomic(using={connection.alias!r}), because "
             "otherwise a former holder can still write after its check"
         )
+    if statement := idle_limit(connection.vendor, idle_timeout):
+        with connection.cursor() as cursor:
+            cursor.execute(statement)
     guards = _guards(using)
     cluster = str(cluster_id)
     # In MySQL the insert comes first, because an UPDATE of a missing row would lock a gap, and deadlock.
