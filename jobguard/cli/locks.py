@@ -135,6 +135,8 @@ def _confirm_release(lock: observe.Lock, then: str) -> None:
             f"{release_holders.effect_on_process(lock)}",
             err=True,
         )
+    if successor := release_holders.effect_on_successor(lock):
+        click.echo(successor, err=True)
     click.confirm(f"Take it from this holder{follows}?", abort=True, err=True)
 
 

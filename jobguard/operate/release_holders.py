@@ -64,6 +64,16 @@ class ReleasedLock:
 # --- release a lock or a run that a process holds -------------------------------------------------
 
 
+def effect_on_successor(lock: observe.Lock) -> str:
+    """Say what may still hold up the next holder; nothing if no process can be in a fenced transaction."""
+    if lock.limit > 1 or lock.liveness == "waiting":
+        return ""
+    return (
+        "If this holder has called fence in a transaction that is still open, the next holder waits until it "
+        'ends. On PostgreSQL, look for the state "idle in transaction" in pg_stat_activity.'
+    )
+
+
 def effect_on_process(lock: observe.Lock) -> str:
     """Say what a release does to the process that holds the lock. That depends on its worker's pool."""
     if lock.liveness == "waiting":

@@ -101,6 +101,7 @@ def _page(
         hanging=_hanging().get(lock.run_id) if lock.run_id else None,
         command=_command(lock, (given or {}).get("then", "")),
         effect=release_holders.effect_on_process(lock),
+        successor=release_holders.effect_on_successor(lock),
         given={} if changed else given or {},
         refused=refused,
         changed=changed,
