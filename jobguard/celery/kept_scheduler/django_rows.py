@@ -7,8 +7,8 @@ columns of all enabled rows, and builds entries only for the rows that differ fr
 The less CPU time a reading takes, the sooner the next one comes. So an unchanged table costs little more than
 its query.
 
-Invariant: the library saves no row that was deleted or edited since we read it. Its `save()` writes all
-columns, and inserts a row that is gone. We call it while the row's own task may be deleting it.
+Invariant: disabling a row restores no deleted row, and undoes no edit. The library's `save()` would do both,
+and we disable a one-off row just when its task may be deleting it.
 """
 
 import sys
@@ -19,8 +19,6 @@ from datetime import UTC, datetime, tzinfo
 from importlib import import_module
 from typing import Any
 
-from celery.schedules import schedstate
-
 from jobguard.celery.beat.schedule.entries import Reading
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, is_outage, overrides
@@ -30,10 +28,10 @@ from jobguard.runs.records.schedule import DJANGO_CELERY_BEAT
 
 _LIBRARY = "django_celery_beat.schedulers"
 _SCHEDULE_TABLES = ("interval", "crontab", "solar", "clocked")
+_WHEN_DUE = {"one_off", "start_time", "expires", *(f"{table}_id" for table in _SCHEDULE_TABLES)}
 _CHANGED_BY_RUNS = ("last_run_at", "total_run_count", "date_changed")
 # SQLite may allow no more than 999 parameters in a query.
 _BY_NAME_MAX = 500
-_NOT_DUE = schedstate(False, 5.0)
 
 # A row has its name, its last run and its count of runs, and then the columns that define a job.
 _Columns = tuple[Any, ...]
@@ -62,17 +60,14 @@ def with_all_rows(kind: Any) -> Any:
         # disabled it.
         if isinstance(error := sys.exception(), ValueError):
             raise ValueError(f"its args or kwargs are not JSON ({error})")
-        with _locked(model) as is_unchanged:
-            if is_unchanged:
-                kind.Entry._disable(self, model)
-        model.enabled = False
+        with _disabling_safely(model):
+            kind.Entry._disable(self, model)
 
     def is_due(self: Any) -> Any:
         if not (self.model.one_off and self.model.total_run_count):
             return kind.Entry.is_due(self)
-        # For a one-off row that has run, the library's call disables and saves the row.
-        with _locked(self.model) as is_unchanged:
-            return kind.Entry.is_due(self) if is_unchanged else _NOT_DUE
+        with _disabling_safely(self.model):
+            return kind.Entry.is_due(self)
 
     # This class goes beneath the project's own, whose query may narrow `super().enabled_models_qs()`.
     stock = sys.modules[_LIBRARY].DatabaseScheduler
@@ -82,19 +77,29 @@ def with_all_rows(kind: Any) -> Any:
 
 
 @contextmanager
-def _locked(model: Any) -> Iterator[bool]:
-    """Lock a row, and yield whether it still exists and defines the same job as its `model`."""
-    database = import_module("django.db")
-    alias = database.router.db_for_write(type(model), instance=model)
-    row = type(model)._base_manager.using(alias).filter(pk=model.pk)
-    with database.transaction.atomic(alias):
-        # An UPDATE that changes nothing also locks in SQLite, which has no SELECT … FOR UPDATE.
-        row.update(enabled=database.models.F("enabled"))
-        stored = row.first()
-        names = [
-            column.attname for column in model._meta.concrete_fields if column.name not in _CHANGED_BY_RUNS
-        ]
-        yield stored is not None and all(getattr(stored, name) == getattr(model, name) for name in names)
+def _disabling_safely(model: Any) -> Iterator[None]:
+    """Replace the `save()` by which the library disables a row, for the duration of a `with` block."""
+    columns = {column.attname for column in model._meta.concrete_fields}
+    row = type(model)._base_manager.filter(pk=model.pk)
+    unchanged = row.filter(enabled=True, **{name: getattr(model, name) for name in columns & _WHEN_DUE})
+
+    def save() -> None:
+        model.last_run_at = None
+        # A transaction around both writes could deadlock with the project's own `delete()`.
+        if not unchanged.update(enabled=False, last_run_at=None, total_run_count=model.total_run_count):
+            return
+        try:
+            # This notifies the project's receivers and the other beats, and cannot insert the row.
+            type(model).save(model, update_fields=columns & {"one_off", "date_changed"})
+        except Exception:
+            if row.exists():
+                raise
+
+    model.save = save
+    try:
+        yield
+    finally:
+        vars(model).pop("save", None)
 
 
 def _subclass(base: type, *more: type, **members: Any) -> type:

@@ -141,6 +141,7 @@ def disabled_from_the_start(scene):
 
 def raced_by(scene, change):
     """Return the rows that are left, and how often the project's receivers saw the beat save one."""
+    from django.db import connection
     from django.db.models.signals import post_save
 
     rows, saved = scene.table.models.PeriodicTask.objects, []
@@ -155,6 +156,8 @@ def raced_by(scene, change):
         return read_row(model)
 
     def note(**_):
+        # A beat that held the row's lock here could deadlock with the task.
+        assert not connection.in_atomic_block
         saved.append(1)
 
     post_save.connect(note, sender=rows.model)
@@ -178,7 +181,12 @@ def deleted_with_its_schedule(scene):
 
 
 def edited(scene):
-    return raced_by(scene, lambda row: row.update(args="[2]", total_run_count=0))
+    return raced_by(scene, lambda row: row.update(args="[2]"))
+
+
+def put_off(scene):
+    later = scene.table.models.ClockedSchedule.objects.create(clocked_time=START + timedelta(days=1))
+    return raced_by(scene, lambda row: row.update(clocked=later, total_run_count=0))
 
 
 # --- connections ---
@@ -241,7 +249,7 @@ if __name__ == "__main__":
     )
     if is_django:
         scenes += [renamed, disabled_and_finished, connections, silent_connection]
-        scenes += [left_alone, deleted, deleted_with_its_schedule, edited]
+        scenes += [left_alone, deleted, deleted_with_its_schedule, edited, put_off]
     with (
         Client(os.environ["JOBGUARD_ENDPOINTS"], namespace=f"scenes of {sys.argv[1]}", timeout=60) as client,
         time_machine.travel(START, tick=False) as clock,

@@ -73,13 +73,14 @@ def test_a_row_that_is_disabled_from_the_start_is_named_until_it_is_a_job(
     assert (seen["named"], seen["runs"], seen["problems"]) == ([["off"], [], []], [], [])
 
 
-def test_a_one_off_that_has_run_is_disabled_and_reset_as_by_its_own_beat(played: Played) -> None:
-    assert played("django")["left_alone"] == {"rows": [[False, 0, False, "[]"]], "saved": 1}
+@pytest.mark.parametrize(("scene", "args"), [("left_alone", "[]"), ("edited", "[2]")])
+def test_a_one_off_that_has_run_is_disabled_and_reset(played: Played, scene: str, args: str) -> None:
+    assert played("django")[scene] == {"rows": [[False, 0, False, args]], "saved": 1}
 
 
 @pytest.mark.parametrize(
     ("scene", "rows"),
-    [("deleted", []), ("deleted_with_its_schedule", []), ("edited", [[True, 0, True, "[2]"]])],
+    [("deleted", []), ("deleted_with_its_schedule", []), ("put_off", [[True, 0, True, "[]"]])],
 )
 def test_a_row_that_its_task_has_changed_is_not_written_back(played: Played, scene: str, rows: Any) -> None:
     assert played("django")[scene] == {"rows": rows, "saved": 0}
