@@ -8,6 +8,8 @@ Invariant: a line that already reaches a handler gets no further one, so nothing
 
 import logging
 
+from jobguard.celery.log_writer import write_in_background
+
 
 def ensure_output() -> None:
     """Call this after the project has set up logging. A second call changes nothing."""
@@ -16,9 +18,10 @@ def ensure_output() -> None:
         for name, logger in list(logging.root.manager.loggerDict.items())
         if name.partition(".")[0] == "jobguard" and isinstance(logger, logging.Logger)
     ]
-    # A configuration with `disable_existing_loggers` may have disabled our loggers.
     for logger in ours:
+        # A configuration with `disable_existing_loggers` may have disabled our loggers.
         logger.disabled = False
+        logger.addFilter(write_in_background)
     if _has_output(logging.root):
         return
     top = logging.getLogger("jobguard")

@@ -121,10 +121,12 @@ def watchdog(election: BeatElection, status: Callable[[], BeatStatus]) -> Backgr
         seen = status()
         if (left_s := seen.at + STALLED_S - time.monotonic()) > 0:
             return max(left_s, 1.0)
-        if election.fence():
+        was_leader = election.fence() is not None
+        # Resign before the log line, because a blocked log may be why the loop hangs.
+        election.resign()
+        if was_leader:
             text = "jobguard: this beat has not finished a tick for %d s: it resigns, so another can lead"
             logger.error(text, STALLED_S)
-        election.resign()
         return 1.0
 
     return BackgroundWork("watchdog").every(1.0, look)

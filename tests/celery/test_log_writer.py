@@ -1,0 +1,102 @@
+"""A log whose reader has stalled holds up none of jobguard's own work."""
+
+import logging
+import threading
+from collections.abc import Iterator
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+from celery import Celery
+
+from jobguard.celery import log_writer
+from jobguard.celery.beat import services
+from jobguard.celery.beat.services import BeatStatus, watchdog
+from jobguard.celery.log_output import ensure_output
+from jobguard.system.beat_pulse import STALLED_S
+from jobguard.system.forks import PerProcess
+from tests.harness.workers import until
+
+
+class Pipe(logging.Handler):
+    """Takes lines only while it `is_read`, and notes the thread that wrote each."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_read = threading.Event()
+        self.lines: list[str] = []
+        self.writers: list[threading.Thread] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.is_read.wait()
+        self.writers.append(threading.current_thread())
+        self.lines.append(record.getMessage())
+
+
+@pytest.fixture
+def pipe(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pipe]:
+    pipe = Pipe()
+    monkeypatch.setattr(services.logger, "handlers", [pipe])
+    monkeypatch.setattr(services.logger, "filters", [])
+    monkeypatch.setattr(log_writer, "_writer", PerProcess(log_writer._Writer))
+    yield pipe
+    pipe.is_read.set()
+
+
+@pytest.fixture
+def logger(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> logging.Logger:
+    """The beat's logger, as a starting beat leaves it."""
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.root.manager, "loggerDict", {services.logger.name: services.logger})
+        ensure_output()
+    return services.logger
+
+
+def test_a_line_is_written_when_its_call_returns(pipe: Pipe, logger: logging.Logger) -> None:
+    pipe.is_read.set()
+    logger.error("run %d", 1)
+    assert pipe.lines == ["run 1"]
+
+
+def test_a_blocked_log_holds_up_no_caller_and_later_gets_the_latest_lines(
+    pipe: Pipe, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_writer, "_WAITING_MAX", 3)
+    monkeypatch.setattr(log_writer, "_WAIT_S", 0.01)
+    logger.error("first")
+    until(lambda: not log_writer._writer.get()._waiting, "the thread has taken it")
+    # Only the first line is waited for.
+    monkeypatch.setattr(log_writer, "_WAIT_S", 3600)
+    for number in range(10):
+        logger.error("%d", number)
+    assert pipe.lines == []
+    pipe.is_read.set()
+    until(lambda: pipe.lines == ["first", "7", "8", "9"], "the lines are written")
+
+
+def test_a_task_writes_its_lines_itself(pipe: Pipe, logger: logging.Logger) -> None:
+    """Celery's formatter finds the task's name and id by the thread."""
+    pipe.is_read.set()
+    with Celery(set_as_current=False) as app:
+
+        @app.task(shared=False)
+        def logs() -> None:
+            logger.error("started")
+
+        logs()
+    assert pipe.writers == [threading.current_thread()]
+
+
+def test_a_hanging_leader_resigns_before_it_says_so(pipe: Pipe) -> None:
+    election = Mock()
+    status = BeatStatus()
+    thread = watchdog(election, lambda: replace(status, at=status.at - STALLED_S))
+    ((_, look),) = thread._added
+    looking = threading.Thread(target=look)
+    looking.start()
+    try:
+        until(lambda: election.resign.called, "it has resigned")
+    finally:
+        pipe.is_read.set()
+        looking.join()
+    assert "it resigns" in pipe.lines[0]
