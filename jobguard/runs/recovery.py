@@ -146,6 +146,7 @@ class RunFacts:
     - `workers` says where that message is.
     - `received_at` is when a worker last said that it has that message.
     - `a_worker_stops`: a worker is shutting down, and will not start the messages that it holds.
+    - `joined_at` is when the latest worker has connected, by its own clock.
     - `may_still_run`: the body's lease has expired, but its worker may have let it continue.
     - `after_outage`: the store has just come back, so workers are about to report.
     - `behind_lapsed`: the run would be skipped for another run, which may be dead.
@@ -160,6 +161,7 @@ class RunFacts:
     workers: Workers
     received_at: datetime | None = None
     a_worker_stops: bool = False
+    joined_at: datetime | None = None
     may_still_run: bool = False
     after_outage: bool = False
     behind_lapsed: bool = False
@@ -387,6 +389,9 @@ def _resend(state: RunState, record: Open, facts: RunFacts) -> RecoveryStep:
         return NoteUnguarded()
     sent, resend_at = _sent_and_resend_times(record, facts.pace)
     if facts.a_worker_stops and record.published <= 1:
+        resend_at = min(resend_at, sent + facts.pace.ask_after)
+    # The earlier messages may have gone to a broken worker, which the new one replaces.
+    if facts.joined_at and sent < facts.joined_at <= facts.now:
         resend_at = min(resend_at, sent + facts.pace.ask_after)
     # Ask soon after the first sending, and not only just before the next. By then, the worker that took the
     # message might be gone, and could not answer.

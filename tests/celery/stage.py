@@ -57,6 +57,7 @@ class Fleet:
         self.asked = 0
         self.jobs_asked_about: list[ScheduledJob | None] = []
         self.a_worker_stops = self.are_busy = False
+        self.joined_at: datetime | None = None
 
     def begin_term(self, fence: Fence) -> None:
         pass

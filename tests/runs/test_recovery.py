@@ -141,6 +141,21 @@ def test_a_lost_retry_ends_when_it_expires_so_that_the_next_run_is_not_skipped()
     assert isinstance(needs(record, 17, workers=Workers.RECEIVED), DoNothing)
 
 
+def test_a_lost_message_is_replaced_at_once_when_a_worker_joins() -> None:
+    record = opened(published=4, published_at=after(200))
+    joined = {"joined_at": after(230)}
+    assert needs(record, 231, workers=Workers.UNASKED, **joined) == AskWorkers()
+    assert needs(record, 231, workers=Workers.GUARDED, **joined) == Publish(first=False)
+    for place in (Workers.QUEUED, Workers.RECEIVED, Workers.PERHAPS):
+        assert isinstance(needs(record, 231, workers=place, **joined), DoNothing)
+
+
+@pytest.mark.parametrize("joined_s", [100, 9000], ids=["before the message", "by a wrong clock"])
+def test_a_worker_that_has_not_just_joined_hastens_nothing(joined_s: int) -> None:
+    record = opened(published=4, published_at=after(200))
+    assert needs(record, 231, workers=Workers.GUARDED, joined_at=after(joined_s)) == DoNothing(after(500))
+
+
 def test_a_message_that_a_stopping_worker_may_hold_is_replaced_within_seconds() -> None:
     record = opened(published=1, published_at=DUE)
     assert needs(record, 2, workers=Workers.GUARDED, a_worker_stops=True) == Publish(first=False)

@@ -10,6 +10,7 @@ returns a frozen `Findings`.
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 
 from celery import Celery
@@ -84,6 +85,10 @@ class LostMessages:
     @property
     def a_worker_stops(self) -> bool:
         return self._collect().a_worker_stops
+
+    @property
+    def joined_at(self) -> datetime | None:
+        return self._collect().joined_at
 
     def state_for(self, record: Open, job: ScheduledJob | None) -> Workers:
         """Return what is known of the workers that may have the message of the run's present attempt."""

@@ -71,7 +71,7 @@ class Findings:
     `state` is UNKNOWN, NONE or UNASKED. `blind` says that some workers cannot be asked, and `failed` that the
     broker has failed. `unguarded` includes the workers that stopped answering a moment ago. `unclear` workers
     have yet to say whether they guard their tasks. `trails` says where each message has been seen. `fence` is
-    that of the term in which the search began.
+    that of the term in which the search began. `joined_at` is when the latest guarded worker has connected.
     """
 
     at: float = float("-inf")
@@ -83,6 +83,7 @@ class Findings:
     failed: bool = False
     trails: Mapping[_CopyKey, Trail] = field(default_factory=dict)
     fence: Fence | None = None
+    joined_at: datetime | None = None
 
     def trail_of(self, record: Open) -> Trail | None:
         return self.trails.get(_copy_key(record))
@@ -203,7 +204,8 @@ class MessageSearch:
         unguarded = self._unguarded.nodes
         unclear = self._unguarded.unclear
         stops = any(worker.shutting_down for worker in entries)
-        return Findings(time.monotonic(), state, blind, stops, unguarded, unclear)
+        joined_at = max((worker.since for worker in entries), default=None)
+        return Findings(time.monotonic(), state, blind, stops, unguarded, unclear, joined_at=joined_at)
 
     def _able_to_list_messages(self) -> set[str]:
         """Return the workers whose release can say which messages they hold."""

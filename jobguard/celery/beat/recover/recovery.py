@@ -210,6 +210,7 @@ class Recovery:
             workers=workers,
             received_at=self._received_at.get(run),
             a_worker_stops=self.lost_messages.a_worker_stops,
+            joined_at=self.lost_messages.joined_at,
             may_still_run=bool(
                 state.attempt and self._may_still_run(record, state.attempt.record, checkpoint)
             ),

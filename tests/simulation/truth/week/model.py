@@ -381,6 +381,7 @@ class Model:
             begin_term=lambda _: None,
             ask_about=lambda *_: None,
             a_worker_stops=False,
+            joined_at=None,
             state_for=lambda *_: Workers.QUEUED,
             is_held_up=lambda record: record.queue in self._filled,
         )
