@@ -4,6 +4,9 @@
 # so that you can route by `schedule`. With `group_by: [alertname]`, Alertmanager makes one message of them.
 #
 # `without (instance)` makes one alert of those that several web UIs would give.
+#
+# A gap in the metrics resolves no alert, because each rule ends with `or … jobguard:kept`. Unlike `keep_firing_for`,
+# that needs no Prometheus 2.42. If you add labels to the alerts, also add them to each `(alertstate, severity)`.
 
 groups:
   - name: jobguard
@@ -11,6 +14,23 @@ groups:
       # These problems delay all jobs, and have alerts of their own.
       - record: jobguard:nothing_is_sent
         expr: max without (instance, kind, trouble) (jobguard_problems{kind=~"down|no leader|no broker|cannot plan"})
+
+      # No web UI answers, as during its restart. After ten minutes, only JobguardSilent is left.
+      - record: jobguard:gap
+        expr: >-
+          max without (instance) (max_over_time(jobguard_beat_has_leader[10m]))
+          unless max without (instance) (jobguard_beat_has_leader)
+
+      # These firing alerts continue, because it is unknown whether their problems are over. The three rules that are
+      # named here also lose sight of their problems while the leader changes.
+      - record: jobguard:kept
+        expr: >-
+          max without (alertstate, severity) (ALERTS{alertname=~"Jobguard.*", alertstate="firing"})
+          and ignoring (alertname, schedule, state, kind) jobguard:gap
+          or
+          max without (alertstate, severity)
+          (ALERTS{alertname=~"JobguardJobLate|JobguardJobDidNotRun|JobguardNeedsAttention", alertstate="firing"})
+          and ignoring (alertname, schedule, state, kind) max without (instance) (changes(jobguard_beat_has_leader[2m])) > 0
 
       # The web UI is down, or the store has no majority, or Prometheus cannot reach them. Nobody knows how the
       # jobs stand.
@@ -26,6 +46,7 @@ groups:
         expr: >-
           max without (instance) (jobguard_beat_has_leader) == 0
           unless ignoring (instance, kind, trouble) jobguard_problems{kind="down"}
+          or max without (alertname) (jobguard:kept{alertname="JobguardNoBeatLeads"})
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -33,21 +54,27 @@ groups:
           description: Start a beat. If one runs, its log says why it does not lead.
 
       - alert: JobguardJobFailed
-        expr: max without (instance) (jobguard_schedule_trouble{state=~"failed|subtasks failed|subtasks lost|lost"}) == 1
+        expr: >-
+          max without (instance) (jobguard_schedule_trouble{state=~"failed|subtasks failed|subtasks lost|lost"}) == 1
+          or max without (alertname) (jobguard:kept{alertname="JobguardJobFailed"})
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.schedule }}: its last run {{ if eq $labels.state \"lost\" }}was lost{{ else }}failed{{ end }}"
           description: "jobguard status says why, and how to start it again."
 
       - alert: JobguardJobHangs
-        expr: max without (instance) (jobguard_schedule_trouble{state="hanging"}) == 1
+        expr: >-
+          max without (instance) (jobguard_schedule_trouble{state="hanging"}) == 1
+          or max without (alertname) (jobguard:kept{alertname="JobguardJobHangs"})
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.schedule }} takes far longer than usual"
           description: "jobguard status says where it runs, and how to release it."
 
       - alert: JobguardJobStuck
-        expr: max without (instance) (jobguard_schedule_trouble{state=~"blocked|crashing"}) == 1
+        expr: >-
+          max without (instance) (jobguard_schedule_trouble{state=~"blocked|crashing"}) == 1
+          or max without (alertname) (jobguard:kept{alertname="JobguardJobStuck"})
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.schedule }} is {{ $labels.state }}"
@@ -62,6 +89,8 @@ groups:
             and ignoring (state) jobguard_schedule_trouble{state=~"not planned|not published|not started"}
           )
           unless ignoring (schedule) jobguard:nothing_is_sent
+          or max without (instance) (max_over_time(jobguard_fire_lag_seconds[15m]))
+          and ignoring (alertname) jobguard:kept{alertname="JobguardJobLate"}
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -74,12 +103,15 @@ groups:
           max without (instance)
           (jobguard_schedule_trouble{state=~"missed|late|expired|unclaimed|unrecorded"}) == 1
           unless ignoring (schedule, state) jobguard:nothing_is_sent
+          or max without (alertname) (jobguard:kept{alertname="JobguardJobDidNotRun"})
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.schedule }}: its last run was {{ $labels.state }}"
           description: "jobguard status says why, and how to start it again."
 
       # All other problems, also those that a later release adds. Each line leaves out the kinds of one rule above.
+      # A roll-out may leave different schedules for ten minutes. What a leader reports about itself is kept for a
+      # minute, because a new leader must first find it again, and a quick takeover does not show in the metrics.
       - alert: JobguardNeedsAttention
         expr: >-
           max without (instance, trouble) (jobguard_problems{
@@ -91,6 +123,16 @@ groups:
             kind!~"not planned|not published|unconfirmed|not started|stranded|no host",
             kind!~"missed|restored|late|replaced|never sent|expired|unclaimed|unrecorded"
           })
+          unless max without (instance, trouble) (
+            jobguard_problems{kind="different schedules"}
+            unless max_over_time(jobguard_problems{kind="different schedules"}[2m] offset 9m)
+          )
+          or max without (instance, trouble) (max_over_time(jobguard_problems{
+            kind=~"no broker|cannot plan|unreadable|not sent|stale policy|different schedulers|different schedules"
+          }[1m]))
+          and ignoring (alertname)
+          max without (alertstate, severity) (ALERTS{alertname="JobguardNeedsAttention", alertstate="firing"})
+          or max without (alertname) (jobguard:kept{alertname="JobguardNeedsAttention"})
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -98,14 +140,18 @@ groups:
           description: "jobguard status says what is wrong, and what to do."
 
       - alert: JobguardJobSlower
-        expr: max without (instance) (jobguard_schedule_trouble{state="slower"}) == 1
+        expr: >-
+          max without (instance) (jobguard_schedule_trouble{state="slower"}) == 1
+          or max without (alertname) (jobguard:kept{alertname="JobguardJobSlower"})
         labels: { severity: info }
         annotations:
           summary: "{{ $labels.schedule }} takes at least twice as long as last month"
           description: "The job's page in the web UI shows the last 90 days."
 
       - alert: JobguardJobPausedForLong
-        expr: min without (instance) (jobguard_schedule_paused) == 1
+        expr: >-
+          min without (instance) (jobguard_schedule_paused) == 1
+          or max without (alertname) (jobguard:kept{alertname="JobguardJobPausedForLong"})
         for: 1d
         labels: { severity: info }
         annotations:

@@ -161,3 +161,117 @@ tests:
         exp_samples:
           - { labels: '{job="shop", alertname="JobguardNeedsAttention"}', value: 1 }
           - { labels: '{job="blog", alertname="JobguardJobLate"}', value: 1 }
+
+  - name: a restart of the web UI resolves no alert, and delays no recovery
+    interval: 1m
+    input_series:
+      - { series: 'jobguard_beat_has_leader{instance="ui1", job="shop"}', values: 1x5 stale _ 1x9 }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="a", state="failed"}', values: 1x5 stale _ 1x1 stale }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="b", state="hanging"}', values: 1x5 stale _ 1x1 stale }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="c", state="blocked"}', values: 1x5 stale _ 1x1 stale }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="d", state="missed"}', values: 1x5 stale _ 1x1 stale }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="e", state="slower"}', values: 1x5 stale _ 1x1 stale }
+      - { series: 'jobguard_fire_lag_seconds{instance="ui1", job="shop", schedule="f"}', values: 600x5 stale _ 600x1 0x9 }
+      - { series: 'jobguard_problems{instance="ui1", job="shop", kind="all gone", trouble="true"}', values: 1x5 stale _ 1x1 stale }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="JobguardJobFailed"}', value: 1 }
+          - { labels: '{alertname="JobguardJobHangs"}', value: 1 }
+          - { labels: '{alertname="JobguardJobStuck"}', value: 1 }
+          - { labels: '{alertname="JobguardJobLate"}', value: 1 }
+          - { labels: '{alertname="JobguardJobDidNotRun"}', value: 1 }
+          - { labels: '{alertname="JobguardNeedsAttention"}', value: 1 }
+          - { labels: '{alertname="JobguardJobSlower"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="JobguardJobFailed"}', value: 1 }
+          - { labels: '{alertname="JobguardJobHangs"}', value: 1 }
+          - { labels: '{alertname="JobguardJobStuck"}', value: 1 }
+          - { labels: '{alertname="JobguardJobLate"}', value: 1 }
+          - { labels: '{alertname="JobguardJobDidNotRun"}', value: 1 }
+          - { labels: '{alertname="JobguardNeedsAttention"}', value: 1 }
+          - { labels: '{alertname="JobguardJobSlower"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+
+  - name: a web UI that stays down leaves only its own alert
+    interval: 1m
+    input_series:
+      - { series: 'jobguard_beat_has_leader{instance="ui1", job="shop"}', values: 0x5 stale }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="JobguardNoBeatLeads"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 17m
+        exp_samples:
+          - { labels: '{alertname="JobguardSilent"}', value: 1 }
+
+  - name: a gap starts no alert
+    interval: 1m
+    input_series:
+      - { series: 'jobguard_beat_has_leader{instance="ui1", job="shop"}', values: 1x5 stale _ 1x9 }
+      - { series: 'jobguard_problems{instance="ui1", job="shop", kind="no broker", trouble="true"}', values: _x5 1 stale }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+
+  - name: a change of leader resolves no alert
+    interval: 1m
+    input_series:
+      - { series: 'jobguard_beat_has_leader{instance="ui1", job="shop"}', values: 1x5 0 1x9 }
+      - { series: 'jobguard_problems{instance="ui1", job="shop", kind="no leader", trouble="true"}', values: _x6 1 stale }
+      - { series: 'jobguard_problems{instance="ui1", job="shop", kind="not sent", trouble="true"}', values: 1x5 stale _ 1x9 }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="d", state="missed"}', values: 1x15 }
+      - { series: 'jobguard_fire_lag_seconds{instance="ui1", job="shop", schedule="f"}', values: 600x15 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="JobguardJobLate"}', value: 1 }
+          - { labels: '{alertname="JobguardJobDidNotRun"}', value: 1 }
+          - { labels: '{alertname="JobguardNeedsAttention"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="JobguardJobLate"}', value: 1 }
+          - { labels: '{alertname="JobguardJobDidNotRun"}', value: 1 }
+          - { labels: '{alertname="JobguardNeedsAttention"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="JobguardJobLate"}', value: 1 }
+          - { labels: '{alertname="JobguardJobDidNotRun"}', value: 1 }
+          - { labels: '{alertname="JobguardNeedsAttention"}', value: 1 }
+
+  - name: nor does a takeover between two scrapes
+    interval: 30s
+    input_series:
+      - { series: 'jobguard_beat_has_leader{instance="ui1", job="shop"}', values: 1x30 }
+      - { series: 'jobguard_problems{instance="ui1", job="shop", kind="not sent", trouble="true"}', values: 1x11 stale 1x4 stale }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="JobguardNeedsAttention"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+
+  - name: a roll-out may leave different schedules for ten minutes
+    interval: 1m
+    input_series:
+      - { series: 'jobguard_problems{instance="ui1", job="shop", kind="different schedules", trouble="true"}', values: 1x15 }
+      - { series: 'jobguard_beat_has_leader{instance="ui1", job="shop"}', values: 1x15 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="JobguardNeedsAttention"}', value: 1 }

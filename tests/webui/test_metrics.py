@@ -116,6 +116,16 @@ def test_without_the_store_there_are_no_numbers() -> None:
     assert (answer.status_code, answer.json["type"]) == (503, "urn:jobguard:problem:unavailable")
 
 
+def test_each_rule_keeps_its_own_alerts_through_a_gap_in_the_metrics() -> None:
+    """alerts.yml plays such gaps with Prometheus itself."""
+    _, *rules = RULES.read_text().split("\n      - alert: ")
+    kept = {rule.split()[0]: re.findall(r'jobguard:kept\{alertname="(\w+)"', rule) for rule in rules}
+    assert kept.pop("JobguardSilent") == []
+    assert kept == {name: [name] for name in kept}
+    # Prometheus before 2.42 would refuse the file.
+    assert "keep_firing_for:" not in RULES.read_text()
+
+
 def test_each_problem_that_fails_status_belongs_to_exactly_one_rule() -> None:
     rules = RULES.read_text()
     states = "|".join(re.findall(r'jobguard_schedule_trouble\{state=~?"(.*?)"', rules)).split("|")
