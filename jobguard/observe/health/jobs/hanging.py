@@ -13,7 +13,11 @@ from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.summary.job_summary import EACH_DAY_KEPT, JobSummary, usual
 
 KNOWN_MIN = 3
-"""This many durations show what is usual. With fewer, a run hangs after one period of its job."""
+"""This many durations show what is usual. With fewer, a run hangs after one period of its job.
+
+If there are any, it also hangs after FAR_LONGER times the longest, but no sooner than `_UNSURE_HANG`.
+"""
+_UNSURE_HANG = timedelta(hours=1)
 FAR_LONGER = 3
 SHORTEST_HANG = timedelta(minutes=1)
 """A run hangs after FAR_LONGER times the longest recent duration, but no sooner than SHORTEST_HANG."""
@@ -64,6 +68,11 @@ def _unusual_from(
     moved = max(started_at, run.progress.at) if run.progress else started_at
     if len(summary.took) >= KNOWN_MIN:
         return moved + far_longer(summary)
+    by_durations = moved + max(far_longer(summary), _UNSURE_HANG) if summary.took else _NEVER
+    return min(by_durations, _after_one_period(schedule, run, moved))
+
+
+def _after_one_period(schedule: StoredSchedule | None, run: Run, moved: datetime) -> datetime:
     times = schedule.times if schedule else None
     following = next(times.after(run.nominal_time), None) if times else None
     if following is None:

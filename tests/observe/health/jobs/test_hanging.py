@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -11,12 +12,15 @@ from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
 from jobguard.cli import main
+from jobguard.observe.health.jobs.hanging import hangs_from
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Open
 from jobguard.runs.summary.job_summary import JobSummary, summed_up
+from tests.alarms.judged_jobs import facts
 from tests.harness.sample_records import ANN, NOT_SOON, ended, put, run_of
 from tests.observe.sample_jobs import one, took
+from tests.runs.summary.verdicts import at
 
 DAY_S = 86400
 SHORT = [took(1, 3000 - number) for number in range(20)]
@@ -76,6 +80,21 @@ def test_a_late_run_of_a_new_job_gets_a_period_from_its_start(
     put(client, keys.running(run), claim)
     assert ("hanging" in {each.state for each in observe.status(client).attention}) is hangs
     assert (one(client).state == "hanging") is hangs
+
+
+@pytest.mark.parametrize(
+    ("every_min", "took_s", "hangs_after_min"),
+    [(1440, [], 1440), (1440, [5], 60), (1440, [5, 2400], 120), (1440, [36000], 1440), (10, [5], 10)],
+)
+def test_with_few_successes_a_run_hangs_after_three_times_the_longest_but_not_within_an_hour(
+    every_min: int, took_s: list[float], hangs_after_min: int
+) -> None:
+    started = at(3 * every_min)
+    running = Mock(started_at=started, nominal_time=started, progress=None, own_time_limit_seconds=None)
+    known = facts("digest", every_min, JobSummary(took=took_s), 0)
+    assert hangs_from(known.definition, known.summary, running, None) - started == timedelta(
+        minutes=hangs_after_min
+    )
 
 
 @pytest.mark.covers("alert_if_running")
