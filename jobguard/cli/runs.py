@@ -29,12 +29,13 @@ from jobguard.observe.facts.schedules import defined, is_attended
 from jobguard.observe.facts.skipped_runs import skipped_by_pause
 from jobguard.observe.facts.subtasks import RunSubtasks
 from jobguard.observe.health.jobs.check import job_health
-from jobguard.observe.wording import clock, duration
+from jobguard.observe.wording import as_argument, clock, duration
 from jobguard.operate import stacks
 from jobguard.operate.holds import hold_state
 from jobguard.operate.manual_runs import BadRuns, Wanted, bad_runs, next_repeat, run_all_again
 from jobguard.operate.release_holders import Then, effect_on_process, run_to_stop, stop_run
-from jobguard.runs.keys import Occurrence, stamp
+from jobguard.runs.keys import Keys, Occurrence, period_of, stamp
+from jobguard.runs.summary.setbacks import What
 
 DUE = click.argument("due", required=False, callback=read_moment)
 SINCE = click.option(
@@ -188,7 +189,19 @@ def stop(call: Invocation, job: str, due: datetime | None, reason: str | None, t
         click.confirm(one_line(f"{name}: {run.why} {effect} Stop it?"), abort=True, err=True)
     audit = stop_run(call.client, run, actor=actor, then=Then(then))
     outcome = "starts again" if then == Then.RERUN else "has ended"
-    call.answer({"stopped": run, "audit": audit}, f"{name} {outcome}. {effect}".strip())
+    text = f"{name} {outcome}. {effect}".strip()
+    call.answer({"stopped": run, "audit": audit}, text)
+    if then == Then.END and call.output != "json":
+        _print_how_to_repeat(call, run)
+
+
+def _print_how_to_repeat(call: Invocation, run: observe.Run) -> None:
+    if run.trigger == "host" and not is_attended(call.client, run.job):
+        click.echo("Its work is not done. To repeat it, start it again on a host, a command with --again.")
+    # A job that is gone cannot be repeated.
+    elif run.trigger == "host" or call.client.get(Keys(call.client.namespace).schedule(run.job)):
+        click.echo(f"Its work is not done. To repeat it{', with all its subtasks' if run.waits_for else ''}:")
+        click.echo(f"  jobguard runs again {one_line(as_argument(run.job))} {stamp(run.nominal_time)}")
 
 
 @command(
@@ -226,8 +239,9 @@ def again(
 ) -> None:
     """Repeat runs that did not succeed.
 
-    With JOB, its latest run starts again, or the run that was due at DUE. Without JOB, this covers every job
-    whose latest run did not succeed, 200 at a time. They are only listed until you --confirm their number.
+    With JOB, its latest run starts again, also if you have stopped it, or the run that was due at DUE.
+    Without JOB, this covers every job whose latest run did not succeed, 200 at a time. They are only listed
+    until you --confirm their number.
 
     A repeat has the run's planned time plus a microsecond, so a task that works on that time does the same
     work. It gets the job's current arguments. A resumable run continues at its last checkpoint, and needs
@@ -288,6 +302,8 @@ def _latest_bad_run(call: Invocation, job: str) -> str:
     # For an unknown job, this raises NotFound and suggests another name.
     if not is_attended(call.client, job):
         defined(call.client, job)
+    if stopped := _just_stopped(call, job):
+        return stopped
     repeatable = bad_runs(call.client, Wanted(job=job))
     if repeatable.runs:
         return repeatable.runs[0].run_id
@@ -298,6 +314,16 @@ def _latest_bad_run(call: Invocation, job: str) -> str:
     if repeatable.busy:
         why = f"another run of {job} is running or about to start"
     raise observe.NotFound(f"{why}; to start a run again anyway, say when it was due")
+
+
+def _just_stopped(call: Invocation, job: str) -> str | None:
+    """Return the id of the job's latest run if an operator has stopped it, and no other run is open."""
+    report = job_health(call.client)
+    health = next((other for other in report.items if other.job == job), None)
+    if health is None or health.last_run is None or any(run.job == job for run in report.runs):
+        return None
+    due = max((setback.last_due for setback in health.setbacks if setback.what == What.STOPPED), default=None)
+    return run_id(Occurrence(job, due)) if due and due >= period_of(health.last_run) else None
 
 
 # --- output ---------------------------------------------------------------------------------------

@@ -70,6 +70,34 @@ def test_a_hanging_job_is_hanging_in_each_command_until_it_is_stopped(client: Cl
 
 
 @pytest.mark.usefixtures("digest")
+@pytest.mark.parametrize("by", ["the printed command", "its job", "its job, after an older failure"])
+def test_a_stopped_run_is_undone_work_that_can_be_repeated(client: Client, run: Run, by: str) -> None:
+    hanging = hang(client)
+    if "failure" in by:
+        ended(client, done("digest", 7200, Verdict.FAILED))
+    for host in "ab":
+        client.put(client.key("elections", "beat", "1", host), '{"host":"h"}')
+    printed = run("runs", "stop", "digest", "--reason", "stuck", "--yes").stdout.splitlines()[-1]
+    assert printed == f"  jobguard runs again digest {hanging.stamp}"
+    status = run("status")
+    if "failure" not in by:
+        assert (status.exit_code, printed in status.stdout) == (0, True)
+        assert "was stopped by an operator" in status.stdout
+    again = run(*printed.split()[1:]) if "printed" in by else run("runs", "again", "digest")
+    assert again.exit_code == 0, again.output
+    assert observe.audit(client).items[0].what.startswith(f"the run of {hanging.stamp},")
+    assert run("runs", "again", "digest").exit_code == 3, "its repeat is about to start"
+
+
+@pytest.mark.usefixtures("digest")
+def test_a_stopped_run_is_not_repeated_by_name_once_a_later_run_has_succeeded(
+    client: Client, run: Run
+) -> None:
+    ended(client, done("digest", 600, Verdict.RELEASED), done("digest", 60))
+    assert "did not end badly" in run("runs", "again", "digest").stderr
+
+
+@pytest.mark.usefixtures("digest")
 def test_a_failed_run_is_shown_with_its_traceback_and_fails_the_doctor(client: Client, run: Run) -> None:
     for host in "ab":
         client.put(client.key("elections", "beat", "1", host), '{"host":"h"}')

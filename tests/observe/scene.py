@@ -13,7 +13,7 @@ from jobguard import Client
 from jobguard.cli import main
 from jobguard.etcd import wire
 from jobguard.etcd.client import NodeStatus
-from jobguard.jobs.times import Every
+from jobguard.jobs.times import Every, times_of
 from jobguard.observe.facts.cluster import Answer, NoStatus
 from jobguard.runs.claim_endings import waiting_record
 from jobguard.runs.host_runs import OnceJob
@@ -161,10 +161,10 @@ class Scene:
         ended(self.client, *(done("digest", each, Verdict.SKIPPED, reason) for each in seconds_ago))
 
     def stops(self) -> None:
-        """Let the job be due each hour since nine hours ago. An operator has stopped its latest run."""
+        """Let the job be due each hour since nine hours ago. An operator has stopped its only run."""
         self.job(times=HOURLY)
-        self.put(self.keys.cursor("digest"), Cursor(nominal=NOW + HOUR, nonce="n"))
-        self.ends(Verdict.RELEASED)
+        self.put(self.keys.cursor("digest"), Cursor(nominal=next(times_of(HOURLY).after(NOW)), nonce="n"))
+        ended(self.client, done("digest", 2 * 86400, Verdict.RELEASED))
 
     def overlaps(self) -> None:
         skipped = (done("digest", hours * 3600, Verdict.SKIPPED) for hours in range(7, 0, -1))

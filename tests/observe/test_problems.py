@@ -261,7 +261,8 @@ def test_a_job_that_has_never_run_is_neither_a_problem_nor_healthy(
         'jobguard_jobs{state="new"} 3.0',
     ]
     told = scene.paste("jobguard status")
-    assert (told.exit_code, told.stdout) == (0, "All is well.\n3 of 4 jobs have not run yet.\n")
+    assert told.exit_code == 0
+    assert told.stdout.startswith("Nothing is urgent. One thing can wait.\n3 of 4 jobs have not run yet.\n")
 
 
 def test_the_cluster_page_says_that_a_certificate_expires_soon(scene: Scene, pages: FlaskClient) -> None:

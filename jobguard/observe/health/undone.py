@@ -19,8 +19,6 @@ from jobguard.runs.summary.setbacks import Setback, What, by_kind
 
 _SHOWN_FOR = timedelta(days=1)
 _JOBS_DESCRIBED = 5
-_CHOSEN = (What.STOPPED, What.REFUSED)
-"""An operator or the task's own code has decided against these runs. Only the daily report has them."""
 
 _PHRASES: dict[str, str] = {
     What.FAILED: "{runs} failed",
@@ -29,6 +27,7 @@ _PHRASES: dict[str, str] = {
     What.MISSED: "{runs} {were} missed",
     What.PAUSED: "{runs} {were} skipped in a pause",
     What.HELD: "{runs} {were} skipped while a deploy held all jobs",
+    What.STOPPED: "{runs} {were} stopped by an operator",
     What.UNKNOWN: "{runs} may not have taken place",
     What.SUBTASKS: "{subtasks} of {runs} did not succeed",
 }
@@ -95,8 +94,9 @@ def _good_news(finished: Sequence[tuple[JobHealth, Setback]]) -> Concern:
 
 
 def _not_shown(job: JobHealth, now: datetime) -> list[Setback]:
+    # The task's own code has decided against a refused run, so only the daily report has it.
     recent = [
-        setback for setback in job.setbacks if now - setback.at < _SHOWN_FOR and setback.what not in _CHOSEN
+        setback for setback in job.setbacks if now - setback.at < _SHOWN_FOR and setback.what != What.REFUSED
     ]
     if has_trait(job.kind, Trait.VERDICT) and job.since:
         return [

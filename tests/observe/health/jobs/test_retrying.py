@@ -141,7 +141,7 @@ def test_the_command_of_the_alarm_ends_the_run(scene: Scene) -> None:
     retries(scene, 12, 60)
     stopped = scene.paste("jobguard runs stop digest --reason enough --yes")
     assert stopped.exit_code == 0, stopped.output
-    assert standing(scene) == WELL
+    assert standing(scene) == ("well", ["undone runs"], [])
 
 
 def test_one_retry_does_not_block_a_frequent_job_or_fail_its_metric(scene: Scene, api: FlaskClient) -> None:
