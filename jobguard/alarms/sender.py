@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from jobguard.alarms.notify import Notify
+from jobguard.alarms.outage_note import OutageNote
 from jobguard.alarms.outbox import Outbox
 from jobguard.alarms.webhook import Webhook
 from jobguard.client import Client
@@ -92,6 +93,7 @@ class Sender:
         self._emptied = EmptiedWatch(client)
         self._failing_since: float | None = None
         self._has_reported_outage = False
+        self._note = OutageNote(client, channel.election)
         self._store_back_at = -math.inf
         self._closed = False
         self._thread = BackgroundWork("sender")
@@ -115,6 +117,7 @@ class Sender:
         self._resign(timeout_s)
         # If the thread is waiting in the election's queue, it must leave the queue itself.
         self._thread.stop(timeout_s)
+        self._note.release()
 
     def fence(self) -> Fence | None:
         """Return the proof that this process is the one to send, or None if it is not."""
@@ -138,11 +141,7 @@ class Sender:
         except JobguardError as error:
             self._note_failure(error)
         else:
-            if self._has_reported_outage:
-                self.channel.report_store("")
-                self._store_back_at = time.monotonic()
-            self._failing_since = None
-            self._has_reported_outage = False
+            self._note_success()
 
     def _is_elected(self, timeout: float) -> bool:
         if not self._election.is_leader():
@@ -185,6 +184,15 @@ class Sender:
         kvs = self._client.prefix(Keys(self._client.namespace).prefix("elections", election)).kvs
         return [contender(kv) for kv in sorted(kvs, key=lambda kv: kv.create_revision)]
 
+    def _note_success(self) -> None:
+        # A note that no process holds is from a predecessor, which has reported an outage.
+        self._note.release()
+        if self._note.take() or self._has_reported_outage:
+            self.channel.report_store("")
+            self._store_back_at = time.monotonic()
+        self._failing_since = None
+        self._has_reported_outage = False
+
     def _note_failure(self, error: JobguardError) -> None:
         self._term = (None, 0.0)
         if self._failing_since is None:
@@ -194,6 +202,7 @@ class Sender:
         if time.monotonic() - self._failing_since >= patience_s and not self._has_reported_outage:
             self.channel.report_store(str(error) or type(error).__name__)
             self._has_reported_outage = True
+            self._note.leave()
 
     def _resign(self, timeout_s: float = _RESIGN_S) -> None:
         self._fence = None
