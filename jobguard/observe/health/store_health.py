@@ -18,10 +18,11 @@ from jobguard.errors import JobguardError
 from jobguard.etcd.clocks import offset_text
 from jobguard.etcd.database_status import database_status
 from jobguard.etcd.wire import BackupStatus, KeyValue
+from jobguard.observe.connection_errors import is_expired_certificate
 from jobguard.observe.facts.cluster import COPYING, EMPTY, MEMBER_ANSWER_S, Member, Survey, survey
 from jobguard.observe.health.concern import Concern, digest, system_concern
-from jobguard.observe.problems import KINDS, URGENT, Kind
-from jobguard.observe.wording import duration
+from jobguard.observe.problems import KINDS, RENEW, URGENT, Kind
+from jobguard.observe.wording import duration, named
 from jobguard.postgres.facts import DatabaseStatus
 from jobguard.postgres.neighbours import Neighbours
 from jobguard.runs.keys import cluster_name
@@ -35,6 +36,10 @@ _MAKE_ROOM = (
     "make room, because nothing is written until then. Delete old history:\n"
     "  jobguard cluster make-room\n"
     "or free the disk, or raise --quota-backend-bytes; the alarm clears by itself"
+)
+_RECOVER = (
+    "after that check, stop the node with the newest data, and run on its host:\n"
+    "  jobguard store recover --force-new-cluster --data-dir DIR"
 )
 
 Health = Literal["well", "degraded", "down"]
@@ -102,9 +107,14 @@ def cluster(client: Client) -> Cluster:
     strays = answers.strays
     health, summary = assess(members, serves=answers.serves)
     steps = _etcd_advice(answers) if answers.etcd else advice(members, strays, serves=answers.serves)
+    causes = list(_causes(members, strays))
+    if health != "well" and not strays and _has_expired_certificate(answers):
+        causes.insert(0, "A certificate has expired.")
+        # The nodes only seem to be lost, and replacing them would lose their data.
+        steps = iter([RENEW, "if the store is still unhealthy then, run:\n  jobguard cluster status"])
     return Cluster(
         health="degraded" if strays and health == "well" else health,
-        summary=" ".join((summary, *_causes(members, strays))),
+        summary=" ".join((summary, *causes)),
         leader=next((member.called for member in members if member.state == "leader"), None),
         term=max((member.term or 0 for member in members), default=0),
         members=members,
@@ -118,6 +128,12 @@ def cluster(client: Client) -> Cluster:
             *_stopped_backups(members),
         ],
     )
+
+
+def _has_expired_certificate(answers: Survey) -> bool:
+    """Whether a certificate's date has passed, or a node does not answer for that reason."""
+    is_past = any(expires <= datetime.now(UTC) for expires in answers.certificates.values())
+    return is_past or any(is_expired_certificate(member.trouble) for member in answers.members)
 
 
 def _database(client: Client) -> Cluster:
@@ -280,12 +296,16 @@ def _advice_on_lost_members(members: Sequence[Member]) -> Iterator[str]:
     with_data = [voter for voter in voters if voter.state != "unreachable" and not voter.empty]
     if silent:
         yield f"start {', '.join(silent)} again, or fix the network"
-    if 2 * len(with_data) <= len(voters):
+    if not with_data:
+        yield 'if the data of all nodes is lost, see "Restore" in docs/operations.md'
+    elif 2 * len(with_data) <= len(voters):
+        others = named(voter.called for voter in voters if voter not in with_data)
         yield (
-            "if most of them are permanently lost, or have lost their data, keep the data of the others, and "
-            "stop one of these and run on its host:\n"
-            "  jobguard store recover --force-new-cluster --data-dir DIR"
+            f"the last resort loses writes, so first check on the hosts of {others} that their data is gone "
+            "for good, and that they are not just stopped or cut off. Only then follow "
+            '"Only one node is left" in docs/operations.md'
         )
+        yield _RECOVER
     elif silent:
         yield f"if its data is lost, first run:\n  jobguard cluster member replace {silent[0]}"
 
@@ -429,7 +449,8 @@ def store_concerns(store: Cluster) -> Iterator[Concern]:
         names = sorted(member.called for member in members)
         no_spare = kind is Kind.TWO_VOTERS or _spare_voters(store.members) == 0
         urgent = no_spare or any(member.clock_error_s for member in store.members)
-        fix = "\n".join(store.advice)
+        # A command that loses data must not be pasted from an alarm.
+        fix = "\n".join(step for step in store.advice if step != _RECOVER)
         yield system_concern(
             kind, names, urgent=urgent, nodes=" and ".join(names), text=store.summary, fix=fix
         )

@@ -1,5 +1,7 @@
 """`status` and `doctor` name a disk that hangs, and a new member that is still copying."""
 
+import re
+import ssl
 from typing import Any
 
 import pytest
@@ -7,6 +9,8 @@ import pytest
 from jobguard import observe
 from jobguard.doctor.store import check_store
 from jobguard.etcd import wire
+from jobguard.etcd.tls import explained
+from jobguard.observe.facts.cluster import NoStatus
 from tests.observe.scene import Scene, kind, scene
 
 __all__ = ["kind", "scene"]
@@ -47,3 +51,36 @@ def test_a_new_member_is_not_to_be_started_while_it_copies(
     assert store.summary.endswith(f"The new member at http://s2:2380 {progress}.")
     (step,) = store.advice
     assert step.startswith(advice)
+
+
+def test_a_new_cluster_is_advised_only_after_its_check_and_never_in_an_alarm(scene: Scene) -> None:
+    scene.nodes({"leader": 0}, None, None)
+    _, check, command, *_ = observe.cluster(scene.client).advice
+    assert "first check on the hosts of s2, s3 that their data is gone" in check
+    assert "--force-new-cluster" in command
+    fix = observe.status(scene.client).attention[0].fix
+    assert (check in fix, "--force-new-cluster" in fix) == (True, False)
+
+
+def expired_certificate() -> NoStatus:
+    error = ssl.SSLCertVerificationError(1, "certificate verify failed")
+    error.reason = "CERTIFICATE_VERIFY_FAILED"
+    error.verify_code = 10
+    return NoStatus(explained(error, "https://s1:2379"))
+
+
+@pytest.mark.parametrize("lost", [1, 2, 3])
+def test_nodes_with_expired_certificates_are_to_be_renewed_and_not_replaced(scene: Scene, lost: int) -> None:
+    scene.patch.setattr("tests.observe.scene.NoStatus", lambda _: expired_certificate())
+    scene.patch.setattr("jobguard.observe.facts.cluster._quorum_answers", lambda _: False)
+    scene.nodes(*[{}] * (3 - lost), *[None] * lost)
+    problem = observe.status(scene.client).attention[0]
+    assert "A certificate has expired." in problem.text
+    assert problem.fix.startswith("renew the certificate")
+    assert not re.search("recover|replace s", " ".join(observe.cluster(scene.client).advice))
+
+
+def test_nodes_that_refuse_each_others_expired_certificates_are_to_be_renewed(scene: Scene) -> None:
+    node = {"leader": 0, "jobguard_node": wire.NodeReport(certificates={"peer.pem": 1})}
+    scene.nodes(node, node, node)
+    assert observe.status(scene.client).attention[0].fix.startswith("renew the certificate")
