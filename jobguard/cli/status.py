@@ -62,7 +62,7 @@ def workers(call: Invocation) -> None:
             f"{worker.host} pid {worker.pid}",
             utc(worker.since),
             "none, shutting down" if worker.shutting_down else _queues(worker.queues),
-            f"{worker.concurrency or 'any'}{', all busy' * worker.full}",
+            f"{worker.concurrency or 'any'}{', stalled' if worker.stall else ', all busy' * worker.full}",
             ", ".join(lock.name for lock in worker.holds) or "none",
         )
         for worker in page.items

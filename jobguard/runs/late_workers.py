@@ -27,7 +27,10 @@ def what_workers_did(
     ours = [
         _what_it_did(worker, record.task, jobs.get(worker.worker, ()))
         for worker in listed
-        if not record.queue or worker.queues is None or record.queue in worker.queues or worker.shutting_down
+        if not record.queue
+        or worker.queues is None
+        or record.queue in (*worker.queues, *worker.last_queues)
+        or worker.shutting_down
     ]
     more = [f"{len(ours) - _NAMED_MAX} more were connected"] if len(ours) > _NAMED_MAX else []
     none = f"no worker consumed queue {record.queue!r}" if listed else "no worker with jobguard was connected"
@@ -39,6 +42,8 @@ def _what_it_did(worker: Worker, task: str, jobs: Collection[str]) -> str:
         return f"{worker.worker} was shutting down"
     if worker.queues is not None and not worker.knows(task):
         return f"{worker.worker} did not know the task"
+    if worker.stall:
+        return f"{worker.worker} had stalled"
     if worker.full:
         return f"{worker.worker} was busy" + (f" with {', '.join(sorted(jobs)[:_NAMED_MAX])}" if jobs else "")
     return f"{worker.worker} had not reported being busy"

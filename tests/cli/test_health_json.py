@@ -43,5 +43,6 @@ def test_a_field_of_a_concern_or_a_route_is_a_promise() -> None:
         "started_by route paused_by paused_why paused_until fix repeat_warning acknowledged is_routine"
     )
     assert (
-        " ".join(Route.__struct_fields__) == "task queue consumers knowing busy silent finishing problem text"
+        " ".join(Route.__struct_fields__)
+        == "task queue consumers knowing busy silent finishing stalled problem text"
     )

@@ -13,7 +13,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from jobguard.celery.task.body_end import How, how_of
 from jobguard.celery.task.messages import resend
-from jobguard.celery.task.messages.delivery import Delivery, Dropped
+from jobguard.celery.task.messages.delivery import CannotClaim, Delivery, Dropped
 from jobguard.celery.task.messages.message_fate import Callers, NotRun
 from jobguard.celery.task.options.call_limit_option import OPTION
 from jobguard.celery.task.pool.pool_process import PoolProcess
@@ -297,4 +297,4 @@ def _leave_unclaimed(delivery: Delivery, error: Exception) -> NoReturn:
     """Raise Ignore and leave the run open. Its message is published again, from here or else by a beat."""
     why = f"left unclaimed, to be published again: {error}"
     level = logging.INFO if delivery.message.handed_on else logging.WARNING
-    resend.drop(delivery, delivery.fate(NotRun.CANNOT_CLAIM), why, level=level)
+    resend.drop(delivery, delivery.fate(NotRun.CANNOT_CLAIM), why, level=level, error=CannotClaim(why, error))

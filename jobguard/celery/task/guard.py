@@ -32,7 +32,7 @@ from jobguard.celery.task.body_end import BodyEnd, ClaimStep, How, ending
 from jobguard.celery.task.body_output import BodyOutput
 from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.messages import resend, saved_results
-from jobguard.celery.task.messages.delivery import Delivery, Dropped, Revoked, noted, notes_of
+from jobguard.celery.task.messages.delivery import CannotClaim, Delivery, Dropped, Revoked, noted, notes_of
 from jobguard.celery.task.messages.message_fate import NotRun
 from jobguard.celery.task.pool import stacks
 from jobguard.celery.task.pool.pool_process import PoolProcess
@@ -82,7 +82,13 @@ class TaskGuard:
             process.mark_guarded(task.name)
         except OSError as error:
             why = f"its process cannot share files with its worker: {error}"
-            resend.drop(delivery, delivery.fate(NotRun.CANNOT_CLAIM), why, level=logging.ERROR)
+            resend.drop(
+                delivery,
+                delivery.fate(NotRun.CANNOT_CLAIM),
+                why,
+                level=logging.ERROR,
+                error=CannotClaim(why, error),
+            )
         try:
             claimed = claim(process, delivery)
             policy, has_claim = process.policy(delivery.header.job), isinstance(claimed, Claim)

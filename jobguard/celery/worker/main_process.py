@@ -1,8 +1,9 @@
 """Start and stop what jobguard does in a worker's main process, from the start of its pool until its end.
 
-It has four threads besides Celery's event loop. The keeper's thread never waits for the store. The
+It has five threads besides Celery's event loop. The keeper's thread never waits for the store. The
 background thread talks to the store, which may take long. The third sleeps until an operator asks for a
-body's stack, and the fourth talks to the broker if the store is unreachable (broker_contact.py).
+body's stack, and the fourth talks to the broker if the store is unreachable (broker_contact.py). The fifth
+checks whether the worker has stalled (stalls.py).
 
 Invariant: nothing talks to the store in the event loop.
 """
@@ -27,6 +28,7 @@ from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.celery.worker.outbox import REJECTED_S, WorkerOutbox
 from jobguard.celery.worker.pool_logins import PoolLogins
 from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.stalls import STALL_LOOK_S, Stalls
 from jobguard.celery.worker.subtasks import REPORT_S, SubtaskReports
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import JobguardError
@@ -58,6 +60,9 @@ class MainProcess:
         # Calls to the broker have their own thread, because they are needed just when calls to the store
         # hang.
         self.broker_calls = BackgroundWork("broker")
+        self._logins = PoolLogins(shared)
+        self.stalls = Stalls(shared, self.entry, self._logins)
+        self._stall_checks = BackgroundWork("stalls").every(STALL_LOOK_S, self.stalls.check)
         self.subtasks = SubtaskReports(shared, worker)
         self._stack_requests = StackRequests(
             shared.client, partial(stack_of, shared.directory), partial(log_so_far, shared.directory)
@@ -77,11 +82,12 @@ class MainProcess:
         background.add(other_beats.write, WRITE_S)
         background.add(self._audit, self.shared.settings.session_ttl / 3)
         background.add(self._regain, LOOK_S)
-        background.add(PoolLogins(self.shared).check, LOOK_S)
+        background.add(self._logins.check, LOOK_S)
         background.start()
         self.keeper.thread.start()
         self._stack_requests.start()
         self.broker_calls.start()
+        self._stall_checks.start()
 
     def _regain(self) -> float:
         if (lease := self.shared.lease.id) not in (0, self._regained_on):
@@ -125,6 +131,7 @@ class MainProcess:
         self.keeper.stopping.set()
         self._stack_requests.stop()
         self.broker_calls.close()
+        self._stall_checks.close()
         self.reaper.finish(_STOP_TIMEOUT_S)
         self.keeper.thread.join(_STOP_TIMEOUT_S)
         end_leftovers(self.shared.directory)

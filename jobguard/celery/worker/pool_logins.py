@@ -43,6 +43,10 @@ class PoolLogins:
         self._written: tuple[int, RefusedLogin] | None = None
         self._may_be_stored = False
 
+    @property
+    def is_refused(self) -> bool:
+        return self._refused_since is not None
+
     def check(self) -> float | None:
         """Try a login if a pool process got no answer. Return the seconds until the next call, or None for
         never.

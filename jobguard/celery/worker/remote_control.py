@@ -40,8 +40,12 @@ messages_taken: Counter[tuple[str, int]] = Counter()
 # The keys are limited, because a queue of a topic exchange may get a routing key for each customer.
 _KEYS_MAX = 100
 
+# This is like `requests_received`, but has deliveries of any kind.
+_all_requests: "WeakValueDictionary[int, Any]" = WeakValueDictionary()
+
 
 def count_message(request: Request) -> None:
+    _all_requests[id(request)] = request
     how = request.request_dict.get("delivery_info") or {}
     key = str(how.get("routing_key")), priority_number(how.get("priority"))
     # A redelivered message is not counted, because it goes ahead of those that wait.
@@ -51,6 +55,11 @@ def count_message(request: Request) -> None:
 
 def counts() -> tuple[tuple[str, int, int], ...]:
     return tuple((*key, count) for key, count in dict(messages_taken).items())
+
+
+def count_unacknowledged() -> int:
+    """Count the messages that use up the worker's prefetch limit. Any thread may call this."""
+    return sum(not request.acknowledged for ref in _all_requests.valuerefs() if (request := ref()))
 
 
 def held_requests() -> list[Any]:

@@ -31,7 +31,7 @@ from jobguard.celery.compat import (
 )
 from jobguard.celery.message_header import clear_if_inherited
 from jobguard.celery.task.messages import resend
-from jobguard.celery.task.messages.delivery import Delivery, Dropped, Revoked
+from jobguard.celery.task.messages.delivery import CannotClaim, Delivery, Dropped, Revoked
 from jobguard.celery.task.messages.message_fate import Callers, Death, Fate, MessageAction
 from jobguard.celery.task.messages.saved_results import is_settled
 from jobguard.celery.task.options.call_limit_option import OPTION
@@ -288,6 +288,10 @@ def _noticing_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
             error = _unwrapped(value.exception) if failed else None
             comes_again = isinstance(error, Reject) and error.requeue
             if not comes_again and not isinstance(error, _PROCESS_IS_GONE):
+                if isinstance(error, CannotClaim):
+                    self._main.stalls.note_unclaimed(error.cause)
+                else:
+                    self._main.stalls.note_answered()
                 # Only the guard raises Dropped, so such a delivery has not bypassed it.
                 if not isinstance(error, Dropped):
                     self._main.unclaimed_runs.ended(self, retried=isinstance(error, Retry))

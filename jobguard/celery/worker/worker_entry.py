@@ -41,6 +41,7 @@ _STUCK_S = 90.0
 """A worker lists no queues if its event loop has not run for this long. After the crash of a broker's node,
 Celery may hang or reconnect forever, and would seem busy. An ordinary reconnection takes less time.
 """
+_STUCK = "hangs, or has lost its connection to the broker"
 
 
 class WorkerEntry:
@@ -53,19 +54,26 @@ class WorkerEntry:
         # This is the entry as it was last written, with its lease.
         self._written = 0, worker
         self._revision = 0
-        self._celery: Any = None
+        self.celery_worker: Any = None
         self._identity: Identity | None = None
         self._deliveries = worker.deliveries
         self._held_at = self._taken_at = self._had_room_at = time.monotonic()
         # This stays None in a pool without an event loop.
         self._loop_ran_at: float | None = None
+        # stalls.py sets this.
+        self.stall = ""
+
+    @property
+    def queues(self) -> tuple[str, ...]:
+        """The queues that the worker consumes, as last written."""
+        return self._written[1].queues or ()
 
     def note_loop_runs(self) -> None:
         self._loop_ran_at = time.monotonic()
 
     def report_routes_of(self, celery_worker: Any) -> None:
         """List the queues and tasks of Celery's worker in the entry from now on. Both may change."""
-        self._celery = celery_worker
+        self.celery_worker = celery_worker
 
     def write(self, lease: int) -> None:
         """Write the entry on this lease, unless the store has it as it is."""
@@ -85,6 +93,7 @@ class WorkerEntry:
             shutting_down=self._stops,
             last_queues=entry.last_queues,
             full=entry.full,
+            stall=entry.stall,
         )
         if (lease, entry) == (self._written[0], stopped):
             self._note_no_queues(lease, entry)
@@ -129,7 +138,7 @@ class WorkerEntry:
     def _is_full(self) -> bool:
         now = time.monotonic()
         size = self._written[1].concurrency
-        size = getattr(getattr(self._celery, "autoscaler", None), "max_concurrency", size)
+        size = getattr(getattr(self.celery_worker, "autoscaler", None), "max_concurrency", size)
         # Celery's reserved requests are those that are running or ready to run.
         if self._stops or not size or len(worker_state.reserved_requests) < size:
             self._had_room_at = now
@@ -139,7 +148,7 @@ class WorkerEntry:
         if self._loop_ran_at is None:
             return False
         # The pool `solo` runs its tasks within the event loop. So does celery-aio-pool, which is built on it.
-        if isinstance(self._celery.pool, solo.TaskPool) and worker_state.active_requests:
+        if isinstance(self.celery_worker.pool, solo.TaskPool) and worker_state.active_requests:
             self.note_loop_runs()
         return time.monotonic() - self._loop_ran_at >= _STUCK_S
 
@@ -156,17 +165,25 @@ class WorkerEntry:
         return self._deliveries
 
     def _with_routes(self, entry: Worker) -> Worker:
-        if self._celery is None:
+        if self.celery_worker is None:
             return entry
         # This is what Celery's `active_queues` reports. There is no consumer while the broker is unreachable.
-        consumer = getattr(getattr(self._celery, "consumer", None), "task_consumer", None)
-        takes_messages = not (self._stops or self._is_stuck())
+        consumer = getattr(getattr(self.celery_worker, "consumer", None), "task_consumer", None)
+        is_stuck = self._is_stuck()
+        takes_messages = not (self._stops or is_stuck)
         queues = sorted(queue.name for queue in consumer.queues) if consumer and takes_messages else ()
-        # A stopping worker has no consumer to ask, but its app still knows which queues were chosen.
-        chosen = [*self._celery.app.amqp.queues.consume_from.values()] if self._stops else []
+        # A stopping or stuck worker may have no consumer, but its app knows which queues were chosen.
+        chosen = [] if takes_messages else [*self.celery_worker.app.amqp.queues.consume_from.values()]
         last_queues = tuple(sorted(queue.name for queue in chosen))
-        tasks = task_digests(self._celery.app.tasks.copy())
-        return msgspec.structs.replace(entry, queues=tuple(queues), last_queues=last_queues, tasks=tasks)
+        tasks = task_digests(self.celery_worker.app.tasks.copy())
+        stall = _STUCK if is_stuck else self.stall
+        return msgspec.structs.replace(
+            entry,
+            queues=tuple(queues),
+            last_queues=last_queues,
+            tasks=tasks,
+            stall="" if self._stops else stall,
+        )
 
     def takes_no_more(self, **_: object) -> None:
         """Note that the worker takes no more messages, although its last tasks may still run for hours.

@@ -32,6 +32,7 @@ from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.messages.delivery import Notes, noted, notes_of, retry_due, retry_error
 from jobguard.celery.task.options import call_limits
 from jobguard.celery.task.options.call_limit_option import read_option
+from jobguard.celery.task.pool import backend_waits
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import ConfigurationError, JobguardError
@@ -58,6 +59,7 @@ def wrap_tasks(app: celery.Celery, guard: TaskGuard, main: MainProcess | None = 
     """
     app.finalize()
     subtasks.follow_sent_tasks()
+    backend_waits.note_waits()
     for name, task in app.tasks.items():
         try:
             _wrap_class(type(task), guard, main)

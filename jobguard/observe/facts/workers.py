@@ -7,7 +7,7 @@ The leading beat notes the queue when it publishes a run. Each worker lists its 
 Release 0.1.0 does neither, so each of these facts may be unknown.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import Literal
 
@@ -33,6 +33,7 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
     - `shutting_down`: it takes no more messages, and finishes its running tasks.
     - `full`: its pool has had no room for ten seconds. The tasks that fill it may be unguarded, and then are
       not in `holds`.
+    - `stall` says why it starts no run although it is not busy, and is empty otherwise.
     """
 
     worker: str
@@ -47,6 +48,7 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
     queues: list[str] | None = None
     shutting_down: bool = False
     full: bool = False
+    stall: str = ""
 
 
 def workers(client: Client, *, arguments: bool = True, stale: bool = False) -> Page[WorkerAtWork]:
@@ -69,7 +71,7 @@ def workers(client: Client, *, arguments: bool = True, stale: bool = False) -> P
 
 # --- which of them can start a run ----------------------------------------------------------------
 
-Obstacle = Literal["no worker", "no consumer", "unknown task", ""]
+Obstacle = Literal["no worker", "no consumer", "unknown task", "stalled", ""]
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,6 +83,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     - `busy` are those of them that have had no room for ten seconds.
     - `silent` are older workers, which report neither queues nor tasks.
     - `finishing` workers have consumed the queue, and are shutting down.
+    - `stalled` workers should start the run, and have reported that they cannot.
     - `problem` is empty unless it is certain.
     - `text` says all this in a sentence.
     """
@@ -92,6 +95,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     busy: list[str] = []
     silent: list[str] = []
     finishing: list[str] = []
+    stalled: list[str] = []
     problem: Obstacle = ""
     text: str = ""
 
@@ -106,6 +110,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_served(self) -> bool:
         """Whether a run only has to wait for its turn. If the queue is unknown, a busy worker may have it."""
+        if self.problem == "stalled":
+            return False
         if self.awaits_successor:
             return True
         return not {*self.consumers}.isdisjoint(self.knowing) if self.queue else bool(self.busy)
@@ -113,6 +119,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
 
 def route(task: str, queue: str, workers: Collection[Worker]) -> Route:
     """Find out which of the `workers` can start a task whose message went to `queue`."""
+    stalls = {worker.worker: worker.stall for worker in workers if _has_stalled(worker, task, queue)}
     unexplained = Route(
         task=task,
         queue=queue,
@@ -121,8 +128,9 @@ def route(task: str, queue: str, workers: Collection[Worker]) -> Route:
         busy=sorted({worker.worker for worker in workers if worker.full and worker.knows(task)}),
         silent=sorted({worker.worker for worker in workers if worker.queues is None}),
         finishing=sorted({worker.worker for worker in workers if _is_finishing(worker, task, queue)}),
+        stalled=sorted(stalls),
     )
-    problem, text = _explained(unexplained, len(workers))
+    problem, text = _explained(unexplained, len(workers), stalls)
     return msgspec.structs.replace(unexplained, problem=problem, text=text)
 
 
@@ -130,16 +138,27 @@ def _is_finishing(worker: Worker, task: str, queue: str) -> bool:
     return worker.shutting_down and (queue in worker.last_queues if queue else worker.knows(task))
 
 
+def _has_stalled(worker: Worker, task: str, queue: str) -> bool:
+    is_on_route = not queue or queue in (*(worker.queues or ()), *worker.last_queues)
+    return bool(worker.stall) and is_on_route and worker.knows(task)
+
+
 def is_unknown(client: Client, task: str) -> bool:
     """Whether workers are connected, and it is certain that none of them knows the task."""
     return route(task, "", Reader(client).records("workers", Worker)).problem == "unknown task"
 
 
-def _explained(way: Route, workers: int) -> tuple[Obstacle, str]:
+def _explained(way: Route, workers: int, stalls: Mapping[str, str]) -> tuple[Obstacle, str]:
     queue = f"queue {way.queue!r}" if way.queue else "its queue"
     task = f"task {way.task!r}"
     if not workers:
         return "no worker", f"No worker with jobguard is connected to consume {queue}."
+    # If a healthy worker is full, the run may only be waiting for its turn there.
+    really_busy = {*way.busy}.intersection(way.consumers if way.queue else way.busy) - stalls.keys()
+    if stalls and not really_busy:
+        first, *others = way.stalled
+        also = f" (also stalled: {named(others)})" if others else ""
+        return "stalled", f"The worker {first} {stalls[first]}{also}."
     if able := sorted({*way.consumers} & {*way.knowing}):
         return "", f"The {queue} is consumed by {named(able)}, which may be busy."
     if way.awaits_successor:

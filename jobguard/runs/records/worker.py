@@ -43,8 +43,10 @@ class Worker(Record, frozen=True, kw_only=True):
     - `queues` are those that it consumes, or None if its version does not report them.
     - `tasks` are those that it knows, packed by `task_digests`.
     - `shutting_down`: it consumes no queue any more.
-    - `last_queues` are its former queues in that case. Workers before 0.7.0 do not report them.
+    - `last_queues` are its former queues in that case, or if its event loop hangs. Workers before 0.7.0 do
+      not report them.
     - `full`: its pool has had no room for some seconds, whether its tasks are guarded or not.
+    - `stall` says why it starts no run although it is not busy. Workers up to 1.2.0 do not report that.
     - `remaps_sigterm`: it does not wait for its tasks when it is stopped.
     - `deliveries` is stored only if the worker cannot be asked for them by remote control.
     """
@@ -68,6 +70,7 @@ class Worker(Record, frozen=True, kw_only=True):
     shutting_down: bool = False
     last_queues: tuple[str, ...] = ()
     full: bool = False
+    stall: str = ""
     remaps_sigterm: bool = False
     deliveries: Deliveries | None = None
 

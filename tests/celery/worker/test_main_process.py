@@ -110,12 +110,16 @@ def test_a_worker_whose_event_loop_is_stuck_lists_no_queues(
     worker = advertisement("w1@test", pool.__module__.rpartition(".")[2], 1)
     entry = WorkerEntry(Mock(), worker, Mock())
     consumer = Mock(task_consumer=Mock(queues=[SimpleNamespace(name="celery")]))
-    entry.report_routes_of(Mock(consumer=consumer, pool=Mock(spec=pool), app=Mock(tasks={})))
+    app = Mock(tasks={})
+    app.amqp.queues.consume_from = {"celery": SimpleNamespace(name="celery")}
+    entry.report_routes_of(Mock(consumer=consumer, pool=Mock(spec=pool), app=app))
     if loop_ran != "never":
         entry._loop_ran_at = time.monotonic() - 3600
     if loop_ran == "just now":
         entry.note_loop_runs()
-    assert entry._with_routes(worker).queues == queues
+    listed = entry._with_routes(worker)
+    assert listed.queues == queues
+    assert (listed.last_queues, bool(listed.stall)) == (((), False) if queues else (("celery",), True))
 
 
 @pytest.mark.parametrize("connections", [1, 2])

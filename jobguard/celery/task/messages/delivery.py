@@ -41,6 +41,14 @@ class Dropped(Ignore):  # type: ignore[misc]
     event: ClassVar[dict[str, Any]] = {"type": "task-rejected", "requeue": False}
 
 
+class CannotClaim(Dropped):
+    """Raised if the process got no answer to its claim. The main process counts these: see stalls.py."""
+
+    def __init__(self, why: str, cause: object = "") -> None:
+        super().__init__(why)
+        self.cause = str(cause)
+
+
 class Revoked(Dropped):
     """Raised if no delivery will give this task id a result.
 

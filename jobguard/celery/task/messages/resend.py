@@ -72,13 +72,21 @@ def free_send_lock(delivery: Delivery) -> None:
     send_locks.free(delivery.task, request.args, request.kwargs, [request.id])
 
 
-def drop(delivery: Delivery, fate: Fate, why: str, *, level: int = logging.INFO, **how: Any) -> NoReturn:
+def drop(
+    delivery: Delivery,
+    fate: Fate,
+    why: str,
+    *,
+    level: int = logging.INFO,
+    error: Dropped | None = None,
+    **how: Any,
+) -> NoReturn:
     """End a delivery in a pool process. After `Ignore`, Celery acknowledges it, and stores no result."""
     why = fate.why.format(why)
     logger.log(level, "%s not run: %s", delivery, why)
     if carry_out(delivery, fate, why, **how).action is MessageAction.REQUEUE:
         raise Reject(why, requeue=True)
-    raise Revoked(why) if fate.callers is Callers.REVOKE else Dropped(why)
+    raise Revoked(why) if fate.callers is Callers.REVOKE else error or Dropped(why)
 
 
 def send(delivery: Delivery, header: Header, after_s: float = 0.0, wait_s: float = 0.0) -> bool:

@@ -233,6 +233,7 @@ class WorkerDirectory:
     guards-<pid>-<task>    the process claims the runs of the task
     ask-<pid>, dump-<pid>  a request for the stack of the process, and the answer
     log-<pid>              the last log lines of its body
+    backend-<pid>          since when it has been waiting for the result backend
     killed-<pid>           why jobguard has killed it
     retiring-<pid>         the nonce and start of its stopped body, until it and its programs are gone
     unsent-<nonce>         a transaction that a pool process leaves to the main process to send
@@ -272,6 +273,14 @@ class WorkerDirectory:
             _opened[address] = cls(MemoryFiles(os.open(path, os.O_RDWR)), int(pid), path)
         return _opened.get(address)
 
+    @classmethod
+    def opened(cls) -> "WorkerDirectory | None":
+        """Return the directory like `announced`, but None if it cannot be opened."""
+        try:
+            return cls.announced()
+        except OSError:
+            return None
+
     def lease_file(self) -> LeaseFile:
         return LeaseFile(self.files)
 
@@ -304,6 +313,19 @@ class WorkerDirectory:
     def why_killed(self, pid: int | None) -> str:
         """Return why jobguard has killed a pool process, or "" if it has not."""
         return (self.files.read(f"killed-{pid}") or b"").decode()
+
+    def note_backend_wait(self, pid: int, since: float) -> None:
+        # The task's result must be stored in any case.
+        with suppress(OSError):
+            self.files.write(f"backend-{pid}", repr(since).encode())
+
+    def forget_backend_wait(self, pid: int) -> None:
+        with suppress(OSError):
+            self.files.remove(f"backend-{pid}")
+
+    def backend_waits(self) -> dict[int, float]:
+        pids = self.files.names("backend-")
+        return {int(pid): float(since) for pid in pids if (since := self.files.read(f"backend-{pid}"))}
 
     def note_retiring(self, pid: int, nonce: str, began: float) -> None:
         self.files.write(f"retiring-{pid}", f"{pid} {nonce} {began}".encode())

@@ -23,11 +23,13 @@ from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.subtasks import Failing
 from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
 from jobguard.runs.summary.job_summary import Blocked
+from jobguard.runs.summary.setbacks import What
 
 SKIPS = 3
 SKIPS_FOR = timedelta(minutes=1)
 """A job is blocked if SKIPS runs in a row were skipped, over a time of at least SKIPS_FOR."""
 
+_DROPPED_LATELY = timedelta(minutes=10)
 _PRINTED_MAX = 300
 _BY_GROUND = {Ground.NOT_PUBLISHED: Kind.NEVER_SENT, Ground.RESTORED: Kind.RESTORED}
 
@@ -60,6 +62,22 @@ def problems_of_ended_runs(
     elif last and last.killed and last.verdict is Verdict.RAN:
         why = why_ended(last, job.zone)
         yield job.having(Kind.AFTER_KILL, why, last.occurrence, since=last.finished, last_succeeded=False)
+
+
+def dropped_by_stall(job: JobHealth, facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth | None:
+    """Return the problem of a job whose stalled worker starts a run now and then, and drops the others.
+
+    A hanging result backend frees each process at its timeout. Such a success is no recovery.
+    """
+    succeeded_for = facts.summary.succeeded_for
+    lately = [drop for drop in job.setbacks if drop.what == What.DROPPED and now - drop.at < _DROPPED_LATELY]
+    if not (facts.definition and succeeded_for and any(drop.due < succeeded_for for drop in lately)):
+        return None
+    route = find(facts.definition.task, "")
+    if route.problem != "stalled":
+        return None
+    why = f"{route.text.removesuffix('.')}, so runs are dropped."
+    return job.having(Kind.LATE, why, Occurrence(job.job, lately[-1].last_due), since=None, route=route)
 
 
 def _left_by_hosts(facts: JobFacts) -> datetime | None:

@@ -12,7 +12,7 @@ from enum import IntEnum
 from msgspec.structs import replace
 
 from jobguard.jobs.policy import NOTHING, About
-from jobguard.observe.health.jobs.ended_run_problems import problems_of_ended_runs
+from jobguard.observe.health.jobs.ended_run_problems import dropped_by_stall, problems_of_ended_runs
 from jobguard.observe.health.jobs.episode import Episode, episode_of
 from jobguard.observe.health.jobs.job_health import FindRoute, JobFacts, JobHealth
 from jobguard.observe.health.jobs.lateness import Late
@@ -67,6 +67,7 @@ def _problems(
 ) -> Iterator[JobHealth | None]:
     """Yield a job's problems. Of two with the same weight, the first is shown."""
     retries = retrying(job, facts)
+    yield dropped_by_stall(job, facts, find, now)
     yield problem_of_open_runs(job, facts, overdue, find, now)
     # Subtasks may retry for weeks, and must not hide later runs' problems. So their retries come last.
     yield retries if retries and retries.kind is not Kind.SUBTASKS_KEEP_RETRYING else None

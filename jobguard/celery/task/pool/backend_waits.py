@@ -1,0 +1,53 @@
+"""Note since when each task of a worker has been waiting for the result backend to store its state.
+
+If the backend hangs, so does each pool process, although its body has returned and its run has a verdict.
+Celery's main process cannot tell that from a long task or a slow hook. worker/stalls.py can, by these notes.
+"""
+
+import os
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from celery.backends.base import Backend
+
+from jobguard.celery.task.pool.shared_files import WorkerDirectory
+from jobguard.system.clock import boottime
+
+_MARK = "__jobguard_waits__"
+
+# This has the start of each open call in the main process, where threads and greenlets run their tasks.
+_here: dict[object, float] = {}
+
+
+def note_waits() -> None:
+    """Wrap the base class of all result backends. A second call does nothing."""
+    if not hasattr(Backend.store_result, _MARK):
+        Backend.store_result = _noted(Backend.store_result)
+
+
+def waiting_since(directory: WorkerDirectory) -> list[float]:
+    """Return the `boottime` at which each open call began. Only the main process may call this."""
+    return [*_here.copy().values(), *directory.backend_waits().values()]
+
+
+def _noted(store: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(store)
+    def store_result(*args: Any, **kwargs: Any) -> Any:
+        directory = WorkerDirectory.opened()
+        pid = os.getpid()
+        if directory is None or directory.main_pid == pid:
+            call = object()
+            try:
+                _here[call] = boottime()
+                return store(*args, **kwargs)
+            finally:
+                _here.pop(call, None)
+        try:
+            directory.note_backend_wait(pid, boottime())
+            return store(*args, **kwargs)
+        finally:
+            directory.forget_backend_wait(pid)
+
+    setattr(store_result, _MARK, True)
+    return store_result

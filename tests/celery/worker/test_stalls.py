@@ -1,0 +1,210 @@
+"""A worker says that it has stalled only on evidence, and never because it merely seems idle."""
+
+import os
+import pickle
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from billiard.einfo import ExceptionInfo
+from celery import Celery
+from celery.backends.base import BaseBackend
+from celery.worker import state as worker_state
+
+from jobguard.celery.task.guard import TaskGuard
+from jobguard.celery.task.messages import resend
+from jobguard.celery.task.messages.delivery import CannotClaim
+from jobguard.celery.task.pool import backend_waits
+from jobguard.celery.task.pool.pool_process import PoolProcess
+from jobguard.celery.worker import remote_control, request, stalls
+from jobguard.celery.worker.main_process import MainProcess
+from jobguard.celery.worker.stalls import STALL_LOOK_S, Look, Symptom, symptom_of
+from jobguard.celery.worker.wrap_tasks import wrap_tasks
+from jobguard.errors import Unavailable
+from jobguard.runs.records.header import HEADER, header
+from tests.harness.clocks import VirtualTime
+from tests.harness.workers import Bench, until
+
+LOOKS = {
+    "idle": (Look(size=2), False, None),
+    "really busy, or in slow hooks": (Look(size=2, reserved=8, active=2), True, None),
+    "a queue that moves": (Look(size=2, has_received=True, has_started=True), True, None),
+    "a rate limit holds all it may prefetch": (Look(size=2, may_prefetch=False), True, None),
+    "it receives tasks with a countdown": (Look(size=2, has_received=True), True, None),
+    "it replaces a process after each task": (Look(size=1, reserved=4, has_started=True), True, None),
+    "one of many processes hangs": (Look(size=4, reserved=9, active=4, in_backend=1), True, None),
+    "the backend times out": (Look(size=2, in_backend=2, has_started=True), False, Symptom.BACKEND),
+    "the backend hangs": (Look(size=2, reserved=2, active=2, in_backend=2), False, Symptom.BACKEND),
+    "and a long task runs": (Look(size=2, reserved=3, active=2, in_backend=1), False, Symptom.BACKEND),
+    "its processes crash at their start": (Look(size=2, reserved=1), False, Symptom.STARTS_NONE),
+    "cut off": (Look(size=2), True, Symptom.TAKES_NONE),
+    "cut off during a long task": (Look(size=2, reserved=1, active=1), True, Symptom.TAKES_NONE),
+}
+
+
+@pytest.mark.parametrize(("look", "messages_wait", "symptom"), LOOKS.values(), ids=LOOKS)
+def test_the_symptom_at_one_look(look: Look, messages_wait: bool, symptom: Symptom | None) -> None:
+    assert symptom_of(look, lambda: messages_wait) is symptom
+
+
+class Rig:
+    """A main process with a pool of one, in which the test decides when the worker looks at itself."""
+
+    def __init__(self, bench: Bench, main: MainProcess, app: Celery) -> None:
+        self.bench = bench
+        self.main = main
+        self.app = app
+        self.clock = VirtualTime()
+        self.lengths = Mock(return_value={"celery": 1})
+
+    def stall_after(self, seconds: float) -> str:
+        for _ in range(round(seconds / STALL_LOOK_S)):
+            self.clock.sleep(STALL_LOOK_S)
+            self.main.stalls.check()
+        return self.main.entry.stall
+
+    def end_run(self, error: Exception | None) -> None:
+        """Let the main process hear that a pool process has ended the delivery of a run."""
+        outcome = (error is not None, SimpleNamespace(exception=error), 0.0)
+        delivered = Mock(request_dict={HEADER: {}}, _main=Mock(stalls=self.main.stalls))
+        request._noticing_the_end(Mock())(delivered, outcome)
+
+
+@pytest.fixture
+def rig(bench: Bench, main: MainProcess, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
+    assert main._stall_checks._thread, "the main process has started the checks"
+    main._stall_checks.stop(10)
+    with Celery("stalls", broker="memory://", set_as_current=False) as app:
+        app.conf.update(jobguard_endpoints=[bench.store.url], jobguard_namespace=bench.namespace)
+        rig = Rig(bench, main, app)
+        monkeypatch.setattr(stalls, "time", rig.clock)
+        monkeypatch.setattr(stalls, "boottime", rig.clock.monotonic)
+        monkeypatch.setattr(backend_waits, "boottime", rig.clock.monotonic)
+        monkeypatch.setattr(stalls, "queue_lengths", rig.lengths)
+        monkeypatch.setattr(stalls, "broker_kind", lambda _: "redis")
+        monkeypatch.setattr(remote_control, "_all_requests", type(remote_control._all_requests)())
+        monkeypatch.setattr(worker_state, "reserved_requests", set())
+        monkeypatch.setattr(worker_state, "active_requests", set())
+        queues = SimpleNamespace(queues=[SimpleNamespace(name="celery")])
+        consumer = SimpleNamespace(task_consumer=queues, initial_prefetch_count=2)
+        pool = SimpleNamespace(num_processes=1)
+        main.entry.report_routes_of(SimpleNamespace(app=app, consumer=consumer, pool=pool, concurrency=1))
+        main.entry.write(main.shared.lease.id)
+        yield rig
+
+
+def test_a_worker_that_is_cut_off_says_so_in_the_store_until_it_gets_a_message(rig: Rig) -> None:
+    rig.bench.plan("work", "t")
+    assert rig.stall_after(60) == ""
+    assert rig.stall_after(40) == Symptom.TAKES_NONE
+    until(lambda: rig.bench.advertised()["w1@test"].stall == Symptom.TAKES_NONE, "its entry says so")
+    remote_control.count_message(Mock(request_dict={}))
+    assert rig.stall_after(20) == ""
+
+
+def test_an_idle_worker_does_not_ask_the_broker(rig: Rig) -> None:
+    assert (rig.stall_after(200), rig.lengths.called) == ("", False)
+
+
+def test_a_worker_that_holds_all_it_may_prefetch_has_not_stalled(rig: Rig) -> None:
+    rig.bench.plan("work", "t")
+    limited = [Mock(request_dict={}, acknowledged=False) for _ in range(2)]
+    for message in limited:
+        remote_control.count_message(message)
+    assert rig.stall_after(200) == ""
+
+
+def test_a_new_pool_process_gets_the_time_that_the_app_allows_it(rig: Rig) -> None:
+    rig.app.conf.worker_proc_alive_timeout = 120
+    worker_state.reserved_requests.add("a task")
+    assert rig.stall_after(180) == ""
+    assert rig.stall_after(40) == Symptom.STARTS_NONE
+
+
+@pytest.mark.parametrize("in_child", [True, False])
+def test_a_result_backend_that_hangs_is_named(
+    rig: Rig, in_child: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen = []
+
+    class Hanging(BaseBackend):
+        def _store_result(self, *_: Any, **__: Any) -> None:
+            seen.append(rig.stall_after(100))
+
+    if in_child:
+        monkeypatch.setattr(rig.main.shared.directory, "main_pid", os.getppid())
+        monkeypatch.setattr(stalls, "is_running", lambda pid: pid == os.getpid())
+    monkeypatch.setattr("jobguard.celery.worker.wrap_tasks._wrap_class", Mock())
+    task = rig.app.tasks["celery.backend_cleanup"]
+    task.backend = Hanging(rig.app)
+    wrap_tasks(rig.app, Mock())
+    worker_state.reserved_requests.add("a task")
+    worker_state.active_requests.add("a task")
+    task.backend.mark_as_done("id", None)
+    assert (seen, rig.stall_after(20)) == ([Symptom.BACKEND], "")
+
+
+def test_short_calls_of_the_backend_are_a_symptom_only_after_a_long_one(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    age_s = 1.0
+    monkeypatch.setattr(backend_waits, "waiting_since", lambda _: [rig.clock.monotonic() - age_s])
+    assert rig.stall_after(200) == ""
+    age_s = 30.0
+    rig.stall_after(20)
+    age_s = 1.0
+    assert rig.stall_after(60) == Symptom.BACKEND
+
+
+def test_the_wait_of_a_killed_process_is_forgotten(rig: Rig) -> None:
+    rig.main.shared.directory.note_backend_wait(os.getppid(), 0.0)
+    rig.stall_after(20)
+    assert rig.main.shared.directory.backend_waits() == {}
+
+
+@pytest.mark.parametrize(
+    ("step", "error"),
+    [("mark_guarded", OSError("Too many open files")), ("lease_to_claim_on", Unavailable("no connection"))],
+)
+def test_a_pool_that_keeps_leaving_runs_unclaimed_is_named_until_it_claims_one(
+    rig: Rig, step: str, error: Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PoolProcess, step, Mock(side_effect=error))
+    monkeypatch.setattr(resend, "send", Mock())
+    rig.lengths.return_value = {"celery": 0}
+    task = rig.app.tasks["celery.backend_cleanup"]
+    ours = header(rig.bench.namespace, rig.bench.plan("work", "t"), 1)
+    task.push_request(id="1", retries=0)
+    try:
+        with pytest.raises(CannotClaim) as raised:
+            TaskGuard(rig.app).run(task, task.request, ours, Mock())
+    finally:
+        task.pop_request()
+    sent_by_pool = ExceptionInfo((raised.type, raised.value, raised.tb)).exception
+    rig.end_run(pickle.loads(pickle.dumps(sent_by_pool)))
+    assert rig.stall_after(80) == "", "one refusal is no stall"
+    rig.end_run(raised.value)
+    assert rig.stall_after(20) == f"has free processes, but they cannot claim runs ({error})"
+    rig.end_run(None)
+    assert rig.stall_after(20) == ""
+
+
+@pytest.mark.parametrize("excuse", ["the store is down", "the login is refused", "it is busy", "long ago"])
+def test_refusals_with_another_explanation_are_no_stall(
+    rig: Rig, excuse: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig.end_run(CannotClaim("no answer"))
+    rig.stall_after(80)
+    rig.end_run(CannotClaim("no answer"))
+    if excuse == "the store is down":
+        monkeypatch.setattr(stalls, "try_to_write", Mock(side_effect=Unavailable("down")))
+    elif excuse == "the login is refused":
+        monkeypatch.setattr(rig.main._logins, "_refused_since", Mock())
+    elif excuse == "it is busy":
+        worker_state.reserved_requests.add("a task")
+        worker_state.active_requests.add("a task")
+    else:
+        rig.clock.sleep(3600)
+    assert rig.stall_after(20) == ""
