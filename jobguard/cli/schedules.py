@@ -37,9 +37,11 @@ from jobguard.jobs.time_zones import zone_name
 from jobguard.observe.facts.runs import UNENDED
 from jobguard.observe.facts.schedules import resumed_schedule
 from jobguard.observe.facts.workers import is_unknown
+from jobguard.observe.wording import named
 from jobguard.operate.definition import Definition, likely_slips
 from jobguard.operate.holds import hold_state, waits_for_caller
 from jobguard.operate.import_schedules import Move, import_schedules
+from jobguard.operate.rewind import rewind as rewind_jobs
 from jobguard.operate.schedules import sent_back, with_masks
 from jobguard.runs.keys import Keys, stamp
 from jobguard.system.clock import host_zone
@@ -281,6 +283,19 @@ def resume(call: Invocation, job: str, reason: str) -> None:
     call.answer(resumed, f"{job} is planned again.")
     for line in _about_skipped(resumed.skipped) if resumed.skipped and call.output != "json" else ():
         click.echo(line, err=True)
+
+
+@command(schedules, reads=False, epilog="Example: jobguard schedules rewind --reason 'the clock had jumped'")
+@REASON
+def rewind(call: Invocation, reason: str) -> None:
+    """Resume the jobs that have stopped because a clock had jumped ahead.
+
+    First make sure that the clocks are right now. A planned time that already has a verdict does not run
+    again.
+    """
+    names = rewind_jobs(call.client, actor=by_cli(reason))
+    text = f"Planned from now on: {named(names, 10)}." if names else "No job is planned into the future."
+    call.answer({"rewound": names}, text)
 
 
 def _about_skipped(runs: operations.SkippedRuns) -> Iterator[str]:

@@ -27,6 +27,10 @@ RENEW = (
     "renew the certificate, and replace its file. If init made it, run on the machine with the folder admin:"
     "\n  jobguard cluster renew --out DIR"
 )
+NEW_PASSWORD = (
+    "put the current password into JOBGUARD_ENDPOINTS, JOBGUARD_PASSWORD or its file, and restart the beats, "
+    "the workers and the web UI"
+)
 STORE_FIRST = "fix the store first: no beat can be elected until the store accepts writes"
 RESTORE_FIRST = (
     "the database has none of jobguard's tables. If you are about to restore it, start nothing until that is "
@@ -215,12 +219,12 @@ class Kind(StrEnum):
     )
     CRASHING = _job(
         "crashing", URGENT, "lost", "A run of {job} keeps crashing", "Runs of {jobs} keep crashing",
-        fix="look for a memory limit or restarts of hosts. See the attempts:\n  {show}\n"
+        fix="look for a memory limit, the OOM killer or restarts of hosts. See the attempts:\n  {show}\n"
         f"to stop it:{_STOP}",
     )
     NOT_PLANNED = _job(
         "not planned", URGENT, "late", "{job} is late", "{jobs} are due and not planned",
-        fix="look for the cause in the leading beat's log. See which beat leads:\n  jobguard leaders",
+        fix="{not_planned}",
     )
     NOT_PUBLISHED = _job(
         "not published", URGENT, "late", "{job} is late", "{jobs} are due, and the beat cannot send them",
@@ -228,8 +232,9 @@ class Kind(StrEnum):
     )
     UNCONFIRMED = _job(
         "unconfirmed", URGENT, "late", "{job} is late", "{jobs} are due, and may not have been sent",
-        fix="after a takeover, just wait, because the beat resends them once the queue is empty. Otherwise "
-        "see the leading beat's log, and check the broker:\n  celery -A proj jobguard doctor",
+        fix="restart the leading beat if its log has stopped, and check the broker:\n"
+        "  celery -A proj jobguard doctor\n"
+        "after a takeover, the new leader resends them by itself once the queue is empty",
         state="not published",
     )
     NOT_STARTED = _job(
@@ -379,8 +384,8 @@ class Kind(StrEnum):
     NO_LEADER = KindRow(
         "no leader", BEATS, URGENT, "No beat leads, so no job is planned",
         text="Scheduled runs wait until a beat starts.{due}",
-        fix="start a beat with JOBGUARD_ENABLED=1; if one runs, its log says why it does not lead. A beat "
-        "resigns if it hangs",
+        fix="start a beat with JOBGUARD_ENABLED=1; if one runs, its log says why it does not lead. Restart "
+        "a beat whose log has stopped, because it hangs, perhaps on that log",
         check="beats",
     )
     ALONE = KindRow(

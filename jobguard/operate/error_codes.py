@@ -22,6 +22,9 @@ from jobguard.errors import (
 from jobguard.etcd.space import is_full
 from jobguard.inputs.urls import DATABASE_SCHEME
 from jobguard.observe import BadCursor, NotFound
+from jobguard.observe.connection_errors import is_expired_certificate, is_refused_password
+from jobguard.observe.problems import NEW_PASSWORD
+from jobguard.observe.wording import sentence
 from jobguard.operate.audited import KeyReused, changes_made
 from jobguard.operate.await_run import StillRunning
 from jobguard.operate.config import ValueChanged
@@ -53,6 +56,7 @@ _FIND_THE_STORE = (
     "and that the config folder or JOBGUARD_ENDPOINTS names them."
 )
 _FIND_THE_DATABASE = "Check that the database is running, and that JOBGUARD_ENDPOINTS has its URL."
+_RENEW = 'See "Renew certificates" in docs/operations.md.'
 _LOG_IN = (
     "Set JOBGUARD_USERNAME and JOBGUARD_PASSWORD to those of a user who may do it, or give --config-dir the "
     "folder admin."
@@ -107,6 +111,10 @@ def error_to_report(error: JobguardError) -> JobguardError:
 
 def kind_of(error: JobguardError) -> ErrorKind:
     kind = kind_of_family(type(error))
+    if kind.next_step == _FIND_THE_STORE and is_refused_password(str(error)):
+        return replace(kind, title="The store refuses the password", next_step=sentence(NEW_PASSWORD))
+    if kind.next_step == _FIND_THE_STORE and is_expired_certificate(str(error)):
+        return replace(kind, title="A certificate has expired", next_step=_RENEW)
     # The error's text has the address, which shows whether the store is a database.
     if kind.next_step == _FIND_THE_STORE and DATABASE_SCHEME in str(error):
         return replace(kind, next_step=_FIND_THE_DATABASE)

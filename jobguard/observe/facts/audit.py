@@ -24,7 +24,9 @@ from jobguard.typed_config import read_value
 
 # The audit entries of these actions contain a schedule.
 _DEFINING = frozenset(("install", "withdraw", "add", "change", "remove"))
-_OPERATING = frozenset(("roll back", "pause", "resume", "trigger", "run again", "backfill", "forget"))
+_OPERATING = frozenset(
+    ("roll back", "pause", "resume", "trigger", "run again", "backfill", "forget", "rewind")
+)
 # One page reads the audit log at most `_STEPS_MAX` times, and up to `_STEP` entries each time.
 _STEP = 200
 _STEPS_MAX = 10
@@ -142,7 +144,7 @@ def _what(record: Audit, longest: int | None = None) -> str:
             return f"from {record.before}{then}" if record.before else "while it was waiting"
         case "admit":
             return f"as {record.after}"
-        case "take over" | "roll back":
+        case "take over" | "roll back" | "rewind":
             return f"from {record.before} to {record.after}"
         case "pause" if pause := _pause(record):
             return f"until {pause.until:%Y-%m-%dT%H:%M:%SZ}" if pause.until else "until it is resumed"

@@ -12,6 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from jobguard.observe.connection_errors import is_refused_password
 from jobguard.observe.facts.alarms import AlarmReceiver
 from jobguard.observe.facts.beats import OtherBeat, Schedulers
 from jobguard.observe.facts.locks import Leader, leading_beat
@@ -57,6 +58,12 @@ _AGAIN_ON_A_HOST = {
 }
 
 _WAIT_FOR_THE_OTHER = "another run is in progress, so wait for its result before you start one"
+
+_OOM_KILLER = "SIGKILL often comes from the OOM killer, so look for a memory limit, and in the kernel's log"
+_REFUSED_BY_BROKER = {
+    "headline": "The broker refuses the leading beat's password",
+    "fix": "put the broker's current password into broker_url, and restart the beats and workers",
+}
 
 # Rejected messages are not listed, because each job's own problem has the error.
 _UNFIT = {
@@ -252,11 +259,13 @@ def _schedulers(beats: Schedulers, held_up: Sequence[JobHealth]) -> Iterator[Con
     if beats.unfit and (kind := _UNFIT.get(beats.unfit.obstacle)):
         names = [job.job for job in held_up]
         error = beats.unfit.error
-        yield system_concern(kind, since=_began(held_up), jobs=names, scheduler=beats.leading, error=error)
+        unfit = system_concern(kind, since=_began(held_up), jobs=names, scheduler=beats.leading, error=error)
+        is_refused = kind is Kind.NO_BROKER and is_refused_password(error)
+        yield replace(unfit, **_REFUSED_BY_BROKER) if is_refused else unfit
     # If the leader is unfit, too, its problem stands for all beats.
     if not beats.unfit:
-        for beat, unfit in beats.unfit_standbys:
-            yield system_concern(Kind.UNFIT_STANDBY, beat, beat=beat, part=unfit.obstacle, error=unfit.error)
+        for beat, fault in beats.unfit_standbys:
+            yield system_concern(Kind.UNFIT_STANDBY, beat, beat=beat, part=fault.obstacle, error=fault.error)
 
 
 def _entries(sending: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
@@ -348,7 +357,7 @@ def cause_of(job: JobHealth) -> str:
 
 def causes_of(job: JobHealth) -> set[str]:
     """Return the job's cause, and those that it may have had before the workers changed."""
-    obstacles = ("", "no worker", "no consumer", "unknown task")
+    obstacles = ("", "no worker", "no consumer", "unknown task", "stalled")
     earlier = [replace(job.route, problem=obstacle) for obstacle in obstacles] if job.route else []
     return {cause_of(job), *(cause_of(replace(job, route=route)) for route in earlier)}
 
@@ -453,6 +462,7 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
         "name": steps.name,
         "option": steps.name.removeprefix("-- "),
         "no_host": steps.without_host(),
+        "not_planned": steps.not_planned(),
         "show": steps.show(),
         "again": steps.again(),
         "after_loss": steps.after_loss(),
@@ -534,6 +544,8 @@ class _Steps:
         if job.dead_queue:
             start = f"start a worker with -Q {shell_word(job.dead_queue)}"
             return f"{start}; waiting subtasks then run, unless they have expired"
+        if "SIGKILL" in job.error:
+            details = f"{_OOM_KILLER}\n{details}"
         if job.kind is Kind.LOST and not (job.subtasks or self.is_repeating):
             details = f"{details}\n{self.after_loss()}"
         if self.warning and not self.is_repeating:
@@ -542,8 +554,14 @@ class _Steps:
             return f"{self.route()}\nthen {self.again()}"
         if self.alone:
             return f"{details}\n{_WAIT_FOR_THE_OTHER}" if job.running else f"{details}\nthen {self.again()}"
-        needs_details = job.needs_a_call or job.kind is Kind.LOST
+        needs_details = job.needs_a_call or job.kind is Kind.LOST or "SIGKILL" in job.error
         return f"{details}\n{self.again()}" if needs_details else self.again()
+
+    def not_planned(self) -> str:
+        """Say what to do about a run that the leading beat has not planned."""
+        if self.job.planned_until:
+            return "check that the clocks are right now, and resume these jobs:\n  jobguard schedules rewind"
+        return "look for the cause in the leading beat's log. See which beat leads:\n  jobguard leaders"
 
     def without_host(self) -> str:
         """Say what to do about a run that no host has started."""
@@ -562,6 +580,12 @@ class _Steps:
 def _fix_route(route: Route, *, of_one_job: bool, is_urgent: bool) -> str:
     if route.problem == "unknown task":
         return "correct the job's task name, or import the task's module in the workers and restart them"
+    if route.problem == "stalled":
+        whom = "these workers" if route.stalled[1:] else "that worker"
+        return (
+            f"restart {whom}. Kill a worker that does not stop, which loses the tasks that it is running. If "
+            "the problem returns, look for its cause in the worker's log"
+        )
     if route.problem:
         is_one_queue = route.queue and (of_one_job or route.problem == "no consumer")
         option = f" with -Q {shell_word(route.queue)}" if is_one_queue else ""

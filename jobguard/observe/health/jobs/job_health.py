@@ -96,6 +96,8 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     stays_until: datetime | None = None
     # This is when an operator last closed a problem of the job's subtasks.
     closed_at: datetime | None = None
+    # A clock that was ahead has stopped the job until this time.
+    planned_until: datetime | None = None
     route: Route | None = None
     # The job is disabled in the project's own scheduler.
     disabled: bool = False

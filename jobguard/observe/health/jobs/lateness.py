@@ -23,6 +23,7 @@ from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
 from jobguard.observe.reader import KeyValues, Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
+from jobguard.observe.wording import clock
 from jobguard.runs.holds import NO_HOLD, HoldState, is_parked
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import HOLD, Keys, Occurrence
@@ -51,6 +52,7 @@ class Late(msgspec.Struct, frozen=True, kw_only=True):
     - `waited_seconds` is how long it has been waiting.
     - `allowed_seconds` is how long it may wait, if the job has a `start_deadline` or its message `expires`.
     - `requested_at` is when an operator started it.
+    - `planned_until` is set if a wrong clock has stopped the job until then. The run is its next one.
     """
 
     job: str
@@ -65,6 +67,7 @@ class Late(msgspec.Struct, frozen=True, kw_only=True):
     waited_seconds: float = 0.0
     allowed_seconds: float | None = None
     requested_at: datetime | None = None
+    planned_until: datetime | None = None
 
 
 class PlannedJobs:
@@ -132,6 +135,20 @@ class PlannedJobs:
             if due and now - due > self.of_hosts.records[job].patience:
                 yield _late(Occurrence(job, due), Kind.NO_HOST, "no host has started it", now - due)
 
+    def planned_ahead(self, now: datetime) -> Iterator[Late]:
+        """Yield the next run of each job that the beat passes over, because a clock had jumped ahead."""
+        for job, cursor in self.cursors.records.items():
+            if not is_ahead(cursor, now) or (schedule := self.schedules.records.get(job)) is None:
+                continue
+            until = cursor.nominal
+            following = next(schedule.times.after(now), until) if schedule.times else now
+            control = self.controls.records.get(job)
+            # The run at the cursor itself has a record. It has only come early.
+            if following < until and not (control and control.pauses(now)):
+                why = f"a clock was ahead, so no run is planned until after {clock(until, with_date=True)}"
+                late = _late(Occurrence(job, following), Kind.NOT_PLANNED, why, timedelta())
+                yield replace(late, planned_until=until)
+
     def _due_at_beats(self, job: str) -> datetime | None:
         definition = self.schedules.records.get(job)
         cursor = self.cursors.records.get(job)
@@ -154,6 +171,11 @@ class PlannedJobs:
         return control.until and next(
             times.after(control.until - schedule.delay - timedelta.resolution), None
         )
+
+
+def is_ahead(cursor: Cursor, now: datetime) -> bool:
+    """Whether a job is planned further into the future than the clock of a leading beat may be off."""
+    return cursor.nominal - now > GRACE
 
 
 def _updated(
@@ -221,7 +243,7 @@ def late_runs(
     beat = leading_beat(election_leaders(keys, elections))
     leader = beat.where if beat else ""
     # After a hold, the beat needs a moment to plan the runs that were due in it.
-    overdue = [] if hold.excuses(now) else list(jobs.unplanned(leader, now))
+    overdue = [] if hold.excuses(now) else [*jobs.unplanned(leader, now), *jobs.planned_ahead(now)]
     unguarded = []
     # Skip the records that newer code has written.
     states = states_of(keys, opened, running, unreadable=lambda *_: None)

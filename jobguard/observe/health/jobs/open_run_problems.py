@@ -167,6 +167,8 @@ def patience_s(route: Route | None) -> float:
 
 def with_late_run(job: JobHealth, late: Late, kind: Kind, find: FindRoute) -> JobHealth:
     why = sentence(late.why)
+    if late.planned_until:
+        return job.having(kind, why, planned_until=late.planned_until, detail="a clock was ahead")
     # These problems have no run to link to yet.
     if kind in (Kind.NOT_PLANNED, Kind.NO_HOST):
         return job.having(kind, why, since=late.nominal_time, nominal_time=late.nominal_time)

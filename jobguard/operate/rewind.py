@@ -1,0 +1,61 @@
+"""Resume the jobs that a wrong clock has stopped.
+
+At 10:00 the clock of the only host jumps to 12:00, and is then corrected. The beat has meanwhile planned each
+job up to 12:00, so it plans nothing for two hours. `rewind` moves these cursors back to the present.
+
+No beat does that by itself. A clock may also jump back wrongly, and the beat would then plan the past again.
+
+Invariant: no record of a run is changed. So a planned time that already has a verdict does not run again.
+"""
+
+import secrets
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from jobguard.client import Client
+from jobguard.etcd.txn import compare_mod, get_op, keys_read, put_op
+from jobguard.observe.health.jobs.lateness import is_ahead
+from jobguard.operate.audited import Actor, commit, store_time
+from jobguard.runs.keys import Keys, stamp
+from jobguard.runs.records.encoding import encode, first_readable
+from jobguard.runs.records.schedule import Cursor, StoredSchedule
+from jobguard.runs.transaction_parts import see
+
+
+def rewind(client: Client, *, actor: Actor) -> list[str]:
+    """Let the beat plan from now on each job that it has planned into the future. Return their names."""
+    keys = Keys(client.namespace)
+    now = store_time(client)
+    cursors = {
+        keys.parts(kv.key)[1]: first_readable([kv], Cursor)
+        for kv in client.prefix(keys.prefix("cursors")).kvs
+    }
+    ahead = [job for job, cursor in cursors.items() if cursor and is_ahead(cursor, now)]
+    return [job for job in ahead if _rewind_job(client, job, now, actor)]
+
+
+def _rewind_job(client: Client, job: str, now: datetime, actor: Actor) -> bool:
+    """Move one cursor back to `now`. Return False if the job is gone, or no longer needs that."""
+    keys = Keys(client.namespace)
+    while True:
+        planned, defined = keys_read(
+            client.txn(success=[get_op(keys.cursor(job)), get_op(keys.schedule(job))])
+        )
+        cursor = see(planned, Cursor)
+        schedule = see(defined, StoredSchedule)
+        if not (cursor and schedule and is_ahead(cursor.record, now)):
+            return False
+        present = Cursor(nominal=now, nonce=secrets.token_hex(8), cluster=cursor.record.cluster)
+        # The leading beat watches the schedule, and reads the cursor again when that is written.
+        begun = replace(schedule.record, since=min(schedule.record.since, now))
+        audit = actor.audit(
+            "rewind", f"schedule {job}", before=stamp(cursor.record.nominal), after=stamp(now)
+        )
+        unchanged = [
+            compare_mod(keys.cursor(job), cursor.mod_revision),
+            compare_mod(keys.schedule(job), schedule.mod_revision),
+        ]
+        writes = [put_op(keys.cursor(job), encode(present)), put_op(keys.schedule(job), encode(begun))]
+        if commit(client, audit, unchanged, writes):
+            return True

@@ -1,0 +1,67 @@
+"""The clock of the only host jumps two hours ahead, and is corrected."""
+
+from datetime import timedelta
+from unittest.mock import patch
+
+import pytest
+from click.testing import CliRunner
+
+from jobguard import observe
+from jobguard.cli import main
+from jobguard.observe.problems import Kind
+from tests.celery.stage import START, Stage, concerns, job, operators, pause, work
+
+TWO_HOURS_S = 7200
+
+
+def unplanned(stage: Stage) -> list[observe.Concern]:
+    return [concern for concern in concerns(stage) if concern.kind is Kind.NOT_PLANNED]
+
+
+def rewind(stage: Stage) -> str:
+    where = {"JOBGUARD_ENDPOINTS": ",".join(stage.client.urls), "JOBGUARD_NAMESPACE": stage.keys.namespace}
+    with patch("jobguard.operate.rewind.store_time", lambda _: stage.now):
+        return CliRunner().invoke(main, ["schedules", "rewind"], env=where, catch_exceptions=False).stdout
+
+
+def test_the_stopped_job_is_reported_and_the_advice_resumes_it(stage: Stage) -> None:
+    leader = stage.term()
+    stage.at(TWO_HOURS_S)
+    leader.plan_due()
+    work(stage)
+    stage.at(90)
+    (concern,) = unplanned(stage)
+    assert concern.urgent
+    assert concern.text == "A clock was ahead, so no run is planned until after 2026-11-24 04:00:00 UTC."
+    assert concern.fix.endswith("\n  jobguard schedules rewind")
+
+    before = stage.client.get(stage.keys.schedule("work"))
+    assert rewind(stage) == "Planned from now on: work.\n"
+    changed = stage.client.get(stage.keys.schedule("work"))
+    assert changed.value == before.value
+    assert not leader.definitions.has_seen(changed), "the leader's watch makes it reload the job"
+    leader.reload_jobs("work")
+    stage.at(120)
+    leader.plan_due()
+    assert [run.nominal for run in stage.open()] == [START + timedelta(seconds=120)]
+    assert unplanned(stage) == []
+    assert rewind(stage) == "No job is planned into the future.\n"
+    with operators(stage) as client:
+        assert [entry.action for entry in observe.audit(client).items].count("rewind") == 1
+
+    stage.at(TWO_HOURS_S)
+    leader.plan_due()
+    assert stage.now not in [run.nominal for run in stage.open()], "that run has taken place"
+
+
+@pytest.mark.parametrize(
+    "why", ["its one run has only come early", "it is paused", "the clock is a little off"]
+)
+def test_a_job_that_loses_no_run_is_not_reported(stage: Stage, why: str) -> None:
+    leader = stage.term(job(every_s=TWO_HOURS_S if "early" in why else 5))
+    stage.at(20 if "little" in why else TWO_HOURS_S)
+    leader.plan_due()
+    stage.at(0)
+    if "paused" in why:
+        pause(stage)
+    assert unplanned(stage) == []
