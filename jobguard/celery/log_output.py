@@ -36,6 +36,8 @@ def ensure_output() -> None:
             # Celery's `get_logger` has put this logger under Celery's, which has no output.
             if logger.parent is celery:
                 logger.parent = top
+    # Loggers have cached the levels of their former parents, and this call clears all those caches.
+    top.setLevel(top.level)
 
 
 def _has_output(logger: logging.Logger) -> bool:

@@ -49,6 +49,17 @@ def test_an_error_is_printed_once(
     assert capsys.readouterr().err == "of the beat\nof a module that is imported later\n"
 
 
+def test_info_lines_follow_the_level_of_celerys_logger(capsys: pytest.CaptureFixture[str]) -> None:
+    with new_process():
+        logging.getLogger("jobguard")
+        beat = get_logger("jobguard.beat")
+        configure({"celery": OUT | {"level": "INFO"}})
+        beat.info("too early, but the logger remembers its level")
+        ensure_output()
+        beat.info("this beat leads")
+    assert capsys.readouterr().err == "this beat leads\n"
+
+
 def test_a_handler_that_comes_later_takes_over(capsys: pytest.CaptureFixture[str]) -> None:
     with new_process():
         beat = get_logger("jobguard.beat")
