@@ -98,6 +98,7 @@ def test_on_a_terminal_it_asks_for_what_is_missing(
         assert answer.exit_code == exit_code
         assert "held by host-0 pid 100" in answer.stderr
         assert "not stopped" in answer.stderr
+        assert "pg_stat_activity" in answer.stderr
         assert only_lock(client).host == host
 
 

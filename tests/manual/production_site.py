@@ -90,7 +90,7 @@ class Site:
         def is_well() -> bool:
             nonlocal said
             said = self.jobguard("status").output
-            only_that = said.startswith("Nothing is urgent. One thing can wait.") and ": held up" in said
+            only_that = said.startswith("Nothing is urgent. One thing can wait") and ": held up" in said
             return said.startswith("All is well.") or (only_that and self.had_outage())
 
         try:

@@ -156,8 +156,12 @@ def headline(concerns: Sequence[Concern], jobs: int, nothing_runs: str = "") -> 
     if not jobs:
         return "No jobs are planned yet."
     advice = sum(concern.kind is not Kind.ALONE and not concern.is_good_news for concern in concerns)
-    later = {0: "", 1: " One thing can wait."}.get(advice, f" {advice} things can wait.")
-    return f"{'Nothing is urgent' if advice else 'All is well'}.{later}"
+    if not advice:
+        return "All is well."
+    things = "One thing" if advice == 1 else f"{advice} things"
+    # `status` lists the missing standby among these things, but the first page does not.
+    is_alone = any(concern.kind is Kind.ALONE for concern in concerns)
+    return f"Nothing is urgent. {things} can wait{', and the beat has no standby' if is_alone else ''}."
 
 
 # --- the problems of the beats, the workers and the schedule --------------------------------------

@@ -262,3 +262,19 @@ def test_the_form_for_a_waiting_run_does_not_stop_one_that_has_started(
     assert "Stop this run" not in page
     assert api.post(f"/api/v1/runs/{id}/stop", json=why).status_code == 412
     assert observe.run(client, id).verdict == "running"
+
+
+def test_the_summary_accounts_for_a_missing_standby(client: Client) -> None:
+    add(client, "digest")
+    client.put(client.key("elections", "beat", "1", "a"), '{"host":"h"}')
+    status = observe.status(client)
+    assert len(status.attention) == 2
+    assert status.summary == "Nothing is urgent. One thing can wait, and the beat has no standby."
+
+
+def test_the_release_form_says_that_a_successor_waits_for_an_open_transaction(
+    client: Client, pages: FlaskClient
+) -> None:
+    with client.lock("reports", ttl=3600):
+        (lock,) = observe.locks(client).items
+        assert "pg_stat_activity" in pages.get(f"/locks/{lock.id}").text
