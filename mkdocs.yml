@@ -55,6 +55,7 @@ nav:
       - docs/celery.md
       - docs/when-an-alarm-comes.md
       - docs/day-two.md
+      - docs/staging.md
       - docs/security.md
       - docs/choose-a-store.md
       - docs/production.md

@@ -230,6 +230,17 @@ def test_a_full_store_fits_into_a_nodes_memory() -> None:
     assert int(limit.removesuffix("Gi")) * 2**30 >= 2 * QUOTA_BACKEND_BYTES
 
 
+@pytest.mark.parametrize("path", ["docs/production.md", "docs/containers.md", "examples/deploy/compose.yaml"])
+def test_compose_stops_the_store_after_the_workers_and_beats(path: str) -> None:
+    text = (DEPLOY.parents[1] / path).read_text()
+    (file,) = re.findall(r"```yaml\n(.*?)```", text, re.DOTALL) or [text]
+    services = yaml.safe_load(file)["services"]
+    stores = {name for name in services if re.fullmatch(r"store\d?|db", name)}
+    assert stores
+    for name in ("worker", "beat"):
+        assert stores <= set(services[name]["depends_on"]) <= services.keys()
+
+
 def test_compose_gives_workers_time_to_record_their_runs() -> None:
     worker = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["worker"]
     assert (seconds_in(worker["stop_grace_period"]) or 0) >= 2 * Settings().session_ttl

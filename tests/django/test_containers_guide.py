@@ -84,6 +84,7 @@ PeriodicTask.objects.create(name="welcome", task="shop.send_digest", clocked=clo
 
 def test_the_compose_file_has_the_procfiles_commands_and_the_probe() -> None:
     services = yaml.safe_load(*blocks(PAGE, "yaml"))["services"]
+    del services["db"], services["broker"]
     (port,) = (each.partition(":")[2] for each in services["web"]["ports"])
     commands = dict(line.split(": ", 1) for line in PROCFILE.replace("$PORT", port).splitlines())
     commands["release"] = shlex.join(["sh", "-c", commands["release"]])

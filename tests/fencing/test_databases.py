@@ -23,6 +23,7 @@ from jobguard import fencing
 from jobguard.errors import ConfigurationError, Fenced
 from jobguard.fencing.sqlalchemy import advance, create_guards, fence, fence_async, guard_table, guards, move
 from tests.harness import databases, releases
+from tests.harness.pages import blocks
 from tests.harness.stores import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.covers("S8")]
@@ -300,3 +301,13 @@ def test_another_database_warns_once_of_an_idle_timeout(
 def test_an_idle_timeout_is_a_positive_number(engine: Engine, wrong: Any) -> None:
     with engine.begin() as transaction, pytest.raises(ConfigurationError, match="positive number of seconds"):
         fence(transaction, "reports", holder(1), idle_timeout=wrong)
+
+
+@on("postgresql")
+def test_the_manuals_query_finds_the_open_transaction(engine: Engine) -> None:
+    (query,) = blocks((ROOT / "docs" / "locks.md").read_text(), "sql")
+    with engine.connect() as frozen, engine.connect() as operator:
+        fence(frozen, "reports", holder(1))
+        pid = frozen.scalar(text("SELECT pg_backend_pid()"))
+        found = operator.exec_driver_sql(query)
+        assert [(row.pid, row.state) for row in found] == [(pid, "idle in transaction")]

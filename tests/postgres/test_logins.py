@@ -5,6 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -196,3 +197,20 @@ def test_after_a_few_logins_there_is_one_a_second_even_if_reads_are_answered(
             refusals.end()
             refusals.note("could not extend file")
     assert times == [0, 1, 2, 3, 4, 5, *range(11, 100, 10)]
+
+
+@pytest.mark.slow
+def test_a_rotated_password_is_read_from_the_password_file(
+    own_server: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (file := tmp_path / "pgpass").touch(0o600)
+    monkeypatch.setenv("PGPASSFILE", str(file))
+    url = own_server.url_of(own_server.new_database("guarded"), "guarded")
+    with Client(url, timeout=60) as client, own_server.admin() as admin:
+        for password in ("first", "second"):
+            admin.execute(f"ALTER ROLE guarded PASSWORD '{password}'")
+            file.write_text(f"*:*:*:guarded:{password}\n")
+            admin.execute(
+                "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE usename = 'guarded'"
+            )
+            assert client.get("k") is None
