@@ -13,7 +13,8 @@ from tests.harness.missing import MissingHistory
 
 ROOT = Path(__file__).parents[2]
 OF_0_1 = ("581d5ca", "d8a38081")
-SINCE_1_1 = ("c0f79744",)
+SINCE_1_2 = ("233e80d3",)
+SINCE_1_1 = ("c0f79744", *SINCE_1_2)
 SINCE_1_0 = ("443a1041", *SINCE_1_1)
 SINCE_0_8 = ("9c45243d", *SINCE_1_0)
 SINCE_0_7 = ("11e1b162", *SINCE_0_8)

@@ -27,7 +27,7 @@ from jobguard.runs.records.alarm import Acknowledgement, Alarm, LastReports, Mes
 from jobguard.runs.records.clash import OwnEntries
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import Header
-from jobguard.runs.records.run import Done, Open
+from jobguard.runs.records.run import Attempt, Done, Open
 from jobguard.runs.records.schedule import Gone, StoredSchedule
 from jobguard.runs.records.subtasks import (
     Failing,
@@ -51,6 +51,7 @@ from tests.harness.releases import (
     SINCE_0_8,
     SINCE_1_0,
     SINCE_1_1,
+    SINCE_1_2,
 )
 from tests.harness.stores import Cluster, Kind, make
 from tests.released.readings import FLAGS, keys_of, readings
@@ -179,6 +180,17 @@ def test_a_backlog_is_read_whole_and_in_its_order(client: Client) -> None:
     runs = [each for each, _ in backlog_of(Keys("night"), "bill").send(client).runs]
     assert [kind_of(each) for each in runs[:4]] == 2 * [RunKind.REPEAT] + 2 * [RunKind.REGULAR]
     assert all(each.takes_turns for each in runs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recorded", SINCE_1_2, indirect=True)
+def test_a_successful_run_keeps_its_log(client: Client) -> None:
+    assert_read_whole(client, Keys("night"), {"attempts": Attempt})
+    with Client(client.urls, namespace="night", timeout=30) as night:
+        (listed,) = (run for run in observe.runs(night).items if run.job == "fine")
+        run = observe.run(night, listed.id)
+    assert run.verdict == "ran"
+    assert "fine has 12 invoices" in str(run.log)
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py postgres   # a dump, in FOLDER/postgres
 
 FOLDER is where this file is. The records name the path of CHECKOUT, so put that in /tmp.
-CHECKOUT is one of c0f79744, so the imports below are those of that commit. Its beat, worker and library write
+CHECKOUT is one of 233e80d3, so the imports below are those of that commit. Its beat, worker and library write
 the records; only verdicts that take a disaster are written here, with the library's record types.
 For the next release, move this file into its folder, and add what that release stores.
 """
@@ -159,7 +159,7 @@ MAIL_JOBS = {
 MAIL_INCIDENTS = {"bounced", "silent", "waited in vain", "given up"}
 
 NIGHT = """
-import os, celery, jobguard
+import logging, os, celery, jobguard
 
 app = celery.Celery("night", broker=os.environ["TEST_BROKER"])
 app.conf.beat_schedule = {
@@ -169,6 +169,7 @@ app.conf.jobguard_jobs = {"broken": {"alert_if_running": 3600}}
 
 @app.task(name="night.work")
 def work(job):
+    logging.getLogger("night").warning("%s has 12 invoices", job)
     if job == "broken":
         raise KeyError("vat")
 
@@ -313,7 +314,10 @@ def with_subtasks(client: Client, folder: Path) -> None:
 
 
 def with_a_bad_night(client: Client, folder: Path, journal_to: Path | None) -> None:
-    """Setbacks and their report, a silence, a job that is gone, a hold until a restart, a claim journal."""
+    """Setbacks and their report, a silence, a job that is gone, a hold until a restart, a claim journal.
+
+    Also the log of a successful run.
+    """
     (folder / "night.py").write_text(NIGHT)
     keys = Keys(client.namespace)
     with receiver() as chat:
@@ -322,6 +326,7 @@ def with_a_bad_night(client: Client, folder: Path, journal_to: Path | None) -> N
             "JOBGUARD_ENDPOINTS": client.urls[0],
             "JOBGUARD_NAMESPACE": client.namespace,
             "JOBGUARD_NOTIFY": f"json://127.0.0.1:{chat.port}",
+            "JOBGUARD_RECORD_ALL_LOGS": "1",
         }
         with project("night", folder, TEST_JOBS="broken fine former", **variables):
             eventually(lambda: len(observe.schedules(client).items) >= 3, 60, "the deploy")
