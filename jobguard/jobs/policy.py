@@ -332,6 +332,9 @@ class Policy:
     subtasks_may_fail: str = _policy("0", _number_or_share)
     """How many subtasks of a run may fail or be lost: a number, or a share such as "1%"."""
 
+    other_senders: str = _policy("report", _one_of("report", "ignore"))
+    """Whether workers report a program that sends the job's call on its schedule, as a second beat would."""
+
     # These are for alarms. They are stored as an `About`, and never by `stored`.
     description: str = _about("description")
     owner: str = _about("owner")

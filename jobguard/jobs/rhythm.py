@@ -18,6 +18,7 @@ _TOLERANCE = 0.02
 _TOLERANCE_MAX = timedelta(seconds=5)
 # The sender's clock may be wrong, and its messages take time to arrive.
 _NEAR_PLANNED_TIME = timedelta(seconds=30)
+_PAUSE = timedelta(minutes=1)
 _CHANCE_MAX = 2e-7
 """At their worst rate, random calls of a five-second job pass for a scheduler about once in two centuries."""
 
@@ -34,6 +35,14 @@ def keeps_to(times: Times, arrivals: Sequence[datetime]) -> bool:
         if chance <= _CHANCE_MAX:
             return True
     return False
+
+
+def has_paused(times: Times, earlier: datetime, later: datetime) -> bool:
+    """Return whether a beat would have sent another message well before the `later` of these arrivals."""
+    if isinstance(times, Every):
+        return later > earlier + times.period + _PAUSE
+    due = next(times.after(earlier + _NEAR_PLANNED_TIME), later)
+    return later > due + _PAUSE
 
 
 def _planned_gap(times: Times, arrival: datetime) -> timedelta | None:

@@ -4,7 +4,8 @@ Only their times give them away (jobs/rhythm.py). But each worker gets just some
 when a message has a job's task and arguments, the worker adds its time to that job's `Arrivals` in the store,
 and judges the times of all workers together.
 
-A sender that was recognised stays a beat. Otherwise a busy queue, which spoils the times, would end an alarm.
+Each job is judged alone. A sender that was recognised stays that job's beat. Otherwise a busy queue, which
+spoils the times, would end an alarm. But a single call after a pause is not reported.
 
 Invariant: the event loop only calls `note`, which appends to a bounded queue. No message is held or dropped.
 """
@@ -18,7 +19,8 @@ from datetime import UTC, datetime, timedelta
 from jobguard.celery.compat import Request
 from jobguard.celery.worker.shared import Shared
 from jobguard.etcd.txn import compare_mod, get_prefix_op, put_op, ranges_read
-from jobguard.jobs.rhythm import keeps_to
+from jobguard.jobs.policy import policy_of
+from jobguard.jobs.rhythm import has_paused, keeps_to
 from jobguard.jobs.times import Times
 from jobguard.runs.records.encoding import encode, first_readable, readable
 from jobguard.runs.records.schedule import CLEAN_UP, StoredSchedule, digest_of
@@ -59,6 +61,14 @@ def including(known: Arrivals, new: Iterable[Arrival], times: Times) -> Arrivals
     return Arrivals(latest=latest, beats=tuple(beats[-_BEATS_KEPT:]))
 
 
+def _is_of_beat(arrival: Arrival, record: Arrivals, times: Times) -> bool:
+    if arrival.origin not in record.beats:
+        return False
+    others = (other for other in record.latest if other.origin == arrival.origin and other != arrival)
+    previous = max((other.at for other in others if other.at <= arrival.at), default=None)
+    return previous is None or not has_paused(times, previous, arrival.at)
+
+
 def _is_crowded(known: Arrivals, now: datetime) -> bool:
     """Whether recent calls of the application fill the record.
 
@@ -78,7 +88,6 @@ class UnmarkedBeats:
         self._jobs: list[_Watched] = []
         self._read_again_at = 0.0
         self._has_seen_calls = False
-        self._beats: deque[str] = deque(maxlen=_BEATS_KEPT)
 
     def note(self, request: Request) -> None:
         """Note a message that neither a task nor a known kind of beat has sent."""
@@ -102,7 +111,8 @@ class UnmarkedBeats:
         before = {job: job for job in self._jobs}
         by_call: dict[str, dict[str, _Watched]] = {}
         for schedule in readable(stored, StoredSchedule):
-            if job := _watched(schedule):
+            is_exempt = policy_of(shared.settings.jobs, schedule.job).other_senders == "ignore"
+            if not is_exempt and (job := _watched(schedule)):
                 by_call.setdefault(job.task, {}).setdefault(schedule.call_digest, before.get(job, job))
         self._by_call = by_call
         self._jobs = [job for jobs in by_call.values() for job in jobs.values()]
@@ -126,27 +136,29 @@ class UnmarkedBeats:
             if guarded_since is None:
                 continue
             new = [arrival for arrival in taken if arrival.at >= guarded_since and arrival.origin not in ours]
-            if new and not self._store(job, new, lease):
+            if not new:
+                continue
+            if (record := self._store(job, new, lease)) is None:
                 job.unshared.extend(new)
+                continue
             messages += [
                 BeatMessage(task=job.task, call=job.call, origin=arrival.origin, at=arrival.at, inferred=True)
                 for arrival in new
-                if arrival.origin in self._beats
+                if _is_of_beat(arrival, record, job.times)
             ]
         return messages
 
-    def _store(self, job: _Watched, new: Sequence[Arrival], lease: int) -> bool:
-        """Add arrivals to the job's record, and learn its beats. False if another worker wrote first."""
+    def _store(self, job: _Watched, new: Sequence[Arrival], lease: int) -> Arrivals | None:
+        """Add arrivals to the job's record, and return it. Return None if another worker wrote first."""
         client = self._shared.client
         key = self._shared.keys.arrivals(job.name)
         kv = client.get(key)
         known = first_readable([kv], Arrivals) or Arrivals()
         record = known if _is_crowded(known, new[-1].at) else including(known, new, job.times)
-        self._beats.extend(set(record.beats).difference(self._beats))
         if record == known:
-            return True
+            return record
         unchanged = compare_mod(key, kv.mod_revision if kv else 0)
-        return client.txn([unchanged], [put_op(key, encode(record), lease)]).succeeded
+        return record if client.txn([unchanged], [put_op(key, encode(record), lease)]).succeeded else None
 
 
 def _watched(schedule: StoredSchedule) -> _Watched | None:

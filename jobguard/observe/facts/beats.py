@@ -5,7 +5,7 @@ also run twice, if an old beat without jobguard still sends it. The beats and wo
 this module reads them.
 """
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -15,10 +15,11 @@ from jobguard.client import Client
 from jobguard.jobs.times import DAY, Every
 from jobguard.observe.facts.locks import contender
 from jobguard.observe.reader import Reader
+from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.wording import named
 from jobguard.runs.records.clash import Clash, OwnEntries
 from jobguard.runs.records.encoding import readable
-from jobguard.runs.records.schedule import CODE, Obstacle, StoredSchedule, Unfit, Unsent
+from jobguard.runs.records.schedule import CODE, Control, Obstacle, StoredSchedule, Unfit, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 
 _MARGIN = timedelta(minutes=1)
@@ -130,17 +131,32 @@ def other_beats(
         return []
     if schedules is None:
         schedules = reader.records("schedules", StoredSchedule)
-    return still_sending(schedules, noted, client.store_time())
+    now = client.store_time()
+    controls = RecordsByJob(reader.keys, "controls", Control)
+    read_again(reader, [controls])
+    paused = {job for job, control in controls.records.items() if control.pauses(now)}
+    return still_sending(schedules, noted, now, paused)
 
 
 def still_sending(
-    schedules: Sequence[StoredSchedule], messages: Sequence[BeatMessage], now: datetime
+    schedules: Sequence[StoredSchedule],
+    messages: Sequence[BeatMessage],
+    now: datetime,
+    paused: Container[str] = (),
 ) -> list[OtherBeat]:
-    """Return the beats that have sent `messages` for jobs of `schedules` and have not stopped by `now`."""
+    """Return the beats that have sent `messages` for jobs of `schedules` and have not stopped by `now`.
+
+    A program that stands in for a `paused` job doubles nothing, and is not taken for a beat.
+    """
     latest: dict[tuple[str, str], datetime] = {}
     for message in messages:
         for schedule in schedules:
-            if _same_call(message, schedule) and now <= _next_message(schedule, message.at) + _MARGIN:
+            is_stand_in = message.inferred and schedule.job in paused
+            if (
+                not is_stand_in
+                and _same_call(message, schedule)
+                and now <= _next_message(schedule, message.at) + _MARGIN
+            ):
                 sent = message.origin, schedule.job
                 latest[sent] = max(latest.get(sent, message.at), message.at)
     beats = []

@@ -21,7 +21,8 @@ from jobguard.observe.facts.beats import OtherBeat, other_beats
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.header import HEADER
-from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.schedule import Control, StoredSchedule
+from jobguard.settings import Settings
 from tests.celery.stage import START, Stage, operators, shared_of
 
 EACH_MINUTE = range(7, 360, 60)
@@ -39,7 +40,7 @@ DIGEST = StoredSchedule(
 class Workers:
     """Three workers that take messages in turn. The job `digest` is due each minute."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, jobs: Any = None) -> None:
         self.client = client
         self.keys = Keys(client.namespace)
         self.began = self.now = datetime.now(UTC)
@@ -48,6 +49,7 @@ class Workers:
         for name in ("w1", "w2", "w3"):
             shared = shared_of(client, self.keys, client.grant(3600).id)
             shared.name = name
+            shared.settings = Settings(jobs=jobs or {})
             self.all.append(OtherBeatMessages(shared))
         # A worker reads the schedule after its first call.
         self.receive([0, 0, 0], args=["warm-up"])
@@ -96,6 +98,38 @@ def test_a_disabled_job_with_the_same_call_hides_no_beat(stage: Stage) -> None:
         workers = Workers(client)
         workers.receive(EACH_MINUTE)
         assert len(workers.reported()) == 1
+
+
+def test_one_call_of_another_job_is_not_reported_with_the_job_that_is_sent_twice(stage: Stage) -> None:
+    with operators(stage) as client, client.election("beat", 3600):
+        daily = replace(DIGEST, job="report", fingerprint="every 86400000000 us", args=["daily"])
+        client.put(stage.keys.schedule(daily.job), encode(daily))
+        workers = Workers(client)
+        workers.receive(EACH_MINUTE)
+        workers.receive([370] * 3, args=["daily"])
+        assert [beat.jobs for beat in workers.reported()] == [["digest"]]
+
+
+def test_one_call_of_a_sender_that_has_stopped_does_not_report_it_again(workers: Workers) -> None:
+    workers.receive(EACH_MINUTE)
+    workers.receive([3600])
+    assert workers.reported() == []
+    workers.receive([3660])
+    assert len(workers.reported()) == 1
+
+
+def test_a_program_may_stand_in_for_a_paused_job(workers: Workers) -> None:
+    workers.client.put(workers.keys.control("digest"), encode(Control(paused=True)))
+    workers.receive(EACH_MINUTE)
+    assert workers.reported() == []
+
+
+@pytest.mark.covers("other_senders")
+def test_a_job_can_be_exempted(stage: Stage) -> None:
+    with operators(stage) as client, client.election("beat", 3600):
+        workers = Workers(client, {"digest": {"other_senders": "ignore"}})
+        workers.receive(EACH_MINUTE)
+        assert workers.reported() == []
 
 
 def test_a_busy_queue_does_not_end_the_report(workers: Workers) -> None:
