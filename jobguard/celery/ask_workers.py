@@ -17,12 +17,11 @@ from celery.exceptions import QueueNotFound
 from kombu.exceptions import ContentDisallowed, OperationalError
 
 from jobguard.celery.ask_broker import connection_error
-from jobguard.celery.broker_link import BrokerLink
-from jobguard.celery.compat import control_without_pool, rename_reply_queue
+from jobguard.celery.control_links import broadcast
 from jobguard.inputs.masking import error_text
 
 WORKER_ANSWER_S = 1.0
-"""How long to wait for answers. A worker answers in that time unless its main process is busy."""
+"""How long to wait for answers through a near broker. A worker needs longer if its main process is busy."""
 
 GUARDED = "jobguard_guarded"
 """A key of each queue in a guarded worker's answer to Celery's own command `active_queues`.
@@ -205,17 +204,6 @@ def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **argumen
         before = by_node.get(node)
         by_node[node] = before + answer if isinstance(before, list) and isinstance(answer, list) else answer
     return {node: answer for node, answer in by_node.items() if not _is_error(answer)}
-
-
-def broadcast(app: Celery, command: str, **how: Any) -> Any:
-    """Do what `app.control.broadcast` does, on a connection that fails over and has timeouts."""
-    # Keep no connection between questions, because small Redis plans count connections.
-    with BrokerLink(app) as connection:
-        control = control_without_pool(app)
-        # In Redis, each failed question would leave its new name behind.
-        if connection.transport.driver_type == "amqp":
-            rename_reply_queue(control)
-        return control.broadcast(command, connection=connection, **how)
 
 
 def _is_error(answer: object) -> bool:

@@ -1,7 +1,7 @@
 """Open jobguard's own connections to the broker, and replace them when a node fails.
 
 Say that `broker_url` lists three nodes, and the first one freezes. A link gives up on it after some seconds,
-and connects to the second. From then on, all links of this process begin with the second.
+and connects to the second. broker_nodes.py has the order of the nodes.
 
 Kombu's own failover and retries are switched off. They begin with the first URL, and wait for a frozen node
 to confirm that its connection is closed. For remote control, they never give up.
@@ -13,10 +13,9 @@ Invariant: a node that does not answer a link's request is given up in time, unl
 import math
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import count, islice
 from typing import Any
 
 from celery import Celery
@@ -24,6 +23,7 @@ from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 
 from jobguard.celery import compat
+from jobguard.celery.broker_nodes import nodes_of
 
 BROKER_ANSWER_S = 5.0
 # These are the transport options that limit a wait. The client of SQS has limits by default.
@@ -34,10 +34,10 @@ _TRUSTED_S = 1.0
 silent node, and without confirmations, it would even count as sent.
 """
 
-# Nodes are tried by the rank of their URLs, the lowest first. That is 0 until a node has worked or failed.
-# A success moves a node to the front, and a failure to the back.
-_ranks: dict[str, int] = {}
-_events = count(1)
+# Each new connection asks the sentinels in turn, so a silent one must not take long.
+_SENTINEL_ANSWER_S = 1.0
+# A retry policy may ask for retries without end.
+_RETRIES_MAX = 100
 
 
 class BrokerBlocked(OperationalError):
@@ -50,34 +50,49 @@ class BrokerBlocked(OperationalError):
 class BrokerLink:
     """Keeps one kombu `connection` attached to a node that works. Only one thread may use it.
 
-    A `with` block opens the link, and gets the connection. A link that `reads` goes to `broker_read_url`. If
-    it `is_patient`, it has only the app's own timeouts.
+    A `with` block opens the link, and gets the connection. A link that `reads` goes to `broker_read_url`. One
+    with a `node` tries no other.
+
+    Unless the app has timeouts of its own, a link waits `answer_s` for the node, by default five seconds. It
+    gives a task's message one more try. If it `is_patient`, it has only the app's timeouts and retry policy.
     """
 
-    def __init__(self, app: Celery, *, reads: bool = False, is_patient: bool = False) -> None:
+    def __init__(
+        self,
+        app: Celery,
+        *,
+        reads: bool = False,
+        is_patient: bool = False,
+        answer_s: float = 0.0,
+        node: str | None = None,
+    ) -> None:
         create = app.connection_for_read if reads else app.connection_for_write
         self.connection = connection = create()
+        self.nodes = nodes_of(connection)
+        # This is how long the present connection took to open.
+        self.connect_s = 0.0
         self._is_amqp = connection.transport.driver_name == "py-amqp"
-        self._urls = _urls_of(connection)
-        self._url = self._urls[0]
+        self._is_patient = is_patient
+        self._only_node = node
+        self._url = self.nodes.urls[0]
         self._tested_at = -math.inf
         self._is_blocked = False
         options = connection.transport_options
         if not is_patient:
-            options |= _limits(connection.transport.driver_type, options)
+            options |= _limits(connection, answer_s or BROKER_ANSWER_S)
         if self._is_amqp:
             options["on_blocked"] = partial(self._note_blocked, True)
             options["on_unblocked"] = partial(self._note_blocked, False)
         # Discard the transport, which has read the options already.
-        self._drop()
-        compat.replace_retries(connection, self._with_second_try)
+        self.drop()
+        compat.replace_retries(connection, self._with_retries)
 
     def __enter__(self) -> Any:
         return self.open()
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if error is not None:
-            self._drop()
+            self.drop()
         self.close()
 
     def open(self, wait_s: float = 0.0) -> Any:
@@ -85,8 +100,9 @@ class BrokerLink:
 
         Each node is tried once, or again and again for `wait_s`.
         """
-        if not (self.connection.connected and self._still_works()):
-            self._drop()
+        is_elsewhere = self._only_node is None and self.nodes.should_leave(self._url)
+        if is_elsewhere or not (self.connection.connected and self._still_works()):
+            self.drop()
         if self._is_blocked:
             raise BrokerBlocked
         until = time.monotonic() + wait_s
@@ -106,37 +122,45 @@ class BrokerLink:
         """Let the next `open` make a new connection, because a request has got no answer."""
         # Keep a blocked connection, because RabbitMQ says on it when the alarm is over.
         if not self._is_blocked:
-            self._drop()
+            self.drop()
 
     # --- choosing a node ---
 
     def _connect(self) -> None:
-        *others, last = sorted(self._urls, key=lambda url: _ranks.get(url, 0))
-        for url in others:
-            # Even a refused login may concern only this node.
-            with suppress(Exception):
+        if self._only_node is not None:
+            self._connect_to(self._only_node)
+            return
+        errors = []
+        for url in self.nodes.candidates():
+            try:
                 self._connect_to(url)
+            except Exception as error:  # noqa: BLE001 - even a refused login may concern only this node
+                errors.append(error)
+            else:
+                self.nodes.move_home(url)
                 return
-        self._connect_to(last)
+        raise errors[-1]
 
     def _connect_to(self, url: str) -> None:
         connection = self.connection
-        self._drop()
+        self.drop()
         if url != self._url:
             connection.switch(url)
             self._url = url
+        began = time.monotonic()
         try:
             connection.ensure_connection(max_retries=0)
             # Under gevent, the transport option alone has no effect.
             if self._is_amqp and (timeout_s := connection.transport_options.get("read_timeout")):
                 connection.connection.sock.settimeout(timeout_s)
-        except Exception:
-            _ranks[url] = next(_events)
+        except Exception as error:
+            self.nodes.note_failure(url, has_stalled=has_timed_out(error))
             raise
-        _ranks[url] = -next(_events)
+        self.nodes.note_success(url)
         self._tested_at = time.monotonic()
+        self.connect_s = self._tested_at - began
 
-    def _drop(self) -> None:
+    def drop(self) -> None:
         """Close the connection without waiting for the node."""
         self._is_blocked = False
         # Kombu makes this argument the default of all new sockets for a moment.
@@ -174,7 +198,7 @@ class BrokerLink:
         with connection.clone() as other:
             other.ensure_connection(max_retries=0)
 
-    def _with_second_try(self, user: Any, request: Callable[..., Any], **policy: Any) -> Callable[..., Any]:
+    def _with_retries(self, user: Any, request: Callable[..., Any], **policy: Any) -> Callable[..., Any]:
         """Wrap a request of a producer or a queue, in place of kombu's `Connection.ensure`."""
         connection = self.connection
         recoverable = (*connection.recoverable_connection_errors, *connection.recoverable_channel_errors)
@@ -187,39 +211,57 @@ class BrokerLink:
                 if self._is_blocked:
                     raise BrokerBlocked from error
                 if isinstance(error, connection.connection_errors) or _is_from_replica(error):
-                    _ranks[self._url] = next(_events)
-                    self._drop()
+                    self.nodes.note_failure(self._url, has_stalled=has_timed_out(error))
+                    self.drop()
                 raise OperationalError(str(error) or type(error).__name__) from error
 
-        def try_twice(*args: Any, **kwargs: Any) -> Any:
-            try:
-                return try_once(*args, **kwargs)
-            except retried:
-                user.revive(self.open().default_channel)
-                return try_once(*args, **kwargs)
+        def try_repeatedly(*args: Any, **kwargs: Any) -> Any:
+            pauses = retry_pauses(policy) if self._is_patient else iter([0.0])
+            is_retry = False
+            while True:
+                try:
+                    if is_retry:
+                        user.revive(self.open().default_channel)
+                    return try_once(*args, **kwargs)
+                except retried:
+                    if (pause_s := next(pauses, None)) is None:
+                        raise
+                time.sleep(pause_s)
+                is_retry = True
 
-        # A producer declares its queue within its own request, which gets the second try. A question has no
+        # A producer declares its queue within its own request, which gets the retries. A question has no
         # policy, and is not repeated, because its answers would be read from the old connection.
         sends_task = isinstance(user, Producer) and bool(policy)
-        return try_twice if sends_task and policy.get("max_retries") != 0 else try_once
+        return try_repeatedly if sends_task and policy.get("max_retries") != 0 else try_once
 
 
-def _urls_of(connection: Any) -> list[str]:
-    """Return the URLs of all nodes, in the order of `broker_failover_strategy`. A lone node's is empty."""
-    urls = connection.alt
-    # Sentinel's URLs are not nodes of the broker, and its client tries them all by itself.
-    if not urls or connection.transport_cls == "sentinel":
-        return [""]
-    return list(dict.fromkeys([urls[0], *islice(connection.cycle, len(urls)), *urls]))
+def retry_pauses(policy: Mapping[str, Any]) -> Iterator[float]:
+    """Yield the seconds to wait before each retry that a `task_publish_retry_policy` allows."""
+    most = policy.get("max_retries")
+    for retry in range(_RETRIES_MAX if most is None else min(most, _RETRIES_MAX)):
+        pause_s = policy.get("interval_start", 1) + retry * policy.get("interval_step", 1)
+        yield min(pause_s, policy.get("interval_max") or math.inf)
 
 
-def _limits(kind: str, chosen: dict[str, Any]) -> dict[str, Any]:
-    """Return the transport options that keep waits short. The app's `chosen` timeouts come first."""
-    limits: dict[str, Any] = {name: chosen.get(name) or BROKER_ANSWER_S for name in _TIMEOUTS.get(kind, ())}
+def has_timed_out(error: BaseException) -> bool:
+    return any(isinstance(cause, TimeoutError) for cause in causes(error))
+
+
+def causes(error: BaseException | None) -> Iterator[BaseException]:
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def _limits(connection: Any, answer_s: float) -> dict[str, Any]:
+    """Return the transport options that limit each wait. The timeouts that the app has chosen come first."""
+    kind = connection.transport.driver_type
+    chosen = connection.transport_options
+    limits: dict[str, Any] = {name: chosen.get(name) or answer_s for name in _TIMEOUTS.get(kind, ())}
+    if connection.transport_cls == "sentinel":
+        briefly = dict.fromkeys(_TIMEOUTS["redis"], _SENTINEL_ANSWER_S)
+        limits["sentinel_kwargs"] = briefly | (chosen.get("sentinel_kwargs") or {})
     if kind == "redis":
-        # If the sentinels have options of their own, such as a password, they inherit no timeouts.
-        if chosen.get("sentinel_kwargs") is not None:
-            limits["sentinel_kwargs"] = limits | chosen["sentinel_kwargs"]
         # Redis would look for a worker's answer for this long, although the question is over.
         limits["polling_interval"] = None
     return limits

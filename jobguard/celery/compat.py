@@ -2,7 +2,6 @@
 
 import pkgutil
 import sys
-import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from copy import copy
@@ -209,20 +208,20 @@ def give_up_answers(app: Any) -> None:
     mailbox._publish_reply = partial(mailbox._publish_reply, retry_policy=briefly)
 
 
-def control_without_pool(app: Any) -> Any:
-    """Return a remote control that publishes on the connection it is given, and not by the app's pool."""
+def own_control(app: Any, reply_name: str, collect: Callable[..., Any]) -> Any:
+    """Return a remote control that publishes on the connection it is given, and not by the app's pool.
+
+    Its queue for replies is named after `reply_name`. `collect` reads that queue in place of kombu. It gets
+    the mailbox, and then the request's ticket and options.
+    """
     control = copy(app.control)
-    control.mailbox = copy(control.mailbox)
-    control.mailbox.producer_pool = None
+    control.mailbox = mailbox = copy(control.mailbox)
+    mailbox.producer_pool = None
+    mailbox.__class__ = _with_plain_oid(mailbox.__class__)
+    mailbox.oid = reply_name
+    vars(mailbox).pop("reply_queue", None)
+    mailbox._collect = partial(collect, mailbox)
     return control
-
-
-def rename_reply_queue(control: Any) -> None:
-    """Give the queue for the answers to one question a name that was never used."""
-    # Kombu names it after an address in memory, which a later question may get, too.
-    # RabbitMQ would refuse that question while a frozen or blocked connection still owns the queue.
-    control.mailbox.__class__ = _with_plain_oid(control.mailbox.__class__)
-    control.mailbox.oid = str(uuid.uuid4())
 
 
 @cache
@@ -260,7 +259,7 @@ REPLACED = {
     "celery.worker.request:Request": ("execute_using_pool", "on_success"),
     "kombu.asynchronous:Hub": ("reset",),
     "kombu.connection:Connection": ("cycle", "ensure"),
-    "kombu.pidbox:Mailbox": ("_publish_reply", "oid"),
+    "kombu.pidbox:Mailbox": ("_collect", "_publish_reply", "oid"),
 }
 """What jobguard replaces, by owner. To set a name that Celery has dropped would silently do nothing."""
 

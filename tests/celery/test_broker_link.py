@@ -13,7 +13,7 @@ from celery import Celery
 from kombu import Connection
 from kombu.exceptions import OperationalError
 
-from jobguard.celery import broker_link
+from jobguard.celery import broker_link, broker_nodes
 from jobguard.celery.ask_broker import connection_error, queue_lengths
 from jobguard.celery.ask_workers import ask
 from jobguard.celery.beat.scheduler import Scheduler
@@ -32,7 +32,7 @@ DEAD = [f"redis://{REFUSING}/{number}" for number in range(4)]
 
 @pytest.fixture
 def app(monkeypatch: pytest.MonkeyPatch) -> Iterator[Celery]:
-    monkeypatch.setattr(broker_link, "_ranks", {})
+    monkeypatch.setattr(broker_nodes, "_known", {})
     with Celery(set_as_current=False) as app:
         app.conf.jobguard_endpoints = NOWHERE
         app.conf.beat_schedule = {"work": {"task": "beats.work", "schedule": 5.0}}
@@ -70,7 +70,7 @@ def queued(node: Broker) -> int:
 
 
 @pytest.mark.parametrize("strategy", ["round-robin", "shuffle"])
-def test_every_url_is_tried_and_the_one_that_worked_comes_first_from_then_on(
+def test_every_url_is_tried_and_those_that_have_failed_come_last(
     app: Celery, redis_url: str, strategy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app.conf.broker_url = ";".join([*DEAD, redis_url])
@@ -139,17 +139,20 @@ def test_a_frozen_node_gets_no_copy_of_a_message(
     assert [queued(node) for node in nodes] == [1, 1]
 
 
-@pytest.mark.parametrize(("max_retries", "tries"), [(0, 1), (3, 2)])
-def test_a_message_gets_a_second_try_unless_its_policy_allows_none(
-    app: Celery, redis_url: str, max_retries: int, tries: int
+@pytest.mark.parametrize(
+    ("is_patient", "max_retries", "tries"), [(False, 0, 1), (False, 3, 2), (True, 0, 1), (True, 3, 4)]
+)
+def test_a_message_gets_a_second_try_and_on_a_patient_link_all_that_its_policy_allows(
+    app: Celery, redis_url: str, is_patient: bool, max_retries: int, tries: int
 ) -> None:
+    policy = {"max_retries": max_retries, "interval_start": 0, "interval_step": 0}
     app.conf.broker_url = redis_url
     with (
         patch.object(redis.Redis, "lpush", side_effect=redis.ConnectionError) as push,
-        BrokerLink(app) as connection,
+        BrokerLink(app, is_patient=is_patient) as connection,
         pytest.raises(OperationalError),
     ):
-        connection.Producer().publish("work", "unused", retry=True, retry_policy={"max_retries": max_retries})
+        connection.Producer().publish("work", "unused", retry=True, retry_policy=policy)
     assert push.call_count == tries
 
 
@@ -186,12 +189,6 @@ def test_questions_to_a_frozen_broker_fail_and_work_again_afterwards(
 
 
 @pytest.mark.slow
-def test_a_question_leaves_no_connection_open(app: Celery, nodes: list[Broker]) -> None:
-    assert ask(app, "ping") == {}
-    until(lambda: len(command(nodes[0], "CLIENT LIST")) == 1, "only the test is connected")
-
-
-@pytest.mark.slow
 def test_a_worker_is_heard_whatever_the_polling_interval_is(app: Celery, bench: Bench) -> None:
     app.conf.broker_url = bench.broker
     app.conf.broker_transport_options = {"polling_interval": 3600, "socket_timeout": 3600}
@@ -201,7 +198,7 @@ def test_a_worker_is_heard_whatever_the_polling_interval_is(app: Celery, bench: 
 
 
 @pytest.mark.parametrize(("chosen", "used"), [(None, 5), (30, 30)])
-def test_the_apps_own_timeout_comes_first_and_sentinel_needs_one(
+def test_the_apps_own_timeout_comes_first_and_a_silent_sentinel_takes_only_a_second(
     app: Celery, chosen: int | None, used: int
 ) -> None:
     app.conf.broker_url = f"sentinel://{REFUSING}/0"
@@ -213,6 +210,6 @@ def test_the_apps_own_timeout_comes_first_and_sentinel_needs_one(
     }
     options = BrokerLink(app).connection.transport_options
     assert (options["master_name"], options["socket_timeout"]) == ("main", used)
-    assert options["sentinel_kwargs"] == {**login, "socket_timeout": used, "socket_connect_timeout": 5}
+    assert options["sentinel_kwargs"] == {**login, "socket_timeout": 1, "socket_connect_timeout": 1}
     warnings = [finding.check for finding in messages(app, {}, {}) if finding.status == "warn"]
     assert ("sentinel" in warnings) == (chosen is None)

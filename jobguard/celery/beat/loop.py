@@ -41,6 +41,7 @@ from jobguard.celery.beat.roll_call import RollCall
 from jobguard.celery.beat.schedule.job_source import JobSource
 from jobguard.celery.beat.schedule.redbeat_runs import RedbeatRuns
 from jobguard.celery.beat.send.publisher import Publisher, stored_error
+from jobguard.celery.beat.send.scout import SCOUT_S, Scout
 from jobguard.celery.beat.send.sending import RunToSend, SendResult
 from jobguard.celery.beat.services import BeatStatus, services, watchdog
 from jobguard.celery.beat.store_contact import WORKERS_REPORT_S, StoreContact
@@ -89,7 +90,7 @@ class Loop:
         lost_messages = LostMessages(app, client, self._keys, all_guarded=settings.all_workers_guarded)
         publish = partial(publisher.publish, self._send)
         self._lasting = Lasting(
-            source, publish, lost_messages, settings.allowed_tasks, self.pace, self._show_progress
+            source, publish, lost_messages, settings.allowed_tasks, self.pace, self.show_progress
         )
         # This maps the source's `loaded_at`, by this host's clock, to that moment by the store's clock.
         self._registered: dict[float, datetime] = {}
@@ -108,8 +109,13 @@ class Loop:
         self._services = [
             watchdog(self._election, lambda: self.status),
             BackgroundWork("promises").every(1.0, self._promises.renew, first_s=0.0),
+            BackgroundWork("messages").every(
+                1.0, partial(publisher.further_messages.store, Client.from_settings(settings))
+            ),
             *services(app, settings, lambda: self.status),
         ]
+        if (scout := Scout(app)).is_needed():
+            self._services.append(BackgroundWork("scout").every(SCOUT_S, scout.look, first_s=0.0))
         self._redbeat: RedbeatRuns | None = None
         if source.name == CODE and self._leftovers.are_possible():
             # One thread does both, so that they need only one connection to redbeat's Redis.
@@ -187,10 +193,10 @@ class Loop:
             self._has_started = True
             for service in self._services:
                 service.start()
-        self._show_progress()
+        self.show_progress()
         self._log.note(decided)
 
-    def _show_progress(self) -> None:
+    def show_progress(self) -> None:
         """Tell the watchdog and `jobguard health` that the loop does not hang."""
         self.status = status = replace(self.status, at=time.monotonic())
         self._pulse.tick(status.role.state, status.role.why, self._election.known_cluster_id)

@@ -55,8 +55,9 @@ logger = get_logger("jobguard.beat")
 
 _WORKER_LOOKS_S = 0.5
 """After this time, a worker that was asked has read its store again."""
-_BROKER_TIMEOUT_S = 3.0
-"""How long to wait for a silent broker. A beat may lead without one, too."""
+_BROKER_TIMEOUT_S = 30.0
+"""How long to wait for a reply. A beat may lead without a broker, but must not take a distant one for none.
+A question to a silent broker fails sooner, unless the app has long timeouts."""
 _HEAD_START = timedelta(seconds=3)
 """How old a store's identity must be before its beat ignores another store that has none. An identity that is
 written there afterwards is then the younger one, even if the clocks of the two stores differ a little."""

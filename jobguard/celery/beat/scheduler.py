@@ -27,6 +27,7 @@ from jobguard.celery import compat
 from jobguard.celery.beat.loop import Loop
 from jobguard.celery.beat.role import BeatAction
 from jobguard.celery.beat.schedule.job_source import BeatSchedule, JobSource
+from jobguard.celery.beat.send.producers import Producers
 from jobguard.celery.beat.send.publisher import Publisher
 from jobguard.celery.broker_link import BrokerLink
 from jobguard.celery.compat import in_one_sentence
@@ -74,8 +75,16 @@ class Scheduler(compat.ConnectsByLink, celery.beat.Scheduler):  # type: ignore[m
         self._loop.source.load()
 
     @cached_property
+    def producers(self) -> Producers:
+        return Producers(self.app, on_message=self._loop.show_progress)
+
+    @cached_property
+    def producer(self) -> Any:
+        return self.producers.make()
+
+    @property
     def broker_link(self) -> BrokerLink:
-        return BrokerLink(self.app)
+        return self.producers.link
 
     @cached_property
     def connection(self) -> Any:

@@ -16,15 +16,16 @@ from celery.result import denied_join_result
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.leader_store import LeaderStore
+from jobguard.celery.beat.report.further_messages import FurtherMessages, SentMessages
 from jobguard.celery.beat.role import Condition
 from jobguard.celery.beat.schedule.definitions import Planned
 from jobguard.celery.beat.schedule.entries import Reading
 from jobguard.celery.beat.schedule.job_source import JobSource
 from jobguard.celery.beat.schedule.original_jobs import OTHER_CALL
 from jobguard.celery.beat.send.outgoing import Departure, Outgoing
-from jobguard.celery.beat.send.publisher import Publisher, stored_error, timed_options
+from jobguard.celery.beat.send.producers import Producers
+from jobguard.celery.beat.send.publisher import Publisher, sending_error, stored_error, timed_options
 from jobguard.celery.beat.send.sending import RunToSend, SendResult, Sent
-from jobguard.celery.broker_link import BrokerLink
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, copy_of
 from jobguard.celery.kept_scheduler.main_thread import MainThread
 from jobguard.runs.keys import Occurrence
@@ -50,8 +51,8 @@ class KeptJobs(JobSource):
         self.loaded_at = boottime()
         self.reading = Reading()
         self._counter = main.counter
-        # Only the main thread uses this link, for the messages that the scheduler sends itself.
-        self._link = BrokerLink(main.source.app)
+        # Only the main thread uses these, for the messages that the scheduler sends itself.
+        self._producers = Producers(main.source.app, on_message=main.note_progress)
         # The messages that the scheduler has not sent in time, by run, attempt and retry.
         self._slow: dict[tuple[Occurrence, int, int], tuple[Open, Future[_Answer]]] = {}
 
@@ -119,7 +120,8 @@ class KeptJobs(JobSource):
         key = (record.occurrence, record.n, record.r)
         is_behind = not all(future.done() for _, future in self._slow.values())
         if key not in self._slow:
-            self._slow[key] = record, self._main.call(partial(_send, self._main.source, self._link, message))
+            send = partial(_send, self._main.source, self._producers, publisher.further_messages, message)
+            self._slow[key] = record, self._main.call(send)
         if not wait([self._slow[key][1]], 0.0 if is_behind else _SENDING_S).done:
             logger.warning("jobguard: %s has not sent %s yet", self.name, record.job)
             return SendResult(Sent.PENDING)
@@ -134,7 +136,7 @@ class KeptJobs(JobSource):
 # --- in the main thread ---
 
 
-def _send(source: AnyScheduler, link: BrokerLink, message: RunToSend) -> _Answer:
+def _send(source: AnyScheduler, producers: Producers, report: FurtherMessages, message: RunToSend) -> _Answer:
     """Have the scheduler send its own entry for a run. Never raises."""
     record = message.record
     job = message.job
@@ -152,10 +154,16 @@ def _send(source: AnyScheduler, link: BrokerLink, message: RunToSend) -> _Answer
     if record.claimed and not is_same_call and (job.stored or source.reads_table):
         return SendResult(Sent.FORBIDDEN, OTHER_CALL)
     try:
-        producer = source.app.amqp.Producer(link.open(), auto_declare=False)
+        producers.link.open()
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         return SendResult(Sent.NO, stored_error(error))
-    seen = _apply_entry(source, entry, producer, message)
+    producers.begin_run()
+    seen = _apply_entry(source, entry, producers.make(), message)
+    # To send the run again would double each message that has left, or that a stalled broker may still read.
+    is_partly_out = seen.has_left or seen.further_left or producers.gave_up_with
+    if seen.task_id and seen.further and is_partly_out:
+        report.note(record.occurrence, job, _sent_messages(seen, seen.error or producers.gave_up_with))
+        seen = seen._replace(has_left=True)
     if seen.has_left:
         # An error that the scheduler raises after the message has left does not concern the run.
         return seen._replace(error=None)
@@ -164,6 +172,12 @@ def _send(source: AnyScheduler, link: BrokerLink, message: RunToSend) -> _Answer
         return SendResult(Sent.UNCLAIMABLE, f"{sent}, so the message has no jobguard header")
     why = f"{source.name} sent no message; it skipped the run, or started it another way"
     return seen if seen.error or seen.locked_by else SendResult(Sent.UNCLAIMABLE, why)
+
+
+def _sent_messages(seen: Departure, error: Exception | None) -> SentMessages:
+    count = 1 + seen.further
+    why = sending_error(error) if error else "the beat's log says why"
+    return SentMessages(count, count - seen.has_left - seen.further_left, why)
 
 
 def _apply_entry(source: AnyScheduler, entry: Any, producer: Any, message: RunToSend) -> Departure:

@@ -206,6 +206,12 @@ class MainThread:
         self._note_vitals(is_well=is_well)
         return is_well
 
+    def note_progress(self) -> None:
+        """Note that a call of the scheduler does not hang, although it takes long, as for many tenants."""
+        before = self.vitals
+        now = time.monotonic()
+        self.vitals = replace(before, at=now, well_at=before.well_at if before.error else now)
+
     def _note_vitals(self, *, is_well: bool) -> None:
         now = time.monotonic()
         error = next(iter(self._errors.values()), "")

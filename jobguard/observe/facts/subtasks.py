@@ -16,7 +16,7 @@ from jobguard.observe.wording import retries_text
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Retries
-from jobguard.runs.records.subtasks import SubtaskError, SubtaskSummary, Tally, Undone
+from jobguard.runs.records.subtasks import Cause, SubtaskError, SubtaskSummary, Tally, Undone
 from jobguard.runs.subtasks import counting, patience, problems
 
 
@@ -128,6 +128,8 @@ def repeat_warning(run: Undone | None) -> str:
     """Say what would go wrong in a repeat of a run. Return "" if it would do just the undone subtasks."""
     if run is None or run.done_twice is None:
         return 'A repeat sends all subtasks again, unless their task has "window": "run".'
+    if run.cause == Cause.NOT_SENT:
+        return "A repeat sends all of the run's messages again, also those that were sent the first time."
     effects = (
         (
             sum(run.out_of_reach.values()),

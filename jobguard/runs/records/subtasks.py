@@ -100,13 +100,15 @@ class Cause(StrEnum):
 
     NO_CALLBACK means that Celery has not sent a chord's callback. With NO_WORKER, the subtask waits in a
     queue that no worker consumes. A VANISHED subtask was lost with its worker, or in the broker. A DROPPED
-    one got no place under its task's `limit`.
+    one got no place under its task's `limit`. NOT_SENT is for a message that the beat could not send, such
+    as one tenant's.
     """
 
     DROPPED = "dropped"
     EXPIRED = "expired"
     NO_CALLBACK = "no callback"
     NO_WORKER = "no worker"
+    NOT_SENT = "not sent"
     STILL_RUNNING = "still running"
     VANISHED = "vanished"
 

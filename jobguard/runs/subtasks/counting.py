@@ -291,7 +291,8 @@ def _grouped(known: Sequence[SubtaskError], failures: Iterable[SubtaskEnd]) -> l
         group = groups.get(key) or SubtaskError(
             task=failure.task, error=failure.error, count=0, task_ids=[], cause=failure.cause
         )
-        ids = [failure.subtask.task_id] if named < FAILURES_MAX or not group.task_ids else []
+        has_room = named < FAILURES_MAX or not group.task_ids
+        ids = [failure.subtask.task_id] if has_room and failure.subtask.task_id else []
         groups[key] = replace(group, count=group.count + 1, task_ids=group.task_ids + ids)
         named += len(ids)
     return sorted(groups.values(), key=lambda error: -error.count)

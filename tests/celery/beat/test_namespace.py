@@ -1,6 +1,7 @@
 """Which project owns a namespace: two projects, two stores behind one broker, and harmless look-alikes."""
 
 import json
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from copy import copy
@@ -12,8 +13,10 @@ from typing import Any
 import pytest
 from celery import Celery
 
+from jobguard.celery import ask_workers
 from jobguard.celery.beat import namespace
 from jobguard.celery.beat.namespace import NamespaceOwner, Project, SharedNamespace
+from jobguard.celery.beat.probe import Probe
 from jobguard.celery.beat.schedule.job import PlainMessage
 from jobguard.celery.worker.remote_control import SERVES, Serves, asked_at, read_serves, report_serves
 from jobguard.client import Client
@@ -138,7 +141,9 @@ class Workers:
 @pytest.fixture(autouse=True)
 def no_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     """`Workers` answers this process's questions, and its brokers do not exist."""
-    monkeypatch.setattr("jobguard.celery.ask_workers.BrokerLink", lambda app: app.connection_for_write())
+    monkeypatch.setattr(
+        ask_workers, "broadcast", lambda app, *args, **how: app.control.broadcast(*args, **how)
+    )
 
 
 def namespace_owner(
@@ -512,6 +517,29 @@ def test_a_broker_that_is_away_keeps_no_beat_out(stage: Stage) -> None:
             raise ConnectionRefusedError
 
     assert namespace_owner(stage, "shop", B, Away(), "orders").objection(stage.client) == ""
+
+
+def test_a_reply_through_a_distant_broker_keeps_another_environment_out(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    led_by(stage, "shop", A, "orders")
+    guards(stage, "w1", A)
+    has_waited_enough = threading.Event()
+    wait = Probe.wait
+
+    def wait_in_no_time(probe: Probe[Any], timeout_s: float) -> None:
+        if timeout_s >= 10:
+            has_waited_enough.set()
+            wait(probe, timeout_s)
+
+    class Distant(Workers):
+        def broadcast(self, command: str, **how: Any) -> list[dict[str, Any]]:
+            has_waited_enough.wait(10)
+            return super().broadcast(command, **how)
+
+    monkeypatch.setattr(Probe, "wait", wait_in_no_time)
+    staging = namespace_owner(stage, "shop", B, Distant(w2=({"celery"}, None)), "orders")
+    assert "none of them answers on this beat's" in staging.objection(stage.client)
 
 
 def test_tasks_of_unguarded_workers_name_no_store() -> None:

@@ -11,8 +11,9 @@ from contextlib import suppress
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.ask_workers import CLOCK, PROMISE, ask, broadcast, can_be_asked
+from jobguard.celery.ask_workers import CLOCK, PROMISE, ask, can_be_asked
 from jobguard.celery.beat.election import beat_name
+from jobguard.celery.control_links import broadcast
 from jobguard.errors import ServerError
 
 logger = get_logger("jobguard.beat")

@@ -24,7 +24,7 @@ class Departure(NamedTuple):
     `task_id` is set once the message has our header, and `has_left` once the broker has taken it. If the
     message was a broadcast, `broadcast` is the reason for the run's verdict. `other_task` is the first other
     task that was sent meanwhile. `locked_by` names a library that has sent nothing, because another call has
-    the task's lock.
+    the task's lock. Of the `further` messages for the run's task, `further_left` were taken by the broker.
     """
 
     task_id: str = ""
@@ -34,6 +34,8 @@ class Departure(NamedTuple):
     other_task: str = ""
     error: Exception | None = None
     locked_by: str = ""
+    further: int = 0
+    further_left: int = 0
 
 
 class Outgoing:
@@ -97,12 +99,14 @@ class Outgoing:
         elif threading.get_ident() == self._thread:
             # With Celery's header and without ours, workers would report a beat without jobguard.
             headers.pop(BEAT_HEADER, None)
+            self.seen = self.seen._replace(further=self.seen.further + (sender == self._task))
 
     def _after(self, sender: str, headers: dict[str, Any], **_: Any) -> None:
         if self.seen.task_id and headers.get("id") == self.seen.task_id:
             self.seen = self.seen._replace(has_left=True)
         elif threading.get_ident() == self._thread:
-            self.seen = self.seen._replace(other_task=self.seen.other_task or sender)
+            left = self.seen.further_left + (sender == self._task)
+            self.seen = self.seen._replace(other_task=self.seen.other_task or sender, further_left=left)
 
 
 def why_broadcast(app: Any, exchange: Any, declare: Sequence[Any] | None) -> str:

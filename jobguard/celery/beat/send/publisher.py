@@ -10,14 +10,15 @@ these. Our header and the task id are added last.
             Publisher.apply            adds the run's options, and calls Celery's own apply_async
 
 A subclass of the scheduler may send an entry several times, such as once for each tenant. The first message
-is the run. The others are ordinary calls, so they are left out when the run is sent again.
+is the run. The others are ordinary calls, so they are left out when the run is sent again. Those that fail
+are reported by report/further_messages.py.
 """
 
 import copy
 import hmac
 import secrets
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from inspect import getattr_static
@@ -31,11 +32,13 @@ from kombu.exceptions import EncodeError, OperationalError
 
 from jobguard.celery import compat, send_locks
 from jobguard.celery.ask_broker import connection_error
+from jobguard.celery.beat.report.further_messages import FurtherMessages, SentMessages
 from jobguard.celery.beat.schedule.entries import stored_entry
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.send.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.send.outgoing import Departure, Outgoing
 from jobguard.celery.beat.send.sending import RunToSend, SendResult, Sent
+from jobguard.celery.broker_link import causes, has_timed_out
 from jobguard.inputs.masking import error_text
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.header import HEADER, header
@@ -62,13 +65,14 @@ _UNSEEN = SendResult(Sent.MAYBE)
 class _Sending:
     """The run for which Celery's `apply_entry` is being called, which may call `apply` several times.
 
-    `is_repeat` says that a message of this run has left before.
+    `is_repeat` says that a message of this run has left before. `further` has the calls after the first.
     """
 
     message: RunToSend
     is_repeat: bool
     result: SendResult = _UNSEEN
     calls: int = 0
+    further: SentMessages = field(default_factory=SentMessages)
 
 
 class Publisher:
@@ -77,6 +81,7 @@ class Publisher:
     def __init__(
         self, scheduler: Any, settings: Settings, own_jobs: Callable[[], Mapping[str, ScheduledJob]]
     ) -> None:
+        self.further_messages = FurtherMessages(settings.namespace)
         self._scheduler = scheduler
         self._namespace = settings.namespace
         self._own_jobs = own_jobs
@@ -132,13 +137,16 @@ class Publisher:
         entry.options = _copied(entry.options)
         is_repeat = before is not None or (record.published, record.n, record.r) != (0, 1, 0)
         sending = self._sending = _Sending(message, is_repeat)
+        scheduler.producers.begin_run()
         try:
             scheduler.apply_entry(entry, producer=scheduler.producer)
         finally:
             self._sending = None
         result = sending.result
-        if result.sent is Sent.UNCLAIMABLE or (result.has_left and sending.calls > 1):
-            self._sent_unclaimable[record.occurrence] = result.why
+        if sending.further.count:
+            self.further_messages.note(record.occurrence, job, sending.further.plus())
+        if result.sent is Sent.UNCLAIMABLE or sending.further.count:
+            self._sent_unclaimable[record.occurrence] = result.why if result.has_left else ""
             if len(self._sent_unclaimable) > _REMEMBERED_MAX:
                 del self._sent_unclaimable[next(iter(self._sent_unclaimable))]
         return result
@@ -152,14 +160,14 @@ class Publisher:
                 return apply_async(entry)
             sending.calls += 1
             is_run = sending.calls == 1
-            # If the run's own message has failed, the run is sent again, and further messages leave then.
-            if not is_run and (sending.is_repeat or not sending.result.has_left):
+            # If the run's own message is surely unsent, further messages leave when it is sent again.
+            if not is_run and (sending.is_repeat or not sending.result.may_be_out):
                 return None
             entry = copy.copy(entry)
             # Add the run's options only now, because hooks may have changed the entry's options until here.
             entry.options = self._options(sending.message, entry.options, is_run=is_run)
             send = partial(apply_async, entry, advance=False)
-            return self._apply_run(sending, entry, send) if is_run else send()
+            return self._apply_run(sending, entry, send) if is_run else _apply_further(sending, send)
 
     def _apply_run(self, sending: _Sending, entry: Any, send: Callable[[], Any]) -> Any:
         app = self._scheduler.app
@@ -186,20 +194,18 @@ class Publisher:
             if seen.broadcast:
                 return SendResult(Sent.UNCLAIMABLE, seen.broadcast, seen.queue, ground=Ground.BROADCAST)
             return SendResult(Sent.YES, queue=seen.queue)
-        wrapped = error.__context__ if isinstance(error, celery.beat.SchedulingError) else None
-        why = stored_error(wrapped or error)
-        if not seen.has_left and self._is_unsendable(wrapped or error, seen):
+        why = sending_error(error)
+        if not seen.has_left and self._is_unsendable(_unwrapped(error), seen):
             return SendResult(Sent.UNSENDABLE, why)
         is_unanswered = _is_unanswered(error, self._scheduler.connection.connection_errors)
         # RabbitMQ refuses a login and a single message with the same error. Only a new connection can tell.
-        is_refused = any(getattr(cause, "reply_code", None) == 403 for cause in _causes(error))
+        is_refused = any(getattr(cause, "reply_code", None) == 403 for cause in causes(error))
         if not is_unanswered and not (is_refused and self.broker_error()):
-            is_cut = any(isinstance(cause, OSError) for cause in _causes(error))
+            is_cut = any(isinstance(cause, OSError) for cause in causes(error))
             return SendResult(Sent.MAYBE if seen.has_left or is_cut else Sent.REJECTED, why)
         self._scheduler.broker_link.distrust()
         # A frozen or slow broker may still read the message. If the broker is down, it has not arrived.
-        timed_out = any(isinstance(cause, TimeoutError) for cause in _causes(error))
-        is_gone = not seen.has_left and not timed_out and self.broker_error()
+        is_gone = not seen.has_left and not has_timed_out(error) and self.broker_error()
         return SendResult(Sent.NO if is_gone else Sent.UNANSWERED, why)
 
     def _is_unsendable(self, error: BaseException, seen: Departure) -> bool:
@@ -237,6 +243,16 @@ class Publisher:
         )
 
 
+def _apply_further(sending: _Sending, send: Callable[[], Any]) -> Any:
+    try:
+        answer = send()
+    except Exception as error:
+        sending.further = sending.further.plus(sending_error(error))
+        raise
+    sending.further = sending.further.plus()
+    return answer
+
+
 def _has_declined(app: Any, name: str, answer: Any, own_id: str) -> bool:
     """Return whether a task's own `apply_async`, which has published nothing, has not accepted the call."""
     # Plain `getattr` would give a new object each time if a tracer has wrapped the method.
@@ -247,6 +263,16 @@ def _has_declined(app: Any, name: str, answer: Any, own_id: str) -> bool:
 
 def stored_error(error: BaseException) -> str:
     return error_text(error)[:_ERROR_MAX]
+
+
+def sending_error(error: BaseException) -> str:
+    return stored_error(_unwrapped(error))
+
+
+def _unwrapped(error: BaseException) -> BaseException:
+    """Return the error that Celery's scheduler has wrapped in one of its own."""
+    is_wrapper = isinstance(error, celery.beat.SchedulingError)
+    return error.__context__ if is_wrapper and error.__context__ else error
 
 
 def timed_options(record: Open, options: dict[str, Any]) -> dict[str, Any]:
@@ -274,7 +300,7 @@ def _is_unanswered(error: BaseException, connection_errors: tuple[type[Exception
     return any(
         isinstance(cause, TimeoutError)
         or (isinstance(cause, OperationalError) and isinstance(cause.__cause__, connection_errors))
-        for cause in _causes(error)
+        for cause in causes(error)
     )
 
 
@@ -282,12 +308,6 @@ def _sqs_code(error: BaseException) -> object:
     # botocore's ClientError has this attribute.
     response = getattr(error, "response", None)
     return response.get("Error", {}).get("Code") if isinstance(response, dict) else None
-
-
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    while error is not None:
-        yield error
-        error = error.__cause__ or error.__context__
 
 
 def _now() -> datetime:

@@ -1,0 +1,167 @@
+"""A job is sent once for each of three tenants, while the broker fails. Only one message has a claim."""
+
+import copy
+import json
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import celery.beat
+import pytest
+import redis
+from celery import Celery
+
+from jobguard.celery.beat.report.further_messages import FurtherMessages
+from jobguard.celery.beat.send import producers
+from jobguard.celery.beat.send.producers import PATIENCE_S, Producers
+from jobguard.celery.beat.send.sending import RunToSend
+from jobguard.celery.broker_link import BROKER_ANSWER_S
+from jobguard.celery.kept_scheduler.kept_jobs import _send
+from jobguard.observe.problems import Kind
+from jobguard.runs.records.header import header
+from tests.celery.beat.messages import NOWHERE, PerTenant, record
+from tests.celery.stage import START, Stage, finish, job, publish, status_of
+from tests.harness.clocks import VirtualTime
+
+TENANTS = ["north", "south", "west"]
+
+
+@dataclass
+class Broker:
+    """Takes the place of Redis's queue. `failures` has how often each tenant's message is still to fail."""
+
+    clock: VirtualTime
+    failures: dict[str, float] = field(default_factory=dict)
+    stalls: bool = False
+    queued: list[str] = field(default_factory=list)
+    timeouts: list[float] = field(default_factory=list)
+
+    def push(self, client: redis.Redis, message: str) -> None:
+        tenant = json.loads(message)["headers"]["tenant"]
+        self.timeouts.append(client.connection_pool.connection_kwargs["socket_timeout"])
+        if self.failures.get(tenant, 0) > 0:
+            self.failures[tenant] -= 1
+            self.clock.sleep(self.timeouts[-1] * self.stalls)
+            raise redis.ConnectionError("the broker is silent")
+        self.queued.append(tenant)
+
+
+@pytest.fixture
+def broker(monkeypatch: pytest.MonkeyPatch) -> Broker:
+    broker = Broker(VirtualTime())
+    monkeypatch.setattr(producers, "time", broker.clock)
+    monkeypatch.setattr(redis.Redis, "lpush", lambda client, _queue, message: broker.push(client, message))
+    return broker
+
+
+@pytest.fixture
+def app(redis_url: str) -> Iterator[Celery]:
+    with Celery("beats", broker=redis_url, set_as_current=False) as app:
+        app.conf.jobguard_endpoints = NOWHERE
+        app.conf.beat_schedule = {"work": {"task": "beats.work", "schedule": 5.0}}
+        yield app
+
+
+class KeptPerTenant(celery.beat.Scheduler):
+    def apply_entry(self, entry: Any, producer: Any = None) -> None:
+        for tenant in TENANTS:
+            one = copy.copy(entry)
+            one.options = {**entry.options, "headers": {"tenant": tenant}}
+            super().apply_entry(one, producer=producer)
+
+
+Send = Callable[[int], bool]
+
+
+@pytest.fixture(params=["jobguard's scheduler", "the project's own"])
+def send(request: pytest.FixtureRequest, app: Celery, stage: Stage) -> Send:
+    """Return a function that sends the run of a minute, stores the report, and says if the run is sent."""
+    report = FurtherMessages(stage.keys.namespace)
+    ours = PerTenant(app)
+    ours._loop.publisher.further_messages = report
+    kept = KeptPerTenant(app)
+    source: Any = SimpleNamespace(app=app, scheduler=kept, entry_to_send=lambda _: kept.schedule["work"])
+    kept_producers = Producers(app)
+
+    def send(minute: int) -> bool:
+        run = record(nominal=START + timedelta(minutes=minute))
+        if request.param == "jobguard's scheduler":
+            has_left = publish(ours, run).has_left
+        else:
+            message = RunToSend(run, job(), header(stage.keys.namespace, run.occurrence, 1, "skip"), "")
+            has_left = _send(source, kept_producers, report, message).has_left
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(stage.client, "store_time", lambda: stage.now)
+            report.store(stage.client)
+        return has_left
+
+    return send
+
+
+def test_further_messages_wait_longer_than_the_claimed_one(send: Send, broker: Broker) -> None:
+    assert send(1)
+    assert broker.timeouts == [BROKER_ANSWER_S, PATIENCE_S, PATIENCE_S]
+
+
+def test_the_apps_own_timeout_holds_for_all(app: Celery, broker: Broker) -> None:
+    app.conf.broker_transport_options = {"socket_timeout": 60}
+    publish(PerTenant(app), record())
+    assert broker.timeouts == [60] * 3
+
+
+def test_further_messages_get_the_apps_retry_policy(app: Celery, send: Send, broker: Broker) -> None:
+    app.conf.task_publish_retry_policy = {"max_retries": 20, "interval_start": 1, "interval_step": 0}
+    broker.failures = {"south": 20}
+    assert send(1)
+    assert broker.queued == TENANTS
+
+
+def test_a_run_waits_for_a_silent_broker_only_once(app: Celery, send: Send, broker: Broker) -> None:
+    app.conf.task_publish_retry_policy = {"max_retries": None}
+    broker.failures = {"south": float("inf"), "west": float("inf")}
+    broker.stalls = True
+    began = broker.clock.monotonic()
+    assert send(1)
+    assert broker.clock.monotonic() - began < 60
+    broker.failures = {}
+    assert send(2)
+    assert broker.queued == ["north", *TENANTS]
+
+
+def failures(stage: Stage) -> list[Any]:
+    return [each for each in status_of(stage).attention if each.kind is Kind.SUBTASKS_FAILED]
+
+
+def test_an_unsent_message_fails_status_until_a_run_sends_all(
+    send: Send, broker: Broker, stage: Stage
+) -> None:
+    leader = stage.term()
+
+    def run(minute: int) -> None:
+        stage.at(60 * minute)
+        leader.plan_due()
+        finish(stage, stage.claim(minute))
+        assert send(minute)
+
+    broker.failures = {"south": 4}
+    run(1)
+    (concern,) = failures(stage)
+    assert "1 of 3 subtasks failed" in concern.text
+    assert "the beat could not send its message" in concern.text
+    assert "A repeat sends all of the run's messages again" in str(concern)
+    run(2)
+    assert not failures(stage)
+
+
+def test_a_run_that_sends_all_its_messages_writes_nothing(send: Send, broker: Broker, stage: Stage) -> None:
+    assert send(1)
+    assert not stage.client.prefix(stage.keys.prefix("subtasks")).kvs
+
+
+@pytest.mark.parametrize("send", ["the project's own"], indirect=True)
+def test_a_run_is_not_sent_again_once_a_further_message_has_left(send: Send, broker: Broker) -> None:
+    broker.failures = {"north": float("inf")}
+    assert send(1)
+    assert broker.queued == TENANTS[1:]

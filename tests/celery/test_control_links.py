@@ -1,0 +1,104 @@
+"""Remote control keeps its connections, and waits for a distant worker's reply."""
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from celery import Celery
+
+from jobguard.celery import ask_workers, broker_link, control_links
+from jobguard.celery.ask_workers import ask
+from jobguard.celery.control_links import ControlLink
+from tests.harness.distance import Distance, distant
+from tests.harness.patience import PATIENCE_S
+
+
+@pytest.fixture
+def distance(redis_url: str) -> Iterator[Distance]:
+    with distant(redis_url, 0.0) as distance:
+        yield distance
+
+
+@pytest.fixture
+def app(redis_url: str, distance: Distance, monkeypatch: pytest.MonkeyPatch) -> Iterator[Celery]:
+    monkeypatch.setattr(ask_workers, "WORKER_ANSWER_S", PATIENCE_S)
+    with Celery(broker=distance.url(redis_url), set_as_current=False) as app:
+        app.conf.control_exchange = uuid4().hex
+        yield app
+
+
+@contextmanager
+def worker(app: Celery, url: str, before_reply: Callable[[Any, dict[str, Any]], None]) -> Iterator[None]:
+    """Reply to `ping` as the worker w1."""
+    is_over = threading.Event()
+    with Celery(broker=url, set_as_current=False) as own, own.connection_for_read() as connection:
+        own.conf.control_exchange = app.conf.control_exchange
+        mailbox = own.control.mailbox(connection)
+        mailbox.producer_pool = None
+        node = mailbox.Node("w1", handlers={"ping": lambda _: "pong"}, channel=connection.default_channel)
+
+        def on_request(body: dict[str, Any], message: Any) -> None:
+            before_reply(node, body)
+            node.handle_message(body, message)
+
+        def listen() -> None:
+            while not is_over.is_set():
+                with suppress(TimeoutError):
+                    connection.drain_events(timeout=0.02)
+
+        node.listen(callback=on_request)
+        with suppress(TimeoutError):
+            # Redis subscribes only now.
+            connection.drain_events(timeout=0.02)
+        thread = threading.Thread(target=listen)
+        thread.start()
+        try:
+            yield
+        finally:
+            is_over.set()
+            thread.join()
+
+
+def test_further_requests_open_no_connection(app: Celery, redis_url: str, distance: Distance) -> None:
+    with worker(app, redis_url, lambda *_: None):
+        assert ask(app, "ping", ["w1"]) == {"w1": "pong"}
+        opened = distance.opened
+        assert ask(app, "ping", ["w1"]) == {"w1": "pong"}
+        control_links.broadcast(app, "ping", destination=["w2"])
+        assert distance.opened == opened
+
+
+def test_a_connection_that_was_closed_while_it_was_idle_costs_no_reply(
+    app: Celery, redis_url: str, distance: Distance, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(broker_link, "_TRUSTED_S", 0.0)
+    with worker(app, redis_url, lambda *_: None):
+        assert ask(app, "ping", ["w1"])
+        distance.cut()
+        assert ask(app, "ping", ["w1"])
+
+
+def test_a_reply_to_an_earlier_request_does_not_take_the_place_of_this_one(
+    app: Celery, redis_url: str
+) -> None:
+    def reply_late(node: Any, request: dict[str, Any]) -> None:
+        node.reply({"w1": "late"}, ticket="earlier", **request["reply_to"])
+
+    with worker(app, redis_url, reply_late):
+        assert ask(app, "ping", ["w1"]) == {"w1": "pong"}
+
+
+def test_a_reply_may_be_as_much_later_as_a_connection_takes(
+    app: Celery, redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(control_links, "_LATER_MAX_S", PATIENCE_S)
+    control = ControlLink(app)
+    control.link.open()
+    control.link.connect_s = PATIENCE_S
+    with worker(app, redis_url, lambda *_: time.sleep(0.05)):
+        assert control.broadcast(app, "ping", reply=True, timeout=0.01) == [{"w1": "pong"}]
+    control.link.drop()
