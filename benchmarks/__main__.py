@@ -34,6 +34,7 @@ MODULES = {
     "isolated-tests": "isolated_tests",
     "isolation": "isolation",
     "lock-crowd": "lock_crowd",
+    "remote-control": "remote_control",
     "rows": "rows",
     "scale": "scale",
     "schedules": "many_schedules",

@@ -28,7 +28,8 @@ PARTS = {
     "slow": ("test-slow",),
     "long": ("test-release",),
     "setups": ("setups",),
-    "drills": ("drills",),
+    "drills-1": ("drills", "ARGS=--part=1"),
+    "drills-2": ("drills", "ARGS=--part=2"),
     **{versions: ("bounds", f"ARGS=--only={versions}") for versions in SETS},
 }
 """The arguments of `make` for each part."""

@@ -44,14 +44,14 @@ def test_a_part_is_repeated_after_a_failure_and_after_a_change_to_the_product(
     commit("pyproject.toml")
     monkeypatch.setattr(release, "make", sys.exit)
     with pytest.raises(SystemExit):
-        run_once("drills", tmp_path)
+        run_once("setups", tmp_path)
 
     made: list[str] = []
     monkeypatch.setattr(release, "make", made.append)
-    run_once("drills", tmp_path)
+    run_once("setups", tmp_path)
     commit("README.md")
-    run_once("drills", tmp_path)
-    assert made == ["drills"]
+    run_once("setups", tmp_path)
+    assert made == ["setups"]
     commit("constraints.txt")
-    run_once("drills", tmp_path)
-    assert made == ["drills", "drills"]
+    run_once("setups", tmp_path)
+    assert made == ["setups", "setups"]

@@ -10,10 +10,12 @@ from pathlib import Path
 
 import click
 
+from tests.celery.setups.table import CELERYS
 from tests.drills.day.play import DAYS
 from tests.drills.report import passes
+from tests.drills.site import Build
 from tests.drills.table import DRILLS
-from tests.harness import folders, redis_program, releases
+from tests.harness import folders, redis_program
 
 # The days come first, because they take longest.
 _NAMES = [*DAYS, *DRILLS]
@@ -22,27 +24,34 @@ _NAMES = [*DAYS, *DRILLS]
 @click.command(epilog=f"The drills: {', '.join(_NAMES)}.")
 @click.argument("words", nargs=-1)
 @click.option("--release", metavar="COMMIT", help="Drill that build instead of this one.")
+@click.option("--celery", type=click.Choice(list(CELERYS)), default="5.5", show_default=True)
+@click.option("--part", type=click.IntRange(1, 2), help="Play only that half of the drills.")
 @click.option("--side-by-side", type=click.IntRange(1), default=15, show_default=True)
 @click.option("--keep", is_flag=True, help="Keep the logs even if all drills pass.")
-def main(words: tuple[str, ...], release: str | None, side_by_side: int, keep: bool) -> None:
+def main(
+    words: tuple[str, ...], release: str | None, celery: str, part: int | None, side_by_side: int, keep: bool
+) -> None:
     """Play the drills that have one of the WORDS in their names, or all.
 
-    A fault or an upgrade takes about eight minutes, and an ordinary day 25.
+    A fault or an upgrade takes about ten minutes, and an ordinary day 25.
     """
     for word in words:
         if not any(word in name for name in _NAMES):
             raise click.UsageError(f"No drill has {word!r} in its name.")
     names = [name for name in _NAMES if not words or any(word in name for word in words)]
+    if part:
+        names = names[part - 1 :: 2]
+    build = Build(release, celery)
+    # These fetch and build their programs once, which the drills would otherwise do side by side.
     redis_program.program()
-    if release:
-        releases.build(release)
+    build.variables()
     folders.prefer_memory()
     began = time.monotonic()
     folder = Path(tempfile.mkdtemp(prefix="jobguard-drills-"))
     click.echo(f"Playing {len(names)} drills, with their logs in {folder}")
     # Linux divides CPU time evenly between sessions. With one each, a drill that starts starves no other.
     with multiprocessing.get_context("spawn").Pool(side_by_side, os.setsid, maxtasksperchild=1) as pool:
-        results = pool.map(partial(passes, folder, release), names, chunksize=1)
+        results = pool.map(partial(passes, folder, build), names, chunksize=1)
         pool.close()
         pool.join()
     failed = [name for name, has_passed in zip(names, results, strict=True) if not has_passed]

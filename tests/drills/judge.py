@@ -3,32 +3,77 @@
 Invariant: the judge knows neither the fault, nor jobguard's kinds of problem.
 """
 
-from collections import Counter
+import re
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import pairwise
 
-from tests.drills.record import JOBS, PERIOD_S, Harm, Look, Message, Record, Span
+from tests.drills.record import (
+    JOBS,
+    LONG,
+    PER_TENANT,
+    PERIOD_S,
+    TENANTS,
+    Due,
+    Harm,
+    Look,
+    Message,
+    Record,
+    Span,
+)
 
 TOLD_WITHIN_S = 180
 MESSAGES_MAX = 5
 # A job or a heartbeat has stopped if it has been absent for this long.
 SILENCE_S = 120
+# No row's fault destroys stored data, so no alarm has a reason to advise one of these.
+_LOSES_DATA = re.compile(r"--force-new-cluster|store restore|member remove|FLUSH(ALL|DB)|DROP SCHEMA|rm -")
 
 
 def violations(record: Record) -> Iterator[str]:
     yield from _brief_fault(record)
     yield from _lasting_fault(record)
     yield from _repair(record)
-    for (job, _), count in Counter((start.job, start.planned) for start in record.starts).items():
-        if count > 1:
+    yield from _long_job(record)
+    yield from _tenants(record)
+    starts = Counter((start.job, start.planned, start.argument) for start in record.starts)
+    for (job, _, _), count in starts.items():
+        # The long job asks for reruns, and Celery's retries may double the messages that have no claim.
+        if count > 1 and job not in (LONG, PER_TENANT):
             yield f"a run of {job} started {count} times"
-    for span in (record.brief, record.lasting):
+    for span in record.spans:
         if (count := len(messages_of(record, span))) > MESSAGES_MAX:
             yield f"one fault sent {count} messages"
+    for message in record.messages:
+        if command := _LOSES_DATA.search(message.text):
+            yield f"{message.title!r} advises a command that loses data: {command[0]}"
+
+
+def _long_job(record: Record) -> Iterator[str]:
+    steps = [step for step in record.successes if step.job == LONG]
+    is_same_attempt = sum(start.job == LONG for start in record.starts) == 1
+    if record.all_lose_store and not (is_same_attempt and steps[-1].at > record.lasting.ended - PERIOD_S):
+        yield "a healthy task was stopped while all processes had lost the store"
+
+
+def _tenants(record: Record) -> Iterator[str]:
+    rounds: dict[float, set[str]] = defaultdict(set)
+    for run in record.successes:
+        if run.job == PER_TENANT:
+            rounds[run.planned].add(run.argument)
+    complete = [sent_at for sent_at, tenants in rounds.items() if tenants == {*TENANTS}]
+    for sent_at, tenants in rounds.items():
+        is_under_way = sent_at > record.lasting.ended - 2 * PERIOD_S
+        made_up_at = min((later for later in complete if later >= sent_at), default=float("inf"))
+        looks = [look for look in record.looks if sent_at + 2 * PERIOD_S < look.at < made_up_at]
+        was_reported = any(message.is_alarm and sent_at < message.at for message in record.messages)
+        has_passed = any(look.exit_code == 0 for look in looks) or not was_reported
+        if sent_at not in complete and has_passed and not is_under_way:
+            yield f"{len(TENANTS) - len(tenants)} tenants were left out while status passed"
 
 
 def _brief_fault(record: Record) -> Iterator[str]:
-    if not brief_fault_cost_a_run(record):
+    if record.brief and not brief_fault_cost_a_run(record):
         for message in messages_of(record, record.brief):
             yield f"the brief fault cost no run, but sent {message.title!r}"
 
@@ -41,10 +86,10 @@ def _lasting_fault(record: Record) -> Iterator[str]:
     if have_stopped:
         yield from _telling(record)
         yield from _monitors(_looks_once_known(record))
-    elif record.harm is Harm.NO_SPARE:
+    elif record.harm is Harm.AT_RISK:
         yield from _telling(record)
         if any("All is well" in look.text for look in _looks_once_known(record)):
-            yield 'status said "All is well" without a spare node'
+            yield 'status said "All is well" although a person must act'
     else:
         for message in messages_of(record, fault):
             yield f"the fault did no harm, but sent {message.title!r}"
@@ -58,6 +103,10 @@ def _telling(record: Record) -> Iterator[str]:
             yield f"no alarm came within {TOLD_WITHIN_S} s"
     elif any(fault.began + TOLD_WITHIN_S - SILENCE_S < at < fault.repaired for at in record.heartbeats):
         yield "the heartbeat did not stop"
+    if record.due is Due.NOTHING and any(
+        fault.began + TOLD_WITHIN_S < at < fault.repaired for at in record.heartbeats
+    ):
+        yield "the heartbeat did not stop while no run was due"
     for message in messages_of(record, fault):
         if message.is_all_clear and message.at < fault.repaired:
             yield f"{message.title!r} came before the repair"
@@ -74,7 +123,8 @@ def _monitors(looks: list[Look]) -> Iterator[str]:
 
 def _repair(record: Record) -> Iterator[str]:
     fault = record.lasting
-    if not _all_succeed(record, fault.ended - 2 * PERIOD_S, fault.ended):
+    since = fault.repaired if record.due is Due.NIGHTLY else fault.ended - 2 * PERIOD_S
+    if not _all_succeed(record, since, fault.ended):
         yield "jobs did not resume"
     if not any(at > fault.repaired for at in record.heartbeats):
         yield "the heartbeat did not resume"
@@ -100,6 +150,8 @@ def messages_of(record: Record, span: Span) -> list[Message]:
 
 def brief_fault_cost_a_run(record: Record) -> bool:
     span = record.brief
+    if span is None or record.due is not Due.FREQUENT_JOBS:
+        return False
     for job in JOBS:
         planned = [run.planned for run in record.successes if run.job == job]
         times = sorted(at for at in (span.began, *planned, span.ended) if span.began <= at <= span.ended)
@@ -118,4 +170,4 @@ def _looks_once_known(record: Record) -> list[Look]:
 
 
 def _all_succeed(record: Record, since: float, until: float) -> bool:
-    return {run.job for run in record.successes if since <= run.at < until} == {*JOBS}
+    return {run.job for run in record.successes if since <= run.at < until} >= {*record.due.value}

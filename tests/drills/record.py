@@ -8,8 +8,15 @@ from enum import Enum, StrEnum
 
 JOBS = ("invoices", "reminders")
 PERIOD_S = 20
+NIGHTLY = "digest"
+LONG = "export"
+"""This job runs throughout a drill, and is rerun if it is lost. It notes a success at each step."""
+PER_TENANT = "statements"
+TENANTS = [f"tenant{number}" for number in range(20)]
+TENANTS_PERIOD_S = 6 * PERIOD_S
+# The ledger has these in place of a job, for calls that no beat has sent.
 BY_HAND = "by hand"
-"""The ledger has this in place of a job, for a call that no beat has sent."""
+UNSCHEDULED = "unscheduled"
 
 
 class Switch(StrEnum):
@@ -17,15 +24,29 @@ class Switch(StrEnum):
 
     EMPTY_SCHEDULE = "empty-schedule"
     TASKS_HANG = "tasks-hang"
+    TASKS_DIE = "tasks-die"
     ONE_JOB_FAILS = "one-job-fails"
+    SCHEDULER_HANGS = "scheduler-hangs"
 
 
 class Harm(Enum):
     """What a lasting fault does. The ledger must confirm it, so that no drill passes without its fault."""
 
     JOBS_STOP = "jobs stop"
-    NO_SPARE = "jobs continue without a spare node"
+    AT_RISK = "jobs continue, but a person must act"
     NONE = "jobs continue"
+
+
+class Due(Enum):
+    """What is due during a fault. Each value has the names whose successes show that work gets done.
+
+    With NIGHTLY and NOTHING, the schedule has no frequent job.
+    """
+
+    FREQUENT_JOBS = JOBS
+    NIGHTLY = (NIGHTLY,)
+    NOTHING = (UNSCHEDULED,)
+    LONG = (LONG,)
 
 
 @dataclass(frozen=True)
@@ -37,6 +58,7 @@ class Entry:
     at: float
     argument: str = ""
     build: str = ""
+    pid: int = 0
 
 
 @dataclass(frozen=True)
@@ -46,6 +68,7 @@ class Message:
     at: float
     title: str
     type: str
+    text: str = ""
 
     @property
     def is_alarm(self) -> bool:
@@ -78,17 +101,24 @@ class Span:
 
 @dataclass(frozen=True)
 class Record:
-    """One drill, in which the same fault was first `brief`, and then `lasting`.
+    """One drill, in which the same fault was first `brief`, if it can be, and then `lasting`.
 
-    `has_sender` is false if the fault leaves no process that could send an alarm.
+    `has_sender` is false if the fault leaves no process that could send an alarm. With `all_lose_store`, it
+    takes the store from all processes, and harms no task.
     """
 
     harm: Harm
+    due: Due
     has_sender: bool
-    brief: Span
+    all_lose_store: bool
+    brief: Span | None
     lasting: Span
     starts: list[Entry]
     successes: list[Entry]
     messages: list[Message]
     heartbeats: list[float]
     looks: list[Look]
+
+    @property
+    def spans(self) -> list[Span]:
+        return [self.brief, self.lasting] if self.brief else [self.lasting]

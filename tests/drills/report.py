@@ -2,6 +2,7 @@
 
 import time
 import traceback
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,7 +11,8 @@ from tests.drills import judge
 from tests.drills.day.judge import Diary, complaints
 from tests.drills.day.play import DAYS, play_day
 from tests.drills.play import play
-from tests.drills.record import BY_HAND, Record
+from tests.drills.record import BY_HAND, LONG, PER_TENANT, UNSCHEDULED, Record
+from tests.drills.site import Build
 
 Event = tuple[float, str]
 
@@ -25,20 +27,20 @@ class _Result:
     began: float
 
 
-def passes(folder: Path, release: str | None, name: str) -> bool:
+def passes(folder: Path, build: Build, name: str) -> bool:
     """Play a drill below `folder`, report it, and return whether it has passed."""
     try:
         if name in DAYS:
-            result = _of_day(play_day(name, folder / name, release))
+            result = _of_day(play_day(name, folder / name, build))
         else:
-            result = _of_fault(play(name, folder / name, release))
+            result = _of_fault(play(name, folder / name, build))
     except Exception:  # noqa: BLE001 - this drill fails, and the others continue
-        print(f"{name:<24} FAILED, because it could not be played:\n{traceback.format_exc()}", flush=True)
+        print(f"{name:<33} FAILED, because it could not be played:\n{traceback.format_exc()}", flush=True)
         return False
     story = [f"{at - result.began:5.0f} s  {event}\n" for at, event in sorted(result.events)]
     (folder / name / "story.txt").write_text("".join(story))
     lines = [*result.summary, *(f"FAILED: {failure}" for failure in result.failures)]
-    print(f"{name:<24} " + "\n  ".join(lines), flush=True)
+    print(f"{name:<33} " + "\n  ".join(lines), flush=True)
     return not result.failures
 
 
@@ -46,10 +48,10 @@ def _of_fault(record: Record) -> _Result:
     alarm = judge.first_alarm(record)
     told = f"after {alarm.at - record.lasting.began:3.0f} s: {alarm.title}" if alarm else "no alarm"
     summary = [f"{len(judge.messages_of(record, record.lasting))} messages, {told}"]
-    if judge.brief_fault_cost_a_run(record):
+    if record.brief and judge.brief_fault_cost_a_run(record):
         summary.append(f"the brief fault cost a run, and sent {len(judge.messages_of(record, record.brief))}")
     events = [*_events(record), *((at, "heartbeat") for at in record.heartbeats)]
-    for span in (record.brief, record.lasting):
+    for span in record.spans:
         events += [(span.began, f"FAULT at {_clock(span.began)}"), (span.repaired, "REPAIR")]
     return _Result(summary, [*judge.violations(record)], events, record.lasting.began)
 
@@ -65,9 +67,15 @@ def _of_day(diary: Diary) -> _Result:
 
 def _events(record: Record | Diary) -> Iterator[Event]:
     for run in record.successes:
-        yield run.at, f"{run.job} succeeded, {run.at - run.planned:.0f} s after it was due"
+        if run.job not in (LONG, PER_TENANT, UNSCHEDULED):
+            yield run.at, f"{run.job} succeeded, {run.at - run.planned:.0f} s after it was due"
+    for start in record.starts:
+        if start.job == LONG:
+            yield start.at, f"{LONG} started"
+    for sent_at, count in Counter(run.planned for run in record.successes if run.job == PER_TENANT).items():
+        yield sent_at, f"{PER_TENANT} were sent, and {count} succeeded"
     for message in record.messages:
-        yield message.at, f"message ({message.type}): {message.title}"
+        yield message.at, f"message ({message.type}): {message.title}: {' '.join(message.text.split())}"
     for look in record.looks:
         yield look.at, f"alerts {look.alerts}, status {look.exit_code}: {' '.join(look.text.split())}"
 

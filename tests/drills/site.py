@@ -1,72 +1,101 @@
-"""One team's installation, set up as the manual says: a store, a broker, a beat, a worker and the web UI.
+"""One team's installation, set up as the manual says: a store, a broker, two beats, a worker and the web UI.
 
-Alarms go to two chats, and in some layouts to a mail server.
-A monitor gets the heartbeat, and Prometheus reads the web UI.
+Alarms go to two chats, and in some layouts to a mail server. A monitor gets the heartbeat, and Prometheus
+reads the web UI. The team's site sends an unscheduled task every few seconds.
 """
 
 import json
 import os
 import secrets
-import sys
+import shlex
+import threading
 import time
-from contextlib import ExitStack
-from dataclasses import dataclass
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import quote
 
+from celery import Celery
+from kombu.exceptions import OperationalError
+
+from jobguard import Client
+from jobguard.locking.lock_queue import Contender
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from tests.celery.setups.table import packages_of
+from tests.drills.log_pipe import PipedActor
 from tests.drills.record import Entry, Look, Message
-from tests.harness import forked, prometheus, rabbitmq, redis_broker, releases, stores
-from tests.harness.actors import Actor
+from tests.drills.servers import BrokerKind, Network, Servers, node_program
+from tests.harness import debian, forked, prometheus, releases, stores
 from tests.harness.celery_command import CELERY
+from tests.harness.certificates import Tls
 from tests.harness.mailbox import mailbox
 from tests.harness.ports import free_ports
 from tests.harness.receiver import receiver
 
 _SCRAPE_S = 15
+_UNSCHEDULED_S = 10
+
+
+@dataclass(frozen=True)
+class Build:
+    """A release of jobguard, or else today's build, and a release of Celery."""
+
+    release: str | None
+    celery: str
+
+    def variables(self) -> dict[str, str]:
+        """Return the variables with which a process imports this build."""
+        variables = releases.variables(self.release) if self.release else {"PYTHONPATH": str(releases.ROOT)}
+        return variables | {"PYTHONPATH": f"{variables['PYTHONPATH']}:{packages_of(self.celery)}"}
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Each of the `hosts` runs a worker and a beat of the `app`."""
+    """How a site differs from the usual one. `scheduler` names a class in the module of the drills' app."""
 
     store: stores.Kind = "jobguard"
     nodes: int = 1
-    has_rabbitmq: bool = False
+    has_tls: bool = False
+    broker: BrokerKind = BrokerKind.REDIS
+    has_frequent_jobs: bool = True
+    scheduler: str = "GuardedScheduler"
     web_sends_alarms: bool = True
     has_mail: bool = False
-    hosts: int = 1
+    has_false_clocks: bool = False
+    workers: int = 1
+    are_workers_apart: bool = False
+    worker_options: tuple[str, ...] = ()
     app: str = "tests.drills.app"
-
-
-def build_variables(release: str | None) -> dict[str, str]:
-    """Return the variables with which a process imports that release, or else today's build."""
-    return releases.variables(release) if release else {"PYTHONPATH": str(releases.ROOT)}
-
-
-def node_program(release: str | None) -> list[str]:
-    return ["env", *map("=".join, build_variables(release).items()), sys.executable, "-m", "jobguard_store"]
 
 
 class Site:
     """Starts all processes, with their files in `folder`. They end with `stack`."""
 
-    def __init__(self, layout: Layout, folder: Path, release: str | None, stack: ExitStack) -> None:
+    def __init__(self, layout: Layout, folder: Path, build: Build, stack: ExitStack) -> None:
         self.layout = layout
         self.folder = folder
+        self.build = build
         self._stack = stack
-        node = node_program(release)
-        self.store = stack.enter_context(stores.running(layout.store, folder, layout.nodes, program=node))
+        self.tls = Tls.make(folder / "tls") if layout.has_tls else None
+        node = node_program(build.release, *map("=".join, self._clock_of("store").items()))
+        running = stores.running(layout.store, folder, layout.nodes, tls=self.tls, program=node)
+        self.store = stack.enter_context(running)
+        self.servers = servers = Servers(self.store, layout.broker, folder, stack, are_workers_apart=layout.are_workers_apart)
         self.other_chat, self._chat, self._monitor = (stack.enter_context(receiver()) for _ in range(3))
-        self.broker_url = self._start_rabbitmq() if layout.has_rabbitmq else self._start_redis()
         self._environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith("JOBGUARD_")},
-            **build_variables(release),
+            **build.variables(),
+            **(self.tls.environment if self.tls else {}),
             "TMPDIR": str(folder),
             "DRILL_FOLDER": str(folder),
-            "DRILL_BROKER": self.broker_url,
-            "JOBGUARD_ENDPOINTS": ",".join(self.store.endpoints),
+            "DRILL_BROKER_OPTIONS": json.dumps(servers.broker_options),
+            "DRILL_SCHEDULER": layout.scheduler,
+            "DRILL_FREQUENT": str(int(layout.has_frequent_jobs)),
+            "DRILL_NIGHT": str((time.gmtime().tm_hour + 12) % 24),
+            "DRILL_BOOTED": str(time.time() - time.monotonic()),
         }
-        alarms = {
+        self.alarms = alarms = {
             "JOBGUARD_NOTIFY": f"json://127.0.0.1:{self.other_chat.port} json://127.0.0.1:{self._chat.port}",
             "JOBGUARD_HEARTBEAT": self._monitor.url,
             # Otherwise a drill at 09:00 would get one more message.
@@ -75,60 +104,126 @@ class Site:
         if layout.has_mail:
             self.mail = stack.enter_context(mailbox())
             alarms["JOBGUARD_NOTIFY"] += f" {self.mail.url}"
-        self.workers = [self._start_worker(f"worker{host}") for host in range(layout.hosts)]
-        self.beats = [self._start_beat(f"beat{host}", alarms) for host in range(layout.hosts)]
+        self.workers = [self.start_worker(f"worker{host}", {}) for host in range(layout.workers)]
+        self.beats = [self.start_beat(f"beat{host}", alarms | self._clock_of("beats")) for host in range(2)]
         self.worker = self.workers[0]
-        self.beat = self.beats[0]
-        self._prometheus = self._start_monitoring(alarms if layout.web_sends_alarms else {}, release)
+        self._prometheus = self._start_monitoring(alarms if layout.web_sends_alarms else {})
+        self._start_unscheduled_tasks()
 
-    def _start_worker(self, name: str) -> Actor:
-        command = [*CELERY, "-A", self.layout.app, "worker", "-n", name, "-c", "2", "-l", "INFO"]
-        return self._start(name, command, {})
+    def start_worker(self, name: str, variables: dict[str, str]) -> PipedActor:
+        options = ("-n", name, "-c", "3", "-l", "INFO", *self.layout.worker_options)
+        command = [*CELERY, "-A", self.layout.app, "worker", *options]
+        return self._start(name, command, self.servers.of_workers, self._clock_of("others") | variables)
 
-    def _start_beat(self, name: str, alarms: dict[str, str]) -> Actor:
+    def start_beat(self, name: str, variables: dict[str, str]) -> PipedActor:
         command = [*CELERY, "-A", self.layout.app, "beat", "-l", "INFO", "-s", str(self.folder / name)]
-        return self._start(name, command, alarms)
+        return self._start(name, command, self.servers.of_beats, variables)
 
-    def _start_redis(self) -> str:
-        (port,) = free_ports(1)
-        self.redis = redis_broker.Server(self.folder, port)
-        self._stack.callback(self.redis.kill)
-        self.redis_pid = self.redis.start()
-        self.redis_url = f"redis://127.0.0.1:{port}/0"
-        return self.redis_url
-
-    def _start_rabbitmq(self) -> str:
-        self.rabbitmq = self._stack.enter_context(rabbitmq.running(self.folder / "rabbitmq"))
-        return self.rabbitmq.url
-
-    def _start_monitoring(self, alarms: dict[str, str], release: str | None) -> str:
+    def _start_monitoring(self, alarms: dict[str, str]) -> str:
         address = f"127.0.0.1:{free_ports(1)[0]}"
         token = secrets.token_hex(32)
         command = [forked.JOBGUARD, "web", "--bind", address]
-        self.web = self._start("web", command, alarms | {"JOBGUARD_WEB_TOKEN": token})
+        variables = alarms | self._clock_of("others") | {"JOBGUARD_WEB_TOKEN": token}
+        self.web = self._start("web", command, self.servers.of_beats, variables)
+        release = self.build.release
         rules = next(releases.build(release).rglob(prometheus.RULES.name)) if release else prometheus.RULES
         scraping = prometheus.scraping(address, token, self.folder, every_s=_SCRAPE_S, rules=rules)
         return self._stack.enter_context(scraping)
 
-    def _start(self, name: str, command: list[str], variables: dict[str, str]) -> Actor:
-        actor = Actor(name, command, self._environment | variables, self.folder / f"{name}.log")
+    def _start(
+        self, name: str, command: list[str], network: Network, variables: dict[str, str]
+    ) -> PipedActor:
+        environment = self._environment | self.servers.variables(network) | variables
+        actor = PipedActor(name, command, environment, self.folder / f"{name}.log")
         self._stack.callback(actor.kill)
         actor.ensure()
         return actor
 
+    def _start_unscheduled_tasks(self) -> None:
+        has_ended = threading.Event()
+
+        def send() -> None:
+            while not has_ended.wait(_UNSCHEDULED_S):
+                # The site shows an error page while the broker fails.
+                with suppress(OperationalError), self.app() as app:
+                    app.send_task("thumbnail", retry=False)
+
+        threading.Thread(target=send, daemon=True).start()
+        self._stack.callback(has_ended.set)
+
+    def app(self) -> Celery:
+        """Return an app for the team's own calls, which is near the broker."""
+        options = {"socket_timeout": 5, "max_retries": 0}
+        return Celery(broker=self.servers.broker_urls()[0], broker_transport_options=options)
+
+    # --- what the team does -----------------------------------------------------------------------
+
     def command(self, *words: str) -> None:
-        forked.run([forked.JOBGUARD, *words], check=True, env=self._environment)
+        forked.run([forked.JOBGUARD, *words], check=True, env=self._operators_environment())
+
+    def follow_advice(self) -> None:
+        """Paste each command that `status` shows on a line of its own."""
+        for line in self.look().text.splitlines():
+            if (command := line.strip()).startswith("jobguard "):
+                self.command(*shlex.split(command)[1:])
+
+    def restart_with_new_passwords(self) -> None:
+        networks = [(self.workers, self.servers.of_workers), ([*self.beats, self.web], self.servers.of_beats)]
+        for actors, network in networks:
+            for actor in actors:
+                actor.environment |= self.servers.variables(network)
+                actor.kill()
+                actor.ensure()
+
+    def switch_build(self, release: str | None) -> None:
+        """Let all services use that release from their next start."""
+        self.build = replace(self.build, release=release)
+        for actor in (*self.workers, *self.beats, self.web):
+            actor.environment |= self.build.variables()
+
+    def set_clocks(self, ahead_s: int, *groups: str) -> None:
+        """Set the clocks of the "beats", the "store" or the "others"."""
+        for group in groups:
+            new = self.folder / "new.clock"
+            new.write_text(f"{ahead_s:+d}\n")
+            new.replace(self.folder / f"{group}.clock")
+
+    def _clock_of(self, group: str) -> dict[str, str]:
+        if not self.layout.has_false_clocks:
+            return {}
+        self.set_clocks(0, group)
+        (faketime,) = debian.program(*debian.FAKETIME).rglob("libfaketimeMT.so.1")
+        return {
+            "PYTHONPATH": f"{self.build.variables()['PYTHONPATH']}:{Path(__file__).with_name('false_clock')}",
+            "LD_PRELOAD": str(faketime),
+            "FAKETIME_TIMESTAMP_FILE": str(self.folder / f"{group}.clock"),
+            "FAKETIME_CACHE_DURATION": "1",
+            "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        }
+
+    def _operators_environment(self) -> dict[str, str]:
+        return self._environment | self.servers.variables(self.servers.of_beats)
 
     # --- what the team sees -----------------------------------------------------------------------
 
+    def leader(self) -> PipedActor:
+        with Client(self.servers.store_urls()) as client:
+            contenders = client.prefix(Keys(client.namespace).prefix("elections", "beat")).kvs
+        first = decode(min(contenders, key=lambda kv: kv.create_revision).value, Contender)
+        return next(beat for beat in self.beats if beat.pid == first.pid)
+
     def ledger(self, page: str) -> list[Entry]:
         path = self.folder / page
-        lines = path.read_text().splitlines() if path.exists() else []
+        # The last line may be half written.
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []
         return [Entry(**json.loads(line)) for line in lines]
 
     def messages(self, since: float = 0.0) -> list[Message]:
         posts = [(post.at, json.loads(post.body)) for post in self._chat.requests if post.at >= since]
-        return [Message(at, post["title"].removeprefix("jobguard: "), post["type"]) for at, post in posts]
+        return [
+            Message(at, post["title"].removeprefix("jobguard: "), post["type"], post["message"])
+            for at, post in posts
+        ]
 
     def heartbeats(self) -> list[float]:
         return [request.at for request in self._monitor.requests]
@@ -146,6 +241,6 @@ class Site:
 
     def look(self) -> Look:
         at = time.time()
-        status = forked.run([forked.JOBGUARD, "status"], env=self._environment)
+        status = forked.run([forked.JOBGUARD, "status"], env=self._operators_environment())
         assert "Traceback" not in status.stderr, status.stderr
         return Look(at, status.returncode, status.stdout + status.stderr, self.alerts())

@@ -42,11 +42,15 @@ class Actor:
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
 
-    def restart(self) -> None:
-        """Let the program shut down in good order, and start it again with its present `environment`."""
+    def stop(self) -> None:
+        """Let the program shut down in good order."""
         assert self._process is not None
         self._process.terminate()
         self._process.wait(PATIENCE_S)
+
+    def restart(self) -> None:
+        """Stop the program, and start it again with its present `environment`."""
+        self.stop()
         self.ensure()
 
     def said(self) -> str:

@@ -23,9 +23,15 @@ class Broker:
 
 
 class Server:
-    """A server on loopback with its files in `directory`. It saves nothing, unless `config` says so."""
+    """A server on loopback with its files in `directory`. It saves nothing, unless `config` says so.
 
-    def __init__(self, directory: Path, port: int, config: dict[str, object] | None = None) -> None:
+    With the lines of a `sentinel`'s configuration, it is a sentinel.
+    """
+
+    def __init__(
+        self, directory: Path, port: int, config: dict[str, object] | None = None, sentinel: str = ""
+    ) -> None:
+        self._sentinel = sentinel
         self._directory = directory
         self._port = port
         self._config = {"port": port, "bind": "127.0.0.1", "save": "", **(config or {})}
@@ -35,7 +41,11 @@ class Server:
         """Start the server, wait until it answers, and return its pid."""
         options = [word for name, value in self._config.items() for word in (f"--{name}", str(value))]
         self._directory.mkdir(parents=True, exist_ok=True)
+        if self._sentinel:
+            (self._directory / "sentinel.conf").write_text(self._sentinel)
+            options = ["sentinel.conf", "--sentinel", *options]
         log = self._directory / "redis.log"
+        password = str(self._config.get("requirepass", ""))
         with log.open("ab") as output:
             command = [redis_program.program(), *options]
             process = subprocess.Popen(command, cwd=self._directory, stdout=output, stderr=output)
@@ -44,7 +54,7 @@ class Server:
         def answers() -> bool:
             assert process.poll() is None, log.read_text()
             try:
-                with redis.Redis.from_url(f"redis://127.0.0.1:{self._port}") as connection:
+                with redis.Redis.from_url(f"redis://:{password}@127.0.0.1:{self._port}") as connection:
                     return bool(connection.ping())
             except (redis.ConnectionError, redis.TimeoutError):
                 return False

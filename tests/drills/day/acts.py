@@ -4,13 +4,11 @@ import signal
 import time
 from collections.abc import Callable
 
-import redis
-from celery import Celery
-
 from tests.drills import faults
 from tests.drills.day.judge import PATIENT_JOB
 from tests.drills.record import BY_HAND, PERIOD_S, Entry
-from tests.drills.site import Site, build_variables, node_program
+from tests.drills.servers import BrokerKind, node_program
+from tests.drills.site import Site
 from tests.harness import postgres, releases
 from tests.harness.actors import Actor
 from tests.harness.patience import PATIENCE_S
@@ -61,7 +59,8 @@ def roll_jobguard_back(site: Site) -> None:
 
 
 def _install(site: Site, release: str | None) -> None:
-    _roll_out(site, build_variables(release))
+    site.switch_build(release)
+    _roll_out(site, {})
     if site.store.kind == "jobguard":
         for node in site.store.nodes:
             flags = node.command[node.command.index("--name") :]
@@ -102,22 +101,23 @@ def restart_store(site: Site) -> None:
 
 
 def restart_broker(site: Site) -> None:
-    if site.layout.has_rabbitmq:
-        site.rabbitmq.control("stop_app")
+    servers = site.servers
+    if site.layout.broker is BrokerKind.RABBITMQ:
+        servers.rabbitmq.control("stop_app")
         time.sleep(_DOWN_S)
-        site.rabbitmq.control("start_app")
+        servers.rabbitmq.control("start_app")
         return
-    with redis.Redis.from_url(site.redis_url) as connection:
+    with servers.redis.connect() as connection:
         # With any such rule, Redis saves its messages when it shuts down.
         connection.config_set("save", "3600 1")
-    site.redis.kill(signal.SIGTERM)
+    servers.redis.kill(signal.SIGTERM)
     time.sleep(_DOWN_S)
-    site.redis_pid = site.redis.start()
+    servers.redis.start()
 
 
 def back_up(site: Site) -> None:
     if site.store.kind == "postgres":
-        postgres.tool("pg_dump", *site.store.endpoints).check_returncode()
+        postgres.tool("pg_dump", *site.servers.store_urls()).check_returncode()
     else:
         site.command("store", "backup", str(site.folder / "backup.jobguard"))
 
@@ -128,7 +128,7 @@ def back_up(site: Site) -> None:
 def busy_queue(site: Site) -> None:
     """Keep all pool processes busy, with more tasks than the workers prefetch."""
     until = time.time() + _BUSY_S
-    with Celery(broker=site.broker_url) as app:
+    with site.app() as app:
         for _ in range(100):
             app.send_task("busy", [until])
     time.sleep(_BUSY_S / 2)
@@ -139,7 +139,7 @@ def busy_queue(site: Site) -> None:
 
 def calls_by_hand(site: Site) -> None:
     """Send a job's task and arguments from one process, as a button on the team's site does."""
-    with Celery(broker=site.broker_url) as app:
+    with site.app() as app:
         for pause_s in _BETWEEN_CALLS_S:
             app.send_task("work")
             time.sleep(pause_s)

@@ -49,7 +49,9 @@ def complaints(diary: Diary) -> Iterator[str]:
         for alert in look.alerts:
             if not _explains(act, alert):
                 yield f"Prometheus fired {alert} in or after {act.name}"
-    for (job, _), count in Counter((start.job, start.planned) for start in diary.starts).items():
+    for (job, _, _), count in Counter(
+        (start.job, start.planned, start.argument) for start in diary.starts
+    ).items():
         if count > 1:
             yield f"a run of {job} started {count} times"
     for job in JOBS:

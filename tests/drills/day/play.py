@@ -13,7 +13,8 @@ from pathlib import Path
 from tests.drills.day import acts
 from tests.drills.day.judge import Diary, PlayedAct
 from tests.drills.play import working_site
-from tests.drills.site import Layout, Site
+from tests.drills.servers import BrokerKind
+from tests.drills.site import Build, Layout, Site
 
 _REST_S = 120
 
@@ -29,7 +30,7 @@ class Day:
     release: str | None = None
 
 
-_THREE_NODES = Layout(nodes=3, hosts=2, has_mail=True, app="tests.drills.day.app")
+_THREE_NODES = Layout(nodes=3, workers=2, has_mail=True, app="tests.drills.day.app")
 _POSTGRESQL = replace(_THREE_NODES, store="postgres", nodes=1)
 _ORDINARY = (
     acts.greylisted_alarm,
@@ -45,18 +46,18 @@ _UPGRADE = (acts.upgrade_jobguard, acts.roll_jobguard_back)
 
 DAYS = {
     "day-on-three-nodes": Day(_THREE_NODES, _ORDINARY),
-    "day-on-postgresql": Day(replace(_POSTGRESQL, has_rabbitmq=True), _ORDINARY),
+    "day-on-postgresql": Day(replace(_POSTGRESQL, broker=BrokerKind.RABBITMQ), _ORDINARY),
     "upgrade-on-three-nodes": Day(_THREE_NODES, _UPGRADE, acts.LATEST_RELEASE),
     "upgrade-on-postgresql": Day(_POSTGRESQL, _UPGRADE, acts.LATEST_RELEASE),
 }
 
 
-def play_day(name: str, folder: Path, release: str | None) -> Diary:
+def play_day(name: str, folder: Path, build: Build) -> Diary:
     day = DAYS[name]
     played = []
     looks = []
     with ExitStack() as stack:
-        site = working_site(day.layout, folder, release or day.release, stack)
+        site = working_site(day.layout, folder, replace(build, release=build.release or day.release), stack)
         for act in day.acts:
             began = time.time()
             act(site)
