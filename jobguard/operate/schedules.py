@@ -436,16 +436,19 @@ def install(
         seen = see(client.get(key), Deploy)
         if revision not in (None, seen.mod_revision if seen else 0):
             raise DeployChanged(observe.deploy(client))
-        newest = max(seen.record.version, seen.record.over) if seen else 0
-        if seen is None or version == seen.record.version or version > newest:
+        if seen is None:
+            return None
+        active = seen.record.deciding
+        newest = max(active.version, active.over)
+        if version == active.version or version > newest:
             return None
         if not force:
             raise OlderSchedule(
-                f"version {seen.record.version} is active; use --force to replace it with version {version}"
+                f"version {active.version} is active; use --force to replace it with version {version}"
             )
         new = Deploy(version=version, registered=_BEFORE_ALL, by=actor.by, over=newest)
         audit = actor.audit(
-            "roll back", "schedule", before=f"version {seen.record.version}", after=f"version {version}"
+            "roll back", "schedule", before=f"version {active.version}", after=f"version {version}"
         )
         if commit(client, audit, [compare_mod(key, seen.mod_revision)], [put_op(key, encode(new))]):
             return new

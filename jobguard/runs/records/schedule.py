@@ -355,6 +355,11 @@ class Deploy(Record, frozen=True, kw_only=True):
     over: int = 0
     restored: "Deploy | None" = None
 
+    @property
+    def deciding(self) -> "Deploy":
+        """The deploy that says which versions are admitted: the restored one, while this one stands in."""
+        return self.restored or self
+
     def is_of(self, version: int, registered: datetime) -> bool:
         """Whether a beat runs this deploy's code. Without a version, the beat's start time decides."""
         return version == self.version and (version > 0 or registered == self.registered)

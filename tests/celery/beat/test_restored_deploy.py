@@ -113,6 +113,14 @@ def test_a_withdrawn_version_is_blocked_again_once_the_installed_one_has_led(sta
     assert lead(stage, code(42)) == {name_of(code(41))}
 
 
+def test_a_roll_back_that_the_backup_lacks_can_be_repeated(stage: Stage) -> None:
+    back_up(stage, code(42))
+    lead(stage, code(41))
+    with operators(stage) as client:
+        install(client, 41, actor=ANN, force=True)
+    assert lead(stage, code(42)) == {name_of(code(41))}
+
+
 def test_beats_of_one_version_do_not_make_way_for_each_other(stage: Stage) -> None:
     back_up(stage, code(7))
     assert lead(stage, code(3, 1), code(3, 2)) == {name_of(code(3, 1))}
