@@ -25,7 +25,6 @@ from jobguard.celery.ask_broker import queue_lengths
 from jobguard.celery.broker_link import broker_kind
 from jobguard.celery.task.pool import backend_waits
 from jobguard.celery.worker import remote_control
-from jobguard.celery.worker.claims.reaper import is_running
 from jobguard.celery.worker.pool_logins import PoolLogins
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import WorkerEntry
@@ -79,7 +78,7 @@ class Look:
 def symptom_of(look: Look, messages_wait: Callable[[], bool]) -> Symptom | None:
     """Return what is wrong at one look. `messages_wait` asks the broker, so it is called last."""
     # Tasks may still start now and then, because a call of the backend times out after minutes.
-    if 2 * look.in_backend >= look.size:
+    if look.in_backend and 2 * look.in_backend >= look.size:
         return Symptom.BACKEND
     if look.has_started:
         return None
@@ -139,17 +138,13 @@ class Stalls:
             self._entry.stall = ""
 
     def _look(self, worker: Any) -> Look:
-        directory = self._shared.directory
-        for pid in directory.backend_waits():
-            if not is_running(pid):
-                directory.forget_backend_wait(pid)
         started, received = self._counts
         self._counts = worker_state.all_total_count[0], sum(count for *_, count in remote_control.counts())
         consumer = worker.consumer
         # Celery raises the limit for each message with an ETA, but quorum queues ignore that.
         limits = consumer.initial_prefetch_count, getattr(getattr(consumer, "qos", None), "value", 0)
         unacknowledged = remote_control.count_unacknowledged()
-        waits_s = [boottime() - since for since in backend_waits.waiting_since(directory)]
+        waits_s = [boottime() - since for since in backend_waits.waiting_since(self._shared.directory)]
         # After a timeout, the next calls hang too, although they are young.
         backend_hangs = self._symptom is Symptom.BACKEND or max(waits_s, default=0.0) >= STALL_LOOK_S
         return Look(

@@ -27,7 +27,10 @@ from jobguard.runs.records.header import HEADER, header
 from tests.harness.clocks import VirtualTime
 from tests.harness.workers import Bench, until
 
+NO_SUCH_PID = 2**30
+
 LOOKS = {
+    "scaled down to nothing": (Look(size=0), False, None),
     "idle": (Look(size=2), False, None),
     "really busy, or in slow hooks": (Look(size=2, reserved=8, active=2), True, None),
     "a queue that moves": (Look(size=2, has_received=True, has_started=True), True, None),
@@ -135,7 +138,6 @@ def test_a_result_backend_that_hangs_is_named(
 
     if in_child:
         monkeypatch.setattr(rig.main.shared.directory, "main_pid", os.getppid())
-        monkeypatch.setattr(stalls, "is_running", lambda pid: pid == os.getpid())
     monkeypatch.setattr("jobguard.celery.worker.wrap_tasks._wrap_class", Mock())
     task = rig.app.tasks["celery.backend_cleanup"]
     task.backend = Hanging(rig.app)
@@ -159,9 +161,9 @@ def test_short_calls_of_the_backend_are_a_symptom_only_after_a_long_one(
 
 
 def test_the_wait_of_a_killed_process_is_forgotten(rig: Rig) -> None:
-    rig.main.shared.directory.note_backend_wait(os.getppid(), 0.0)
-    rig.stall_after(20)
-    assert rig.main.shared.directory.backend_waits() == {}
+    rig.main.shared.directory.note_backend_wait(NO_SUCH_PID, 0.0)
+    assert rig.stall_after(100) == ""
+    assert rig.main.shared.directory.files.names("backend-") == []
 
 
 @pytest.mark.parametrize(

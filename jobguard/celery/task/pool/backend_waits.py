@@ -28,7 +28,7 @@ def note_waits() -> None:
 
 def waiting_since(directory: WorkerDirectory) -> list[float]:
     """Return the `boottime` at which each open call began. Only the main process may call this."""
-    return [*_here.copy().values(), *directory.backend_waits().values()]
+    return [*_here.copy().values(), *directory.backend_waits()]
 
 
 def _noted(store: Callable[..., Any]) -> Callable[..., Any]:
@@ -47,7 +47,7 @@ def _noted(store: Callable[..., Any]) -> Callable[..., Any]:
             directory.note_backend_wait(pid, boottime())
             return store(*args, **kwargs)
         finally:
-            directory.forget_backend_wait(pid)
+            directory.note_backend_wait(pid, None)
 
     setattr(store_result, _MARK, True)
     return store_result

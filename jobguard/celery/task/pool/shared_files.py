@@ -314,18 +314,21 @@ class WorkerDirectory:
         """Return why jobguard has killed a pool process, or "" if it has not."""
         return (self.files.read(f"killed-{pid}") or b"").decode()
 
-    def note_backend_wait(self, pid: int, since: float) -> None:
+    def note_backend_wait(self, pid: int, since: float | None) -> None:
+        """Note the start of a wait, or with None its end. The file stays, because a new one costs more."""
         # The task's result must be stored in any case.
         with suppress(OSError):
-            self.files.write(f"backend-{pid}", repr(since).encode())
+            self.files.write(f"backend-{pid}", b"" if since is None else repr(since).encode())
 
-    def forget_backend_wait(self, pid: int) -> None:
-        with suppress(OSError):
-            self.files.remove(f"backend-{pid}")
-
-    def backend_waits(self) -> dict[int, float]:
-        pids = self.files.names("backend-")
-        return {int(pid): float(since) for pid in pids if (since := self.files.read(f"backend-{pid}"))}
+    def backend_waits(self) -> list[float]:
+        """Return since when processes have been waiting, and remove the notes of those that have ended."""
+        for pid in self.files.names("backend-"):
+            try:
+                os.kill(int(pid), 0)
+            except (ProcessLookupError, PermissionError):
+                self.files.remove(f"backend-{pid}")
+        notes = (self.files.read(f"backend-{pid}") for pid in self.files.names("backend-"))
+        return [float(since) for since in notes if since]
 
     def note_retiring(self, pid: int, nonce: str, began: float) -> None:
         self.files.write(f"retiring-{pid}", f"{pid} {nonce} {began}".encode())
