@@ -23,7 +23,7 @@ class Quiet(Enum):
     ALERT_AFTER = "No alarm, because alert_after tolerates these bad runs."
     REPLACED = "No alarm, because a newer run follows."
     ROUTINE = "No alarm, because the job has recovered from such failures before."
-    HELD = "No alarm, because a deploy may restart the beats in its hold."
+    HELD = "No alarm, because a deploy may restart the beats or the broker in its hold."
     NO_JOBS = "No alarm, because there are no jobs yet."
 
     # The second table has found that it is no news, or that it is too early.

@@ -85,11 +85,12 @@ def test_a_routine_failure_raises_no_alarm_until_the_job_has_stopped() -> None:
     assert soon(bad("a", episode=replace(USUAL, is_routine=False))) is Send.FIRST
 
 
-def test_a_hold_excuses_stopped_beats_but_no_other_problem() -> None:
+def test_a_hold_excuses_stopped_beats_and_a_stopped_broker_but_no_other_problem() -> None:
     job = well("a", 0)
     assert soon(job, NO_BEAT, held=True) is Quiet.HELD
     assert soon(job, NO_BEAT) is Send.FIRST
-    assert soon(job, system("broker", "no broker"), held=True) is Send.FIRST
+    assert soon(job, system("broker", "no broker"), held=True) is Quiet.HELD
+    assert soon(job, system("plan", "cannot plan"), held=True) is Send.FIRST
     assert soon(bad("a"), held=True) is Send.FIRST
 
 

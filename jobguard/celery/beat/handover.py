@@ -25,7 +25,7 @@ from jobguard.client import Client
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, keys_read, put_op
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.records.schedule import Unfit
+from jobguard.runs.records.schedule import Obstacle, Unfit
 from jobguard.runs.transaction_parts import Fence, Seen, see
 
 # The leader and each standby look at the record this often.
@@ -90,7 +90,7 @@ class Handover:
     def carry_out(self, role: Role, fence: Fence | None, *, suspects_broker: bool) -> None:
         """Ask for a successor, or offer to be one. Raises JobguardError.
 
-        A leader `suspects_broker` if a message has just failed.
+        A leader `suspects_broker` if a message has just failed, or if broker_watch.py says so.
         """
         may_offer, self._may_offer, now = self._may_offer, False, time.monotonic()
         if role.action is BeatAction.RESIGN and role.fault and not role.fault.is_testable:
@@ -116,7 +116,9 @@ class Handover:
         elif request and not fault:
             self._client.txn([fence.holds()], [delete_op(self._key)], timeout=_STORE_S)
         self._asked = fence, fault
-        if fault or suspects_broker:
+        # A new leader must find its predecessor's fault again, or the alarm would end until a run is due.
+        was_down = request is not None and request.record.obstacle is Obstacle.BROKER
+        if fault or suspects_broker or was_down:
             # Test only after the request was read. If a standby has reached the broker, the broker may be
             # back for this beat, too.
             self._start_test(request if fault else None, is_standby=False)

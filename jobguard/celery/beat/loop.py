@@ -20,6 +20,7 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat import role
+from jobguard.celery.beat.broker_watch import BROKER_TEST_S, BrokerWatch
 from jobguard.celery.beat.election import BeatElection, beat_name
 from jobguard.celery.beat.full_store import log_failure
 from jobguard.celery.beat.handover import Handover
@@ -106,12 +107,14 @@ class Loop:
             app, settings.session_ttl, self._store_answers, lambda: self._election.campaigning_since
         )
         self._leftovers = Leftovers(app, client, lambda: self.status.store)
+        self._broker = BrokerWatch(app, lambda: self.status.store is not None)
         self._services = [
             watchdog(self._election, lambda: self.status),
             BackgroundWork("promises").every(1.0, self._promises.renew, first_s=0.0),
             BackgroundWork("messages").every(
                 1.0, partial(publisher.further_messages.store, Client.from_settings(settings))
             ),
+            BackgroundWork("broker").every(BROKER_TEST_S, self._broker.test),
             *services(app, settings, lambda: self.status),
         ]
         if (scout := Scout(app)).is_needed():
@@ -208,15 +211,21 @@ class Loop:
         self._election.carry_out(decided.action)
         fence = self._election.fence() if decided.action is BeatAction.LEAD else None
         if decided.state != "no store":
-            suspects_broker = self.term is not None and self.term.dispatcher.waits_for_broker()
             # The tick or the election reports the store's errors.
             with suppress(JobguardError):
-                self._handover.carry_out(decided, fence, suspects_broker=suspects_broker)
+                self._handover.carry_out(decided, fence, suspects_broker=self._suspects_broker())
         if fence is not None:
             return self._lead(fence, is_healthy=decided.is_healthy)
         if decided.action is not BeatAction.HOLD and decided.action is not BeatAction.LEAD:
             self._stop_leading()
         return self._wait()
+
+    def _suspects_broker(self) -> bool:
+        if self.term is None:
+            return False
+        # A deploy may stop the broker in its hold.
+        is_down = self._broker.is_down and not self.term.definitions.hold.excuses(datetime.now(UTC))
+        return is_down or self.term.dispatcher.waits_for_broker()
 
     def _lead(self, fence: Fence, *, is_healthy: bool) -> float:
         if (term := self._term_of(fence)) is None:
