@@ -13,6 +13,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from tests.drills.servers import BROKER_ROUND_TRIP_S, Redis
 from tests.drills.site import Build
@@ -71,7 +72,7 @@ def measure(url: str, builds: list[Build], rounds: int, log: Path) -> list[float
         stack.callback(worker.kill)
         worker.ensure()
         eventually(lambda: " ready." in worker.said(), PATIENCE_S, "the worker's start")
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         beats = [
             stack.enter_context(
                 subprocess.Popen(

@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any
 
 from celery import Celery
-from kombu import Consumer
 
 from jobguard.celery import compat
 from jobguard.celery.broker_link import BrokerLink, has_timed_out
@@ -69,7 +68,7 @@ class ControlLink:
 
         queue = mailbox.reply_queue
         options = {"accept": mailbox.accept, "no_ack": True, "auto_declare": False}
-        with Consumer(channel, [queue], callbacks=[note], **options):
+        with self.link.connection.Consumer([queue], channel, callbacks=[note], **options):
             while len(replies) != (limit or None) and (left_s := until - time.monotonic()) > 0:
                 with suppress(TimeoutError):
                     self.link.connection.drain_events(timeout=min(left_s, _WAIT_S))

@@ -312,7 +312,7 @@ def clocks_jump_and_return(site: Site) -> Iterator[None]:
     time.sleep(30)
     site.set_clocks(0, "store", "beats", "others")
     yield
-    site.follow_advice()
+    site.follow_advice("schedules rewind")
 
 
 @contextmanager

@@ -58,7 +58,15 @@ class Network:
 class Servers:
     """Starts the servers, which end with `stack`. `are_workers_apart` gives workers their own network."""
 
-    def __init__(self, store: stores.Cluster, broker: BrokerKind, folder: Path, stack: ExitStack, *, are_workers_apart: bool) -> None:
+    def __init__(
+        self,
+        store: stores.Cluster,
+        broker: BrokerKind,
+        folder: Path,
+        stack: ExitStack,
+        *,
+        are_workers_apart: bool,
+    ) -> None:
         self.store = store
         self.database_password = postgres.PASSWORD
         self.broker_options: dict[str, str] = {}

@@ -7,7 +7,6 @@ reads the web UI. The team's site sends an unscheduled task every few seconds.
 import json
 import os
 import secrets
-import shlex
 import threading
 import time
 from contextlib import ExitStack, suppress
@@ -81,7 +80,9 @@ class Site:
         node = node_program(build.release, *map("=".join, self._clock_of("store").items()))
         running = stores.running(layout.store, folder, layout.nodes, tls=self.tls, program=node)
         self.store = stack.enter_context(running)
-        self.servers = servers = Servers(self.store, layout.broker, folder, stack, are_workers_apart=layout.are_workers_apart)
+        self.servers = servers = Servers(
+            self.store, layout.broker, folder, stack, are_workers_apart=layout.are_workers_apart
+        )
         self.other_chat, self._chat, self._monitor = (stack.enter_context(receiver()) for _ in range(3))
         self._environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith("JOBGUARD_")},
@@ -161,11 +162,10 @@ class Site:
     def command(self, *words: str) -> None:
         forked.run([forked.JOBGUARD, *words], check=True, env=self._operators_environment())
 
-    def follow_advice(self) -> None:
-        """Paste each command that `status` shows on a line of its own."""
-        for line in self.look().text.splitlines():
-            if (command := line.strip()).startswith("jobguard "):
-                self.command(*shlex.split(command)[1:])
+    def follow_advice(self, command: str) -> None:
+        """Enter a command if `status` advises it."""
+        if f"jobguard {command}" in self.look().text:
+            self.command(*command.split())
 
     def restart_with_new_passwords(self) -> None:
         networks = [(self.workers, self.servers.of_workers), ([*self.beats, self.web], self.servers.of_beats)]

@@ -17,7 +17,9 @@ POSTGRESQL = Layout(store="postgres")
 ONLY_NIGHTLY = Layout(has_frequent_jobs=False)
 OWN_SCHEDULER = Layout(scheduler="OwnScheduler")
 FALSE_CLOCKS = Layout(has_false_clocks=True)
-SILENT_WORKER = Layout(are_workers_apart=True, worker_options=("--without-heartbeat", "--without-gossip", "--without-mingle"))
+SILENT_WORKER = Layout(
+    are_workers_apart=True, worker_options=("--without-heartbeat", "--without-gossip", "--without-mingle")
+)
 
 
 @dataclass(frozen=True)
@@ -101,7 +103,9 @@ DRILLS = {
     "worker-cut-off": Drill(faults.worker_cut_off_from_broker, SILENT_WORKER),
     "queue-unconsumed": _at_night(faults.queue_unconsumed),
     "pool-out-of-descriptors": _at_night(faults.descriptors_exhausted),
-    "pool-cannot-reach-store": _at_night(faults.new_store_connections_blocked, layout=replace(ONLY_NIGHTLY, are_workers_apart=True)),
+    "pool-cannot-reach-store": _at_night(
+        faults.new_store_connections_blocked, layout=replace(ONLY_NIGHTLY, are_workers_apart=True)
+    ),
     "pool-hangs": Drill(faults.tasks_hang),
     "nightly-hangs": _at_night(faults.tasks_hang),
     "tasks-killed": Drill(faults.tasks_die),
