@@ -49,7 +49,7 @@ def test_the_thread_that_asks_a_hanging_member_ends_soon(monkeypatch: pytest.Mon
         ([LEADER, FOLLOWER, GONE], ["start s3 again", "if its data is lost"]),
         (
             [member("s1", "no leader"), GONE, GONE],
-            ["start s3, s3 again", "if most of them are permanently lost"],
+            ["start s3, s3 again", "the last resort loses writes", "after that check"],
         ),
         ([LEADER], ["three nodes survive"]),
         ([LEADER, FOLLOWER, FOLLOWER, member("s4", "learner", lag=0)], ["s4 has caught up"]),
