@@ -188,7 +188,7 @@ def test_a_successful_run_keeps_its_log(client: Client) -> None:
     assert_read_whole(client, Keys("night"), {"attempts": Attempt})
     with Client(client.urls, namespace="night", timeout=30) as night:
         (listed,) = (run for run in observe.runs(night).items if run.job == "fine")
-        run = observe.run(night, listed.id)
+        run = observe.run_in_full(night, listed.id, output=True)
     assert run.verdict == "ran"
     assert "fine has 12 invoices" in str(run.log)
 
