@@ -244,13 +244,14 @@ async def ask_others(config: NodeConfig, *, as_founder: bool = False) -> dict[st
     asked = [(voter.name, address(url)) for voter in others for url in voter.peer_urls]
     tls = PeerTls(config.peer_tls) if any(where.tls for _, where in asked) else None
     request = RosterRequest(founder=config.name if as_founder else "")
-    answers = await asyncio.gather(*(_ask(where, tls, request) for _, where in asked))
+    answers = await asyncio.gather(*(ask(where, tls, request, ANSWER_S) for _, where in asked))
     return {name: roster for (name, _), roster in zip(asked, answers, strict=True) if roster is not None}
 
 
-async def _ask(where: Address, tls: PeerTls | None, request: RosterRequest) -> Roster | None:
+async def ask(where: Address, tls: PeerTls | None, request: RosterRequest, within_s: float) -> Roster | None:
+    """Ask one address for its member list. Return None if no node answers there."""
     try:
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(within_s):
             context = tls and tls.context(tls=where.tls)
             reader, writer = await asyncio.open_connection(where.host, where.port, ssl=context)
             try:
@@ -262,6 +263,7 @@ async def _ask(where: Address, tls: PeerTls | None, request: RosterRequest) -> R
         whom = f"the member at {where.host}:{where.port}"
         log.warning("%s", explained(error, whom, "--peer-trusted-ca-file"))
         return None
-    except (OSError, UnicodeError, EOFError, TimeoutError, BadFrame):
+    except (OSError, EOFError, TimeoutError, BadFrame, ValueError, TypeError):
+        # An impossible host name raises ValueError or TypeError.
         return None
     return answer if isinstance(answer, Roster) else None

@@ -95,11 +95,16 @@ class Members:
         before = self._lives.get(hello.sender)
         now = life_of(hello)
         # `boot` counts the starts. If the peer has restarted but the count has not grown, the data is an old
-        # copy. A copy that was made after the last start cannot be recognized. An unknown peer may connect,
+        # copy. A copy that was made after the last start looks like a restart. An unknown peer may connect,
         # because our log may lack the entry that adds it, and it may need our vote.
         if before in (None, now) or (before.disk == now.disk and before.boot < now.boot):
             return None
-        return Unwelcome(reason=data_is_gone(hello.sender, hello.name), fatal=True)
+        if_a_copy = f"But this may be a copy of {hello.name}: if the original runs, only delete the copy"
+        return Unwelcome(reason=f"{data_is_gone(hello.sender, hello.name)}. {if_a_copy}", fatal=True)
+
+    def needs_call_back(self, hello: Hello) -> bool:
+        """Whether this is a new start, which may connect if it answers at the member's peer URLs."""
+        return hello.can_be_called_back and not self.knows(hello) and self.refusal(hello) is None
 
     def knows(self, hello: Hello) -> bool:
         return self._lives.get(hello.sender) == life_of(hello)

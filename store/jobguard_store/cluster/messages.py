@@ -38,7 +38,7 @@ class Hello:
     `disk` is drawn at random when the sender's database is created, `boot` counts the starts with that
     database, and `nonce` is drawn at each start. The receiver connects back to `peer_urls` if its log does
     not name the sender yet. The sender can read log commands up to `level`, a field that old builds do not
-    send.
+    send. If it `can_be_called_back`, its Roster has this `nonce` (see `cluster.call_back`).
     """
 
     cluster_id: int
@@ -50,6 +50,7 @@ class Hello:
     disk: int = 0
     peer_urls: tuple[str, ...] = ()
     level: int = FIRST_LEVEL
+    can_be_called_back: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -127,7 +128,8 @@ class Roster:
     If the sender is an empty founder, `cluster_id` is 0 and the list is empty. It `has_seen_a_cluster` if a
     cluster has refused it. `configuration` is the list as `raft.configuration` encodes it. `index` is the
     sender's last applied entry. If two lists differ, the one with the higher index is right. `founders` is a
-    hash of the founders' ids. Older builds do not send it, and use it as the cluster's id.
+    hash of the founders' ids. Older builds do not send it, and use it as the cluster's id. `nonce` is the
+    one in the sender's Hello.
     """
 
     cluster_id: int
@@ -135,6 +137,7 @@ class Roster:
     index: int = 0
     founders: int = 0
     has_seen_a_cluster: bool = False
+    nonce: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -545,6 +545,12 @@ class Transport:
         peer = self._peers.get(member)
         return peer.addresses if peer is not None else ()
 
+    def addresses_of_sender(self, hello: Hello) -> tuple[Address, ...]:
+        """Return where the member that sent `hello` belongs. Its own word counts only if our log lacks it."""
+        if hello.sender in self._members:
+            return self._members[hello.sender]
+        return tuple(map(address_of, hello.peer_urls))
+
     def post(self, message: PeerMessage) -> bool:
         peer = self._peers.get(message.to)
         return peer is not None and peer.post(message)
@@ -588,7 +594,7 @@ class Transport:
     def introduced(self, connection: Inbound, hello: Hello) -> None:
         peer = hello.sender
         if peer not in self._members:
-            self._dial(peer, tuple(map(address_of, hello.peer_urls)))
+            self._dial(peer, self.addresses_of_sender(hello))
         older = self._inbound.get(peer)
         self._inbound[peer] = connection
         if older is not None:

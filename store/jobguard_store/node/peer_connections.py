@@ -13,7 +13,8 @@ import logging
 import secrets
 from dataclasses import replace
 
-from jobguard_store.addresses import address
+from jobguard_store.addresses import Address, address
+from jobguard_store.cluster.call_back import call_back
 from jobguard_store.cluster.command_levels import CommandLevels
 from jobguard_store.cluster.hold_back_commits import Outgoing
 from jobguard_store.cluster.identity import NO_CLUSTER, hash_of_founders
@@ -59,6 +60,8 @@ class PeerConnections:
         # The transport dials the members of this configuration.
         self._dialled = NOBODY
         self._admitting = asyncio.Lock()
+        # For each member, this is the nonce of the last start that has answered at its peer URLs.
+        self._called_back: dict[int, int] = {}
         self._founders_that_asked: set[str] = set()
         self._storing_id = False
         # This is set once the member list has this node's name and client URLs.
@@ -74,6 +77,7 @@ class PeerConnections:
             disk=loaded.disk,
             peer_urls=config.initial_advertise_peer_urls,
             level=config.level,
+            can_be_called_back=True,
         )
         self.transport = Transport(
             hello,
@@ -133,6 +137,7 @@ class PeerConnections:
             # While it stores an id, this node must not count as an empty founder, or another would draw one.
             founders=0 if self._storing_id else hash_of_founders(us.initial_members),
             has_seen_a_cluster=empty and has_seen_a_cluster(self._config),
+            nonce=self.transport.hello.nonce,
         )
 
     def dial(self) -> None:
@@ -168,6 +173,14 @@ class PeerConnections:
             self.changes.introduce(name, client_urls)
 
     async def admit(self, hello: Hello) -> Unwelcome | None:
+        """Return why a peer must not connect, or None if it may."""
+        if self.members.needs_call_back(hello) and self._called_back.get(hello.sender) != hello.nonce:
+            # The call holds no lock, so a silent address delays no other peer. It also outlasts this
+            # connection: if DNS is slow, the peer gives up first, and is admitted at its next try.
+            addresses = self.transport.addresses_of_sender(hello)
+            calling = self._rounds.in_background(self._call_back(hello, addresses))
+            if refusal := await asyncio.shield(calling):
+                return refusal
         async with self._admitting:
             refusal = self.members.refusal(hello)
             if refusal is None and not self.members.knows(hello):
@@ -181,6 +194,12 @@ class PeerConnections:
             if refusal is None:
                 self.members.met(hello)
             return refusal
+
+    async def _call_back(self, hello: Hello, addresses: tuple[Address, ...]) -> Unwelcome | None:
+        refusal = await call_back(hello, addresses, self.transport.tls)
+        if refusal is None:
+            self._called_back[hello.sender] = hello.nonce
+        return refusal
 
     async def wait_to_be_dialled(self) -> None:
         """Wait until a leader connects to this new member, and sends it the member list."""

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, TypeVar
 
 from jobguard_store.errors import ServerStopped
+
+T = TypeVar("T")
 
 
 class Rounds:
@@ -24,7 +26,7 @@ class Rounds:
         self._on_failed = on_failed
         self._loop = asyncio.get_running_loop()
         self._due = False
-        self._background: set[asyncio.Task[None]] = set()
+        self._background: set[asyncio.Task[Any]] = set()
         self.ended = False
         self.failure: asyncio.Future[BaseException] = self._loop.create_future()
 
@@ -39,10 +41,11 @@ class Rounds:
             self._run(event, *arguments)
             self.schedule()
 
-    def in_background(self, work: Coroutine[Any, Any, None]) -> None:
+    def in_background(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = self._loop.create_task(work)
         self._background.add(task)
         task.add_done_callback(self._background_done)
+        return task
 
     def check_running(self) -> None:
         if self.ended:
@@ -81,7 +84,7 @@ class Rounds:
         except BaseException as error:  # noqa: BLE001 - it ends the process
             self.fail(error)
 
-    def _background_done(self, task: asyncio.Task[None]) -> None:
+    def _background_done(self, task: asyncio.Task[Any]) -> None:
         self._background.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fail(error)

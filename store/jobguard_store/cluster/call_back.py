@@ -1,0 +1,49 @@
+"""Tell a member that has restarted from a copy of it, by calling the member's peer URLs back.
+
+A cloned machine has the member's data, flags and certificates, so its Hello looks like a restart. But another
+process answers at the member's peer URLs, or none does. So a node asks there for the nonce of the current
+start, and compares it with the nonce in the Hello.
+
+Invariant: the question is a RosterRequest, which a node answers without admitting the caller. Otherwise two
+nodes that start together would wait for each other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from jobguard_store.addresses import Address
+from jobguard_store.cluster.joining import ask
+from jobguard_store.cluster.messages import Hello, RosterRequest, Unwelcome
+from jobguard_store.cluster.transport import HANDSHAKE_S
+from jobguard_store.tls import PeerTls
+
+# The caller must get the refusal before it gives up on its connection.
+ANSWER_S = HANDSHAKE_S - 1
+
+
+async def call_back(hello: Hello, addresses: tuple[Address, ...], tls: PeerTls) -> Unwelcome | None:
+    """Return None if the process that sent `hello` answers at one of `addresses`, or else a refusal.
+
+    The refusal is not fatal, because a member's DNS name may get its new address only after the start.
+    """
+    calls = [asyncio.create_task(ask(where, tls, RosterRequest(), ANSWER_S)) for where in addresses]
+    another_answers = False
+    try:
+        for call in asyncio.as_completed(calls):
+            roster = await call
+            if roster is not None and roster.nonce == hello.nonce:
+                return None
+            another_answers |= roster is not None
+    finally:
+        for call in calls:
+            call.cancel()
+    where = ", ".join(f"{address.host}:{address.port}" for address in addresses)
+    if another_answers:
+        return Unwelcome(
+            reason=f"another process answers at {where}, so this may be a copy of {hello.name}: stop the copy"
+        )
+    return Unwelcome(
+        reason=f"{hello.name} does not answer at {where} yet. If that lasts, check its DNS name and its "
+        f"firewall. On another machine, this may be a copy of {hello.name}: stop the copy"
+    )
