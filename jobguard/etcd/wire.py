@@ -461,6 +461,8 @@ class NodeReport(Message, frozen=True):
     disk_hangs: bool = False
     # These new members are running, and still copy the data. The ids are hexadecimal.
     copying_members: tuple[str, ...] = ()
+    # The node's file was deleted, moved or replaced, so a restart would lose its data.
+    file_is_gone: bool = False
 
 
 class StatusResponse(Response, frozen=True):

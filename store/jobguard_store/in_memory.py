@@ -66,6 +66,7 @@ class MemoryNode:
     backup_schedule = SimpleNamespace(status=lambda: None)
     disk_full = False
     disk_hangs = False
+    file_is_gone = False
     copying_members = ()
     authentication_is_on = False
 

@@ -215,20 +215,37 @@ def restore(file: Path, skip_revisions: int, replace: bool, **flags: Any) -> Non
 )
 @click.option("--force-new-cluster", is_flag=True, help="Make this member the only one of a new cluster.")
 @click.option(
+    "--keep-cluster",
+    is_flag=True,
+    help="Let the only node start without its -wal file, which a program such as sqlite3 has merged.",
+)
+@click.option(
     "--dry-run", is_flag=True, help="Only show what the member has and what may be lost. This is the default."
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @_skip_revisions_option("Must exceed the number of revisions that other members were ahead.")
 @_explained_errors()
-def recover(data_dir: Path, force_new_cluster: bool, dry_run: bool, yes: bool, skip_revisions: int) -> None:
-    """Make a new cluster from one member's data, when the quorum is permanently lost.
+def recover(
+    data_dir: Path, force_new_cluster: bool, keep_cluster: bool, dry_run: bool, yes: bool, skip_revisions: int
+) -> None:
+    """Make a new cluster from one member's data, when the quorum is permanently lost or writes are missing.
 
     The node must be stopped. Then add the other members on empty data directories, with `jobguard cluster
     add-host` or `jobguard cluster member add`.
     """
+    if force_new_cluster and keep_cluster:
+        raise click.UsageError("--force-new-cluster and --keep-cluster cannot be combined")
     _show(examine(data_dir))
-    if dry_run or not force_new_cluster:
+    if dry_run or not (force_new_cluster or keep_cluster):
         click.echo("Nothing was changed: --force-new-cluster does it.")
+        return
+    if keep_cluster:
+        if not yes:
+            click.confirm(
+                "Did a program merge the -wal file? If it was deleted, runs may repeat.", abort=True
+            )
+        restoring.keep_cluster(data_dir)
+        click.echo(f"{data_dir} keeps its cluster: start the node.")
         return
     if not yes:
         click.confirm(
@@ -256,6 +273,8 @@ def _show(survivor: Survivor) -> None:
     click.echo(f"state        revision {survivor.revision}, {survivor.keys} keys, {survivor.leases} leases")
     if survivor.expelled:
         click.echo(f"expelled     {survivor.expelled}")
+    if missing := survivor.missing_wal:
+        click.echo(f"missing      {missing.database}-wal, with the last writes: put it back if you can")
     if survivor.others:
         click.echo(
             f"Writes that a majority among {others} acknowledged after that entry are lost. If the data of "

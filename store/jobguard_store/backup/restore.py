@@ -11,12 +11,13 @@ tokens are larger than all old ones.
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
-from tempfile import mkdtemp
+from tempfile import TemporaryDirectory, mkdtemp
 
 from sqlalchemy.exc import DBAPIError
 
@@ -32,6 +33,7 @@ from jobguard_store.storage import meta, open_sqlite, snapshot
 from jobguard_store.storage.database import Database, Loaded
 from jobguard_store.storage.file_errors import DiskFull, explained
 from jobguard_store.storage.meta import to_hex
+from jobguard_store.storage.missing_wal import MissingWal, accept_as_merged, missing_wal
 from jobguard_store.storage.write_batch import Batch
 
 REVISIONS_SKIPPED = 1_000_000_000
@@ -87,7 +89,8 @@ def restore(
 def _is_in_use(base: Path) -> bool:
     """Whether the folder of `base` holds more than backups and the leftovers of an interrupted restore."""
     allowed = (*_files_of_a_restore(base), base.parent / "backups")
-    return base.parent.exists() and any(path not in allowed for path in base.parent.iterdir())
+    present = base.parent.iterdir() if base.parent.exists() else ()
+    return any(path not in allowed and not open_sqlite.holds_no_data(path) for path in present)
 
 
 def _files_of_a_restore(base: Path) -> tuple[Path, Path]:
@@ -97,7 +100,7 @@ def _files_of_a_restore(base: Path) -> tuple[Path, Path]:
 def _set_aside(base: Path) -> Path | None:
     """Move all generations of the node's file into a new folder, and return it. They may be damaged."""
     files = set(base.parent.glob(f"{base.stem}.*")) - set(_files_of_a_restore(base))
-    if not files:
+    if all(map(open_sqlite.holds_no_data, files)):
         return None
     folder = Path(mkdtemp(prefix="replaced-", dir=base.parent))
     # The reverse order moves each write-ahead log before its database.
@@ -162,7 +165,8 @@ def _copy(backup: Path, target: Path) -> bytes:
 class Survivor:
     """What a stopped member's data holds, for an operator who looks for the most advanced member.
 
-    If the other members have rejected this member, `expelled` says why.
+    If the other members have rejected this member, `expelled` says why. If it has crashed and its write-ahead
+    log is gone, that is the `missing_wal`.
     """
 
     name: str
@@ -176,10 +180,30 @@ class Survivor:
     keys: int
     leases: int
     expelled: str | None
+    missing_wal: MissingWal | None
 
 
 def examine(data_dir: Path) -> Survivor:
     """Read a stopped member's data without changing it."""
+    missing = missing_wal(NodeConfig(data_dir=data_dir).database_path)
+    # Once a database has been opened without its log, the log no longer fits it.
+    with _copy_of(missing.database) if missing else nullcontext(data_dir) as folder:
+        return _examine(folder, missing)
+
+
+@contextmanager
+def _copy_of(database: Path) -> Iterator[Path]:
+    with TemporaryDirectory(prefix="jobguard-") as folder:
+        try:
+            shutil.copy(database, folder)
+        except OSError as error:
+            raise StartupError(
+                f"{database} cannot be copied to {folder} ({error.strerror}): set TMPDIR to another folder."
+            ) from error
+        yield Path(folder)
+
+
+def _examine(data_dir: Path, missing: MissingWal | None) -> Survivor:
     with _opened(data_dir) as (_, loaded):
         identity = loaded.identity
         assert identity is not None
@@ -199,7 +223,21 @@ def examine(data_dir: Path) -> Survivor:
             keys=len(machine.keys),
             leases=len(machine.leases),
             expelled=loaded.expelled,
+            missing_wal=missing,
         )
+
+
+def keep_cluster(data_dir: Path) -> None:
+    """Let the only node start without its write-ahead log, because SQLite has merged that into its file."""
+    base = NodeConfig(data_dir=data_dir).database_path
+    missing = missing_wal(base)
+    if missing is None:
+        raise StartupError(f"{data_dir} lacks no -wal file, so --keep-cluster is not needed: start the node.")
+    if not missing.is_alone:
+        raise StartupError(
+            "--keep-cluster is for a store's only node: run `jobguard cluster member replace` for this one."
+        )
+    accept_as_merged(base, missing)
 
 
 def recover(data_dir: Path, skipped: int = REVISIONS_SKIPPED) -> NewCluster:

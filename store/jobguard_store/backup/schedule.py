@@ -14,8 +14,9 @@ import contextlib
 import logging
 import os
 import shutil
+import tempfile
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
@@ -65,9 +66,15 @@ class Backups:
         self._one_at_a_time = asyncio.Lock()
 
     async def parts(self, *, from_memory: bool = False) -> AsyncGenerator[BackupPart]:
-        """Make a new backup, and yield it in parts. Raises DamagedFile, DiskFull, OSError, Overtaken."""
-        async with self._one_at_a_time:
+        """Make a new backup, and yield it in parts. Raises DamagedFile, DiskFull, OSError, Overtaken.
+
+        If the node's file is gone, every backup is made from memory.
+        """
+        async with self._one_at_a_time, contextlib.AsyncExitStack() as cleanup:
             path = self._database.backup_path
+            if await asyncio.to_thread(self._database.is_gone):
+                from_memory = True
+                path = cleanup.enter_context(_spare_place(path))
             digest = sha256()
             try:
                 await (self._copy_memory(path) if from_memory else self._copy_file(path))
@@ -101,6 +108,17 @@ class Backups:
         # If the caller leaves, wait for the thread all the same, because the next backup needs its file.
         await interruptible(partial(snapshot.write_from_memory, path, name, machine.copy()), lambda: None)
         await _check(path)
+
+
+@contextlib.contextmanager
+def _spare_place(usual: Path) -> Iterator[Path]:
+    """Yield a path for a backup's file. The data folder may be gone, or be a container's only volume."""
+    try:
+        folder = tempfile.TemporaryDirectory(prefix="jobguard-", dir=usual.parent)
+    except OSError:
+        folder = tempfile.TemporaryDirectory(prefix="jobguard-")
+    with folder:
+        yield Path(folder.name, usual.name)
 
 
 async def _check(path: Path) -> None:

@@ -134,6 +134,10 @@ class Node:
         return self._replica.disk.hangs
 
     @property
+    def file_is_gone(self) -> bool:
+        return self._replica.file.is_gone
+
+    @property
     def copying_members(self) -> tuple[int, ...]:
         """The new members that are running, but have not received enough data to introduce themselves."""
         new = (member.id for member in self.members() if member.is_learner and not member.name)
@@ -159,6 +163,7 @@ class Node:
         errors = [] if self.has_leader else [NoLeader.text]
         errors += [f"memberID:{alarm.member} alarm:{alarm.kind.name} " for alarm in self.alarms()]
         errors += ["its disk hangs"] if self.disk_hangs else []
+        errors += ["its data file is gone, so do not restart it"] if self.file_is_gone else []
         errors += [f"{name} runs an older jobguard" for name in replica.peers.levels.older()]
         return NodeStatus(
             db_size=replica.space.sizes.total,

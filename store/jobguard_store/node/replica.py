@@ -48,6 +48,7 @@ from jobguard_store.node.leader_duties import LeaderDuties
 from jobguard_store.node.peer_connections import PeerConnections
 from jobguard_store.node.rounds import Rounds
 from jobguard_store.node.startup import Opened, open_file
+from jobguard_store.node.vanished_file import FileWatch
 from jobguard_store.raft.core import DataGone, Raft, Role
 from jobguard_store.raft.log import RaftLog
 from jobguard_store.raft.messages import HeartbeatReply, PreVoteRequest, Ready
@@ -99,6 +100,7 @@ class Replica:
         )
         self.journal = journal = Journal(database, opened.writer)
         self.disk = DiskWatch(config.heartbeat_s)
+        self.file = FileWatch(database)
         self.peers = peers = PeerConnections(config, opened, tls, raft, journal, self.limits, rounds)
         self._transport = transport = peers.transport
         self._outgoing = peers.outgoing
@@ -337,6 +339,7 @@ class Replica:
         self._ticks += 1
         if self._ticks % SIZES_EVERY_TICKS == 0:
             self.rounds.in_background(self.space.measure())
+            self.rounds.in_background(self.file.look())
 
     # --- beginning and end ------------------------------------------------------------------------
 

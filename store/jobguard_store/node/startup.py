@@ -13,6 +13,7 @@ from jobguard_store.node.journal import Writer
 from jobguard_store.storage import open_sqlite
 from jobguard_store.storage.database import Database, Identity, Loaded
 from jobguard_store.storage.file_errors import DiskFull, explained, network_file_system
+from jobguard_store.storage.missing_wal import missing_wal
 
 log = logging.getLogger("jobguard_store")
 
@@ -30,6 +31,9 @@ async def open_file(config: NodeConfig) -> Opened:
     if kind := network_file_system(config.data_dir):
         text = "%s is on a network file system (%s), which can damage it: use a local disk or a block volume"
         log.warning(text, config.data_dir.absolute(), kind)
+    # Peers reject a member that has lost its write-ahead log. The only voter has none that could.
+    if (missing := missing_wal(config.database_path)) and missing.is_alone:
+        raise StartupError(str(missing))
     # Everything runs on the writer's thread, which the connection belongs to.
     writer = Writer()
     database = None

@@ -1,14 +1,15 @@
 """Open, check and load a node's SQLite file, write batches to it, and read its history meanwhile.
 
-Threads: `range_at`, `changes`, `hash_kv`, `cut`, `inspection` and `sizes` may run on any thread, and use
-read-only connections. All other methods belong to the writer thread, one call at a time.
+Threads: `range_at`, `changes`, `hash_kv`, `cut`, `inspection`, `sizes` and `is_gone` may run on any thread,
+and only read. All other methods belong to the writer thread, one call at a time.
 """
 
+import errno
 import os
 import secrets
 import sqlite3
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from threading import Lock
@@ -29,6 +30,7 @@ from jobguard_store.storage import history, index_by_key, machine_state, meta, o
 from jobguard_store.storage.file_errors import LOCKED, Damage, DiskFull, Locked, Newer, explained, sqlite_code
 from jobguard_store.storage.history import Changes, Hash
 from jobguard_store.storage.meta import Life, Meta, from_hex, to_hex
+from jobguard_store.storage.missing_wal import was_running
 from jobguard_store.storage.open_sqlite import WalLength
 from jobguard_store.storage.snapshot import Cut, Staged
 from jobguard_store.storage.tables import driver, transaction
@@ -111,8 +113,16 @@ class Database:
         with self._writer.begin():
             self._indexing = index_by_key.prepare(self._writer, row.indexed_revision)
         self._wal = WalLength(path)
-        # The writer closes after the readers, because the last connection checkpoints and removes the WAL.
-        self._ends = self._readers.dispose, self._writer.close, self._engine.dispose, self._wal.close
+        # If the file is deleted, no new reader can connect. That error would end the node, and lose its data.
+        with ExitStack() as readers:
+            for _ in range(open_sqlite.READERS_MAX):
+                _begin_reading(readers.enter_context(self._readers.connect()))
+        self._opened = open(path, "rb", buffering=0)  # noqa: SIM115 — `_ends` closes it
+        # SQLite's connections close first, because closing any descriptor of a file drops SQLite's locks.
+        self._ends = (
+            *(self._readers.dispose, self._writer.close, self._engine.dispose),
+            *(self._wal.close, self._opened.close),
+        )
         self._sweeping: tuple[int, machine_state.Position] | None = None
         # Set this last. Other threads read `indexed_revision` from it, and then expect that `_readers` find
         # all rows up to that revision.
@@ -146,10 +156,7 @@ class Database:
                         driver(connection).execute("PRAGMA wal_checkpoint").fetchall()
                 with engine.begin() as tx:
                     row = meta.read(tx)
-                    # If the WAL is gone, but the number of the last start is there, changes are lost (see
-                    # _note_running). An even older number proves nothing: an older build, which does not
-                    # store the number, has run since.
-                    is_whole = has_wal or tx.exec_driver_sql("PRAGMA user_version").scalar() != row.boot
+                    is_whole = has_wal or not was_running(tx, row)
                     disk = row.disk if is_whole else None
                     row = replace(row, boot=row.boot + 1, disk=disk or secrets.randbits(63))
                     meta.write(tx, row)
@@ -157,6 +164,7 @@ class Database:
                 database = cls(base_path, lock_file, path, engine, row)
                 with explained(path):
                     database._note_running(row.boot)
+                    database._checkpoint()
                 return database
         except BaseException as error:
             open_sqlite.close_keeping_wal(path, engine.dispose)
@@ -192,6 +200,8 @@ class Database:
             name=identity.name,
             initial_members=msgspec.json.encode(identity.initial_members).decode(),
         )
+        # Without its WAL, the file must not look like that of a node that has never run.
+        self._checkpoint()
 
     def start_new_cluster(self, cluster_id: int, state: Snapshot, revision: int) -> None:
         """Make this node the only member of a new cluster, which continues with this node's state.
@@ -396,8 +406,9 @@ class Database:
         """Store `boot`, the number of this start, while the node runs. Store 0 when it stops.
 
         So the next start notices if SQLite's write-ahead log was deleted after a crash: the number is still
-        there, but the log is not. The file then looks sound, but lacks acknowledged changes. The node draws a
-        new random number for its disk. Its peers see that the number has changed, and reject the node.
+        there, but the log is not. That needs a checkpoint after this call, or the number would be lost with
+        the log. The file then looks sound, but lacks acknowledged changes. So the node draws a new random
+        number for its disk, and its peers reject it. A node without peers refuses to start.
         """
         with self._committing():
             self._writer.exec_driver_sql(f"PRAGMA user_version = {boot}")
@@ -452,7 +463,9 @@ class Database:
             return history.hash_kv(self._reading, revision)
 
     def cut(self, target: Path) -> Cut:
-        """Begin to copy the current state into a snapshot file at `target`. Raises DiskFull."""
+        """Begin to copy the current state into a snapshot file at `target`. Raises DiskFull, OSError."""
+        if self.is_gone():
+            raise FileNotFoundError(errno.ENOENT, "this node's data file is gone")
         with self._switching:
             return Cut(self._path, target)
 
@@ -460,6 +473,15 @@ class Database:
         """Prepare a check of the whole file, which can run while the node works."""
         with self._switching:
             return open_sqlite.Inspection(self._path)
+
+    def is_gone(self) -> bool:
+        """Whether the open file was deleted, moved or replaced, so that the next start would not find it."""
+        with self._switching:
+            try:
+                return not os.path.samestat(os.stat(self._path), os.fstat(self._opened.fileno()))
+            except OSError as error:
+                # Other errors, such as a missing permission, do not show where the file is.
+                return error.errno in (errno.ENOENT, errno.ENOTDIR)
 
     @property
     def leaving_path(self) -> Path:
@@ -498,8 +520,7 @@ class Database:
         with self._switching:
             pool = self._readers.pool
             connection = self._readers.connect()
-            connection.begin()
-            connection.exec_driver_sql("SELECT id FROM meta").all()
+            _begin_reading(connection)
         try:
             with connection:
                 yield connection
@@ -509,12 +530,19 @@ class Database:
                 pool.dispose()
 
     def close(self) -> None:
+        """Move all changes into the database, and leave an empty write-ahead log beside it.
+
+        A copy of the folder then overwrites the log of an earlier copy, which SQLite would replay otherwise.
+        The log is SQLite's own, so it belongs to the database's owner, even if root runs this.
+        """
         if self._writer.closed:
             return
-        try:
+        # If this fails, the log keeps its changes, as after a crash.
+        with suppress(DiskFull, Locked, SQLAlchemyError, sqlite3.Error):
             self._note_running(0)
-        except (DiskFull, Locked, SQLAlchemyError, sqlite3.Error):
-            open_sqlite.close_keeping_wal(self._path, self._close_writer)
+            driver(self._writer).execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        self._readers.dispose()
+        open_sqlite.close_keeping_wal(self._path, self._close_writer)
         for end in self._ends:
             end()
         self._lock_file.close()
@@ -535,6 +563,12 @@ def _classified_errors() -> Iterator[None]:
         if sqlite_code(error) == sqlite3.SQLITE_BUSY:
             raise Locked(LOCKED) from error
         raise
+
+
+def _begin_reading(connection: Connection) -> None:
+    """Begin a transaction. SQLite opens the write-ahead log only at a connection's first read."""
+    connection.begin()
+    connection.exec_driver_sql("SELECT id FROM meta").all()
 
 
 def _forget_unfinished(engine: Engine) -> bool:

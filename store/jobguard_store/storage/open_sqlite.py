@@ -25,6 +25,8 @@ from jobguard_store.storage.tables import driver
 APPLICATION_ID = 0x6A6F6267
 # Every SQLite database begins with these bytes.
 SQLITE = b"SQLite format 3\0"
+# A database's header has these bytes, and at the offsets 60 and 68 its user version and application id.
+_DATABASE_HEADER = struct.Struct(">16s44xI4xI")
 READERS_MAX = 4
 # The WAL grows while a snapshot is made. When it starts over, it is cut back to so many bytes.
 WAL_KEPT = 16 << 20
@@ -51,11 +53,10 @@ def lock(path: Path) -> IO[bytes]:
 
 def refuse_other_files(path: Path) -> None:
     """Raise Damage if the file is empty or no SQLite database, or if only its write-ahead log is left."""
-    wal = Path(f"{path}-wal")
     if not path.exists():
         # SQLite would delete a lone WAL, and with it every commit since the last checkpoint.
-        if wal.exists():
-            raise Damage(f"it is gone, but {wal.name} is there")
+        if has_wal(path):
+            raise Damage(f"it is gone, but {path.name}-wal is there")
         return
     if path.stat().st_size == 0:
         # SQLite would take an empty file for a new database.
@@ -69,6 +70,19 @@ def has_wal(path: Path) -> bool:
     """Return whether a write-ahead log exists. Ask before opening the database, because that creates one."""
     wal = Path(f"{path}-wal")
     return wal.exists() and wal.stat().st_size > 0
+
+
+def noted_start(path: Path) -> int:
+    """Return the `user_version` in the header of a node's database, or 0 if the file is something else."""
+    with open(path, "rb") as file:
+        header = file.read(_DATABASE_HEADER.size).ljust(_DATABASE_HEADER.size, b"\0")
+    magic, user_version, application_id = _DATABASE_HEADER.unpack(header)
+    return int(user_version) if (magic, application_id) == (SQLITE, APPLICATION_ID) else 0
+
+
+def holds_no_data(file: Path) -> bool:
+    """Whether this is one of the files that a clean stop leaves beside the database."""
+    return file.name.endswith("-shm") or (file.name.endswith("-wal") and not file.stat().st_size)
 
 
 def owner_only(path: str, flags: int) -> int:
@@ -222,6 +236,12 @@ def reader_engine(path: Path) -> Engine:
 def _open_reader(path: Path) -> sqlite3.Connection:
     uri = f"file:{quote(str(path))}?mode=ro"
     return _own_transactions(sqlite3.connect(uri, uri=True, check_same_thread=False, timeout=1))
+
+
+def frozen_engine(path: Path) -> Engine:
+    """Return an engine that reads the database alone. It ignores the write-ahead log, and creates no file."""
+    uri = f"file:{quote(str(path))}?immutable=1"
+    return _engine("BEGIN", lambda: _own_transactions(sqlite3.connect(uri, uri=True)), poolclass=StaticPool)
 
 
 def private_engine(path: Path) -> Engine:

@@ -186,9 +186,10 @@ def noop(index: int) -> Entry:
 
 
 def commits(wal: Path) -> list[int]:
-    """Return where the last frame of each commit begins."""
+    """Return where the last frame of each commit begins. Frames with other salts are from an earlier log."""
     content = wal.read_bytes()
-    starts = range(32, len(content), 24 + 4096)
+    frames = range(32, len(content), 24 + 4096)
+    starts = [start for start in frames if content[start + 8 : start + 16] == content[16:24]]
     return [start for start in starts if content[start + 4 : start + 8] != bytes(4)]
 
 
@@ -253,7 +254,7 @@ def test_a_member_that_crashed_runs_on_the_same_disk(member: Member, tmp_path: P
     shutil.copy(member.path, copy)
     shutil.copy(f"{member.path}-wal", f"{copy}-wal")
     assert start(copy).disk == member.loaded.disk
-    assert not Path(f"{copy}-wal").exists()
+    assert not open_sqlite.has_wal(copy)
     assert start(copy).disk == member.loaded.disk
 
 
@@ -285,7 +286,7 @@ def test_a_member_that_stops_with_its_disk_full_keeps_the_wal(
 
         full.setattr(Database, "_note_running", refuse)
         member.database.close()
-    assert Path(f"{member.path}-wal").exists()
+    assert open_sqlite.has_wal(member.path)
     member.database = Database.open(member.path)
     assert member.database.load().disk == disk
 
