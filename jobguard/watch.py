@@ -1,7 +1,8 @@
 """Watch a key or a prefix: get every change once, in order, from a given revision on.
 
 A watch survives reconnects and failovers. It raises Compacted if the store has compacted changes that it has
-not sent yet, or if another cluster answers than before, because that cluster has other revisions.
+not sent yet. It also does if another cluster answers than before, or if the store was rolled back, because
+the store then has other revisions.
 
 A dead connection looks like a prefix that does not change. So after `IDLE` seconds without a message the node
 must answer a linearizable read. If it hangs or has lost its quorum, the watch continues at the next node.
@@ -21,7 +22,7 @@ import msgspec
 
 from jobguard.errors import Compacted, ServerError
 from jobguard.etcd import wire
-from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.client import EtcdClient, revisions_of
 from jobguard.etcd.endpoints import AnnouncedNode, Node, Repeat, Transport, classify_error, read_error_answer
 from jobguard.etcd.http import AnswerLost, NotConnected
 from jobguard.etcd.login import DENIED, asks_for_new_token, needs_new_token
@@ -85,6 +86,10 @@ class Watch:
         self.next_revision = start_revision or client.range(self._key, count_only=True).revision + 1
         # `next_revision` belongs to this cluster. 0 stands for the first cluster that answers.
         self._cluster_id = client.known_cluster_id
+        # After any later rollback, `next_revision` belongs to writes that are lost.
+        self._rollback = revisions_of(client).rollback
+        # This is the newest revision that the process had seen before it opened the stream.
+        self._seen_before = 0
         self._stream: _Stream | None = None
         self._last_message_at = 0.0
         # Whether the node has promised a pulse on this stream.
@@ -126,6 +131,7 @@ class Watch:
                 message = self._next_message(deadline)
                 if message is None:
                     return None
+                self._refuse_rollback()
                 if (batch := self._handle(message)) is not None:
                     return batch
         except ServerError:
@@ -147,6 +153,10 @@ class Watch:
 
     # --- messages ---
 
+    def _refuse_rollback(self) -> None:
+        if revisions_of(self._client).rollback not in (None, self._rollback):
+            raise Compacted
+
     def _handle(self, message: wire.WatchResponse) -> Batch | None:
         if message.cluster_id not in (0, self._cluster_id):
             if self._cluster_id:
@@ -161,6 +171,8 @@ class Watch:
             if self._stream is not None:
                 self._leave(self._stream.node, message.cancel_reason or "the store ended the watch")
             return None
+        revisions = revisions_of(self._client)
+        revisions.note(message, revisions.mark(), is_linearizable=False)
         if message.events:
             last = message.events[-1].kv
             assert last is not None
@@ -170,6 +182,9 @@ class Watch:
         if message.created:
             self._logins = 0
             self._has_pulse = message.pulse
+            if message.revision < self._seen_before and self._stream is not None:
+                # This node lags, or the store was rolled back. Only a linearizable read can tell.
+                self._check_node(self._stream)
         else:
             # A progress notice says that all changes up to its revision have been sent.
             self.next_revision = max(self.next_revision, message.revision + 1)
@@ -177,6 +192,7 @@ class Watch:
 
     def _next_message(self, deadline: float) -> wire.WatchResponse | None:
         while not self._closed.is_set():
+            self._refuse_rollback()
             if self._stream is not None and self._is_outdated(self._stream):
                 self._disconnect()
             stream = self._stream or self._connect(deadline)
@@ -277,6 +293,7 @@ class Watch:
             self._closed.wait(min(pause, max(deadline - time.monotonic(), 0.0)))
             return None
         limit = time.monotonic() + NODE_TIMEOUT_S
+        self._seen_before = revisions_of(self._client).mark().revision
         connection = None
         try:
             connection = node.dial(limit)
@@ -348,15 +365,20 @@ class Watch:
             self._check_node(stream)
 
     def _check_node(self, stream: _Stream) -> None:
-        """Go to the next node, unless this silent one answers a linearizable read."""
+        """Go to the next node, unless this one answers a linearizable read."""
         request = wire.encode(wire.RangeRequest(key=self._key, count_only=True))
+        revisions = revisions_of(self._client)
+        before = revisions.mark()
         try:
             answer = stream.node.exchange("/v3/kv/range", request, time.monotonic() + NODE_TIMEOUT_S)
-        except (NotConnected, AnswerLost) as error:
+            reply = wire.decode(answer.body, wire.RangeResponse) if answer.status == 200 else None
+        except (NotConnected, AnswerLost, msgspec.DecodeError) as error:
             self._leave(stream.node, str(error))
             return
-        if answer.status != 200:
+        if reply is None:
             self._leave(stream.node, f"status {answer.status}")
+        else:
+            revisions.note(reply, before, is_linearizable=True)
         self._last_message_at = time.monotonic()
 
     def _leave(self, node: Node, why: str) -> None:

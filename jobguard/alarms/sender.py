@@ -22,6 +22,7 @@ from typing import Any, Protocol
 from jobguard.alarms.notify import Notify
 from jobguard.alarms.outage_note import OutageNote
 from jobguard.alarms.outbox import Outbox
+from jobguard.alarms.rollbacks import RollbackReport
 from jobguard.alarms.webhook import Webhook
 from jobguard.client import Client
 from jobguard.errors import Compacted, JobguardError, NotHolder
@@ -91,6 +92,7 @@ class Sender:
         # This process is a standby if its last campaign found another process in the election.
         self._is_standby = False
         self._emptied = EmptiedWatch(client)
+        self._rollbacks = RollbackReport(client)
         self._failing_since: float | None = None
         self._has_reported_outage = False
         self._note = OutageNote(client, channel.election)
@@ -129,8 +131,9 @@ class Sender:
         Unlike a wait without a timeout, an endless one ends with its lease. So a standby notices an outage.
         """
         try:
-            # Check for an emptied store here, because there may be no beat to notice it.
+            # Check for lost data here, because there may be no beat to notice it.
             self._emptied.check()
+            self._rollbacks.check()
             if self._failing_since is not None:
                 try_to_write(self._client)
             if self._is_elected(timeout):

@@ -45,6 +45,7 @@ from jobguard.etcd.clocks import Clock, StoreClock, our_clock
 from jobguard.etcd.endpoints import MEMBERS, Endpoints, Node, classify_error, parse_address, read_error_answer
 from jobguard.etcd.http import AnswerLost, NotConnected
 from jobguard.etcd.login import Login
+from jobguard.etcd.revisions import Revisions, is_linearizable
 from jobguard.etcd.store_kinds import kind_of
 from jobguard.etcd.tls import Certificates, Path, UnusableCertificate
 from jobguard.etcd.txn import namespaced_key, prefix_end, to_bytes
@@ -84,6 +85,8 @@ _arrivals: dict[tuple[str, ...], tuple[int, float]] = {}
 
 The time is by `boottime`. All clients share it, because an idle one may notice the change days later.
 """
+_revisions: dict[tuple[str, ...], Revisions] = {}
+"""By the URLs of a store, because two etcds with equal flags have the same cluster id."""
 
 
 class Grant(NamedTuple):
@@ -509,8 +512,11 @@ class EtcdClient:
         timeout: float | None = None,
         login_by: float = 0.0,
     ) -> R:
+        revisions = revisions_of(self)
+        before = revisions.mark()
         response = self._post(path, request, kind, repeatable, timeout, login_by)
         self._check_cluster(response)
+        revisions.note(response, before, is_linearizable=is_linearizable(request))
         return response
 
     def _post(
@@ -623,6 +629,15 @@ class EtcdClient:
         except (NotConnected, AnswerLost, msgspec.DecodeError):
             return None
         return (header.cluster_id or None) if isinstance(header, wire.ResponseHeader) else None
+
+
+def revisions_of(client: EtcdClient) -> Revisions:
+    """Return what all clients of this process have seen of the revisions of this client's store."""
+    # A database that loses writes becomes a new cluster by itself, so nothing is kept for it.
+    if client.endpoints.kind.may_lose_writes:
+        return Revisions()
+    urls = client.urls
+    return _revisions.get(urls) or _revisions.setdefault(urls, Revisions())
 
 
 @cache

@@ -17,7 +17,7 @@ Invariant: in a `fix`, a command stands alone on an indented line, below the lin
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, Flag, StrEnum, auto
 from typing import Any, Self
 
@@ -613,6 +613,9 @@ class Kind(StrEnum):
     WRONG_CLOCK = _degraded("wrong clock", "The clock of {nodes} is wrong")
     TWO_VOTERS = _degraded("two voters", "The store has only two voting members")
     DEGRADED = _degraded("degraded", "The store is degraded")
+    FILE_GONE = KindRow(
+        "file gone", STORE, URGENT, "Do not restart {nodes}: its data file is gone", check="quorum"
+    )
     CERTIFICATES = KindRow(
         "certificates", STORE, ADVICE, "A certificate {expires}",
         text="New connections fail once a certificate has expired: {files}.",
@@ -663,6 +666,16 @@ class Kind(StrEnum):
     )
     # fmt: on
 
+
+ROLLED_BACK = replace(
+    Kind.LOST_WRITES.row,
+    headline="The store has lost its last writes",
+    text="On {at:%Y-%m-%d %H:%M} UTC it was found at revision {found}, after it had reached {seen}, as when "
+    "a volume returns to a snapshot. Runs may repeat, fencing tokens have fallen, and the last changes to "
+    "schedules, pauses and config values are undone.",
+    fix="{fix}",
+)
+"""The sentences of `lost writes` for our own store and for etcd, which do not become a new cluster alone."""
 
 WORST = (Kind.DOWN, Kind.SPLIT, Kind.EMPTIED, Kind.LOST_WRITES, Kind.NO_LEADER, Kind.NO_BROKER, Kind.RESTORED)
 """The problems that are listed before all others, in this order."""

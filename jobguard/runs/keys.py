@@ -161,6 +161,9 @@ class Keys:
     def emptied(self) -> bytes:
         return self.key("emptied")
 
+    def rolled_back(self) -> bytes:
+        return self.key("rolled-back")
+
     def failover(self) -> bytes:
         return self.key("failover")
 

@@ -29,17 +29,17 @@ PATIENCE_S = 20
 
 def test_a_watch_that_is_closed_while_it_connects_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """`close` finds no connection to interrupt, so the thread that connects must look before it waits."""
-    worked = Node.worked
+    dial = Node.dial
 
-    def closed_by_another(node: Node) -> None:
-        worked(node)
+    def closed_by_another(node: Node, deadline: float) -> object:
         watch.close()
+        return dial(node, deadline)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         watch = Client(f"http://127.0.0.1:{listener.getsockname()[1]}").watch("k", start_revision=1)
         monkeypatch.setattr(watches, "IDLE", 1000.0)
         monkeypatch.setattr(watches, "NODE_TIMEOUT_S", 1000.0)
-        monkeypatch.setattr(Node, "worked", closed_by_another)
+        monkeypatch.setattr(Node, "dial", closed_by_another)
         reader = threading.Thread(target=lambda: watch.poll(1000), daemon=True)
         reader.start()
         with listener.accept()[0] as node:  # it is slow, too

@@ -221,6 +221,7 @@ CASES = {
     Kind.WRONG_CLOCK: Case(lambda s: s.nodes({}, {}, {"clock_offset": 90.0}), exit_code=0),
     Kind.TWO_VOTERS: Case(lambda s: s.nodes({}, {}), exit_code=0),
     Kind.DEGRADED: advice(lambda s: s.nodes({}, {}, {}, {}, {"leader": 0}), alarm=True),
+    Kind.FILE_GONE: Case(lambda s: s.nodes({"jobguard_node": wire.NodeReport(file_is_gone=True)})),
     Kind.CERTIFICATES: Case(lambda s: s.nodes({"jobguard_node": expiring_certificate()})),
     Kind.UNUSABLE_CERTIFICATE: Case(lambda s: s.nodes({"jobguard_node": UNREADABLE})),
     Kind.BACKUPS: Case(lambda s: s.nodes({"backups": wire.BackupStatus(stopped=True)})),

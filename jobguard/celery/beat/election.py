@@ -23,6 +23,7 @@ from functools import partial
 
 from celery.utils.log import get_logger
 
+from jobguard.alarms.rollbacks import RollbackReport
 from jobguard.alarms.sender import EmptiedWatch
 from jobguard.celery.beat.candidates import Candidacy
 from jobguard.celery.beat.full_store import STORE_FULL, is_store_full
@@ -105,6 +106,7 @@ class BeatElection:
         self._client = Client.from_settings(settings)
         self._election = Candidacy(self._client, "beat", settings.session_ttl)
         self._emptied = EmptiedWatch(self._client)
+        self._rollbacks = RollbackReport(self._client)
         self._checking = Probe[_Check]("check")
         self._campaigning = Probe[Exception | None]("campaign")
         self._seat = ElectionSeat.OUTSIDE
@@ -147,7 +149,7 @@ class BeatElection:
             self.campaigning_since, self._check_at = time.monotonic(), time.monotonic() + _STANDBY_S
             self._seat = ElectionSeat.QUEUED
             self._campaigning.ask(self._campaign)
-        elif time.monotonic() >= self._check_at:
+        elif time.monotonic() >= self._check_at or self._rollbacks.pending():
             self._checking.ask(partial(self._check, self._seat))
 
     def wait(self, timeout_s: float) -> None:
@@ -242,6 +244,7 @@ class BeatElection:
 
     def _check(self, seat: ElectionSeat) -> _Check:
         try:
+            self._rollbacks.check()
             if seat is ElectionSeat.QUEUED:
                 return _Check(seat, self._owner.objection(self._client, ask_workers=False))
             # The answer to a ping has the store's time, which the test of our clock needs.

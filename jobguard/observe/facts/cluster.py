@@ -54,6 +54,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     - `alarms` are etcd's, such as NOSPACE.
     - `empty`: it is new, and waits for the other founders.
     - `copying`: it is new and running, but announces no address until it has copied the data.
+    - `file_is_gone`: its data file was deleted, moved or replaced, so a restart would lose its data.
     - `backups` is null if it makes none.
     - `certificate_expires` is when the first of its certificates expires.
     - `certificate_errors` say why it could not start with its certificate files as they are now.
@@ -74,6 +75,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     peer_urls: list[str] = []
     disk_full: bool = False
     disk_hangs: bool = False
+    file_is_gone: bool = False
     clock_error_s: float = 0.0
     open_urls: list[str] | None = None
     open_peer_urls: list[str] | None = None
@@ -334,6 +336,7 @@ def _member(listed: WireMember, answer: Answer, majority: _Majority, release: st
         trouble="; ".join(troubles),
         disk_full=report.disk_full,
         disk_hangs=report.disk_hangs,
+        file_is_gone=report.file_is_gone,
         clock_error_s=clock_error_s,
         open_urls=None if answer.jobguard_node is None else list(report.open_urls),
         open_peer_urls=None if answer.jobguard_node is None else list(report.open_peer_urls),

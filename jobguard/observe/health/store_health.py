@@ -21,12 +21,12 @@ from jobguard.etcd.wire import BackupStatus, KeyValue
 from jobguard.observe.connection_errors import is_expired_certificate
 from jobguard.observe.facts.cluster import COPYING, EMPTY, MEMBER_ANSWER_S, Member, Survey, survey
 from jobguard.observe.health.concern import Concern, digest, system_concern
-from jobguard.observe.problems import KINDS, RENEW, URGENT, Kind
+from jobguard.observe.problems import KINDS, RENEW, ROLLED_BACK, URGENT, Kind
 from jobguard.observe.wording import duration, named
 from jobguard.postgres.facts import DatabaseStatus
 from jobguard.postgres.neighbours import Neighbours
 from jobguard.runs.keys import cluster_name
-from jobguard.runs.records.alarm import Emptied
+from jobguard.runs.records.alarm import Emptied, RolledBack
 from jobguard.runs.records.encoding import readable
 
 WARN_BEFORE = timedelta(days=30)
@@ -40,6 +40,20 @@ _MAKE_ROOM = (
 _RECOVER = (
     "after that check, stop the node with the newest data, and run on its host:\n"
     "  jobguard store recover --force-new-cluster --data-dir DIR"
+)
+_SAVE_THE_MEMORY = (
+    'restart nothing, and follow "The data folder is gone" in docs/operations.md. The data is still in the '
+    "node's memory, so first save it, with root's login:\n"
+    "  jobguard store backup rescued.jobguard --from-memory"
+)
+_AFTER_A_ROLLBACK = (
+    'make it a new cluster, as in "Start from a snapshot" in docs/operations.md. Stop the node, and run this '
+    "on its host before you start it again:\n"
+    "  jobguard store recover --force-new-cluster --data-dir DIR"
+)
+_AFTER_A_ROLLBACK_OF_ETCD = (
+    "make it a new cluster: save a snapshot of etcd, and restore that with a new --initial-cluster-token. "
+    'Then see "After a restore" in docs/day-two.md'
 )
 
 Health = Literal["well", "degraded", "down"]
@@ -238,6 +252,8 @@ def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
             yield f"The disk of {member.called} is full."
         if member.disk_hangs:
             yield f"The disk of {member.called} hangs."
+        if member.file_is_gone:
+            yield f"The data file of {member.called} was deleted or moved, and a restart would lose its data."
         if member.clock_error_s:
             yield f"The clock of {member.called} is {offset_text(member.clock_error_s)} the majority's."
         if member.empty:
@@ -264,6 +280,8 @@ def _has_alarm(members: Sequence[Member], kind: Literal["CORRUPT", "NOSPACE"]) -
 def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: bool = False) -> Iterator[str]:
     """Yield the steps that make our own store healthy again, the most urgent first."""
     voters = [member for member in members if not member.learner]
+    if any(member.file_is_gone for member in members):
+        yield _SAVE_THE_MEMORY
     if strays:
         yield (
             f"stop {', '.join(strays)} and delete nothing: that may be the only copy of the earlier data. "
@@ -366,6 +384,17 @@ def emptied(kvs: Iterable[KeyValue], cluster_id: int, now: datetime) -> Iterator
     for record in readable(kvs, Emptied):
         if record.cluster == cluster_name(cluster_id) and now - record.at < EMPTIED_FOR:
             yield Notice.of(Kind.EMPTIED, at=record.at, cluster=record.cluster, former=record.former)
+
+
+def rolled_back(
+    kvs: Iterable[KeyValue], cluster_id: int, now: datetime, *, is_etcd: bool
+) -> Iterator[Notice]:
+    """Warn that the store has gone back, for a day or until it is a new cluster."""
+    fix = _AFTER_A_ROLLBACK_OF_ETCD if is_etcd else _AFTER_A_ROLLBACK
+    for record in readable(kvs, RolledBack):
+        if record.cluster == cluster_name(cluster_id) and now - record.at < EMPTIED_FOR:
+            facts = {"at": record.at, "seen": record.seen, "found": record.found, "fix": fix}
+            yield Notice(check="lost writes", urgent=True, since=record.at, **ROLLED_BACK.sentences(facts))
 
 
 def lost_writes(status: DatabaseStatus, now: datetime) -> Iterator[Notice]:
@@ -479,6 +508,8 @@ def _diagnosis(store: Cluster) -> tuple[Kind | None, list[Member]]:
     # Too few members answer, and yet the store serves requests.
     if store.health == "degraded" and _spare_voters(members) < 0:
         return Kind.SLOW_STORE, []
+    if without_file := [member for member in members if member.file_is_gone]:
+        return Kind.FILE_GONE, without_file
     if gone := [member for member in members if member.state == "unreachable" and member.name]:
         return Kind.NODE_LOST, gone
     if full := [member for member in members if member.disk_full]:

@@ -145,4 +145,13 @@ class Emptied(Record, frozen=True, kw_only=True):
     former: str
 
 
+class RolledBack(Record, frozen=True, kw_only=True):
+    """Records that `cluster` went back from the revision `seen` to `found`. Its key is rolled-back."""
+
+    at: datetime
+    cluster: str
+    seen: int
+    found: int
+
+
 build_decoders(*structs_in(globals()))

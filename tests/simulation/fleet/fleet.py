@@ -86,6 +86,7 @@ def install() -> None:
         Slot(remote_control, "messages_taken", remote_control.messages_taken),
         *(Slot(worker_state, name, None) for name in ("should_stop", "should_terminate")),
         Slot(client, "_arrivals", {}),
+        Slot(client, "_revisions", {}),
         Slot(Panel, "data", Panel.data),  # the commands of remote control
         Slot(trace, "_localized", trace._localized),
         Slot(_HostName(), "now", ""),
