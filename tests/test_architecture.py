@@ -82,7 +82,12 @@ jobguard_migrations
 
 # What a part must not import: (part, forbidden names, except in these modules).
 CLOCKS_AND_IO = {"asyncio", "time", "random", "socket", "sqlite3", "sqlalchemy", "threading", "os", "logging"}
-DOCTOR_OF_APPS = {"jobguard.doctor.celery_app", "jobguard.doctor.broker", "jobguard.doctor.schedulers"}
+DOCTOR_OF_APPS = {
+    "jobguard.doctor.celery_app",
+    "jobguard.doctor.broker",
+    "jobguard.doctor.schedulers",
+    "jobguard.doctor.schedule_mistakes",
+}
 FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     (
         "jobguard",

@@ -109,6 +109,11 @@ def own_body(task: Task) -> Callable[..., Any]:
     return getattr(task, "_orig_run", task.run)
 
 
+def argument_check(task: Task) -> Callable[..., Any] | None:
+    """Return the empty function with which Celery checks a task's arguments. A class-based task has none."""
+    return getattr(task, "__header__", None) if task.typing else None
+
+
 def set_tracer(task: Any, tracer: Callable[..., Any]) -> None:
     task.__trace__ = tracer
 

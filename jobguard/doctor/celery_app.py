@@ -38,6 +38,7 @@ from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.client import Client
 from jobguard.doctor.broker import broker, explained, messages, remedy, strangers, unserved_queues
 from jobguard.doctor.findings import Finding, failed, passed, run_check, warned
+from jobguard.doctor.schedule_mistakes import schedule_mistakes
 from jobguard.doctor.schedulers import (
     Facts,
     active_schedule,
@@ -144,6 +145,7 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
         yield failed("schedule", str(error), "correct beat_scheduler")
         kept = str(app.conf.beat_scheduler)
     planned = yield from _check_schedule(app, client, store_answers, kept, leader.unsent)
+    yield from schedule_mistakes(app, kept)
     from_broker = broker(app)
     yield from_broker
     broker_answers = from_broker.status != "fail"
