@@ -35,6 +35,7 @@ MODULES = {
     "isolation": "isolation",
     "lock-crowd": "lock_crowd",
     "remote-control": "remote_control",
+    "rejoin": "rejoin",
     "rows": "rows",
     "scale": "scale",
     "schedules": "many_schedules",
