@@ -3,8 +3,8 @@
     make bench ARGS="rejoin --against 233e80d3"
 
 Each build has three nodes. The builds take turns, in alternating order, so a machine that slows down slows
-both. A member has rejoined when it answers a linearizable read, counted from the log line that says that it has
-opened its file. Python's start would only add noise. A failover is measured as in failover.py.
+both. A member has rejoined when it answers a linearizable read, counted from the log line that says that it
+has opened its file. Python's start would only add noise. A failover is measured as in failover.py.
 """
 
 import argparse
