@@ -31,7 +31,6 @@ from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import JobguardError
 from jobguard.etcd.probe import try_to_write
 from jobguard.inputs.masking import kept_text
-from jobguard.observe.reader import Reader
 from jobguard.runs.recovery import PACE
 from jobguard.system.clock import boottime
 
@@ -167,15 +166,14 @@ class Stalls:
             return True
 
     def _has_waiting_runs(self) -> bool:
-        reader = Reader(self._shared.client)
         try:
-            opened, active = reader.read(
-                *(reader.part(of, count_only=True) for of in ("open", "active"))
-            ).counts
+            return bool(opened := self._count("open")) and opened > self._count("active")
         # No run could start now, and the store has an alarm of its own.
         except JobguardError:
             return False
-        return opened > active
+
+    def _count(self, part: str) -> int:
+        return int(self._shared.client.prefix(self._shared.keys.prefix(part), count_only=True).count)
 
     def _lasting_refusal(self) -> str:
         """Return why the pool has claimed no run for a minute, unless the store is at fault."""
