@@ -30,6 +30,7 @@ from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import JobguardError
 from jobguard.etcd.probe import try_to_write
+from jobguard.etcd.txn import prefix_end
 from jobguard.inputs.masking import kept_text
 from jobguard.runs.recovery import PACE
 from jobguard.system.clock import boottime
@@ -173,7 +174,8 @@ class Stalls:
             return False
 
     def _count(self, part: str) -> int:
-        return int(self._shared.client.prefix(self._shared.keys.prefix(part), count_only=True).count)
+        prefix = self._shared.keys.prefix(part)
+        return int(self._shared.client.range(prefix, range_end=prefix_end(prefix), count_only=True).count)
 
     def _lasting_refusal(self) -> str:
         """Return why the pool has claimed no run for a minute, unless the store is at fault."""
