@@ -27,6 +27,11 @@ RENEW = (
     "renew the certificate, and replace its file. If init made it, run on the machine with the folder admin:"
     "\n  jobguard cluster renew --out DIR"
 )
+NEW_CLUSTER = (
+    "after that check, stop the node with the newest data, and run on its host:\n"
+    "  jobguard store recover --force-new-cluster --data-dir DIR"
+)
+"""This step loses data, so alarms leave it out. Their readers are in a hurry."""
 NEW_PASSWORD = (
     "put the current password into JOBGUARD_ENDPOINTS, JOBGUARD_PASSWORD or its file, and restart the beats, "
     "the workers and the web UI"

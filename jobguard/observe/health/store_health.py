@@ -21,7 +21,7 @@ from jobguard.etcd.wire import BackupStatus, KeyValue
 from jobguard.observe.connection_errors import is_expired_certificate
 from jobguard.observe.facts.cluster import COPYING, EMPTY, MEMBER_ANSWER_S, Member, Survey, survey
 from jobguard.observe.health.concern import Concern, digest, system_concern
-from jobguard.observe.problems import KINDS, RENEW, ROLLED_BACK, URGENT, Kind
+from jobguard.observe.problems import KINDS, NEW_CLUSTER, RENEW, ROLLED_BACK, URGENT, Kind
 from jobguard.observe.wording import duration, named
 from jobguard.postgres.facts import DatabaseStatus
 from jobguard.postgres.neighbours import Neighbours
@@ -36,10 +36,6 @@ _MAKE_ROOM = (
     "make room, because nothing is written until then. Delete old history:\n"
     "  jobguard cluster make-room\n"
     "or free the disk, or raise --quota-backend-bytes; the alarm clears by itself"
-)
-_RECOVER = (
-    "after that check, stop the node with the newest data, and run on its host:\n"
-    "  jobguard store recover --force-new-cluster --data-dir DIR"
 )
 _SAVE_THE_MEMORY = (
     'restart nothing, and follow "The data folder is gone" in docs/operations.md. The data is still in the '
@@ -323,7 +319,7 @@ def _advice_on_lost_members(members: Sequence[Member]) -> Iterator[str]:
             "for good, and that they are not just stopped or cut off. Only then follow "
             '"Only one node is left" in docs/operations.md'
         )
-        yield _RECOVER
+        yield NEW_CLUSTER
     elif silent:
         yield f"if its data is lost, first run:\n  jobguard cluster member replace {silent[0]}"
 
@@ -478,8 +474,7 @@ def store_concerns(store: Cluster) -> Iterator[Concern]:
         names = sorted(member.called for member in members)
         no_spare = kind is Kind.TWO_VOTERS or _spare_voters(store.members) == 0
         urgent = no_spare or any(member.clock_error_s for member in store.members)
-        # A command that loses data must not be pasted from an alarm.
-        fix = "\n".join(step for step in store.advice if step != _RECOVER)
+        fix = "\n".join(store.advice)
         yield system_concern(
             kind, names, urgent=urgent, nodes=" and ".join(names), text=store.summary, fix=fix
         )

@@ -7,10 +7,13 @@ from typing import Any
 import pytest
 
 from jobguard import observe
+from jobguard.alarms.changes import Alert
+from jobguard.alarms.message_text import Writer
 from jobguard.doctor.store import check_store
 from jobguard.etcd import wire
 from jobguard.etcd.tls import explained
 from jobguard.observe.facts.cluster import NoStatus
+from tests.harness.sample_records import NOW
 from tests.observe.scene import Scene, kind, scene
 
 __all__ = ["kind", "scene"]
@@ -58,8 +61,10 @@ def test_a_new_cluster_is_advised_only_after_its_check_and_never_in_an_alarm(sce
     _, check, command, *_ = observe.cluster(scene.client).advice
     assert "first check on the hosts of s2, s3 that their data is gone" in check
     assert "--force-new-cluster" in command
-    fix = observe.status(scene.client).attention[0].fix
-    assert (check in fix, "--force-new-cluster" in fix) == (True, False)
+    concern = observe.status(scene.client).attention[0]
+    assert f"{check}\n{command}" in concern.fix
+    alarm = Writer("default", None).message(Alert(concern, [], again=False), {}, NOW).body
+    assert ("first check on the hosts" in alarm, "--force-new-cluster" in alarm) == (True, False)
 
 
 def expired_certificate() -> NoStatus:
