@@ -166,8 +166,7 @@ class Registration:
             self.look_for_newer_code()
             self._identify(owner)
             return True
-        # A deploy that has only replaced a restored one decides nothing.
-        deciding = (deploy.record.restored or deploy.record) if deploy else None
+        deciding = deploy.record.deciding if deploy else None
         handed_over = owner is not None and owner.record.handed_over and owner.record.app == self.project.app
         if deciding is None or handed_over or deciding.admits(self._code):
             over = deciding.over if deciding and deciding.version == self.version else 0
