@@ -294,8 +294,9 @@ def schedule_emptied(site: Site) -> Iterator[None]:
 
 
 def _restart_beats(site: Site) -> None:
+    """Restart one after the other, as a rolling deploy does."""
     for beat in site.beats:
-        beat.restart()
+        beat.restart_until("this beat")
 
 
 @contextmanager

@@ -7,6 +7,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.harness.actors import Actor
+from tests.harness.patience import PATIENCE_S
+from tests.harness.stores import eventually
 
 _CHUNK_BYTES = 1 << 16
 
@@ -26,6 +28,13 @@ class PipedActor(Actor):
 
     def said(self) -> str:
         return self._file.read_text(errors="replace")
+
+    def restart_until(self, words: str) -> None:
+        """Restart the program, and wait until it logs these words."""
+        self.stop()
+        before = self.said().count(words)
+        self.ensure()
+        eventually(lambda: self.said().count(words) > before, PATIENCE_S, f"the start of {self.name}")
 
     @contextmanager
     def log_blocked(self) -> Iterator[None]:

@@ -10,7 +10,6 @@ from tests.drills.record import BY_HAND, PERIOD_S, Entry
 from tests.drills.servers import BrokerKind, node_program
 from tests.drills.site import Site
 from tests.harness import postgres, releases
-from tests.harness.actors import Actor
 from tests.harness.patience import PATIENCE_S
 from tests.harness.stores import eventually
 
@@ -74,17 +73,11 @@ def _roll_out(site: Site, variables: dict[str, str]) -> None:
     for actor in (*site.workers, *site.beats, site.web):
         actor.environment |= variables
     for worker in site.workers:
-        _restart(worker, until=" ready.")
+        worker.restart_until(" ready.")
     for beat in site.beats:
-        _restart(beat, until="beat: Starting")
+        beat.restart_until("beat: Starting")
         time.sleep(_BETWEEN_HOSTS_S)
     site.web.restart()
-
-
-def _restart(actor: Actor, until: str) -> None:
-    before = actor.said().count(until)
-    actor.restart()
-    eventually(lambda: actor.said().count(until) > before, PATIENCE_S, f"the start of {actor.name}")
 
 
 # --- maintenance ----------------------------------------------------------------------------------
