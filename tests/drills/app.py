@@ -104,6 +104,8 @@ def export(seconds: float = math.inf) -> None:
     while time.monotonic() < until:
         time.sleep(_STEP_S)
         _note("successes")
+        if (FOLDER / Switch.LONG_JOB_ENDS).exists():
+            return
 
 
 @app.task(name="statement")

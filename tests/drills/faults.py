@@ -25,6 +25,7 @@ NodeFault = Callable[[Node], Lasting]
 
 _Part = TypeVar("_Part")
 _TWO_HOURS_S = 7200
+_RERUNS = 3
 
 # --- the store ------------------------------------------------------------------------------------
 
@@ -351,6 +352,9 @@ def long_job_kills_worker(site: Site) -> Iterator[None]:
 
     with _repeatedly(kill_each_attempt, every_s=1.0):
         yield
+        eventually(lambda: ended > _RERUNS, PATIENCE_S, "the last rerun")
+    (site.folder / Switch.LONG_JOB_ENDS).touch()
+    eventually(lambda: f"runs again {LONG}" in site.look().text, PATIENCE_S, "the advice to repeat the run")
     site.command("runs", "again", LONG)
 
 

@@ -123,7 +123,7 @@ def _monitors(looks: list[Look]) -> Iterator[str]:
 
 def _repair(record: Record) -> Iterator[str]:
     fault = record.lasting
-    since = fault.repaired if record.due is Due.NIGHTLY else fault.ended - 2 * PERIOD_S
+    since = fault.repaired if record.due in (Due.NIGHTLY, Due.LONG) else fault.ended - 2 * PERIOD_S
     if not _all_succeed(record, since, fault.ended):
         yield "jobs did not resume"
     if not any(at > fault.repaired for at in record.heartbeats):

@@ -24,6 +24,7 @@ class Switch(StrEnum):
 
     EMPTY_SCHEDULE = "empty-schedule"
     TASKS_HANG = "tasks-hang"
+    LONG_JOB_ENDS = "long-job-ends"
     TASKS_DIE = "tasks-die"
     ONE_JOB_FAILS = "one-job-fails"
     SCHEDULER_HANGS = "scheduler-hangs"
