@@ -15,6 +15,12 @@ groups:
       - record: jobguard:nothing_is_sent
         expr: max without (instance, kind, trouble) (jobguard_problems{kind=~"down|no leader|no broker|cannot plan"})
 
+      # An unreadable schedule stops only the runs that your own scheduler sends. It has an alert of its own, too.
+      - record: jobguard:waits_for_scheduler
+        expr: >-
+          max without (instance, state) (jobguard_schedule_trouble{state="not published"})
+          and ignoring (schedule) max without (instance, kind, trouble) (jobguard_problems{kind="unreadable"})
+
       # No web UI answers, as during its restart. After ten minutes, only JobguardSilent is left.
       - record: jobguard:gap
         expr: >-
@@ -89,6 +95,7 @@ groups:
             and ignoring (state) jobguard_schedule_trouble{state=~"not planned|not published|not started"}
           )
           unless ignoring (schedule) jobguard:nothing_is_sent
+          unless jobguard:waits_for_scheduler
           or max without (instance) (max_over_time(jobguard_fire_lag_seconds[15m]))
           and ignoring (alertname) jobguard:kept{alertname="JobguardJobLate"}
         for: 1m

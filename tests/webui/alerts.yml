@@ -275,3 +275,19 @@ tests:
         eval_time: 10m
         exp_samples:
           - { labels: '{alertname="JobguardNeedsAttention"}', value: 1 }
+
+  - name: an unreadable schedule stands for the runs that it holds up, and for no others
+    interval: 1m
+    input_series:
+      - { series: 'jobguard_beat_has_leader{instance="ui1", job="shop"}', values: 1x5 }
+      - { series: 'jobguard_problems{instance="ui1", job="shop", kind="unreadable", trouble="true"}', values: 1x5 }
+      - { series: 'jobguard_fire_lag_seconds{instance="ui1", job="shop", schedule="held"}', values: 600x5 }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="held", state="not published"}', values: 1x5 }
+      - { series: 'jobguard_fire_lag_seconds{instance="ui1", job="shop", schedule="other"}', values: 100x5 }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="other", state="not started"}', values: 1x5 }
+    promql_expr_test:
+      - expr: count by (alertname, schedule) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="JobguardNeedsAttention"}', value: 1 }
+          - { labels: '{alertname="JobguardJobLate", schedule="other"}', value: 1 }

@@ -127,7 +127,7 @@ def test_each_rule_keeps_its_own_alerts_through_a_gap_in_the_metrics() -> None:
 
 
 def test_each_problem_that_fails_status_belongs_to_exactly_one_rule() -> None:
-    rules = RULES.read_text()
+    rules = RULES.read_text().partition("- alert: ")[2]
     states = "|".join(re.findall(r'jobguard_schedule_trouble\{state=~?"(.*?)"', rules)).split("|")
     (all_others,) = re.findall(r'jobguard_problems\{\s*trouble="true",(.*?)\}', rules, re.DOTALL)
     left_out = "|".join(re.findall(r'kind!~"(.*?)"', all_others)).split("|")
