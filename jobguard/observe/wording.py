@@ -199,9 +199,9 @@ def why_ended(done: Done, zone: str = "UTC") -> str:
         case Verdict.MISSED:
             return _why_missed(done)
         case Verdict.LATE:
-            return (
-                f"Not started{_because(done, 'no worker started it in time')}.{_about_deadline(done, zone)}"
-            )
+            # The reason may end with the broker's own sentence.
+            because = _because(done, "no worker started it in time").removesuffix(".")
+            return f"Not started{because}.{_about_deadline(done, zone)}"
         case Verdict.EXPIRED:
             return f"Not started{_because(done, 'its message expired or was revoked')}."
         case Verdict.LOST:

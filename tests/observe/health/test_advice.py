@@ -8,6 +8,7 @@ from jobguard.alarms.message_text import Writer
 from jobguard.errors import Unavailable
 from jobguard.observe.health.attention import job_concerns
 from jobguard.observe.problems import Kind
+from jobguard.observe.wording import why_ended
 from jobguard.operate.error_codes import kind_of
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
@@ -84,3 +85,7 @@ def test_a_store_that_refuses_this_host_is_not_to_be_started(error: str, cause: 
     assert cause in advice
     printed = kind_of(Unavailable(error))
     assert (cause in printed.title, "running" in printed.next_step, printed.exit_code) == (True, False, 6)
+
+
+def test_a_reason_that_ends_with_the_brokers_sentence_gets_one_full_stop() -> None:
+    assert why_ended(run(1, Verdict.LATE, reason="sending failed: user is disabled.")).count(".") == 1
