@@ -25,6 +25,9 @@ from jobguard.observe.health.concern import Concern
 from jobguard.observe.problems import Kind
 from jobguard.runs.records.alarm import Alarm
 
+# When these end, the runs that have piled up get time to start.
+_HOLD_UP_ALL_RUNS = (Kind.NO_BROKER, Kind.UNREADABLE)
+
 
 class Causes:
     """The rounds of one sender. `cases` has what the last round has decided about each cause, and why."""
@@ -52,7 +55,7 @@ class Causes:
         ended = endings(opened, alarming, jobs, unended, settled=settled)
         closed = {cause for change in ended for cause in change.close}
         staying = {alarm.cause: alarm for alarm in opened if alarm.cause not in closed}
-        if any(alarm.kind == Kind.NO_BROKER for alarm in opened if alarm.cause in closed):
+        if any(alarm.kind in _HOLD_UP_ALL_RUNS for alarm in opened if alarm.cause in closed):
             self._memory = dataclasses.replace(self._memory, broker_back_at=now)
 
         facts = AlarmFacts(

@@ -3,6 +3,7 @@
 from datetime import timedelta
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from jobguard.alarms.cases import Quiet, Send
@@ -124,8 +125,9 @@ def test_workers_get_a_minute_to_restart() -> None:
     ]
 
 
-def test_workers_get_a_minute_to_reconnect_when_the_broker_is_back() -> None:
-    person = alarmed(well("a", 0), system("broker", "no broker"))
+@pytest.mark.parametrize("outage", ["no broker", "unreadable"])
+def test_late_jobs_get_a_minute_when_the_broker_or_the_scheduler_is_back(outage: str) -> None:
+    person = alarmed(well("a", 0), system("broker", outage))
     jobs = bad("a", cause="dropped", state="late"), bad("b")
     assert [outcomes(person, second, *jobs) for second in (300, 355, 360, 365)] == [
         [Quiet.WORKERS_RESTART, Quiet.GATHERING],
