@@ -109,7 +109,7 @@ def own_body(task: Task) -> Callable[..., Any]:
     return getattr(task, "_orig_run", task.run)
 
 
-def argument_check(task: Task) -> Callable[..., Any] | None:
+def argument_check(task: Any) -> Callable[..., Any] | None:
     """Return the empty function with which Celery checks a task's arguments. A class-based task has none."""
     return getattr(task, "__header__", None) if task.typing else None
 
