@@ -55,9 +55,11 @@ logger = get_logger("jobguard.beat")
 
 _WORKER_LOOKS_S = 0.5
 """After this time, a worker that was asked has read its store again."""
-_BROKER_TIMEOUT_S = 30.0
-"""How long to wait for a reply. A beat may lead without a broker, but must not take a distant one for none.
-A question to a silent broker fails sooner, unless the app has long timeouts."""
+_BROKER_TIMEOUT_S = 10.0
+"""How long to wait for a distant or silent broker. A beat may lead without one, and then soon asks again."""
+_TAKEOVER_TIMEOUT_S = 60.0
+"""The same, if the namespace may be another environment's. To resign would then be too late, because a leader
+makes the namespace its own. A question to a silent broker fails sooner, unless the app has long timeouts."""
 _HEAD_START = timedelta(seconds=3)
 """How old a store's identity must be before its beat ignores another store that has none. An identity that is
 written there afterwards is then the younger one, even if the clocks of the two stores differ a little."""
@@ -325,14 +327,15 @@ class NamespaceOwner:
         if owner and (objection := self._of_another_project(client, owner)):
             return objection
         # Two environments that start together both enter the election. The standby finds that out only now.
-        if not ask_workers and (owner is None or not self._workers_elsewhere(client, owner)[0]):
+        may_be_foreign = owner is not None and bool(self._workers_elsewhere(client, owner)[0])
+        if not ask_workers and not may_be_foreign:
             return ""
         if former := former_namespace(client, self._settings.namespace):
             return (
                 f"the project's data is in the namespace {former!r}, with the quotes, spaces or comment of "
                 "JOBGUARD_NAMESPACE: restart the beats and workers that started while the store was down"
             )
-        answering = self._ask("ping")
+        answering = self._ask("ping", wait_s=_TAKEOVER_TIMEOUT_S if may_be_foreign else _BROKER_TIMEOUT_S)
         self._met_new_store = False
         self._unsure = not answering or owner is None or client.store_time() - owner.since < _NEW_STORE
         if answering is None:
@@ -478,7 +481,12 @@ class NamespaceOwner:
         return {route_of(self._app, job.task, job.options).queue for job in jobs}
 
     def _ask(
-        self, command: str, nodes: Sequence[str] | None = None, **arguments: Any
+        self,
+        command: str,
+        nodes: Sequence[str] | None = None,
+        *,
+        wait_s: float = _BROKER_TIMEOUT_S,
+        **arguments: Any,
     ) -> dict[str, Any] | None:
         """Return workers' answers to a remote control command, by node name; None if the broker is silent."""
 
@@ -492,4 +500,4 @@ class NamespaceOwner:
         if self._asking.is_open():
             return None
         self._asking.ask(asking)
-        return self._asking.take(_BROKER_TIMEOUT_S)
+        return self._asking.take(wait_s)

@@ -528,7 +528,7 @@ def test_a_reply_through_a_distant_broker_keeps_another_environment_out(
     wait = Probe.wait
 
     def wait_in_no_time(probe: Probe[Any], timeout_s: float) -> None:
-        if timeout_s >= 10:
+        if timeout_s >= 30:
             has_waited_enough.set()
             wait(probe, timeout_s)
 
