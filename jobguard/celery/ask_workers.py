@@ -17,6 +17,7 @@ from celery.exceptions import QueueNotFound
 from kombu.exceptions import ContentDisallowed, OperationalError
 
 from jobguard.celery.ask_broker import connection_error
+from jobguard.celery.broker_link import BrokerBlocked
 from jobguard.celery.control_links import broadcast
 from jobguard.inputs.masking import error_text
 
@@ -145,7 +146,8 @@ def why_no_remote_control(app: Celery, failure: Exception | None = None) -> str:
             f"a worker answers in a form that this app refuses ({failure}; if it is another project's, set "
             "control_exchange to another name in one of the two projects)"
         )
-    if failure is None or was_cut or was_nacked or connection_error(app):
+    was_outage = was_cut or was_nacked or isinstance(failure, BrokerBlocked)
+    if failure is None or was_outage or connection_error(app):
         return ""
     return f"the broker refuses it ({error_text(failure)})"
 

@@ -120,6 +120,10 @@ class BrokerLink:
 
     def distrust(self) -> None:
         """Let the next `open` make a new connection, because a request has got no answer."""
+        if self._is_amqp and self.connection.connected:
+            # An error only confirms the distrust.
+            with suppress(Exception):
+                self._read_notices()
         # Keep a blocked connection, because RabbitMQ says on it when the alarm is over.
         if not self._is_blocked:
             self.drop()
@@ -185,12 +189,15 @@ class BrokerLink:
         self._tested_at = time.monotonic()
         return True
 
-    def _test_amqp(self) -> None:
-        connection = self.connection
-        # Read the notices of an alarm's beginning and end, and confirmations that came too late.
+    def _read_notices(self) -> None:
+        """Read the notices of an alarm's beginning and end, and confirmations that came too late."""
         with suppress(TimeoutError):
             while True:
-                connection.drain_events(timeout=0)
+                self.connection.drain_events(timeout=0)
+
+    def _test_amqp(self) -> None:
+        connection = self.connection
+        self._read_notices()
         if not self._is_blocked:
             connection.channel().close()
             return

@@ -108,7 +108,8 @@ def _idle_links(app: Celery) -> deque[ControlLink]:
     new: deque[ControlLink] = deque()
     idle = by_app.setdefault(app, new)
     if idle is new:
-        weakref.finalize(app, _drop_all, idle, os.getpid())
+        # A process that ends must not wait for a frozen broker.
+        weakref.finalize(app, _drop_all, idle, os.getpid()).atexit = False
     return idle
 
 

@@ -15,10 +15,10 @@ from kombu.exceptions import OperationalError
 
 from jobguard.celery import broker_link, broker_nodes
 from jobguard.celery.ask_broker import connection_error, queue_lengths
-from jobguard.celery.ask_workers import ask
+from jobguard.celery.ask_workers import ask, why_no_remote_control
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send.sending import Sent
-from jobguard.celery.broker_link import BrokerLink
+from jobguard.celery.broker_link import BrokerBlocked, BrokerLink
 from jobguard.doctor.broker import broker, messages
 from tests.celery.beat.messages import NOWHERE, record
 from tests.celery.stage import publish
@@ -170,7 +170,30 @@ def test_a_silent_connection_is_kept_only_while_rabbitmq_blocks_it(app: Celery) 
         drop.assert_called_once()
 
 
+def test_a_notice_of_an_alarm_is_read_before_a_connection_is_given_up(app: Celery) -> None:
+    """Without confirmations, the blocked connection may hold messages that count as sent."""
+    app.conf.broker_url = f"pyamqp://{REFUSING}//"
+    link = BrokerLink(app)
+
+    def read_notice(**_: object) -> None:
+        link.connection.transport_options["on_blocked"]("low on memory")
+        raise TimeoutError
+
+    with (
+        patch.object(Connection, "connected", new=True),
+        patch.object(link.connection, "drain_events", read_notice),
+        patch.object(link.connection, "collect") as drop,
+    ):
+        link.distrust()
+    drop.assert_not_called()
+
+
 # --- questions ---
+
+
+def test_an_alarm_of_rabbitmq_is_no_refusal_of_remote_control(app: Celery, redis_url: str) -> None:
+    app.conf.broker_url = redis_url
+    assert why_no_remote_control(app, BrokerBlocked()) == ""
 
 
 @pytest.mark.slow

@@ -76,7 +76,7 @@ class Scheduler(compat.ConnectsByLink, celery.beat.Scheduler):  # type: ignore[m
 
     @cached_property
     def producers(self) -> Producers:
-        return Producers(self.app, on_message=self._loop.show_progress)
+        return Producers(self.app, self._loop.show_progress)
 
     @cached_property
     def producer(self) -> Any:

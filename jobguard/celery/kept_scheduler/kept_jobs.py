@@ -52,7 +52,7 @@ class KeptJobs(JobSource):
         self.reading = Reading()
         self._counter = main.counter
         # Only the main thread uses these, for the messages that the scheduler sends itself.
-        self._producers = Producers(main.source.app, on_message=main.note_progress)
+        self._producers = Producers(main.source.app, main.note_progress)
         # The messages that the scheduler has not sent in time, by run, attempt and retry.
         self._slow: dict[tuple[Occurrence, int, int], tuple[Open, Future[_Answer]]] = {}
 

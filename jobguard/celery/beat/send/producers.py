@@ -30,13 +30,14 @@ _IDLE_S = 1.0
 class Producers:
     """Makes the producers that a scheduler gets. Only one thread may use them.
 
-    `link` is for claimed messages. `on_message` is called after each of the others, which may be many.
+    `link` is for claimed messages. `show_progress` is called between the waits for the others, so
+    that the beat is not taken for hanging.
     """
 
-    def __init__(self, app: Celery, on_message: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, app: Celery, show_progress: Callable[[], None] = lambda: None) -> None:
         self.link = BrokerLink(app)
         self._app = app
-        self._on_message = on_message
+        self._show_progress = show_progress
         self._used_at = -math.inf
         self._patience_s = PATIENCE_S
         self.gave_up_with: Exception | None = None
@@ -64,10 +65,7 @@ class Producers:
                 # If a project's own scheduler sends a run, further messages may follow this one.
                 if isinstance(error, BrokerBlocked) or not (header and header.get("own_call")):
                     raise
-        try:
-            return self._publish_patiently(body, *args, **how)
-        finally:
-            self._on_message()
+        return self._publish_patiently(body, *args, **how)
 
     def _publish_patiently(self, body: Any, *args: Any, **how: Any) -> Any:
         if self.gave_up_with:
@@ -81,9 +79,11 @@ class Producers:
         is_retry = False
         while True:
             producer = self._patient_producer(until)
+            self._show_progress()
             try:
                 answer = producer.publish(body, *args, **how)
             except retried as error:
+                self._show_progress()
                 pause_s = next(pauses, None)
                 self._patience_s = until - time.monotonic() - (pause_s or 0.0)
                 # After a long wait, another node may take the message at once. So one retry is always left.
@@ -103,6 +103,7 @@ class Producers:
         if time.monotonic() - self._used_at > _IDLE_S:
             link.distrust()
         while True:
+            self._show_progress()
             try:
                 if not link.connection.connected:
                     # The other link finds out sooner that a node is silent.

@@ -5,6 +5,7 @@ import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
+from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,6 +22,7 @@ from jobguard.celery.broker_link import BROKER_ANSWER_S
 from jobguard.celery.kept_scheduler.kept_jobs import _send
 from jobguard.observe.problems import Kind
 from jobguard.runs.records.header import header
+from jobguard.system.beat_pulse import STALLED_S
 from tests.celery.beat.messages import NOWHERE, PerTenant, record
 from tests.celery.stage import START, Stage, finish, job, publish, status_of
 from tests.harness.clocks import VirtualTime
@@ -128,6 +130,17 @@ def test_a_run_waits_for_a_silent_broker_only_once(app: Celery, send: Send, brok
     broker.failures = {}
     assert send(2)
     assert broker.queued == ["north", *TENANTS]
+
+
+def test_the_beat_shows_progress_between_its_waits_for_the_broker(app: Celery, broker: Broker) -> None:
+    """Otherwise it would resign, and its successor would send the messages again."""
+    broker.failures = {"south": float("inf")}
+    broker.stalls = True
+    scheduler = PerTenant(app)
+    shown_at = [broker.clock.monotonic()]
+    scheduler.producers = Producers(app, lambda: shown_at.append(broker.clock.monotonic()))
+    publish(scheduler, record())
+    assert max(later - earlier for earlier, later in pairwise(shown_at)) < STALLED_S
 
 
 def failures(stage: Stage) -> list[Any]:
