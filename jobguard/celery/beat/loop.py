@@ -95,6 +95,7 @@ class Loop:
         )
         # This maps the source's `loaded_at`, by this host's clock, to that moment by the store's clock.
         self._registered: dict[float, datetime] = {}
+        self._made_way: dict[tuple[str, int], datetime] = {}
         # These say how the last ticks went.
         self._contact = StoreContact(self._lasting.outage)
         self._tick_error = ""
@@ -299,6 +300,7 @@ class Loop:
             project=self._owner.project,
             source=self.source.name,
             elected=datetime.now(UTC),
+            made_way=self._made_way,
         )
         self.term = Term(self._lasting, registration, CutOffWorkers(self._app, store, self._promises.quiet_s))
         return self.term

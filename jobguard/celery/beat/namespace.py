@@ -16,7 +16,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -67,6 +67,8 @@ _NEW_STORE = timedelta(minutes=1)
 """For this long after a store's first use, the workers of another store may be starting too."""
 _STANDBYS_JOIN = timedelta(seconds=10)
 """After a restore, all running beats are in the election again within this time of the first."""
+_MAKES_WAY_AGAIN = timedelta(minutes=10)
+"""A beat with newer code may be unable to work, and hand the lead back. It then waits this long."""
 _BACKUP_TTLS = 3
 """The workers that a backup lists are gone after one TTL, but their environment may have set a longer one."""
 
@@ -141,6 +143,8 @@ class Registration:
     project: Project = NAMELESS
     source: str = CODE
     elected: datetime = LONG_AGO
+    # This says when this beat last made way for each standby, by its host and pid. It outlasts the term.
+    made_way: dict[tuple[str, int], datetime] = field(default_factory=dict)
     # These are the store's records as of the last `register`. `owner` is None if only versions that write no
     # identity have led there.
     deploy: Seen[Deploy] | None = None
@@ -191,8 +195,11 @@ class Registration:
             self._make_way_if_outranked(self.deploy.record.restored)
 
     def _make_way_if_outranked(self, restored: Deploy) -> None:
+        now = self.store.clock()
         for beat in candidates(self.store.client, self.store.keys):
-            if beat.code and outranks(beat.code, self._code, restored):
+            has_had_its_turn = now - self.made_way.get((beat.host, beat.pid), LONG_AGO) < _MAKES_WAY_AGAIN
+            if beat.code and not has_had_its_turn and outranks(beat.code, self._code, restored):
+                self.made_way[beat.host, beat.pid] = now
                 logger.warning(
                     "jobguard: the store was restored, and the schedule of %s pid %d (version %d) goes "
                     "before this beat's (version %d), so this beat resigns",

@@ -106,6 +106,18 @@ def test_the_wrong_beat_makes_way_for_one_that_starts_later(
     assert planned_by_first_to_stay(stage, *beats) == {name_of(right)}
 
 
+def test_a_beat_does_not_keep_resigning_for_newer_code_that_hands_the_lead_back(stage: Stage) -> None:
+    back_up(stage, code(100))
+    registration = stage.term(version=7).definitions.registration
+    stage.stand_by(code(8))
+    with pytest.raises(LeadershipEnded):
+        registration.look_for_newer_code()
+    registration.look_for_newer_code()
+    stage.now += timedelta(minutes=10)
+    with pytest.raises(LeadershipEnded):
+        registration.look_for_newer_code()
+
+
 def test_a_withdrawn_version_is_blocked_again_once_the_installed_one_has_led(stage: Stage) -> None:
     back_up(stage, code(41), withdrawn=42)
     lead(stage, code(42))
