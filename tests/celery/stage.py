@@ -11,7 +11,7 @@ import msgspec
 from celery import Celery
 
 from jobguard import observe
-from jobguard.celery.beat.candidates import Candidate
+from jobguard.celery.beat.candidates import BeatCandidate
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.namespace import NAMELESS, Project, Registration
 from jobguard.celery.beat.plan.offline import OfflineSender
@@ -135,7 +135,7 @@ class Stage:
 
     def stand_by(self, code: Deploy | None, host: str = "app2", pid: int = 7) -> None:
         key = self.keys.key("elections", "beat", str(next(self.terms)), "nonce")
-        self.client.put(key, msgspec.json.encode(Candidate(host=host, pid=pid, code=code)))
+        self.client.put(key, msgspec.json.encode(BeatCandidate(host=host, pid=pid, code=code)))
 
     def lead(self, source: JobSource) -> Callable[[], None]:
         """A beat with this source wins the election. Return its tick, which has no threads."""

@@ -10,7 +10,7 @@ from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.schedule import Deploy
 
 
-class Candidate(Contender, frozen=True, kw_only=True):
+class BeatCandidate(Contender, frozen=True, kw_only=True):
     """A beat in the election. `code` is the deploy that it would register. Builds up to 1.2.0 omit it."""
 
     code: Deploy | None = None
@@ -27,9 +27,9 @@ class Candidacy(Election):
     code: Deploy | None = None
 
     def _contender(self, value: str) -> Contender:
-        return Candidate(**asdict(super()._contender(value)), code=self.code)
+        return BeatCandidate(**asdict(super()._contender(value)), code=self.code)
 
 
-def candidates(client: Client, keys: Keys) -> list[Candidate]:
+def candidates(client: Client, keys: Keys) -> list[BeatCandidate]:
     """Return the leader and the standbys."""
-    return list(readable(client.prefix(keys.prefix("elections", "beat")).kvs, Candidate))
+    return list(readable(client.prefix(keys.prefix("elections", "beat")).kvs, BeatCandidate))

@@ -159,9 +159,7 @@ def _send(source: AnyScheduler, producers: Producers, report: FurtherMessages, m
         return SendResult(Sent.NO, stored_error(error))
     producers.begin_run()
     seen = _apply_entry(source, entry, producers.make(), message)
-    # To send the run again would double each message that has left, or that a stalled broker may still read.
-    is_partly_out = seen.has_left or seen.further_left or producers.gave_up_with
-    if seen.task_id and seen.further and is_partly_out:
+    if _is_partly_out(seen, producers):
         report.note(record.occurrence, job, _sent_messages(seen, seen.error or producers.gave_up_with))
         seen = seen._replace(has_left=True)
     if seen.has_left:
@@ -172,6 +170,13 @@ def _send(source: AnyScheduler, producers: Producers, report: FurtherMessages, m
         return SendResult(Sent.UNCLAIMABLE, f"{sent}, so the message has no jobguard header")
     why = f"{source.name} sent no message; it skipped the run, or started it another way"
     return seen if seen.error or seen.locked_by else SendResult(Sent.UNCLAIMABLE, why)
+
+
+def _is_partly_out(seen: Departure, producers: Producers) -> bool:
+    """Whether a run has several messages, and sending it again could double one of them."""
+    # A stalled broker may still read the message for which the beat gave up waiting.
+    may_be_out = seen.has_left or seen.further_left or producers.gave_up_with
+    return bool(seen.task_id and seen.further and may_be_out)
 
 
 def _sent_messages(seen: Departure, error: Exception | None) -> SentMessages:

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from jobguard.celery.beat.candidates import Candidate
+from jobguard.celery.beat.candidates import BeatCandidate
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.report.clash import LeasedRecord
 from jobguard.celery.beat.report.own_entries import OwnEntriesReport
@@ -69,7 +69,7 @@ def after_green(
     green: list[ScheduledJob],
     version: int = 0,
     *,
-    standby: Candidate | None = None,
+    standby: BeatCandidate | None = None,
 ) -> list[Concern]:
     """Let green's beat lead, and then blue's, which started earlier. Return the problems ten minutes on."""
     stage.term(*green)
@@ -102,13 +102,13 @@ def test_a_withdrawn_schedule_names_the_beat_to_restart(stage: Stage, own: Clien
 @pytest.mark.parametrize(
     "standby",
     [
-        Candidate(host="green", pid=7),
-        Candidate(host="green", pid=8, code=Deploy(version=42, registered=START)),
+        BeatCandidate(host="green", pid=7),
+        BeatCandidate(host="green", pid=8, code=Deploy(version=42, registered=START)),
     ],
     ids=["of an earlier release", "restarted"],
 )
 def test_an_old_leader_may_plan_the_new_schedule_during_a_deploy(
-    stage: Stage, own: Client, standby: Candidate
+    stage: Stage, own: Client, standby: BeatCandidate
 ) -> None:
     assert after_green(stage, own, GREEN, 42, standby=standby) == []
 
@@ -117,7 +117,7 @@ def test_an_old_leader_may_plan_the_new_schedule_during_a_deploy(
 def test_a_beat_that_inherits_a_name_hides_no_withdrawn_schedule(
     stage: Stage, own: Client, version: int
 ) -> None:
-    heir = Candidate(host="green", pid=7, code=Deploy(registered=START))
+    heir = BeatCandidate(host="green", pid=7, code=Deploy(registered=START))
     (problem,) = after_green(stage, own, GREEN, version, standby=heir)
     assert problem.kind is Kind.DIFFERENT_SCHEDULES
 
