@@ -69,7 +69,7 @@ def effect_on_successor(lock: observe.Lock) -> str:
     if lock.limit > 1 or lock.liveness == "waiting":
         return ""
     return (
-        "If this holder has called fence in a transaction that is still open, the next holder waits until it "
+        "If the process has called fence in a transaction that is still open, its successor waits until that "
         'ends. On PostgreSQL, look for the state "idle in transaction" in pg_stat_activity.'
     )
 
