@@ -105,8 +105,9 @@ def test_no_other_module_uses_a_private_name_of_celery() -> None:
     of_settings = {"_state", "_tls", "_preconf", "_config_source", "_wrapped"}
     assert found.pop("locking/late_settings.py") == of_settings
     assert found.pop("django/rights.py") == {"_registry"}  # of Django's admin site
-    # That one is django-celery-beat's. `test_a_bad_row_is_named_and_affects_no_other` checks it.
-    assert found.pop("celery/kept_scheduler/django_rows.py") == {"_disable"}
+    # `_disable` is django-celery-beat's, and `test_a_bad_row_is_named_and_affects_no_other` checks it.
+    # `_base_manager` is part of Django's documented API.
+    assert found.pop("celery/kept_scheduler/django_rows.py") == {"_base_manager", "_disable"}
     # This name is psycopg's. The tests in test_stopping.py fail if it disappears.
     assert found.pop("celery/task/stopping.py") == {"_INTERRUPTED"}
     assert {module: names for module, names in found.items() if names} == {}
