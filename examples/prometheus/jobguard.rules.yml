@@ -75,7 +75,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.schedule }} takes far longer than usual"
-          description: "jobguard status says where it runs, and how to release it."
+          description: "jobguard status says where it runs, and how to stop it."
 
       - alert: JobguardJobStuck
         expr: >-
@@ -104,11 +104,23 @@ groups:
           summary: "{{ $labels.schedule }} is {{ $value | humanizeDuration }} late"
           description: "jobguard status says whether a beat, the broker or a worker is in the way."
 
-      # These runs were given up: missed, late, expired, unclaimed or unrecorded.
+      # The run was dropped at its deadline. A dead worker drops the runs of frequent jobs while those of other jobs
+      # still wait. So this rule has the same name as the one above, and Alertmanager groups their alerts.
+      - alert: JobguardJobLate
+        expr: >-
+          max without (instance) (jobguard_schedule_trouble{state="late"}) == 1
+          unless ignoring (schedule, state) jobguard:nothing_is_sent
+          or max without (alertname) (jobguard:kept{alertname="JobguardJobLate", state="late"})
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.schedule }}: its last run was dropped, because it did not start in time"
+          description: "jobguard status says why, and how to start it again."
+
+      # These runs were given up for another reason.
       - alert: JobguardJobDidNotRun
         expr: >-
           max without (instance)
-          (jobguard_schedule_trouble{state=~"missed|late|expired|unclaimed|unrecorded"}) == 1
+          (jobguard_schedule_trouble{state=~"missed|expired|unclaimed|unrecorded"}) == 1
           unless ignoring (schedule, state) jobguard:nothing_is_sent
           or max without (alertname) (jobguard:kept{alertname="JobguardJobDidNotRun"})
         labels: { severity: warning }

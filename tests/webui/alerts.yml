@@ -89,7 +89,7 @@ tests:
           - exp_labels: { severity: critical, schedule: export, state: hanging }
             exp_annotations:
               summary: export takes far longer than usual
-              description: jobguard status says where it runs, and how to release it.
+              description: jobguard status says where it runs, and how to stop it.
       - eval_time: 5m
         alertname: JobguardJobDidNotRun
         exp_alerts:
@@ -112,6 +112,24 @@ tests:
             exp_annotations:
               summary: sync is 6m 0s late
               description: jobguard status says whether a beat, the broker or a worker is in the way.
+
+  - name: a dead worker fires alerts of one name, which a restart of the web UI does not resolve
+    interval: 1m
+    input_series:
+      - { series: 'jobguard_beat_has_leader{instance="ui1", job="shop"}', values: 1x5 stale _ 1x9 }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="sync", state="late"}', values: 1x5 stale _ 1x1 stale }
+      - { series: 'jobguard_fire_lag_seconds{instance="ui1", job="shop", schedule="digest"}', values: 600x5 stale _ 600x1 0x9 }
+    promql_expr_test:
+      - expr: count by (alertname, schedule, severity) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: &both
+          - { labels: '{alertname="JobguardJobLate", schedule="sync", severity="warning"}', value: 1 }
+          - { labels: '{alertname="JobguardJobLate", schedule="digest", severity="critical"}', value: 1 }
+      - expr: count by (alertname, schedule, severity) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: *both
+      - expr: count by (alertname, schedule, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
 
   - name: a pause is forgotten
     interval: 1m

@@ -119,21 +119,32 @@ def test_without_the_store_there_are_no_numbers() -> None:
 def test_each_rule_keeps_its_own_alerts_through_a_gap_in_the_metrics() -> None:
     """alerts.yml plays such gaps with Prometheus itself."""
     _, *rules = RULES.read_text().split("\n      - alert: ")
-    kept = {rule.split()[0]: re.findall(r'jobguard:kept\{alertname="(\w+)"', rule) for rule in rules}
-    assert kept.pop("JobguardSilent") == []
-    assert kept == {name: [name] for name in kept}
+    kept = [(rule.split()[0], re.findall(r'jobguard:kept\{alertname="(\w+)"', rule)) for rule in rules]
+    assert [rule for rule, names in kept if names != [rule]] == ["JobguardSilent"]
     # Prometheus before 2.42 would refuse the file.
     assert "keep_firing_for:" not in RULES.read_text()
 
 
 def test_each_problem_that_fails_status_belongs_to_exactly_one_rule() -> None:
     rules = RULES.read_text().partition("- alert: ")[2]
-    states = "|".join(re.findall(r'jobguard_schedule_trouble\{state=~?"(.*?)"', rules)).split("|")
+    states = states_in(rules)
     (all_others,) = re.findall(r'jobguard_problems\{\s*trouble="true",(.*?)\}', rules, re.DOTALL)
     left_out = "|".join(re.findall(r'kind!~"(.*?)"', all_others)).split("|")
     of_jobs = [kind for kind in Kind if kind.row.part is JOB and kind.row.level is not ADVICE]
     with_own_rule = [kind for kind in of_jobs for state in states if state == kind.state]
     assert sorted(left_out) == sorted([Kind.NO_LEADER, *with_own_rule])
+
+
+def test_waiting_and_dropped_runs_fire_alerts_of_one_name() -> None:
+    """A dead worker causes both, and Alertmanager would send a message for each name."""
+    _, *rules = RULES.read_text().split("\n      - alert: ")
+    states = {kind.state for kind in Kind if kind.row.event == "late"}
+    names = {rule.split()[0] for rule in rules for state in states if state in states_in(rule)}
+    assert names == {"JobguardJobLate"}
+
+
+def states_in(rules: str) -> list[str]:
+    return "|".join(re.findall(r'jobguard_schedule_trouble\{state=~?"(.*?)"', rules)).split("|")
 
 
 # --- with Prometheus itself ---------------------------------------------------------------------
