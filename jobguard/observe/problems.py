@@ -651,7 +651,7 @@ class Kind(StrEnum):
         "lost writes", STORE, URGENT, "The database may have lost its last writes",
         text="Since {at:%Y-%m-%d %H:%M} UTC it is cluster {cluster} instead of {former}, as after a failover "
         "to a standby that lagged, a restore or a copy. Runs that are in doubt end as missed, locks are "
-        "lost, the last changes to schedules and pauses may be undone, and fencing rejects the new tokens.",
+        "lost, the last changes to schedules and pauses may be gone, and fencing rejects the new tokens.",
         fix="check your schedules and pauses, call `move` on each fencing guard, and run:\n"
         '  jobguard acknowledge "lost writes"\na synchronous standby loses nothing',
         check="data",
@@ -677,7 +677,7 @@ ROLLED_BACK = replace(
     headline="The store has lost its last writes",
     text="On {at:%Y-%m-%d %H:%M} UTC it was found at revision {found}, after it had reached {seen}, as when "
     "a volume returns to a snapshot. Runs may repeat, fencing tokens have fallen, and the last changes to "
-    "schedules, pauses and config values are undone.",
+    "schedules, pauses and config values are gone.",
     fix="{fix}",
 )
 """The sentences of `lost writes` for our own store and for etcd, which do not become a new cluster alone."""
