@@ -62,7 +62,7 @@ def fill(environment: dict[str, str]) -> None:
 
 def page_commands(scheduler: str) -> list[str]:
     """Return the commands with which docs/celery.md moves a project."""
-    page = (ROOT / "docs/celery.md").read_text().partition("### I want to leave redbeat")[2]
+    page = (ROOT / "docs/celery.md").read_text().partition("### Migrate from redbeat")[2]
     block = page.partition("```console\n")[2].partition("```")[0]
     lines = [line.removeprefix("$ ").partition("  #")[0].rstrip() for line in block.splitlines()]
     return [line.replace("django-celery-beat", scheduler) for line in lines]

@@ -75,7 +75,7 @@ def test_the_guide_and_the_recipes_on_our_own_store(server: Server) -> None:
 
     switch_off_and_on_again(server)
     server.recipe(DAY_TWO, "Switch off")
-    server.recipe(DAY_TWO, "Remove jobguard")
+    server.recipe(DAY_TWO, "Uninstall jobguard")
     server.recipe(OWN_STORE, "Remove the store")
     assert_removed(server)
 
@@ -113,7 +113,7 @@ def test_the_guide_and_the_recipes_on_postgresql(server: Server) -> None:
 
     switch_off_and_on_again(server)
     server.recipe(DAY_TWO, "Switch off")
-    server.recipe(DAY_TWO, "Remove jobguard")
+    server.recipe(DAY_TWO, "Uninstall jobguard")
     server.recipe(POSTGRESQL, "Remove the store")
     assert "jobguard" not in server.run(r"sudo -u postgres psql shop -c '\dn'")
     assert_removed(server)
@@ -122,7 +122,7 @@ def test_the_guide_and_the_recipes_on_postgresql(server: Server) -> None:
 def test_a_move_from_postgresql_to_our_own_store_and_back(server: Server) -> None:
     go_to_production(server, postgresql=True)
     server.run("jobguard schedules pause report --reason 'kept by both stores'")
-    move(server, POSTGRESQL, "Move to jobguard's own store", "jobguard-store.service")
+    move(server, POSTGRESQL, "Move to the built-in store", "jobguard-store.service")
     move(server, OWN_STORE, "Move to PostgreSQL", "postgresql.service")
     server.run("! systemctl is-active jobguard-store")
 
@@ -141,7 +141,7 @@ def go_to_production(server: Server, *, postgresql: bool = False) -> None:
         production = production.replace("After=jobguard-store", "After=postgresql")
         server.recipe("django.md", "With PostgreSQL")
     else:
-        server.recipe("django.md", "With jobguard's own store")
+        server.recipe("django.md", "With the built-in store")
         server.run("mv /etc/jobguard/admin /root")  # where the recipes have it copied to
     server.append("/etc/jobguard/app/settings.toml", server.filled_in(*blocks(production, "toml")))
     server.append("/root/override", server.filled_in(*blocks(production, "ini")))

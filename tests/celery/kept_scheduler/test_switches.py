@@ -41,7 +41,7 @@ class Team:
         self.scheduler = scheduler
 
     def with_a_beat(self) -> None:
-        """celery.md, "I switch a running system over", and day-two.md, "Switch off and on again"."""
+        """celery.md, "Roll jobguard out to a running system"; day-two.md, "Switch off and on again"."""
         worker = self.shop.worker(**OFF)
         beat = self.shop.beat(**OFF)
         self.see_a_plain_run(beat)
@@ -65,7 +65,7 @@ class Team:
         self.stop(beat, worker)
 
     def with_b(self) -> None:
-        """celery.md, "My workers have -B"."""
+        """celery.md, "Workers with an embedded beat"."""
         workers = self.start_plain_workers()
         self.stop(*self.switch_on_with_b(*workers))
         self.delete_schedule_files()

@@ -11,7 +11,7 @@ class Excuse(Enum):
     ONE_WAITS = "only one run may wait"
     ALLOWED = 'With `"overlap": "allow"`, every run starts on time.'
     PAUSED = "A run that is due during the pause is *skipped*"
-    HELD = "Afterwards, each job catches up by its"
+    HELD = "Afterwards, each job catches up according to its"
     NO_BEAT = "No beat was leading when the run was due"
     NO_STORE = "No scheduled run starts until the store is back."
     NO_WORKER = "By default, a run may wait for one *period*"
