@@ -32,7 +32,7 @@ _BY_PURPOSE: dict[str, dict[str, tuple[str | None, str]]] = {
         "pause": ("jobguard.cli.schedules", "Pause a job: short for schedules pause."),
         "resume": ("jobguard.cli.schedules", "Resume a paused job: short for schedules resume."),
         "schedules": ("jobguard.cli.schedules", "List and change jobs; pause, resume or start them."),
-        "hold": ("jobguard.cli.hold", "Keep all jobs away from a deploy or a migration."),
+        "hold": ("jobguard.cli.hold", "Hold back all jobs during a deploy or a migration."),
     },
     "Alarms": {
         "acknowledge": ("jobguard.cli.notify", "Acknowledge a problem, so its alarm is not repeated."),
@@ -142,12 +142,12 @@ def _from_extra(name: str) -> object:
 @click.command(
     cls=Commands,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    epilog="Commands find the store by JOBGUARD_CONFIG_DIR, or by the URLs in JOBGUARD_ENDPOINTS.",
+    epilog="Commands find the store through JOBGUARD_CONFIG_DIR or the URLs in JOBGUARD_ENDPOINTS.",
 )
 @click.version_option(package_name="jobguard", message="jobguard %(version)s")
 def main() -> None:
-    """Scheduled Celery jobs that start once, on any number of hosts, and an alarm when one fails.
+    """High availability for Celery beat: each scheduled job starts once, on any number of hosts.
 
-    jobguard keeps its records in a replicated store, which also has locks, elections and live configuration
-    for your own code. Begin with `jobguard status`.
+    jobguard records each run in PostgreSQL or in its built-in store, and alerts you when one fails. The store
+    also offers distributed locks, leader election and live configuration. Begin with `jobguard status`.
     """

@@ -92,7 +92,8 @@ def _print_nodes(seen: observe.Cluster) -> None:
 def sql() -> None:
     """Print the SQL that creates or upgrades a store in PostgreSQL.
 
-    jobguard runs it by itself, if its role may. You can run it at any time, also while jobs are running.
+    jobguard runs it automatically if its database role has the privileges. You can run it at any time, even
+    while jobs are running.
     """
     click.echo(schema_sql(), nl=False)
 
@@ -209,7 +210,7 @@ def print_start_command(added: wire.Member, words: list[str]) -> None:
 @node_command(member, epilog="Example: jobguard cluster member promote s4")
 @WHICH
 def promote(call: Invocation, which: str) -> None:
-    """Let a learner vote, if it has caught up. MEMBER is a name or an id."""
+    """Promote a learner that has caught up to a voter. MEMBER is a name or an id."""
     node = members.find(call.client, which)
     members.promote(call.client, node)
     _answer_with_members(call, f"{_called(node)} votes from now on.")
@@ -233,7 +234,7 @@ def remove(call: Invocation, which: str, yes: bool) -> None:
 @WHICH
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation if the member is still running.")
 def replace(call: Invocation, which: str, yes: bool) -> None:
-    """Let a node whose data is lost come back as a new member, at the same address.
+    """Let a node that has lost its data rejoin as a new member, at the same address.
 
     Then start the node with its usual flags. It copies the data from the others.
     """
@@ -318,7 +319,7 @@ def add_user(call: Invocation, name: str, file: Path, only: str | None) -> None:
 @click.argument("name")
 @NEW_PASSWORD
 def password(call: Invocation, name: str, file: Path) -> None:
-    """Change a user's password. Programs are rejected until their password file has the new one."""
+    """Change a user's password. Programs are rejected until their password file is updated."""
     users.change_password(call.client, name, _password_in(file))
     call.answer({"name": name}, f"{name} now has the password in {file}.")
 
@@ -338,14 +339,14 @@ def auth() -> None:
 
 @node_command(auth, epilog="Example: jobguard cluster auth enable")
 def enable(call: Invocation) -> None:
-    """Reject every call without a user. First give all beats and workers their user."""
+    """Turn authentication on. First give all beats and workers a username and password."""
     users.set_authentication(call.client, on=True)
     call.answer({"enabled": True}, "Authentication is on.")
 
 
 @node_command(auth, epilog="Example: jobguard cluster auth disable --username root")
 def disable(call: Invocation) -> None:
-    """Let every client do everything. A node with a config folder undoes this when it next starts."""
+    """Turn authentication off. A node with a config folder turns it on again when it next starts."""
     users.set_authentication(call.client, on=False)
     text = "Authentication is off: anyone who reaches the store can run any task on your workers."
     call.answer({"enabled": False}, text)

@@ -40,7 +40,9 @@ _STALE_NEEDS_LOGIN = (
     "--stale cannot help, because a login needs most of the nodes. `jobguard cluster status` needs no login"
 )
 STALE = click.option(
-    "--stale", is_flag=True, help="Allow stale data from one node. This needs no leader, but a login does."
+    "--stale",
+    is_flag=True,
+    help="Allow stale data from one node. This works without a leader, but a new login does not.",
 )
 REASON = click.option("--reason", default="", help="The reason, for the audit log.")
 ASKED_REASON = click.option(

@@ -41,7 +41,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
 
 @command(reads=False, epilog="Example, as a liveness probe: jobguard health || [ $? = 6 ]")
 def health(call: Invocation) -> None:
-    """Show whether this host's beat leads or follows, and how long ago its last tick was.
+    """Show whether this host's beat is the leader or a standby, and how long ago its last tick was.
 
     The exit code is 0 if the beat is healthy. It is 6 if the beat cannot work for a reason that a restart
     does not fix: the store, the broker, its scheduler's database or this host's clock. It is 1 if the beat or

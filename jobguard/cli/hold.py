@@ -109,8 +109,8 @@ def hold(
 ) -> None:
     """Start no new runs, wait for running jobs and their subtasks, and run a command.
 
-    Afterwards, the runs that were due meanwhile start, by each job's catch_up. The exit code is the
-    command's, or 125 if the jobs could not be held and the command was not run.
+    Afterwards, runs that were due in the meantime start according to each job's catch_up policy. The exit
+    code is the command's, or 125 if the jobs could not be held and the command was not run.
 
     In a pipeline with separate steps, begin with `jobguard hold --for 30m`, and finish with `jobguard hold
     --end`. That exits with 1 if the hold had already expired.

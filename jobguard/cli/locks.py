@@ -84,7 +84,7 @@ def release(
     then: str,
     yes: bool,
 ) -> None:
-    """Take the lock NAME from its holder.
+    """Force the release of the lock NAME.
 
     Only `jobguard run` and prefork workers also stop the code that held it.
 

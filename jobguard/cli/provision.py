@@ -76,7 +76,7 @@ def init(words: tuple[str, ...], out: Path) -> None:
 def add_host(word: str, out: Path) -> None:
     """Add HOST to the running cluster, and write its folder.
 
-    It logs in with the folder admin in --out. If it is interrupted, run it again.
+    It logs in with the folder `admin` in --out. If it is interrupted, run it again.
     """
     with _provisioning():
         from jobguard.provision import folders
@@ -124,7 +124,7 @@ def _advise_endpoint(url: str) -> None:
     "--admin",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="DIR",
-    help="The folder admin, if it is not in --out.",
+    help="The config folder `admin`, if it is not in --out.",
 )
 def renew(out: Path, admin: Path | None) -> None:
     """Renew the certificates in the nodes' folders, also expired ones. Each file keeps its owner."""

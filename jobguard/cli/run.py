@@ -137,13 +137,15 @@ def _check_usage(once: str | None, lock: str | None, wait: float, options: _JobO
 )
 @click.option("--once", metavar="NAME", help="Run this job once for each planned time, on one of the hosts.")
 @click.option("--cron", metavar="FIELDS", help='The schedule, such as "0 2 * * *" or @daily.')
-@click.option("--every", metavar="TIME", help="Or how often, counted from midnight: 5m, 1h or 1d.")
+@click.option(
+    "--every", metavar="TIME", help="Instead of --cron: an interval, counted from midnight: 5m, 1h or 1d."
+)
 @click.option("--zone", help="The time zone of these times, such as Europe/Berlin. [default: this host's]")
 @click.option("--tries", type=click.IntRange(1), help="How often to try a run that fails. [default: 1]")
 @click.option("--again", is_flag=True, help="Start the latest run again, although it has ended.")
 @click.option("--start-over", is_flag=True, help="With --again: do not resume at its last checkpoint.")
 @click.option("--no-wait", is_flag=True, help="Do not wait on standby while another host runs the job.")
-@click.option("--lock", metavar="NAME", help="Or run while holding this lock, so one at a time.")
+@click.option("--lock", metavar="NAME", help="Instead of --once: hold this lock while running.")
 @click.option(
     "--wait",
     is_flag=False,

@@ -166,7 +166,7 @@ DEFINITION = (
         "every_seconds",
         callback=_read_period,
         metavar="SECONDS",
-        help="A period, such as 300 or 5m. Periods are counted from 1970 on.",
+        help="A period, such as 300 or 5m. Periods count from the Unix epoch.",
     ),
     click.option(
         "--offset",
@@ -187,7 +187,7 @@ DEFINITION = (
     click.option(
         "--dst",
         type=click.Choice(["skip", "once", "both"]),
-        help="What --cron does when the clocks change. [default: once]",
+        help="What --cron does at a daylight saving change. [default: once]",
     ),
     click.option("--args", callback=_read_json(list), metavar=JSON, help='The task\'s arguments: ["a", 1]'),
     click.option(

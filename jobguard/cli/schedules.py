@@ -64,7 +64,7 @@ schedules.add_command(jobs, "list")
 def preview(call: Invocation, job: str, count: int) -> None:
     """Show when a job is due next.
 
-    A note says if a change of the clocks moves a time, or leaves it out.
+    A note says if daylight saving time moves or skips a run.
     """
     fires = observe.upcoming_fires(call.client, job, count, stale=call.stale)
     call.answer({"job": job, "fires": fires}, lambda: _print_fires(fires))
@@ -277,7 +277,7 @@ def pause(call: Invocation, job: str, reason: str, until: datetime | None) -> No
 @click.argument("job")
 @REASON
 def resume(call: Invocation, job: str, reason: str) -> None:
-    """Resume a paused job with its next planned time, and name the runs that its pause has skipped."""
+    """Resume a paused job with its next planned time, and list the runs that the pause has skipped."""
     operations.resume(call.client, job, actor=by_cli(reason))
     resumed = resumed_schedule(call.client, job)
     call.answer(resumed, f"{job} is planned again.")

@@ -19,7 +19,7 @@ def status(call: Invocation) -> None:
 
     The exit code is 0 if all is healthy, 1 if a job or the beats need attention, and 6 if the store does not
     answer or accepts no writes. Paused jobs are listed. They make it 1 only if all jobs have been paused for
-    a day, without an end. A namespace that has only held locks, elections or configuration needs no beat.
+    a day, without an end. A namespace with only locks, elections or configuration needs no beat.
     """
     overall = observe.status(call.client, stale=call.stale)
     call.answer(overall, lambda: _print_status(overall))

@@ -30,7 +30,7 @@ from jobguard.system.extras import install_command
     "--exit",
     "kill",
     is_flag=True,
-    help="Kill parts, print what happened, and exit 0 if each run was once-only.",
+    help="Kill parts, print what happened, and exit 0 if no run was duplicated.",
 )
 @click.option("--broker", metavar="URL", help="A Redis or RabbitMQ to use instead of starting a broker.")
 @click.option("--keep", is_flag=True, help="Keep the logs and databases even if the demo succeeds.")

@@ -112,9 +112,9 @@ def _redelivery(
         seen = f"the longest run seen took {max(ran.values()):.0f} s" if ran else "none of them has run yet"
         yield passed(
             "redelivery",
-            f"{setting} is {after:.0f} s; jobs that acknowledge late: {len(late)}, {seen}"
+            f"{setting} is {after:.0f} s; jobs with acks_late: {len(late)}, {seen}"
             if late
-            else f"{setting} is {after:.0f} s, and no job acknowledges late",
+            else f"{setting} is {after:.0f} s, and no job uses acks_late",
         )
 
 
@@ -142,7 +142,7 @@ def _unscheduled(app: Celery, transport: str, scheduled: set[str]) -> Iterator[F
         yield warned(
             "unguarded",
             f"{named(endless)}: reject_on_worker_lost redelivers a task that kills its process forever",
-            "schedule it (on_lost counts), or turn off reject_on_worker_lost",
+            "schedule it, so that on_lost limits its reruns, or turn off reject_on_worker_lost",
         )
 
 
@@ -158,7 +158,9 @@ def _loss(app: Celery, late: Iterable[str]) -> Iterator[Finding]:
             "turn it off, because the guard drops the messages that the broker then delivers again",
         )
     else:
-        yield passed("acks", "runs are recovered by on_lost, whatever was acknowledged")
+        yield passed(
+            "acks", "the policy on_lost recovers lost runs, even if their messages were acknowledged"
+        )
 
 
 def _confirm(app: Celery) -> Iterator[Finding]:
@@ -223,7 +225,7 @@ def unconsumed_queues(app: Celery, queues: Mapping[str, str | None], consumed: s
     """
     for queue in sorted({name for name in queues.values() if name} - consumed):
         jobs = [name for name, its_queue in queues.items() if its_queue == queue]
-        text = f"no worker that answers consumes queue {queue}, which gets the runs of {named(jobs)}"
+        text = f"no responding worker consumes queue {queue}, which gets the runs of {named(jobs)}"
         if jobs != [CLEAN_UP]:
             yield failed("queues", text, f"start a worker with -Q {queue}")
         elif not app.backend.supports_autoexpire and not isinstance(app.backend, DisabledBackend):

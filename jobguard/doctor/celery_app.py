@@ -242,7 +242,7 @@ def _install(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
     elif app.steps["worker"] >= STEPS:
         yield passed("install", f"jobguard.install was called on app {app.main or app!r}")
     elif workers.answered and workers.answered.keys() <= workers.guarding.keys() | workers.cut_off:
-        yield passed("install", "jobguard is not switched on here, but it is in all workers that answer")
+        yield passed("install", "jobguard is off in this shell, but on in all workers that reply")
     else:
         yield failed(
             "install",
@@ -261,7 +261,7 @@ def _guardable(app: Celery) -> Iterator[Finding]:
     except CannotGuard as error:
         yield failed("guardable", str(error), "give the task a class of its own that can be changed")
     else:
-        yield passed("guardable", f"{len(app.tasks)} tasks, and each can be guarded")
+        yield passed("guardable", f"{len(app.tasks)} tasks are registered, and jobguard can guard them all")
 
 
 def _always_eager(app: Celery) -> Iterator[Finding]:
@@ -331,7 +331,7 @@ def _namespace(app: Celery, client: Client, planned: Mapping[str, ScheduledJob])
     if objection:
         yield failed("namespace", f"a beat of this app refuses to lead: {objection}", "change that setting")
     else:
-        yield passed("namespace", f"namespace {client.namespace!r} is this app's")
+        yield passed("namespace", f"namespace {client.namespace!r} belongs to this app")
 
 
 def changed_since_import(app: Celery, client: Client) -> Iterator[Finding]:
@@ -366,7 +366,7 @@ def _clock_changes(app: Celery, planned: Mapping[str, ScheduledJob]) -> Iterator
             f"{CONFIRM_DST}: {policy_line(app, name, dst='once')}",
         )
     if not ambiguous:
-        yield passed("dst", "no schedule in the code is ambiguous when the clocks change")
+        yield passed("dst", "daylight saving time makes no schedule in the code ambiguous")
 
 
 def policy_line(app: Celery, job: str, **policy: object) -> str:
@@ -429,7 +429,7 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
             yield warned("workers", "the store lists no worker", "start one, with JOBGUARD_ENABLED=1")
         return
     if not workers.answered:
-        text = "no worker answers"
+        text = "no worker answers a ping"
         fix = "start one; if one runs, check that worker_enable_remote_control is on"
         if workers.guarding:
             text += f", although the store lists {named(workers.guarding)}"
@@ -453,13 +453,14 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
     if unguarded:
         yield failed(
             "workers",
-            f"{named(unguarded)} answer{'s' * (len(unguarded) == 1)} and guard{'s' * (len(unguarded) == 1)} "
-            "nothing: what they take may run twice",
+            f"jobguard does not guard {named(unguarded)}, so jobs may run twice there",
             "set JOBGUARD_ENABLED=1 there, or call jobguard.install(app), with the same endpoints and "
             "namespace",
         )
     elif (count := len(workers.answered.keys() - workers.busy)) and not workers.cut_off and not elsewhere:
-        yield passed("workers", "1 answers, and guards" if count == 1 else f"{count} answer, and all guard")
+        yield passed(
+            "workers", f"{count} {'worker replies and is' if count == 1 else 'workers reply and are'} guarded"
+        )
     if workers.busy:
         text = f"the store lists {named(workers.busy)} with the solo pool, which answers only between tasks"
         yield passed("workers", text)
@@ -545,12 +546,12 @@ def call_limits(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
     if without:
         yield failed(
             "turns",
-            f"{named(without)} would run {named(set().union(*without.values()))} without a turn: jobguard is "
-            f"not installed there, or older than the task option {OPTION}",
+            f"{named(without)} would run {named(set().union(*without.values()))} without its limits: "
+            f"jobguard is not installed there, or older than the task option {OPTION}",
             "upgrade jobguard there, and call jobguard.install(app), before you send such a task",
         )
     elif any(knowing.values()):
-        yield passed("turns", f"each worker that knows {named(asking)} gives it its turn")
+        yield passed("turns", f"each worker that knows {named(asking)} enforces its limits")
 
 
 def _tasks(task_by_job: Mapping[str, str], workers: WorkerReports) -> Iterator[Finding]:
@@ -566,8 +567,8 @@ def _tasks(task_by_job: Mapping[str, str], workers: WorkerReports) -> Iterator[F
     for name, task in sorted(unknown.items()):
         yield failed(
             "tasks",
-            f"{name}: no worker that answers knows task {task}",
+            f"{name}: no responding worker knows task {task}",
             "import its module in the workers (imports, include), or correct the schedule",
         )
     if not unknown:
-        yield passed("tasks", "every job's task is known to a worker")
+        yield passed("tasks", "every job's task is registered on a worker")

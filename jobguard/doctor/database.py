@@ -80,7 +80,9 @@ def _obstacles(server: Server) -> Iterator[Finding]:
     elif not server.has_rights and server.has_schema:
         objects = ("SCHEMA", "ALL TABLES IN SCHEMA", "ALL FUNCTIONS IN SCHEMA")
         fix = "; ".join(f"GRANT ALL ON {kind} jobguard TO {role}" for kind in objects)
-        yield failed("rights", f"the role {role} lacks rights on the schema jobguard", f"{_AS_ADMIN} {fix}")
+        yield failed(
+            "rights", f"the role {role} lacks privileges on the schema jobguard", f"{_AS_ADMIN} {fix}"
+        )
     elif not server.has_rights:
         fix = f"CREATE SCHEMA jobguard AUTHORIZATION {role}"
         yield failed("rights", f"the role {role} may not create the schema jobguard", f"{_AS_ADMIN} {fix}")
@@ -93,7 +95,7 @@ def _check_durability(server: Server) -> Iterator[Finding]:
     if not server.synchronous_commit:
         yield warned(
             "durability",
-            "synchronous_commit = off, so a crash may undo the last commits of your tasks. jobguard turns it "
+            "synchronous_commit = off, so a crash may lose the last commits of your tasks. jobguard turns it "
             "on for its own",
             f"unless you have chosen that: ALTER ROLE {server.role} SET synchronous_commit = on",
         )

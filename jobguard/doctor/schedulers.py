@@ -128,7 +128,7 @@ def compared(
     if not differences and not stored.keys() - {CLEAN_UP}:
         return _NO_JOBS
     if not differences:
-        return passed("schedule", f"every job of this code is active: {len(planned)}")
+        return passed("schedule", f"all jobs in this code are in the active schedule: {len(planned)}")
     registered = f"version {deploy.version}, registered by {deploy.by or 'an operator'}"
     if deploy.version > version:
         fix = f"deploy the newer code here, or set jobguard_schedule_version above {deploy.version}"
@@ -211,7 +211,7 @@ def other_schedulers(app: Celery, facts: Facts, *, one_was_found: bool) -> Itera
     yield from findings
     if not findings and not one_was_found:
         doubt = "" if VERSION >= (5, 7) else "; on this Celery, a beat shows only after several of its runs"
-        yield passed("schedulers", f"no other scheduler is set or seen{doubt}")
+        yield passed("schedulers", f"no other scheduler is configured or detected{doubt}")
 
 
 def _another_is_set(app: Celery, facts: Facts) -> Iterator[Finding]:

@@ -307,7 +307,7 @@ def _check_clock(client: Client) -> Iterator[Finding]:
     elif abs(offset) > AGREE_S:
         yield warned("clock", text, fix)
     else:
-        yield passed("clock", "this host's clock agrees with the store's")
+        yield passed("clock", "this host's clock matches the store's clock")
 
 
 # --- its jobs, and who is notified of their problems ----------------------------------------------
@@ -335,7 +335,7 @@ def _check_problems(client: Client) -> Iterator[Finding]:
     elif beat and view.cluster.health == "down":
         yield failed("beats", "no beat can plan a run", STORE_FIRST)
     elif beat and (count := len(beat.standing_by)):
-        yield passed("beats", f"{beat.where} leads, {count} stand{'s' * (count == 1)} by")
+        yield passed("beats", f"{beat.where} leads, with {count} on standby")
     if beat:
         yield _check_heartbeat(client, view.leaders)
     concerns = [
@@ -361,7 +361,7 @@ def _check_heartbeat(client: Client, leaders: Sequence[observe.Leader]) -> Findi
         return warned("heartbeat", text, _SET_HEARTBEAT)
     if last.error:
         return warned("heartbeat", f"the heartbeat's last call failed: {last.error}", "check its URL")
-    return passed("heartbeat", "the leading beat calls its heartbeat")
+    return passed("heartbeat", "the leading beat pings its heartbeat URL")
 
 
 def _only_host(leaders: Sequence[observe.Leader]) -> str:
@@ -412,7 +412,7 @@ def _check_clock_changes(client: Client) -> Iterator[Finding]:
         fix = f"{CONFIRM_DST}: jobguard schedules change {job} --dst once"
         yield warned("dst", text, fix)
     if made and not ambiguous:
-        yield passed("dst", "no schedule created at run time is ambiguous when the clocks change")
+        yield passed("dst", "daylight saving time makes no run-time schedule ambiguous")
 
 
 def clock_change(times: Times) -> str:

@@ -175,7 +175,7 @@ ABOUT = {
     "alert_if_waiting": AboutField(
         read=_wait,
         kind="TIME",
-        help="Send an alarm if a run waits so long to start.",
+        help="Send an alarm if a run waits this long to start.",
         label="Send an alarm if a run waits for",
         hint="Such as 10m. Empty means as long as the job allows.",
         title="May wait",
@@ -184,7 +184,7 @@ ABOUT = {
     "alert_if_running": AboutField(
         read=_wait,
         kind="TIME",
-        help="Send an alarm if a run takes so long, and no sooner.",
+        help="Send an alarm once a run takes this long.",
         label="Send an alarm if a run takes",
         hint="Such as 2h. Empty means far longer than usual, and beyond its time limit.",
         title="May run",

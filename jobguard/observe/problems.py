@@ -642,7 +642,7 @@ class Kind(StrEnum):
         text="It came back empty on {at:%Y-%m-%d %H:%M} UTC, as cluster {cluster} instead of {former}. "
         "Run-time schedules, pauses, config values and history are gone, and fencing rejects the new tokens.",
         fix='start the store with its old data, or restore a backup: see "The store is suddenly empty" in '
-        "docs/operations.md. To keep the new store, call `move` on each fencing guard, and run:\n"
+        "docs/operations.md. To keep the new store, call `move` for each fenced resource, and run:\n"
         "  jobguard acknowledge emptied",
         check="data",
         traits=Trait.DATA_LOST | Trait.DISMISSIBLE,
@@ -652,7 +652,7 @@ class Kind(StrEnum):
         text="Since {at:%Y-%m-%d %H:%M} UTC it is cluster {cluster} instead of {former}, as after a failover "
         "to a standby that lagged, a restore or a copy. Runs that are in doubt end as missed, locks are "
         "lost, the last changes to schedules and pauses may be gone, and fencing rejects the new tokens.",
-        fix="check your schedules and pauses, call `move` on each fencing guard, and run:\n"
+        fix="check your schedules and pauses, call `move` for each fenced resource, and run:\n"
         '  jobguard acknowledge "lost writes"\na synchronous standby loses nothing',
         check="data",
         traits=Trait.DATA_LOST | Trait.ENDS_IF_ACKNOWLEDGED | Trait.DISMISSIBLE,

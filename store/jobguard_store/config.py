@@ -408,7 +408,7 @@ def admin_folder() -> Callable[[F], F]:
             values.pop("password_file", None)
         return values
 
-    return _option(config_dir.VARIABLE, "The folder admin from `jobguard cluster init`.", defaults)
+    return _option(config_dir.VARIABLE, "The folder `admin` from `jobguard cluster init`.", defaults)
 
 
 def _option(

@@ -133,7 +133,7 @@ def test_a_project_with_one_of_each_kind_of_worker(bench: Bench) -> None:
             return found
 
         found = until(ask, "one thing to fix and two to know")
-    assert "w3@test answers and guards nothing" in found["workers"]["text"]
+    assert "does not guard w3@test" in found["workers"]["text"]
     assert "jobguard.install(app)" in found["workers"]["fix"]
     assert "w2@test (thread)" in found["pools"]["text"]
     for name in ("endpoints", sound, "clock", "beats", "install", "broker", "schedulers", "tasks"):
@@ -237,9 +237,9 @@ def test_the_command_without_an_app_says_what_it_did_not_see(bench: Bench) -> No
             {"broker_transport_options": {"visibility_timeout": 200}},
             *("redelivery", "warn", "after 200 s"),
         ),
-        ({}, "redelivery", "pass", "visibility_timeout is 3600 s; jobs that acknowledge late: 1"),
+        ({}, "redelivery", "pass", "visibility_timeout is 3600 s; jobs with acks_late: 1"),
         ({}, "schedulers", "pass", "no other scheduler"),
-        ({}, "workers", "warn", "no worker answers"),
+        ({}, "workers", "warn", "no worker answers a ping"),
     ],
 )  # fmt: skip
 def test_settings_by_which_a_job_could_run_twice_are_found(
@@ -257,7 +257,7 @@ def test_settings_by_which_a_job_could_run_twice_are_found(
     ("pool", "status", "text"),
     [
         ("solo", "pass", "the store lists w@h with the solo pool, which answers only between tasks"),
-        ("prefork", "warn", "no worker answers, although the store lists w@h"),
+        ("prefork", "warn", "no worker answers a ping, although the store lists w@h"),
     ],
 )
 def test_a_silent_worker_that_the_store_lists_need_not_be_started(
@@ -435,10 +435,10 @@ def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch
 
     found = until(ask, "the worker answers")
     assert [each.text for each in found["tasks"]] == [
-        "digest: no worker that answers knows task digets",
-        "nightly: no worker that answers knows task nightyl",
+        "digest: no responding worker knows task digets",
+        "nightly: no responding worker knows task nightyl",
     ]
-    unconsumed = "no worker that answers consumes queue reports, which gets the runs of report"
+    unconsumed = "no responding worker consumes queue reports, which gets the runs of report"
     assert unconsumed in [each.text for each in found["queues"]]
     entry = decode(bench.client.get(bench.keys.worker("w1@test")).value, Worker)
     assert (entry.queues, entry.knows("run_once"), entry.knows("digets")) == (("celery",), True, False)
@@ -471,7 +471,7 @@ def test_a_worker_of_another_project_needs_no_guard_but_queues_of_its_own(
     monkeypatch.setattr("jobguard.celery.ask_workers.WORKER_ANSWER_S", 1.0)
     bench.worker(app="tests.celery.beat_app")
     found = until(lambda: found if "queues" in (found := find(app, bench)) else None, "the worker answers")
-    assert said(found, "workers") == ("warn", "no worker answers")
+    assert said(found, "workers") == ("warn", "no worker answers a ping")
     assert said(found, "queues") == (
         "fail",
         "task digest is unknown to w1@test, which takes messages from queue celery and discards them",
@@ -523,10 +523,10 @@ def test_workers_that_do_not_know_the_task_option_are_named(app: Celery) -> None
         return [(each.status, each.text) for each in call_limits(app, workers)]
 
     assert found() == []
-    assert found("now@test") == [("pass", "each worker that knows alone gives it its turn")]
+    assert found("now@test") == [("pass", "each worker that knows alone enforces its limits")]
     ((status, text),) = found("now@test", "older@test", "plain@test")
     assert status == "fail"
-    assert text.startswith("older@test, plain@test would run alone without a turn")
+    assert text.startswith("older@test, plain@test would run alone without its limits")
 
 
 def test_an_app_needs_a_beat_although_its_namespace_has_only_configuration(app: Celery, bench: Bench) -> None:

@@ -209,7 +209,7 @@ def test_a_redbeat_whose_lock_is_not_in_the_broker(app: Celery, redis_url: str) 
         app.conf.update(settings)
         return [each.text for each in other_schedulers(app, facts, one_was_found=False)]
 
-    assert [text.partition(";")[0] for text in found()] == ["no other scheduler is set or seen"]
+    assert [text.partition(";")[0] for text in found()] == ["no other scheduler is configured or detected"]
     with redis.Redis.from_url(redis_url) as connection:
         connection.set("redbeat::lock", "x", ex=60)
         assert found(redbeat_redis_url=redis_url) == ["a redbeat scheduler holds redbeat::lock"]

@@ -92,7 +92,7 @@ def the_apps_folder_is_all_that_programs_need(site: Site) -> None:
     assert site.get("/api/v1/cluster", {}).status == 401
     eventually(lambda: b'"well"' in site.get("/api/v1/cluster", token).body, 60, "the UI sees the store")
     site.becomes_well()
-    eventually(lambda: "1 stands by" in site.jobguard("doctor").stdout, 60, "both beats are up")
+    eventually(lambda: "1 on standby" in site.jobguard("doctor").stdout, 60, "both beats are up")
     site.start("doctor", "celery -A proj jobguard doctor")
     assert site.running["doctor"].wait(90) == 0
     findings = (site.folder / "doctor.log").read_text()

@@ -73,11 +73,11 @@ def test_each_process_of_apscheduler_needs_its_connection(url: str) -> None:
             "DROP SCHEMA jobguard CASCADE; ALTER DATABASE {0} OWNER TO postgres",
             *("rights", "fail", "may not create the schema"),
         ),
-        ("REASSIGN OWNED BY {0} TO postgres", "rights", "fail", "lacks rights on the schema"),
-        ("REVOKE DELETE ON jobguard.changes FROM {0}", "rights", "fail", "lacks rights on the schema"),
+        ("REASSIGN OWNED BY {0} TO postgres", "rights", "fail", "lacks privileges on the schema"),
+        ("REVOKE DELETE ON jobguard.changes FROM {0}", "rights", "fail", "lacks privileges on the schema"),
         (
             "REVOKE ALL ON ALL FUNCTIONS IN SCHEMA jobguard FROM PUBLIC, {0}",
-            *("rights", "fail", "lacks rights on the schema"),
+            *("rights", "fail", "lacks privileges on the schema"),
         ),
         (
             "CREATE ROLE {0}_shared; CREATE ROLE {0}_old; GRANT {0}_shared TO {0}, {0}_old; "

@@ -119,7 +119,7 @@ def test_one_wrong_clock_is_outvoted_and_named(unstarted: Cluster, beat: Campaig
         assert "The clock of s1 is 3" in answer.stdout
         assert "correct the clock of s1" in answer.stdout
         assert answer.exit_code == 0, answer.stdout
-    assert "this host's clock agrees" in answer.stdout
+    assert "this host's clock matches" in answer.stdout
 
     s3.kill()  # two nodes disagree, so this host's clock decides
     with Client(unstarted.endpoints, timeout=30) as client:

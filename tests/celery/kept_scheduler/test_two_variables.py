@@ -251,7 +251,7 @@ def test_doctor_recognises_a_scheduler_and_a_module_that_only_variables_name(pro
     shop.leading_beat()
     code, said = doctor(shop)
     assert code == 0, said
-    assert "it is in all workers that answer" in said
+    assert "on in all workers that reply" in said
 
 
 @pytest.mark.release
