@@ -179,15 +179,21 @@ class Registration:
             self._activate(msgspec.structs.replace(self._code, over=over), owner)
             return True
         is_just_restored = owner is not None and self._is_restored(owner.record)
-        if not is_just_restored and not (deploy and deploy.record.restored):
-            if self.source == CODE:
-                self._log_active_schedule(deciding)
-            return False
-        self._make_way_if_outranked(deciding)
-        if is_just_restored and self.store.clock() < self.elected + _STANDBYS_JOIN:
+        if is_just_restored or (deploy and deploy.record.restored):
+            self._replace_restored(deciding, owner, awaits_standbys=is_just_restored)
+            return True
+        if self.source == CODE:
+            self._log_active_schedule(deciding)
+        return False
+
+    def _replace_restored(
+        self, restored: Deploy, owner: Seen[Identity] | None, *, awaits_standbys: bool
+    ) -> None:
+        """Activate this beat's schedule in place of a backup's, unless a standby has a better claim."""
+        self._make_way_if_outranked(restored)
+        if awaits_standbys and self.store.clock() < self.elected + _STANDBYS_JOIN:
             raise AwaitsStandbys
-        self._activate(msgspec.structs.replace(self._code, restored=deciding), owner)
-        return True
+        self._activate(msgspec.structs.replace(self._code, restored=restored), owner)
 
     def look_for_newer_code(self) -> None:
         """Raise LeadershipEnded if our schedule has replaced a restored one, and a standby outranks us."""

@@ -166,9 +166,7 @@ class DjangoRows(AnyScheduler):
         for name, new in columns.items():
             job = last.jobs.get(name)
             old = self._columns.get(name, new[:_DEFINITION])
-            # If only the last run has changed, a person has rewritten it. Counting a run changes the count
-            # too, and so does saving a row that was loaded before that.
-            if new[_LAST_RUN] != old[_LAST_RUN] and new[_RUN_COUNT] == old[_RUN_COUNT]:
+            if _is_last_run_rewritten(old, new):
                 rewritten.add(name)
             is_edited = new[_DEFINITION:] != old[_DEFINITION:] or name in rewritten
             if is_edited or (job and job.row and _has_expired(job.row, now)):
@@ -181,6 +179,10 @@ class DjangoRows(AnyScheduler):
             with self._one_entry(model.name, reading):
                 if job := self._job_of_row(model, now, is_rewritten=model.name in rewritten):
                     reading.jobs[model.name] = job
+        self._remember(reading, columns)
+
+    def _remember(self, reading: Reading, columns: dict[str, _Columns]) -> None:
+        """Keep what the next reading is compared with."""
         # A row that gave neither a job nor a reason was disabled just now. It may be enabled again unchanged.
         self._columns = {name: columns[name] for name in (*reading.jobs, *reading.unsent)}
         ids = {name: job.row.id for name, job in reading.jobs.items() if job.row}
@@ -298,6 +300,14 @@ def _column_names(model: Any) -> Iterator[str]:
             yield from (f"{column.name}__{field.name}" for field in fields if not field.primary_key)
         elif column.name not in (*_CHANGED_BY_RUNS, "name"):
             yield column.attname
+
+
+def _is_last_run_rewritten(old: _Columns, new: _Columns) -> bool:
+    """Return whether a person has changed a row's last run.
+
+    Counting a run changes the count too, and so does saving a row that was loaded before that.
+    """
+    return bool(new[_LAST_RUN] != old[_LAST_RUN] and new[_RUN_COUNT] == old[_RUN_COUNT])
 
 
 def _has_expired(row: Row, now: datetime) -> bool:
