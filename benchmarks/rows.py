@@ -26,7 +26,9 @@ from tests.harness.stores import eventually, running
 
 APP = "tests.celery.kept_scheduler.projects.with_django"
 SHARE_MAX = 0.03
-EDIT_S_MAX = 5.0
+SAVED_S_MAX = 5.0
+# docs/your-scheduler.md promises this for a change that sends no signal.
+UPDATED_S_MAX = 30.0
 EDITS = 5
 SETTLE_S = 15.0
 PATIENCE_S = 300.0
@@ -67,7 +69,7 @@ def main() -> int:
     print(f"{options.rows:,} rows, idle for {options.seconds:g} s\n")
     print(f"a leading beat with jobguard: {ours:.1%} of a core; django-celery-beat alone: {theirs:.1%}")
     print(f"a deleted row is withdrawn in {saved:.1f} s at most; without a signal, in {updated:.1f} s")
-    return int(ours > SHARE_MAX or max(saved, updated) > EDIT_S_MAX)
+    return int(ours > SHARE_MAX or saved > SAVED_S_MAX or updated > UPDATED_S_MAX)
 
 
 def rows(count: int) -> str:
