@@ -17,7 +17,7 @@ def _without(heading: str) -> str:
     return page
 
 
-WITH_POSTGRESQL = _without("jobguard's own store")
+WITH_POSTGRESQL = _without("The built-in store")
 WITH_OUR_STORE = _without("Your PostgreSQL")
 
 

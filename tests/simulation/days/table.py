@@ -224,7 +224,7 @@ def _intervals(seen: Seen, difference: Difference) -> bool:
 
 TABLE = (
     Row("overlap", "A run is skipped while the previous one", {"overlap": "allow"}, _overlap),
-    Row("late", "A run is dropped as *late*", {"start_deadline": 604800}, _late),
+    Row("late", "A run is dropped, with the verdict `late`", {"start_deadline": 604800}, _late),
     Row("aborted", "A worker that cannot reach the store", {"on_suspect": "continue"}, _aborted),
     Row(
         "store down",
