@@ -4,5 +4,5 @@ import re
 
 from tests.harness.source_tree import ROOT
 
-PAGE = (ROOT / "docs" / "locks.md").read_text().partition("\n## Ten servers\n")[2].partition("\n## ")[0]
+PAGE = (ROOT / "docs" / "locks.md").read_text().partition("\n## Quick start\n")[2].partition("\n## ")[0]
 PROGRAMS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
