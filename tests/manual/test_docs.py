@@ -165,7 +165,7 @@ def test_every_command_and_exit_code_has_a_row() -> None:
 def test_each_explained_message_is_still_printed() -> None:
     modules = (each for source in ("jobguard", "store") for each in (ROOT / source).rglob("*.py"))
     printed = "\n".join(text for module in modules for text in texts(module)).lower()
-    _, section = (DOCS / "index.md").read_text().split("\n## Messages\n")
+    _, section = (DOCS / "index.md").read_text().split("\n## Error messages\n")
     beats_and_store, code = section.partition("\n## ")[0].split("For an exception")
     messages = re.findall(r"^\| `([^`]+)` \|", beats_and_store, re.MULTILINE)
     assert len(messages) > 5
