@@ -21,7 +21,7 @@ class Excuse(Enum):
     MOVED_AHEAD = "A new time that is still ahead always runs."
     NEW_JOB = "jobguard knows a job by its name, so this is a new job."
     OLD_TASK = "A run keeps the task, arguments and policies that it began with"
-    RESTORED = "a *missed* run may in fact have taken place.** The store has only lost its record."
+    RESTORED = "a *missed* run may in fact have taken place. The store has only lost its record."
     LOCKED = "If a call does not get its key in time, it is skipped"
     SKIPPED_SUBTASKS = "show *ran* only if every subtask has succeeded or was skipped"
     SILENT_SUBTASK = "how long a due subtask may be silent before it is"
