@@ -16,6 +16,11 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       toggle: {icon: material/weather-sunny, name: Switch to light mode}
+plugins:
+  # This reads docs/decisions/.meta.yml.
+  - meta
+  # The default pipeline drops words such as "at least", and does not match "locks" with "lock".
+  - search: {pipeline: [stemmer, trimmer]}
 extra_css: [docs/site.css]
 markdown_extensions:
   - pymdownx.highlight: {pygments_lang_class: true}
