@@ -87,8 +87,9 @@ def check_same_cluster(stored: Identity, config: NodeConfig) -> None:
         names = ", ".join(sorted(member.name for member in stored.initial_members))
         raise StartupError(
             f"{config.data_dir} belongs to cluster {stored.cluster_id:x} ({names}), but --initial-cluster "
-            "and --initial-cluster-token describe another one: use another --data-dir, the flags it was made "
-            "with, or --initial-cluster-state existing if the members have changed since."
+            "and --initial-cluster-token describe another one: use the flags it was made with, or "
+            "--initial-cluster-state existing if the members have changed since. To start an empty node "
+            "instead, use another --data-dir."
         )
     if stored.name != config.name:
         raise StartupError(

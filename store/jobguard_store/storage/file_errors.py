@@ -72,8 +72,8 @@ def explained(path: Path) -> Iterator[None]:
         raise _unusable(path, str(locked)) from locked
     except PermissionError as denied:
         raise DatabaseUnusable(
-            f"{denied.filename or path} is not writable by this user: change its owner, or choose"
-            " another folder with --data-dir"
+            f"{denied.filename or path} is not writable by this user: run the node as the user who owns it, "
+            "or change its owner"
         ) from denied
     except (Unusable, OSError) as unusable:
         raise _unusable(path, f"cannot be used ({unusable})") from unusable
