@@ -19,8 +19,8 @@ theme:
 plugins:
   # This reads docs/decisions/.meta.yml.
   - meta
-  # The default pipeline drops words such as "at least", and does not match "locks" with "lock".
-  - search: {pipeline: [stemmer, trimmer]}
+  # The default pipeline would drop words such as "at least".
+  - search: {pipeline: [trimmer]}
 extra_css: [docs/site.css]
 markdown_extensions:
   - pymdownx.highlight: {pygments_lang_class: true}
