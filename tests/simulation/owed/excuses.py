@@ -18,7 +18,7 @@ class Excuse(Enum):
     DEADLINE = "Each waits for up to a day, or until its `start_deadline` or `expires`."
     STOPPED = "A person [stopped it]"
     RERUN = "A rerun starts from the beginning"
-    MOVED_AHEAD = "A new time that is still ahead always runs."
+    MOVED_AHEAD = "If the new time is still in the future, the job runs at that time"
     NEW_JOB = "jobguard knows a job by its name, so this is a new job."
     OLD_TASK = "A run keeps the task, arguments and policies that it began with"
     RESTORED = "a *missed* run may in fact have taken place. The store has only lost its record."
