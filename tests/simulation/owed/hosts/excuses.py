@@ -20,7 +20,7 @@ class Excuse(Enum):
     UNDONE_SUCCESS = "The stop replaces the success"
     NEWER_RUN = "If a job is due again within an hour, you get no alarm for a run that is missed"
     ROUTINE = "the job has recovered from such failures before"
-    EDITED = "during the deploy that sets it"
+    EDITED = "the job is due during that deployment"
     OLD_CHECKPOINT = "A checkpoint lasts until the job's next run starts."
     ENDS_SOON = "Recording it takes about a minute, so the restarted process must stay up that long."
     SAME_PERIOD = "Adding a `start_date` later causes no extra run."
