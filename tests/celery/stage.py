@@ -286,8 +286,8 @@ def real_beat(stage: Stage, broker: str, job: str, **conf: Any) -> Scheduler:
         task_default_queue=stage.keys.namespace,
         jobguard_endpoints=stage.client.urls,
         jobguard_namespace=stage.keys.namespace,
-        **conf,
     )
+    app.conf.update(conf)
     return Scheduler(app)
 
 

@@ -1,5 +1,6 @@
 """After a restore, the newest running code has the schedule, because the backup may be production's."""
 
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -15,7 +16,9 @@ from jobguard.runs.records.schedule import Deploy, Identity
 from jobguard.runs.restore import DatabasePast
 from jobguard.schedules import install
 from tests.celery.stage import ANN, START, Stage, job, operators, real_beat
+from tests.harness.clocks import HOUR_S
 from tests.harness.stores import eventually
+from tests.harness.workers import until
 
 
 def code(version: int, started_s: int = 0) -> Deploy:
@@ -164,3 +167,31 @@ def test_a_real_beat_waits_for_the_standbys_and_hands_over(
     with closing(beat_of(42)) as wrong, closing(beat_of(41)) as right:
         eventually(lambda: have_installed_41(wrong) or wrong._loop.term)
         eventually(lambda: have_installed_41(wrong, right))
+
+
+@pytest.mark.slow
+def test_a_real_beat_remembers_in_its_next_term_that_it_has_made_way(
+    stage: Stage, redis_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def queue() -> list[bytes]:
+        candidates = stage.client.prefix(stage.keys.prefix("elections", "beat")).kvs
+        return [kv.key for kv in sorted(candidates, key=lambda kv: kv.create_revision)]
+
+    def tick_until(condition: Callable[[], object], what: str) -> None:
+        until(lambda: beat.tick() >= 0 and condition(), what)
+
+    caplog.set_level("INFO")
+    monkeypatch.setattr("jobguard.celery.beat.namespace._STANDBYS_JOIN", timedelta())
+    back_up(stage, code(100))
+    stage.client.delete(queue()[0])
+    conf = {"jobguard_schedule_version": 7, "jobguard_session_ttl": HOUR_S, "jobguard_beat_ttl": HOUR_S}
+    with closing(real_beat(stage, redis_url, "work", worker_enable_remote_control=False, **conf)) as beat:
+        tick_until(stage.schedule, "it leads")
+        stage.stand_by(code(8))
+        tick_until(lambda: "this beat resigns" in caplog.text and len(queue()) == 2, "it has made way")
+        caplog.clear()
+        # The newer beat cannot work. It resigns, and stands by again.
+        stage.stand_by(code(8))
+        stage.client.delete(queue()[0])
+        tick_until(lambda: "this beat leads" in caplog.text or "resigns" in caplog.text, "its next term")
+    assert "resigns" not in caplog.text
