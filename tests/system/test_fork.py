@@ -115,6 +115,19 @@ def uwsgi(monkeypatch: pytest.MonkeyPatch) -> Any:
     return server
 
 
+def test_a_site_reads_its_own_writes_while_uwsgi_loads_it(
+    client: Client, uwsgi: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No thread follows the store then, and an ordinary read asks it only once in RETRY_S."""
+    monkeypatch.setattr("jobguard.mirroring.follower.RETRY_S", HOUR_S)
+    config = jobguard.Config("db", client)
+    assert "host" not in config
+    config["host"] = "db1"
+    assert config.get("host") == "db1"
+    del config["host"]
+    assert "host" not in config
+
+
 @pytest.mark.parametrize("sets_hook_late", [False, True])
 def test_uwsgi_never_forks_beside_a_thread_of_the_configuration(
     client: Client, other: Client, uwsgi: Any, monkeypatch: pytest.MonkeyPatch, sets_hook_late: bool

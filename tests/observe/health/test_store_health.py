@@ -1,4 +1,4 @@
-"""`status` and `doctor` name a disk that hangs, and a new member that is still copying."""
+"""`status` and `doctor` name a disk that hangs, a wrong clock, and a new member that is still copying."""
 
 import re
 import ssl
@@ -37,6 +37,17 @@ def test_the_store_is_down_without_a_majority_of_working_disks(scene: Scene, nod
     status = observe.status(scene.client)
     assert status.state == "down"
     assert "too few have a working disk" in status.attention[0].text
+
+
+@pytest.mark.parametrize(
+    ("offsets_s", "errors_s"),
+    [((90, 90, 90), [0, 0, 0]), ((90, 0, 90), [0, -90, 0]), ((0, 0, 90), [0, 0, 90])],
+)
+def test_a_nodes_clock_is_compared_with_the_majoritys_and_not_with_the_callers(
+    scene: Scene, offsets_s: tuple[int, ...], errors_s: list[int]
+) -> None:
+    scene.nodes(*({"clock_offset": float(offset_s)} for offset_s in offsets_s))
+    assert [member.clock_error_s for member in observe.cluster(scene.client).members] == errors_s
 
 
 @pytest.mark.parametrize(
