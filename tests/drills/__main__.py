@@ -19,6 +19,8 @@ from tests.harness import folders, redis_program
 
 # The days come first, because they take longest.
 _NAMES = [*DAYS, *DRILLS]
+# A site takes a tenth of a core. With 15 of them on two cores, healthy stores sometimes time out.
+_SIDE_BY_SIDE = 11
 
 
 @click.command(epilog=f"The drills: {', '.join(_NAMES)}.")
@@ -26,7 +28,7 @@ _NAMES = [*DAYS, *DRILLS]
 @click.option("--release", metavar="COMMIT", help="Drill that build instead of this one.")
 @click.option("--celery", type=click.Choice(list(CELERYS)), default="5.5", show_default=True)
 @click.option("--part", type=click.IntRange(1, 2), help="Play only that half of the drills.")
-@click.option("--side-by-side", type=click.IntRange(1), default=15, show_default=True)
+@click.option("--side-by-side", type=click.IntRange(1), default=_SIDE_BY_SIDE, show_default=True)
 @click.option("--keep", is_flag=True, help="Keep the logs even if all drills pass.")
 def main(
     words: tuple[str, ...], release: str | None, celery: str, part: int | None, side_by_side: int, keep: bool
