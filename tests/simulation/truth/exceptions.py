@@ -98,7 +98,7 @@ def _next_ran(facts: "Facts", run: Run) -> float:
 
 
 EXCEPTIONS = (
-    Excuse("later run", "A later run has succeeded", ends=_later_success),
+    Excuse("later run", "A subtask failed or was lost, and the same task has since", ends=_later_success),
     Excuse(
         "plain worker",
         "A worker that cannot report",
@@ -115,9 +115,9 @@ EXCEPTIONS = (
     ),
     Excuse(
         "overtaken",
-        "A repeat has succeeded while the first run is still at work",
+        "A repeat has succeeded while the original run's subtasks are still working",
         outlasts=lambda facts, piece, repeat: facts.clean_end(repeat) < piece.end.at < inf,
     ),
-    Excuse("hanging", "A run that waits takes far longer than usual", reports=_hangs),
-    Excuse("final verdict", "A run that waits has ended as *lost*", reports=_keeps_verdict),
+    Excuse("hanging", 'A run with `"wait"` takes far longer than usual', reports=_hangs),
+    Excuse("final verdict", 'A run with `"wait"` has ended as *lost*', reports=_keeps_verdict),
 )
