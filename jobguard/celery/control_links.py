@@ -3,8 +3,12 @@
 With a password and a round trip of 150 ms, a new connection to Redis takes two seconds. A beat has only seven
 for a promise to the workers (beat/recover/promises.py), so it cannot connect for each request. A worker may
 have to connect before it replies, so its reply can be that much later.
+
+A firewall may forget an idle connection after four minutes, and tell neither end. To test that connection
+would take a whole timeout. So a link that was idle for long is replaced, and a beat calls `keep_alive`.
 """
 
+import math
 import os
 import time
 import uuid
@@ -20,6 +24,9 @@ from jobguard.celery import compat
 from jobguard.celery.broker_link import BrokerLink, has_timed_out
 
 _IDLE_LINKS_MAX = 2
+# A leader pings the workers each minute anyway, and so needs no further request.
+_KEEP_ALIVE_S = 70.0
+_IDLE_MAX_S = 100.0
 _LATER_MAX_S = 3.0
 # On Redis, a longer wait could last twice as long as it was asked to.
 _WAIT_S = 0.25
@@ -30,6 +37,7 @@ class ControlLink:
 
     def __init__(self, app: Celery, node: str | None = None) -> None:
         self.link = BrokerLink(app, node=node)
+        self.used_at = time.monotonic()
         self._reply_name = str(uuid.uuid4())
 
     def broadcast(self, app: Celery, command: str, **how: Any) -> Any:
@@ -87,6 +95,8 @@ def broadcast(app: Celery, command: str, **how: Any) -> Any:
         control = idle.pop()
     except IndexError:
         control = ControlLink(app)
+    if time.monotonic() - control.used_at > _IDLE_MAX_S:
+        control.link.drop()
     request = partial(control.broadcast, app, command, **how)
     was_open = control.link.connection.connected
     try:
@@ -97,10 +107,19 @@ def broadcast(app: Celery, command: str, **how: Any) -> Any:
             raise
         return request()
     finally:
+        control.used_at = time.monotonic()
         if len(idle) >= _IDLE_LINKS_MAX:
             control.link.drop()
         else:
             idle.append(control)
+
+
+def keep_alive(app: Celery, wait_s: float) -> None:
+    """Ping the workers if the next request's link has been idle for a while. Call this every few seconds."""
+    used_at = max((control.used_at for control in _idle_links(app).copy()), default=math.inf)
+    if time.monotonic() - used_at >= _KEEP_ALIVE_S:
+        # Redis reads replies on a second connection, which only a request with a reply uses.
+        broadcast(app, "ping", reply=True, timeout=wait_s)
 
 
 def _idle_links(app: Celery) -> deque[ControlLink]:

@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -12,9 +13,13 @@ from celery import Celery
 
 from jobguard.celery import ask_workers, broker_link, control_links
 from jobguard.celery.ask_workers import ask
+from jobguard.celery.beat.recover.promises import Promises
 from jobguard.celery.control_links import ControlLink
+from tests.harness.clocks import VirtualTime
 from tests.harness.distance import Distance, distant
 from tests.harness.patience import PATIENCE_S
+
+FIREWALL_FORGETS_S = 240
 
 
 @pytest.fixture
@@ -29,6 +34,12 @@ def app(redis_url: str, distance: Distance, monkeypatch: pytest.MonkeyPatch) -> 
     with Celery(broker=distance.url(redis_url), set_as_current=False) as app:
         app.conf.control_exchange = uuid4().hex
         yield app
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> VirtualTime:
+    monkeypatch.setattr(control_links, "time", clock := VirtualTime())
+    return clock
 
 
 @contextmanager
@@ -80,6 +91,34 @@ def test_a_connection_that_was_closed_while_it_was_idle_costs_no_reply(
         assert ask(app, "ping", ["w1"])
         distance.cut()
         assert ask(app, "ping", ["w1"])
+
+
+def test_a_connection_that_a_firewall_may_have_forgotten_is_replaced_without_a_test(
+    app: Celery, redis_url: str, distance: Distance, clock: VirtualTime
+) -> None:
+    with worker(app, redis_url, lambda *_: None):
+        assert ask(app, "ping", ["w1"])
+        clock.sleep(FIREWALL_FORGETS_S)
+        opened = distance.opened
+        assert ask(app, "ping", ["w1"])
+        assert distance.opened > opened
+
+
+def test_a_standby_keeps_its_connection_ready_for_a_promise(
+    app: Celery, redis_url: str, distance: Distance, clock: VirtualTime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Wait for no second worker, because this clock stands still.
+    monkeypatch.setattr(control_links, "broadcast", partial(control_links.broadcast, limit=1))
+    promises = Promises(app, 15.0, store_answers=lambda _: True, joined_at=lambda: 0.0)
+    requests = []
+    with worker(app, redis_url, lambda _, request: requests.append(request)):
+        assert ask(app, "ping", ["w1"])
+        opened = distance.opened
+        for _ in range(FIREWALL_FORGETS_S // 10):
+            clock.sleep(10)
+            promises.renew()
+        assert ask(app, "ping", ["w1"])
+    assert (len(requests), distance.opened) == (1 + 3 + 1, opened)
 
 
 def test_a_reply_to_an_earlier_request_does_not_take_the_place_of_this_one(

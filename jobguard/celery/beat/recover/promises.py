@@ -11,9 +11,9 @@ from contextlib import suppress
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.ask_workers import CLOCK, PROMISE, ask, can_be_asked
+from jobguard.celery.ask_workers import CLOCK, PROMISE, WORKER_ANSWER_S, ask, can_be_asked
 from jobguard.celery.beat.election import beat_name
-from jobguard.celery.control_links import broadcast
+from jobguard.celery.control_links import broadcast, keep_alive
 from jobguard.errors import ServerError
 
 logger = get_logger("jobguard.beat")
@@ -49,7 +49,16 @@ class Promises:
                 self._promise()
             except Exception as error:  # noqa: BLE001 - each transport has errors of its own
                 logger.info("jobguard: the store is slow or down, and the workers cannot be told: %s", error)
+        else:
+            self._stay_ready()
         return self._ttl / 10
+
+    def _stay_ready(self) -> None:
+        """Keep the link in use. A standby sends nothing else on it, and its first promise must be quick."""
+        try:
+            keep_alive(self._app, WORKER_ANSWER_S)
+        except Exception as error:  # noqa: BLE001 - the leader reports a broker that is down
+            logger.debug("jobguard: the workers cannot be pinged: %s", error)
 
     def _promise(self) -> None:
         answers = ask(self._app, "ping", None, **{CLOCK: True})
