@@ -24,6 +24,6 @@ class Excuse(Enum):
     RESTORED = "a *missed* run may in fact have taken place. The store has only lost its record."
     LOCKED = "If a call does not get its key in time, it is skipped"
     SKIPPED_SUBTASKS = "show *ran* only if every subtask has succeeded or was skipped"
-    SILENT_SUBTASK = "how long a due subtask may be silent before it is"
+    SILENT_SUBTASK = "while none of a run's subtasks starts or ends, before it"
     LOCK_NEEDS_STORE = "These tasks need the store."
     NO_SENDER = "A beat sends the alarms."
