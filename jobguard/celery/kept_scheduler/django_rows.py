@@ -84,13 +84,15 @@ def _disabling_safely(model: Any) -> Iterator[None]:
     unchanged = row.filter(enabled=True, **{name: getattr(model, name) for name in columns & _WHEN_DUE})
 
     def save() -> None:
+        # The project's receivers may save the row, too.
+        del model.save
         model.last_run_at = None
         # A transaction around both writes could deadlock with the project's own `delete()`.
         if not unchanged.update(enabled=False, last_run_at=None, total_run_count=model.total_run_count):
             return
         try:
             # This notifies the project's receivers and the other beats, and cannot insert the row.
-            type(model).save(model, update_fields=columns & {"one_off", "date_changed"})
+            model.save(update_fields=columns & {"one_off", "date_changed"})
         except Exception:
             if row.exists():
                 raise

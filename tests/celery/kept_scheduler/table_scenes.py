@@ -189,6 +189,21 @@ def put_off(scene):
     return raced_by(scene, lambda row: row.update(clocked=later, total_run_count=0))
 
 
+def saved_by_a_receiver(scene):
+    from django.db.models.signals import post_save
+
+    def mark(instance, **_):
+        if not instance.enabled and instance.args == "[]":
+            instance.args = "[3]"
+            instance.save(update_fields=["args"])
+
+    table = scene.table.models.PeriodicTask
+    post_save.connect(mark, sender=table)
+    seen = left_alone(scene)
+    post_save.disconnect(mark, sender=table)
+    return seen
+
+
 # --- connections ---
 
 
@@ -249,7 +264,7 @@ if __name__ == "__main__":
     )
     if is_django:
         scenes += [renamed, disabled_and_finished, connections, silent_connection]
-        scenes += [left_alone, deleted, deleted_with_its_schedule, edited, put_off]
+        scenes += [left_alone, deleted, deleted_with_its_schedule, edited, put_off, saved_by_a_receiver]
     with (
         Client(os.environ["JOBGUARD_ENDPOINTS"], namespace=f"scenes of {sys.argv[1]}", timeout=60) as client,
         time_machine.travel(START, tick=False) as clock,

@@ -86,6 +86,10 @@ def test_a_row_that_its_task_has_changed_is_not_written_back(played: Played, sce
     assert played("django")[scene] == {"rows": rows, "saved": 0}
 
 
+def test_a_receiver_may_save_the_row_that_the_beat_disables(played: Played) -> None:
+    assert played("django")["saved_by_a_receiver"] == {"rows": [[False, 0, False, "[3]"]], "saved": 2}
+
+
 def test_a_leader_obeys_conn_max_age(played: Played) -> None:
     assert played("django")["connections"] == {"0": 5, "60": 2, "None": 1}
 
