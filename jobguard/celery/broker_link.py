@@ -26,6 +26,8 @@ from jobguard.celery import compat
 from jobguard.celery.broker_nodes import nodes_of
 
 BROKER_ANSWER_S = 5.0
+IDLE_MAX_S = 100.0
+"""A firewall may forget a connection that is idle for much longer, and tell neither end."""
 # These are the transport options that limit a wait. The client of SQS has limits by default.
 _TIMEOUTS = {"redis": ("socket_timeout", "socket_connect_timeout"), "amqp": ("read_timeout", "write_timeout")}
 
@@ -71,6 +73,7 @@ class BrokerLink:
         self.nodes = nodes_of(connection)
         # This is how long the present connection took to open.
         self.connect_s = 0.0
+        self.connections_made = 0
         self._is_amqp = connection.transport.driver_name == "py-amqp"
         self._is_patient = is_patient
         self._only_node = node
@@ -100,9 +103,7 @@ class BrokerLink:
 
         Each node is tried once, or again and again for `wait_s`.
         """
-        is_elsewhere = self._only_node is None and self.nodes.should_leave(self._url)
-        if is_elsewhere or not (self.connection.connected and self._still_works()):
-            self.drop()
+        self.test()
         if self._is_blocked:
             raise BrokerBlocked
         until = time.monotonic() + wait_s
@@ -114,6 +115,13 @@ class BrokerLink:
                     raise
                 time.sleep(1.0)
         return self.connection
+
+    def test(self) -> bool:
+        """Return whether the present connection can still be used. If not, drop it."""
+        is_elsewhere = self._only_node is None and self.nodes.should_leave(self._url)
+        if is_elsewhere or not (self.connection.connected and self._still_works()):
+            self.drop()
+        return bool(self.connection.connected)
 
     def close(self) -> None:
         self.connection.release()
@@ -163,6 +171,7 @@ class BrokerLink:
         self.nodes.note_success(url)
         self._tested_at = time.monotonic()
         self.connect_s = self._tested_at - began
+        self.connections_made += 1
 
     def drop(self) -> None:
         """Close the connection without waiting for the node."""

@@ -21,12 +21,11 @@ from typing import Any
 from celery import Celery
 
 from jobguard.celery import compat
-from jobguard.celery.broker_link import BrokerLink, has_timed_out
+from jobguard.celery.broker_link import IDLE_MAX_S, BrokerLink, has_timed_out
 
 _IDLE_LINKS_MAX = 2
 # A leader pings the workers each minute anyway, and so needs no further request.
 _KEEP_ALIVE_S = 70.0
-_IDLE_MAX_S = 100.0
 _LATER_MAX_S = 3.0
 # On Redis, a longer wait could last twice as long as it was asked to.
 _WAIT_S = 0.25
@@ -95,7 +94,7 @@ def broadcast(app: Celery, command: str, **how: Any) -> Any:
         control = idle.pop()
     except IndexError:
         control = ControlLink(app)
-    if time.monotonic() - control.used_at > _IDLE_MAX_S:
+    if time.monotonic() - control.used_at > IDLE_MAX_S:
         control.link.drop()
     request = partial(control.broadcast, app, command, **how)
     was_open = control.link.connection.connected

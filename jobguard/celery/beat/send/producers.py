@@ -4,6 +4,10 @@ A run's own message may be sent twice, because only one copy is claimed. So the 
 after five seconds, and sends that message again later. That would double or lose a broadcast, or the messages
 for further tenants. These take a patient link instead, which sits out a stall.
 
+The patient link stays open, because all jobs would wait two seconds for a new connection to a distant broker.
+But its test could take all of the patience. So it is replaced without one if it has been idle for long, or if
+the other link has needed a new connection.
+
 Invariant: once a run has used up its patience, its remaining messages fail at once.
 """
 
@@ -17,14 +21,15 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 
 from jobguard.celery import compat
-from jobguard.celery.broker_link import BrokerBlocked, BrokerLink, retry_pauses
+from jobguard.celery.broker_link import IDLE_MAX_S, BrokerBlocked, BrokerLink, retry_pauses
 from jobguard.runs.records.header import HEADER
 
 PATIENCE_S = 27.0
 """For how long the messages of one run wait for the broker. Meanwhile, other jobs may have to wait, too."""
 
-# An idle patient link is replaced instead of tested, because its test could take all of the patience.
+# After a pause of this length, the node may have gone silent.
 _IDLE_S = 1.0
+_KEEP_ALIVE_S = 20.0
 
 
 class Producers:
@@ -38,7 +43,9 @@ class Producers:
         self.link = BrokerLink(app)
         self._app = app
         self._show_progress = show_progress
+        # These say when the patient link last worked, and how many connections `link` had made by then.
         self._used_at = -math.inf
+        self._connections_made = 0
         self._patience_s = PATIENCE_S
         self.gave_up_with: Exception | None = None
 
@@ -52,8 +59,25 @@ class Producers:
         return producer
 
     def begin_run(self) -> None:
+        """Call this just after `link` was opened. So frequent jobs keep the patient link alive, too."""
         self._patience_s = PATIENCE_S
         self.gave_up_with = None
+        is_due = time.monotonic() - self._used_at > _KEEP_ALIVE_S
+        if is_due and not self._is_stale() and self._test_patient_link():
+            self._note_use()
+
+    def _test_patient_link(self) -> bool:
+        works = self._patient_link.test()
+        self._show_progress()
+        return works
+
+    def _is_stale(self) -> bool:
+        is_forgotten = time.monotonic() - self._used_at > IDLE_MAX_S
+        return is_forgotten or self.link.connections_made != self._connections_made
+
+    def _note_use(self) -> None:
+        self._used_at = time.monotonic()
+        self._connections_made = self.link.connections_made
 
     def _publish(self, publish: Callable[..., Any], body: Any, *args: Any, **how: Any) -> Any:
         headers = how.get("headers") or {}
@@ -94,19 +118,21 @@ class Producers:
                 time.sleep(pause_s if self._patience_s > 0 else 0.0)
                 is_retry = True
             else:
-                self._used_at = time.monotonic()
+                self._note_use()
                 return answer
 
     def _patient_producer(self, until: float) -> Any:
         """Connect to a node that answers. Keep trying while there is patience, as that doubles nothing."""
         link = self._patient_link
-        if time.monotonic() - self._used_at > _IDLE_S:
-            link.distrust()
         while True:
             self._show_progress()
             try:
-                if not link.connection.connected:
-                    # The other link finds out sooner that a node is silent.
+                # The other link finds out sooner that a node is silent.
+                if time.monotonic() - self._used_at > _IDLE_S:
+                    self.link.open()
+                if self._is_stale():
+                    link.distrust()
+                if not self._test_patient_link():
                     self.link.open()
                 return self._app.amqp.Producer(link.open(), auto_declare=False)
             except OperationalError as error:

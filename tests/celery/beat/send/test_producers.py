@@ -18,7 +18,7 @@ from jobguard.celery.beat.report.further_messages import FurtherMessages
 from jobguard.celery.beat.send import producers
 from jobguard.celery.beat.send.producers import PATIENCE_S, Producers
 from jobguard.celery.beat.send.sending import RunToSend
-from jobguard.celery.broker_link import BROKER_ANSWER_S
+from jobguard.celery.broker_link import BROKER_ANSWER_S, BrokerLink
 from jobguard.celery.kept_scheduler.kept_jobs import _send
 from jobguard.observe.problems import Kind
 from jobguard.runs.records.header import header
@@ -105,6 +105,53 @@ def send(request: pytest.FixtureRequest, app: Celery, stage: Stage) -> Send:
 def test_further_messages_wait_longer_than_the_claimed_one(send: Send, broker: Broker) -> None:
     assert send(1)
     assert broker.timeouts == [BROKER_ANSWER_S, PATIENCE_S, PATIENCE_S]
+
+
+@pytest.fixture
+def connects(monkeypatch: pytest.MonkeyPatch) -> list[BrokerLink]:
+    """Return a list that gets a link whenever it connects. At a distance, that delays all jobs by seconds."""
+    links = []
+    connect = BrokerLink._connect
+
+    def noting(link: BrokerLink) -> None:
+        links.append(link)
+        connect(link)
+
+    monkeypatch.setattr(BrokerLink, "_connect", noting)
+    return links
+
+
+@pytest.mark.parametrize(("pause_s", "count"), [(60, 2), (240, 3)])
+def test_a_run_needs_a_new_connection_only_if_a_firewall_may_have_forgotten_the_last(
+    send: Send, broker: Broker, connects: list[BrokerLink], pause_s: int, count: int
+) -> None:
+    assert send(1)
+    broker.clock.sleep(pause_s)
+    assert send(2)
+    assert len(connects) == count
+
+
+def test_a_frequent_job_keeps_the_connection_for_a_rare_one(
+    app: Celery, broker: Broker, connects: list[BrokerLink]
+) -> None:
+    scheduler = PerTenant(app)
+    publish(scheduler, record())
+    for _ in range(10):
+        broker.clock.sleep(30)
+        scheduler.producers.begin_run()
+    publish(scheduler, record(nominal=START + timedelta(minutes=5)))
+    assert (broker.queued, len(connects)) == (TENANTS * 2, 2)
+
+
+def test_the_patient_link_is_not_tested_after_the_other_has_lost_its_node(
+    app: Celery, broker: Broker, connects: list[BrokerLink]
+) -> None:
+    scheduler = PerTenant(app)
+    publish(scheduler, record())
+    scheduler.broker_link.drop()
+    broker.clock.sleep(5)
+    publish(scheduler, record(nominal=START + timedelta(minutes=5)))
+    assert connects[2:] == connects[:2]
 
 
 def test_the_apps_own_timeout_holds_for_all(app: Celery, broker: Broker) -> None:
