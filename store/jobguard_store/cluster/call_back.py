@@ -19,7 +19,9 @@ from jobguard_store.cluster.transport import HANDSHAKE_S
 from jobguard_store.tls import PeerTls
 
 # The caller must get the refusal before it gives up on its connection.
-ANSWER_S = HANDSHAKE_S - 1
+REFUSE_AFTER_S = HANDSHAKE_S - 1
+# The call must succeed wherever a connection can. It gets longer, as its DNS lookup may wait for others.
+CALL_S = 3 * HANDSHAKE_S
 
 
 async def call_back(hello: Hello, addresses: tuple[Address, ...], tls: PeerTls) -> Unwelcome | None:
@@ -27,7 +29,7 @@ async def call_back(hello: Hello, addresses: tuple[Address, ...], tls: PeerTls) 
 
     The refusal is not fatal, because a member's DNS name may get its new address only after the start.
     """
-    calls = [asyncio.create_task(ask(where, tls, RosterRequest(), ANSWER_S)) for where in addresses]
+    calls = [asyncio.create_task(ask(where, tls, RosterRequest(), CALL_S)) for where in addresses]
     another_answers = False
     try:
         for call in asyncio.as_completed(calls):
@@ -38,12 +40,20 @@ async def call_back(hello: Hello, addresses: tuple[Address, ...], tls: PeerTls) 
     finally:
         for call in calls:
             call.cancel()
-    where = ", ".join(f"{address.host}:{address.port}" for address in addresses)
-    if another_answers:
-        return Unwelcome(
-            reason=f"another process answers at {where}, so this may be a copy of {hello.name}: stop the copy"
-        )
+    if not another_answers:
+        return no_answer(hello, addresses)
+    where = _listed(addresses)
     return Unwelcome(
-        reason=f"{hello.name} does not answer at {where} yet. If that lasts, check its DNS name and its "
-        f"firewall. On another machine, this may be a copy of {hello.name}: stop the copy"
+        reason=f"another process answers at {where}, so this may be a copy of {hello.name}: stop the copy"
     )
+
+
+def no_answer(hello: Hello, addresses: tuple[Address, ...]) -> Unwelcome:
+    return Unwelcome(
+        reason=f"{hello.name} does not answer at {_listed(addresses)} yet. If that lasts, check its DNS name "
+        f"and its firewall. On another machine, this may be a copy of {hello.name}: stop the copy"
+    )
+
+
+def _listed(addresses: tuple[Address, ...]) -> str:
+    return ", ".join(f"{address.host}:{address.port}" for address in addresses)

@@ -14,7 +14,7 @@ import secrets
 from dataclasses import replace
 
 from jobguard_store.addresses import Address, address
-from jobguard_store.cluster.call_back import call_back
+from jobguard_store.cluster.call_back import REFUSE_AFTER_S, call_back, no_answer
 from jobguard_store.cluster.command_levels import CommandLevels
 from jobguard_store.cluster.hold_back_commits import Outgoing
 from jobguard_store.cluster.identity import NO_CLUSTER, hash_of_founders
@@ -176,10 +176,11 @@ class PeerConnections:
         """Return why a peer must not connect, or None if it may."""
         if self.members.needs_call_back(hello) and self._called_back.get(hello.sender) != hello.nonce:
             # The call holds no lock, so a silent address delays no other peer. It also outlasts this
-            # connection: if DNS is slow, the peer gives up first, and is admitted at its next try.
+            # connection: if DNS is slow, the peer is refused for now, and is admitted at its next try.
             addresses = self.transport.addresses_of_sender(hello)
             calling = self._rounds.in_background(self._call_back(hello, addresses))
-            if refusal := await asyncio.shield(calling):
+            await asyncio.wait([calling], timeout=REFUSE_AFTER_S)
+            if refusal := calling.result() if calling.done() else no_answer(hello, addresses):
                 return refusal
         async with self._admitting:
             refusal = self.members.refusal(hello)

@@ -49,11 +49,17 @@ async def test_only_the_same_process_counts_and_one_address_is_enough(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("former_address_hangs", [False, True])
 async def test_a_member_rejoins_once_its_name_leads_to_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    former_address_hangs: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async def to_the_former_address(*_: object) -> None:
-        return None
+    async def to_the_former_address(
+        _where: Address, _tls: PeerTls, _request: object, within_s: float
+    ) -> None:
+        await asyncio.sleep(within_s if former_address_hangs else 0)
 
     async with members(tmp_path) as three:
         follower = (await three.followers())[0]
@@ -81,4 +87,24 @@ async def test_a_member_rejoins_if_each_call_back_outlasts_its_connection(
         monkeypatch.setattr(transport, "HANDSHAKE_S", 0.5)
         monkeypatch.setattr(call_back, "ask", with_slow_dns)
         await three.start(follower)
+        assert await get(three[follower], "a") == "1"
+
+
+@pytest.mark.slow
+async def test_a_member_rejoins_if_its_name_takes_as_long_to_resolve_as_a_connection_may(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_connection = asyncio.open_connection
+
+    async def with_slow_dns(*arguments: Any, **options: Any) -> object:
+        await asyncio.sleep(transport.HANDSHAKE_S)
+        return await open_connection(*arguments, **options)
+
+    async with members(tmp_path) as three:
+        follower = (await three.followers())[0]
+        await put(three[follower], "a", "1")
+        await three.stop(follower)
+        monkeypatch.setattr(asyncio, "open_connection", with_slow_dns)
+        await three.start(follower)
+        await eventually(lambda: three[follower].has_leader)
         assert await get(three[follower], "a") == "1"
