@@ -23,6 +23,7 @@ from celery.worker import state as worker_state
 
 from jobguard.celery.ask_broker import queue_lengths
 from jobguard.celery.broker_link import broker_kind
+from jobguard.celery.task.other_libraries import takes_batches
 from jobguard.celery.task.pool import backend_waits
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.pool_logins import PoolLogins
@@ -60,6 +61,7 @@ class Look:
     - `in_backend` tasks wait for a result backend that hangs.
     - `has_started` and `has_received` say whether any task has done so since the last look.
     - `may_prefetch` is false if the broker may be waiting for the worker's acknowledgements.
+    - `runs_batches`: celery-batches may fill the pool with tasks that Celery does not count.
     """
 
     size: int
@@ -69,6 +71,7 @@ class Look:
     has_started: bool = False
     has_received: bool = False
     may_prefetch: bool = True
+    runs_batches: bool = False
 
     @property
     def has_room(self) -> bool:
@@ -82,7 +85,7 @@ def symptom_of(look: Look, messages_wait: Callable[[], bool]) -> Symptom | None:
         return Symptom.BACKEND
     if look.has_started:
         return None
-    if look.active < min(look.reserved, look.size):
+    if look.active < min(look.reserved, look.size) and not look.runs_batches:
         return Symptom.STARTS_NONE
     is_ready = look.has_room and look.may_prefetch and not look.has_received
     return Symptom.TAKES_NONE if is_ready and messages_wait() else None
@@ -105,6 +108,7 @@ class Stalls:
         self._entry = entry
         self._logins = logins
         self._counts = 0, 0
+        self._has_long_wait = False
         self._symptom: Symptom | None = None
         # This is counted in looks, because a frozen process learns nothing while time passes.
         self._lasted_s = 0.0
@@ -145,8 +149,9 @@ class Stalls:
         limits = consumer.initial_prefetch_count, getattr(getattr(consumer, "qos", None), "value", 0)
         unacknowledged = remote_control.count_unacknowledged()
         waits_s = [boottime() - since for since in backend_waits.waiting_since(self._shared.directory)]
-        # After a timeout, the next calls hang too, although they are young.
-        backend_hangs = self._symptom is Symptom.BACKEND or max(waits_s, default=0.0) >= STALL_LOOK_S
+        # After a timeout, the next calls hang too, although they are young. By the next look, they are old.
+        had_long_wait, self._has_long_wait = self._has_long_wait, max(waits_s, default=0.0) >= STALL_LOOK_S
+        backend_hangs = had_long_wait or self._has_long_wait
         return Look(
             size=worker.pool.num_processes or worker.concurrency,
             reserved=len(worker_state.reserved_requests),
@@ -155,6 +160,7 @@ class Stalls:
             has_started=self._counts[0] != started,
             has_received=self._counts[1] != received,
             may_prefetch=all(unacknowledged < limit for limit in limits if limit),
+            runs_batches=any(takes_batches(type(task)) for task in worker.app.tasks.copy().values()),
         )
 
     def _messages_wait(self, app: Any) -> bool:

@@ -148,16 +148,33 @@ def test_a_result_backend_that_hangs_is_named(
     assert (seen, rig.stall_after(20)) == ([Symptom.BACKEND], "")
 
 
-def test_short_calls_of_the_backend_are_a_symptom_only_after_a_long_one(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("ages_s", "stall"),
+    [
+        ((1, 1, 1, 1, 1, 1), ""),
+        ((21, 41, 1, 1, 1, 1), ""),
+        ((21, 41, 61, 81, 1, 1), ""),
+        ((61, 81, 101, 1), Symptom.BACKEND),
+        ((81, 101, 1, 21), Symptom.BACKEND),
+    ],
+    ids=["a distant backend", "after a hiccup", "after an outage", "at a timeout", "after a timeout"],
+)
+def test_short_calls_of_the_backend_are_a_symptom_only_just_after_a_long_one(
+    rig: Rig, ages_s: tuple[int, ...], stall: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    age_s = 1.0
-    monkeypatch.setattr(backend_waits, "waiting_since", lambda _: [rig.clock.monotonic() - age_s])
+    ages = iter(ages_s)
+    monkeypatch.setattr(backend_waits, "waiting_since", lambda _: [rig.clock.monotonic() - next(ages)])
+    assert rig.stall_after(len(ages_s) * STALL_LOOK_S) == stall
+
+
+def test_a_task_that_waits_behind_batches_is_no_stall(rig: Rig) -> None:
+    library = type("Batches", (rig.app.Task,), {"__module__": "celery_batches"})
+
+    @rig.app.task(base=library, shared=False)
+    def count_clicks(requests: list[Any]) -> None: ...
+
+    worker_state.reserved_requests.add("a task")
     assert rig.stall_after(200) == ""
-    age_s = 30.0
-    rig.stall_after(20)
-    age_s = 1.0
-    assert rig.stall_after(60) == Symptom.BACKEND
 
 
 def test_the_wait_of_a_killed_process_is_forgotten(rig: Rig) -> None:
