@@ -395,7 +395,7 @@ def test_a_folder_where_the_file_should_be(path: Path) -> None:
 def test_a_folder_of_another_user(path: Path) -> None:
     """Raised by hand, because the tests may run as root, who may write everywhere."""
     with (
-        pytest.raises(DatabaseUnusable, match=r"^/var/lib/jobguard is not writable .* --data-dir$"),
+        pytest.raises(DatabaseUnusable, match=r"^/var/lib/jobguard is not writable .* change its owner$"),
         explained(path),
     ):
         raise PermissionError(errno.EACCES, "Permission denied", "/var/lib/jobguard")
