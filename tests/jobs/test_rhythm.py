@@ -6,7 +6,7 @@ from itertools import accumulate
 
 import pytest
 
-from jobguard.jobs.rhythm import keeps_to
+from jobguard.jobs.rhythm import has_paused, keeps_to
 from jobguard.jobs.times import At, Every, Times, cron, upcoming
 
 START = datetime(2026, 10, 23, tzinfo=UTC)
@@ -18,6 +18,14 @@ def test_an_interval_may_begin_at_any_time_and_drift(period_s: int, needed: int)
     times = Every(period_s * SECOND)
     arrivals = [START + (1.7 + number * (period_s + 0.03)) * SECOND for number in range(needed)]
     assert (keeps_to(times, arrivals[:-1]), keeps_to(times, arrivals)) == (False, True)
+
+
+@pytest.mark.parametrize("times", [Every(3600 * SECOND), cron("0 * * * *", "UTC")], ids=["every", "cron"])
+@pytest.mark.parametrize(("gap_s", "is_pause"), [(3600, False), (3650, False), (3670, True), (7200, True)])
+def test_a_sender_has_paused_if_its_next_message_is_over_a_minute_late(
+    times: Times, gap_s: int, is_pause: bool
+) -> None:
+    assert has_paused(times, START, START + gap_s * SECOND) is is_pause
 
 
 @pytest.mark.parametrize("fields", ["* * * * *", "0 9,17 * * 1-5", "0 4 * * *"])
