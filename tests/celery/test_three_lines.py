@@ -32,7 +32,7 @@ def digest(self):
 def test_they_are_all_that_an_existing_project_needs(bench: Bench, tmp_path: Path) -> None:
     """Written below what is there. Two beats and two workers: each occurrence runs once."""
     said = re.search(
-        r"\*\*Without the `celery` command\*\*.*?```python\n(.*?)```", PAGE.read_text(), re.DOTALL
+        r"\*\*If you do not use the `celery` command\*\*.*?```python\n(.*?)```", PAGE.read_text(), re.DOTALL
     )
     assert said
     lines = said[1].split("\n")
