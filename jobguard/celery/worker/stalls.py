@@ -150,7 +150,8 @@ class Stalls:
         unacknowledged = remote_control.count_unacknowledged()
         waits_s = [boottime() - since for since in backend_waits.waiting_since(self._shared.directory)]
         # After a timeout, the next calls hang too, although they are young. By the next look, they are old.
-        had_long_wait, self._has_long_wait = self._has_long_wait, max(waits_s, default=0.0) >= STALL_LOOK_S
+        had_long_wait = self._has_long_wait
+        self._has_long_wait = max(waits_s, default=0.0) >= STALL_LOOK_S
         backend_hangs = had_long_wait or self._has_long_wait
         return Look(
             size=worker.pool.num_processes or worker.concurrency,

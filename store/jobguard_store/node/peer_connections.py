@@ -180,7 +180,9 @@ class PeerConnections:
             addresses = self.transport.addresses_of_sender(hello)
             calling = self._rounds.in_background(self._call_back(hello, addresses))
             await asyncio.wait([calling], timeout=REFUSE_AFTER_S)
-            if refusal := calling.result() if calling.done() else no_answer(hello, addresses):
+            if not calling.done():
+                return no_answer(hello, addresses)
+            if refusal := calling.result():
                 return refusal
         async with self._admitting:
             refusal = self.members.refusal(hello)
