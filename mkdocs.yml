@@ -17,7 +17,7 @@ theme:
       scheme: slate
       toggle: {icon: material/weather-sunny, name: Switch to light mode}
 plugins:
-  # This reads docs/decisions/.meta.yml.
+  # This reads the search weights from the .meta.yml files under docs/.
   - meta
   # The default pipeline would drop words such as "at least".
   - search: {pipeline: [trimmer]}
