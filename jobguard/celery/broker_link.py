@@ -36,6 +36,7 @@ _TRUSTED_S = 1.0
 silent node, and without confirmations, it would even count as sent.
 """
 
+_BRIEF_TEST_S = 1.0
 # Each new connection asks the sentinels in turn, so a silent one must not take long.
 _SENTINEL_ANSWER_S = 1.0
 # A retry policy may ask for retries without end.
@@ -57,6 +58,8 @@ class BrokerLink:
 
     Unless the app has timeouts of its own, a link waits `answer_s` for the node, by default five seconds. It
     gives a task's message one more try. If it `is_patient`, it has only the app's timeouts and retry policy.
+
+    If it `tests_briefly`, it replaces an idle connection that is silent for a second, whatever its timeouts.
     """
 
     def __init__(
@@ -66,6 +69,7 @@ class BrokerLink:
         reads: bool = False,
         is_patient: bool = False,
         answer_s: float = 0.0,
+        tests_briefly: bool = False,
         node: str | None = None,
     ) -> None:
         create = app.connection_for_read if reads else app.connection_for_write
@@ -76,6 +80,7 @@ class BrokerLink:
         self.connections_made = 0
         self._is_amqp = connection.transport.driver_name == "py-amqp"
         self._is_patient = is_patient
+        self._test_s = _BRIEF_TEST_S if tests_briefly else None
         self._only_node = node
         self._url = self.nodes.urls[0]
         self._tested_at = -math.inf
@@ -83,6 +88,9 @@ class BrokerLink:
         options = connection.transport_options
         if not is_patient:
             options |= _limits(connection, answer_s or BROKER_ANSWER_S)
+        if tests_briefly and connection.transport.driver_type == "redis":
+            # Redis's client has a test of its own, which would wait for the app's timeout.
+            options["health_check_interval"] = 0
         if self._is_amqp:
             options["on_blocked"] = partial(self._note_blocked, True)
             options["on_unblocked"] = partial(self._note_blocked, False)
@@ -176,6 +184,7 @@ class BrokerLink:
     def drop(self) -> None:
         """Close the connection without waiting for the node."""
         self._is_blocked = False
+        compat.abandon_read(self.connection)
         # Kombu makes this argument the default of all new sockets for a moment.
         self.connection.collect(socket.getdefaulttimeout())
 
@@ -192,11 +201,21 @@ class BrokerLink:
                 self._test_amqp()
             elif acquire := getattr(self.connection.default_channel, "conn_or_acquire", None):
                 with acquire() as redis:
-                    redis.ping()
+                    self._test_redis(redis)
         except Exception:  # noqa: BLE001 - a new connection shows whether the error lasts
             return False
         self._tested_at = time.monotonic()
         return True
+
+    def _test_redis(self, redis: Any) -> None:
+        if self._test_s is None:
+            redis.ping()
+            return
+        with redis.client() as client:
+            client.connection.send_command("PING")
+            if not client.connection.can_read(timeout=self._test_s):
+                raise TimeoutError
+            client.connection.read_response()
 
     def _read_notices(self) -> None:
         """Read the notices of an alarm's beginning and end, and confirmations that came too late."""
@@ -208,7 +227,8 @@ class BrokerLink:
         connection = self.connection
         self._read_notices()
         if not self._is_blocked:
-            connection.channel().close()
+            with connection.connection.transport.having_timeout(self._test_s):
+                connection.channel().close()
             return
         # A blocked connection gets no answers, so only another one shows whether the node still lives.
         with connection.clone() as other:

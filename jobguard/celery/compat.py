@@ -146,6 +146,13 @@ def replace_retries(connection: Any, ensure: Callable[..., Any]) -> None:
     connection.ensure = ensure
 
 
+def abandon_read(connection: Any) -> None:
+    """Let a connection to Redis close without waiting for the answer to its last BRPOP."""
+    channel = connection._default_channel
+    if getattr(channel, "_in_poll", None):
+        channel._in_poll = None
+
+
 def keep_receivers_in_one_list(signal: Any) -> None:
     """Make a signal keep one list of receivers, so that Celery sees a receiver that is connected later."""
     # Celery's tracer, which runs the tasks, keeps a reference to the list. Before 5.7, the signal makes a new

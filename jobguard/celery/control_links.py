@@ -4,8 +4,9 @@ With a password and a round trip of 150 ms, a new connection to Redis takes two 
 for a promise to the workers (beat/recover/promises.py), so it cannot connect for each request. A worker may
 have to connect before it replies, so its reply can be that much later.
 
-A firewall may forget an idle connection after four minutes, and tell neither end. To test that connection
-would take a whole timeout. So a link that was idle for long is replaced, and a beat calls `keep_alive`.
+A firewall may forget an idle connection after four minutes, and tell neither end. So a link that was idle for
+long is replaced, and a beat calls `keep_alive`. A firewall that restarts forgets all connections at once. So
+the test before a request is brief, and leaves time for a new connection.
 """
 
 import math
@@ -35,7 +36,7 @@ class ControlLink:
     """A link for remote control, with its own queue for replies. Only one thread may use it at a time."""
 
     def __init__(self, app: Celery, node: str | None = None) -> None:
-        self.link = BrokerLink(app, node=node)
+        self.link = BrokerLink(app, tests_briefly=True, node=node)
         self.used_at = time.monotonic()
         self._reply_name = str(uuid.uuid4())
 

@@ -15,7 +15,7 @@ from jobguard.celery import ask_workers, broker_link, control_links
 from jobguard.celery.ask_workers import ask
 from jobguard.celery.beat.recover.promises import Promises
 from jobguard.celery.control_links import ControlLink
-from tests.harness.clocks import VirtualTime
+from tests.harness.clocks import HOUR_S, VirtualTime
 from tests.harness.distance import Distance, distant
 from tests.harness.patience import PATIENCE_S
 
@@ -91,6 +91,51 @@ def test_a_connection_that_was_closed_while_it_was_idle_costs_no_reply(
         assert ask(app, "ping", ["w1"])
         distance.cut()
         assert ask(app, "ping", ["w1"])
+
+
+@pytest.fixture
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
+    """Return transport options with which only the test of a connection ends before an hour is over."""
+    monkeypatch.setattr(broker_link, "_TRUSTED_S", 0.0)
+    monkeypatch.setattr(broker_link, "_BRIEF_TEST_S", 0.05)
+    return {"socket_timeout": HOUR_S, "read_timeout": HOUR_S}
+
+
+def test_a_silently_dropped_connection_does_not_hold_a_request_for_the_apps_timeout(
+    app: Celery, redis_url: str, distance: Distance, long_timeouts: dict[str, float]
+) -> None:
+    app.conf.broker_transport_options = long_timeouts
+    with worker(app, redis_url, lambda *_: None):
+        assert ask(app, "ping", ["w1"])
+        distance.forget()
+        assert ask(app, "ping", ["w1"])
+
+
+@pytest.mark.slow
+def test_a_silently_dropped_connection_to_rabbitmq_does_not_hold_a_request_either(
+    app: Celery, rabbitmq_url: str, long_timeouts: dict[str, float]
+) -> None:
+    app.conf.broker_transport_options = long_timeouts
+    with distant(rabbitmq_url, 0.0) as distance, worker(app, rabbitmq_url, lambda *_: None):
+        app.conf.broker_url = distance.url(rabbitmq_url)
+        assert ask(app, "ping", ["w1"])
+        distance.forget()
+        assert ask(app, "ping", ["w1"])
+
+
+def test_a_link_is_replaced_without_waiting_for_a_reply_that_cannot_come(
+    app: Celery, redis_url: str, distance: Distance, long_timeouts: dict[str, float]
+) -> None:
+    app.conf.broker_transport_options = long_timeouts | {"health_check_interval": 1e-6}
+    control = ControlLink(app)
+    connection = control.link.open()
+    distance.forget()
+    # Only the connection for replies stays dropped.
+    connection.default_channel.pool.disconnect()
+    assert control.broadcast(app, "ping", reply=True, timeout=0.01) == []
+    with worker(app, redis_url, lambda *_: None):
+        assert control.broadcast(app, "ping", reply=True, timeout=PATIENCE_S, limit=1)
+    control.link.drop()
 
 
 def test_a_connection_that_a_firewall_may_have_forgotten_is_replaced_without_a_test(

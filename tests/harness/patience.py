@@ -21,6 +21,7 @@ _TIMEOUTS = {
     "jobguard.doctor.store.MEMBER_ANSWER_S": ANSWER_S,
     "jobguard.observe.facts.cluster.MEMBER_ANSWER_S": ANSWER_S,
     "jobguard.observe.health.store_health.MEMBER_ANSWER_S": ANSWER_S,
+    "jobguard.celery.broker_link._BRIEF_TEST_S": ANSWER_S,
     # A leader ends its round early after these, and would plan or recover less than the test expects.
     "jobguard.celery.beat.plan.planner._TICK_S": HOUR_S,
     "jobguard.celery.beat.recover.recovery._ROUND_S": HOUR_S,
