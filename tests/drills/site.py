@@ -237,7 +237,7 @@ class Site:
     def alerts_since(self, since: float) -> list[str]:
         query = quote(f'ALERTS{{alertstate="firing"}}[{time.time() - since:.0f}s]')
         fired = prometheus.ask(self._prometheus, f"query?query={query}")["result"]
-        return sorted({series["metric"]["alertname"] for series in fired})
+        return sorted({"{alertname} ({severity})".format_map(series["metric"]) for series in fired})
 
     def look(self) -> Look:
         at = time.time()

@@ -61,7 +61,10 @@ def complaints(diary: Diary) -> Iterator[str]:
 
 def _explains(act: PlayedAct, alert: str) -> bool:
     """Prometheus has a rule for each failed run, and a warning for each dropped one."""
-    return {"JobguardJobFailed": act.fails_a_job, "JobguardJobDidNotRun": act.delays_runs}.get(alert, False)
+    if alert == "JobguardJobFailed (critical)":
+        return act.fails_a_job
+    # Until 1.2.0, the warning had the second name.
+    return act.delays_runs and alert in ("JobguardJobLate (warning)", "JobguardJobDidNotRun (warning)")
 
 
 def _messages(receiver: str, titles: list[str], needed: list[str]) -> Iterator[str]:

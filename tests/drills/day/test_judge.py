@@ -11,7 +11,7 @@ from tests.drills.record import JOBS, PERIOD_S, Entry, Look, Message
 RUNS = [Entry(job, at, at) for job in JOBS for at in range(0, 300, PERIOD_S)]
 NEEDED = [Message(10, title, "info") for title in ABOUT_THE_FAILURE]
 PASSES = Look(300, 0, "All is well.", [])
-ALERTED = replace(PASSES, alerts=["JobguardJobFailed"])
+ALERTED = replace(PASSES, alerts=["JobguardJobFailed (critical)"])
 QUIET = Diary(
     acts=[PlayedAct("failure", 0, 10, fails_a_job=True), PlayedAct("rush", 90, 150, delays_runs=True)],
     ended=300,
@@ -19,7 +19,7 @@ QUIET = Diary(
     successes=RUNS,
     messages=NEEDED,
     mails=ABOUT_THE_FAILURE,
-    looks=[ALERTED, replace(PASSES, alerts=["JobguardJobDidNotRun"])],
+    looks=[ALERTED, replace(PASSES, alerts=["JobguardJobLate (warning)"])],
 )
 
 
@@ -39,6 +39,7 @@ SPOILT: dict[str, dict[str, Any]] = {
     "mailbox did not get": {"mails": ABOUT_THE_FAILURE[1:]},
     "status failed after rush": {"looks": [ALERTED, replace(PASSES, exit_code=1)]},
     "fired JobguardJobFailed": {"looks": [ALERTED, ALERTED]},
+    "fired JobguardJobLate": {"looks": [ALERTED, replace(PASSES, alerts=["JobguardJobLate (critical)"])]},
     "started 2 times": {"starts": [*RUNS, RUNS[0]]},
     "invoices lost the run that was due after 260 s": without("invoices", 260),
     "reminders lost the run that was due after 100 s": without("reminders", 100),
