@@ -5,8 +5,8 @@ after five seconds, and sends that message again later. That would double or los
 for further tenants. These take a patient link instead, which sits out a stall.
 
 The patient link stays open, because all jobs would wait two seconds for a new connection to a distant broker.
-But its test could take all of the patience. So it is replaced without one if it has been idle for long, or if
-the other link has needed a new connection.
+But on RabbitMQ, its test could take all of the patience. So it is replaced without one if it has been idle
+for long, or if the other link has needed a new connection.
 
 Invariant: once a run has used up its patience, its remaining messages fail at once.
 """
@@ -51,7 +51,9 @@ class Producers:
 
     @cached_property
     def _patient_link(self) -> BrokerLink:
-        return BrokerLink(self._app, answer_s=PATIENCE_S)
+        # Redis has acknowledged each message. A slow connection to RabbitMQ may still carry some.
+        is_replaceable = self.link.connection.transport.driver_type == "redis"
+        return BrokerLink(self._app, answer_s=PATIENCE_S, tests_briefly=is_replaceable)
 
     def make(self) -> Any:
         producer = self._app.amqp.Producer(self.link.connection, auto_declare=False)

@@ -25,7 +25,8 @@ from jobguard.runs.records.header import header
 from jobguard.system.beat_pulse import STALLED_S
 from tests.celery.beat.messages import NOWHERE, PerTenant, record
 from tests.celery.stage import START, Stage, finish, job, publish, status_of
-from tests.harness.clocks import VirtualTime
+from tests.harness.clocks import HOUR_S, VirtualTime
+from tests.harness.distance import distant
 
 TENANTS = ["north", "south", "west"]
 
@@ -152,6 +153,23 @@ def test_the_patient_link_is_not_tested_after_the_other_has_lost_its_node(
     broker.clock.sleep(5)
     publish(scheduler, record(nominal=START + timedelta(minutes=5)))
     assert connects[2:] == connects[:2]
+
+
+def test_a_silently_dropped_patient_link_does_not_hold_a_run_for_its_timeout(
+    app: Celery, redis_url: str, broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.celery.broker_link._TRUSTED_S", 0.0)
+    monkeypatch.setattr("jobguard.celery.broker_link._BRIEF_TEST_S", 0.05)
+    app.conf.broker_transport_options = {"socket_timeout": HOUR_S}
+    with distant(redis_url, 0.0) as distance:
+        app.conf.broker_url = distance.url(redis_url)
+        scheduler = PerTenant(app)
+        publish(scheduler, record())
+        distance.forget()
+        # The other link reconnects unnoticed, as it does with `retry_on_timeout`.
+        scheduler.broker_link.connection.default_channel.pool.disconnect()
+        publish(scheduler, record(nominal=START + timedelta(minutes=5)))
+    assert broker.queued == TENANTS * 2
 
 
 def test_the_apps_own_timeout_holds_for_all(app: Celery, broker: Broker) -> None:
