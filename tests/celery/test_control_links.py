@@ -161,9 +161,20 @@ def test_a_standby_keeps_its_connection_ready_for_a_promise(
         opened = distance.opened
         for _ in range(FIREWALL_FORGETS_S // 10):
             clock.sleep(10)
-            promises.renew()
+            promises.stay_ready()
         assert ask(app, "ping", ["w1"])
     assert (len(requests), distance.opened) == (1 + 3 + 1, opened)
+
+
+def test_the_thread_for_promises_sends_no_keep_alive(
+    app: Celery, clock: VirtualTime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    control_links.broadcast(app, "ping")
+    clock.sleep(FIREWALL_FORGETS_S)
+    requests = []
+    monkeypatch.setattr(control_links, "broadcast", lambda *_, **how: requests.append(how))
+    Promises(app, 15.0, store_answers=lambda _: True, joined_at=lambda: 0.0).renew()
+    assert requests == []
 
 
 def test_a_reply_to_an_earlier_request_does_not_take_the_place_of_this_one(

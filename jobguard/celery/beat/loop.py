@@ -112,6 +112,7 @@ class Loop:
         self._services = [
             watchdog(self._election, lambda: self.status),
             BackgroundWork("promises").every(1.0, self._promises.renew, first_s=0.0),
+            BackgroundWork("keep-alive").every(10.0, self._promises.stay_ready, first_s=0.0),
             BackgroundWork("messages").every(
                 1.0, partial(publisher.further_messages.store, Client.from_settings(settings))
             ),

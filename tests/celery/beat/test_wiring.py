@@ -27,7 +27,9 @@ from redbeat import RedBeatSchedulerEntry
 from redbeat.schedulers import get_redis
 
 from jobguard import schedules
+from jobguard.celery.beat.loop import Loop
 from jobguard.celery.beat.namespace import Project
+from jobguard.celery.beat.recover import promises
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.client import Client
 from jobguard.errors import Unavailable
@@ -170,6 +172,24 @@ def test_a_standby_reports_an_entry_that_only_it_has(
     reports = stage.keys.prefix("own-entries")
     (stored,) = tick_until(beat, lambda: stage.client.prefix(reports).kvs, "it is reported")
     assert decode(stored.value, OwnEntries).jobs == ["own"]
+
+
+def test_a_standby_makes_promises_while_its_keep_alive_waits_for_the_broker(
+    stage: Stage, make_beat: MakeBeat, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_waiting = threading.Event()
+    has_promised = threading.Event()
+
+    def keep_alive(*_: object) -> None:
+        is_waiting.set()
+        has_promised.wait(HOUR_S)
+
+    monkeypatch.setattr(promises, "keep_alive", keep_alive)
+    monkeypatch.setattr(promises.Promises, "_promise", lambda _: has_promised.set())
+    monkeypatch.setattr(Loop, "_store_answers", lambda *_: not is_waiting.is_set())
+    stage.term()
+    beat = make_beat(worker_enable_remote_control=True, jobguard_session_ttl=15)
+    tick_until(beat, has_promised.is_set, "it makes a promise")
 
 
 def test_a_standby_keeps_the_history_within_its_budget(

@@ -49,12 +49,15 @@ class Promises:
                 self._promise()
             except Exception as error:  # noqa: BLE001 - each transport has errors of its own
                 logger.info("jobguard: the store is slow or down, and the workers cannot be told: %s", error)
-        else:
-            self._stay_ready()
         return self._ttl / 10
 
-    def _stay_ready(self) -> None:
-        """Keep the link in use. A standby sends nothing else on it, and its first promise must be quick."""
+    def stay_ready(self) -> None:
+        """Keep the link in use. A standby sends nothing else on it, and its first promise must be quick.
+
+        This takes seconds, so it must not share a thread with `renew`, which meanwhile opens another link.
+        """
+        if not self._are_possible:
+            return
         try:
             keep_alive(self._app, WORKER_ANSWER_S)
         except Exception as error:  # noqa: BLE001 - the leader reports a broker that is down
