@@ -147,10 +147,17 @@ def replace_retries(connection: Any, ensure: Callable[..., Any]) -> None:
 
 
 def abandon_read(connection: Any) -> None:
-    """Let a connection to Redis close without waiting for the answer to its last BRPOP."""
+    """Let a connection close without reading anything more from its node, which may be silent."""
+    # Redis's channel would wait for the answer to its last BRPOP.
     channel = connection._default_channel
     if getattr(channel, "_in_poll", None):
         channel._in_poll = None
+    # py-amqp would wait for RabbitMQ to confirm the end of TLS.
+    transport = getattr(connection._connection, "_transport", None)
+    if sock := getattr(transport, "sock", None):
+        # The socket may be closed already.
+        with suppress(OSError):
+            sock.setblocking(False)
 
 
 def keep_receivers_in_one_list(signal: Any) -> None:

@@ -2,11 +2,15 @@
 
 import os
 import signal
+import socket
+import ssl
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import amqp
 import pytest
 import redis
 from celery import Celery
@@ -23,6 +27,9 @@ from jobguard.doctor.broker import broker, messages
 from tests.celery.beat.messages import NOWHERE, record
 from tests.celery.stage import publish
 from tests.harness import redis_broker
+from tests.harness.certificates import Authority
+from tests.harness.clocks import HOUR_S
+from tests.harness.patience import PATIENCE_S
 from tests.harness.ports import REFUSING
 from tests.harness.redis_broker import Broker
 from tests.harness.workers import Bench, until
@@ -189,6 +196,27 @@ def test_a_notice_of_an_alarm_is_read_before_a_connection_is_given_up(app: Celer
 
 
 # --- questions ---
+
+
+def test_a_silent_tls_connection_to_rabbitmq_is_dropped_without_waiting(
+    app: Celery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority = Authority(tmp_path)
+    pair = authority.issue("node")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(pair.cert, pair.key)
+    # This node is silent after the handshake of TLS, so skip that of AMQP.
+    monkeypatch.setattr(amqp.Connection, "drain_events", lambda self, timeout: self._on_open_ok())
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as threads:
+        listener.settimeout(PATIENCE_S)
+        app.conf.broker_url = f"amqp://127.0.0.1:{listener.getsockname()[1]}"
+        app.conf.broker_use_ssl = {"ca_certs": str(authority.cacert)}
+        link = BrokerLink(app, answer_s=HOUR_S)
+        accepted = threads.submit(lambda: tls.wrap_socket(listener.accept()[0], server_side=True))
+        link.open()
+        with accepted.result():
+            threads.submit(link.drop).result(PATIENCE_S)
+    assert not link.connection.connected
 
 
 def test_an_alarm_of_rabbitmq_is_no_refusal_of_remote_control(app: Celery, redis_url: str) -> None:
