@@ -21,7 +21,7 @@ _OF_A_LEASE = (
     *("other-beats", "arrivals", "locks", "completed"),
 )
 _STAGING = Keys(STAGING).prefix()
-THREADS_MAX = 12  # of a leading beat
+THREADS_MAX = 15  # of a leading beat
 _ASKING = Counter(("jobguard-namespace-owner", "jobguard-workers"))  # one more of each, until workers answer
 FILES_MAX = 4
 MESSAGES_MAX = 12

@@ -27,7 +27,7 @@ FOUND_EARLY = (
 )
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_no_rule_is_broken_and_the_same_seed_is_the_same_history() -> None:
     """The four histories begin as one, and one of them is also lived alone, with other settings around."""
     other = {**os.environ, "CELERY_BROKER_URL": "memory://", "JOBGUARD_CLAIM_TIMEOUT": "3"}
