@@ -197,6 +197,7 @@ class History:
             trigger=opened.trigger if opened and occurrence not in together else "",
             paused=bool(together) and not sent and nominal < self._paused_until.get(occurrence.job, 0.0),
             reruns_by_default=task.options["acks_late"] and not schedule.made_at_run_time,
+            left_behind=not opened and occurrence.nominal < schedule.since,
             restored=self.restored if together and not known and nominal <= self.restored else 0.0,
         )
         if self.restored and not known:

@@ -41,6 +41,7 @@ class PlannedRun:
     trigger: str  # manual or backfill, if an operator has started it
     paused: bool  # the job was paused when it was due
     reruns_by_default: bool
+    left_behind: bool = False  # its job got new times before any beat had planned it
     saw_pause: bool = False  # its job was paused after it was planned
     restored: float = 0.0  # when the store was, if the run may have happened before
     claims: list[tuple[float, float]] = field(default_factory=list)  # when it ran, or was about to run again
@@ -286,7 +287,8 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
             died |= "was gone, and the body raised" in done.reason and run.lost_at_progress is not None
             return done.lost == run.reruns and (cut_off or has_no_key or died or how in ("", "stopped"))
         case "missed":
-            return unstarted and (not run.is_included(-slack) or run.planned > run.latest_start - slack)
+            is_too_late = run.planned > run.latest_start - slack
+            return unstarted and (not run.is_included(-slack) or is_too_late or run.left_behind)
         case "late":
             latest = run.latest_start
             if run.trigger == "manual":  # it counts from the command, which may have stood still since
