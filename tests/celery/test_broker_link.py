@@ -195,9 +195,6 @@ def test_a_notice_of_an_alarm_is_read_before_a_connection_is_given_up(app: Celer
     drop.assert_not_called()
 
 
-# --- questions ---
-
-
 def test_a_silent_tls_connection_to_rabbitmq_is_dropped_without_waiting(
     app: Celery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,7 +202,7 @@ def test_a_silent_tls_connection_to_rabbitmq_is_dropped_without_waiting(
     pair = authority.issue("node")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(pair.cert, pair.key)
-    # This node is silent after the handshake of TLS, so skip that of AMQP.
+    # The test's server completes the TLS handshake, but speaks no AMQP. So py-amqp must not wait for it.
     monkeypatch.setattr(amqp.Connection, "drain_events", lambda self, timeout: self._on_open_ok())
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as threads:
         listener.settimeout(PATIENCE_S)
@@ -217,6 +214,9 @@ def test_a_silent_tls_connection_to_rabbitmq_is_dropped_without_waiting(
         with accepted.result():
             threads.submit(link.drop).result(PATIENCE_S)
     assert not link.connection.connected
+
+
+# --- questions ---
 
 
 def test_an_alarm_of_rabbitmq_is_no_refusal_of_remote_control(app: Celery, redis_url: str) -> None:
