@@ -81,10 +81,16 @@ class Deploys:
             process.on_exit.append(note_end)
 
     def note_hidden_workers(self) -> None:
-        """Note for which workers without jobguard the store still lists another one, or has no quorum."""
+        """Note which workers without jobguard no beat can meet now.
+
+        The store may have no quorum, or still list the worker before it. Or no beat leads, and the last
+        leader has left before it met the worker.
+        """
         store = self.world.store
+        has_leader = bool(records(store.machine, "elections"))
         for process in (each for _, each in self._unguarded if each.alive):
-            if not store.quorum or store.machine.keys.get(KEYS.worker(_node(process))):
+            is_unmet = not has_leader and self.kernel.now < met_by(process)
+            if is_unmet or not store.quorum or store.machine.keys.get(KEYS.worker(_node(process))):
                 process.hidden_until = float("inf")
             elif process.hidden_until == float("inf"):
                 process.hidden_until = self.kernel.now

@@ -82,7 +82,7 @@ class History:
                 self._led_since = self.world.kernel.now
             elif kind == "unguarded":
                 self._remember_unguarded(event.record)
-            elif kind == "workers":
+            elif kind in ("workers", "elections"):
                 self.world.deploys.note_hidden_workers()
             elif kind == "checkpoints" and event.record.version:
                 self._checkpoint(event)
