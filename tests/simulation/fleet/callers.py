@@ -183,6 +183,7 @@ class Callers:
             if header and done and done.verdict is not Verdict.MISSED and header.n <= done.n:
                 # Workers without jobguard tell no beat which results they have stored.
                 excused = done.verdict is Verdict.UNCLAIMED or self._is_excused(task_id)
+                excused |= self._is_refused_copy(task_id, header.occurrence)
                 # If only the waiting for subtasks was given up, the task itself had ended as in plain Celery.
                 given_up = _was_given_up(done, header.n) and not (header.n == done.n and self._waited(done))
                 given_up &= not self.world.project.is_sent_by_scheduler(done.job)  # its results are its own
@@ -190,6 +191,14 @@ class Callers:
                 if not answered and (given_up or not excused):
                     raise Broken(f"whoever waits for {task_id} waits for ever: {done}")
                 self._check_links(task_id, done)
+
+    def _is_refused_copy(self, task_id: str, occurrence: Occurrence) -> bool:
+        """Whether two beats have had the project's scheduler send a run, which gave each copy its own id."""
+        return (
+            self.world.project.is_sent_by_scheduler(occurrence.job)
+            and self.world.ledger.may_be_sent_twice(occurrence)
+            and not self.world.project.tasks.endings[task_id]
+        )
 
     def _old_worker_overwrote(self, task_id: str, done: Done) -> bool:
         """Whether a worker without jobguard stored "RETRY" only after that retry had got its result."""

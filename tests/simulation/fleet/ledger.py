@@ -99,13 +99,16 @@ class Ledger:
     def was_sent_without_store(self, occurrence: Occurrence) -> bool:
         return occurrence in self._offline
 
+    def may_be_sent_twice(self, occurrence: Occurrence) -> bool:
+        # No other beat knows of a message that was sent without the store. If another beat has led since, the
+        # run may be sent again, see docs/decisions/0039.
+        return occurrence in self._offline and len(self._beats[occurrence]) > 1
+
     def receive(
         self, start: Start, worker: SimProcess, sent: float, *, guarded: bool, repeated: bool
     ) -> None:
         """Note which starts had no guard. `sent` is when the message was published."""
-        # No other beat knows of a message that was sent without the store. If another beat has led since, the
-        # run may be sent again, see docs/decisions/0039.
-        repeated |= start[0] in self._offline and len(self._beats[start[0]]) > 1
+        repeated |= self.may_be_sent_twice(start[0])
         repeated |= self._is_by_hand(start[0]) and self.ran_on_old_worker.get(start) != len(self.replaced_at)
         before, met = self.unguarded.get(start, (worker, float("inf")))
         noted = self.noted_unguarded.get(start, float("inf")) if start in self.unguarded else float("inf")

@@ -208,6 +208,11 @@ def _missing_start(run: PlannedRun, others: Sequence[PlannedRun]) -> Iterator[st
     blocked = run.waits and any(
         begin < run.nominal and run.ended <= end for each in others for begin, end in each.in_the_way
     )
+    # A backfill goes first, even if it takes longer than the run may wait.
+    blocked |= run.waits and any(
+        each.trigger == "backfill" and each.planned < run.nominal and run.ended <= each.ended
+        for each in others
+    )
     # A time limit also counts while the task waits for its key.
     at_limit = run.done is not None and "TimeLimitExceeded" in run.done.error
     waited = at_limit and any(
