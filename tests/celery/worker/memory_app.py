@@ -1,7 +1,9 @@
 """The app of the worker tests, with objects that only the garbage collector can free."""
 
+import atexit
 import gc
 import os
+import threading
 import warnings
 import weakref
 
@@ -29,6 +31,14 @@ class Farewell(Cycle):
 
 
 LOADED = Farewell()
+
+
+@atexit.register
+def wait_for_threads() -> None:
+    """Let the stopped threads end. One that is slow would keep the app alive, see docs/limits.md."""
+    for thread in threading.enumerate():
+        if thread.daemon:
+            thread.join(10)
 
 
 @app.task(name="look_at_memory")
