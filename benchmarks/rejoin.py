@@ -1,6 +1,6 @@
 """Compare two builds: how soon a restarted member serves again, and how long a failover stops the writes.
 
-    make bench ARGS="rejoin --against 233e80d3"
+    make bench ARGS=rejoin
 
 Each build has three nodes. The builds take turns, in alternating order, so a machine that slows down slows
 both. A member has rejoined when it answers a linearizable read, counted from the log line that says that it
@@ -54,7 +54,7 @@ CASES: dict[str, Callable[[Cluster], float]] = {
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--against", metavar="COMMIT", required=True, help="the build to compare with")
+    parser.add_argument("--against", metavar="COMMIT", default="233e80d3", help="the build to compare with")
     parser.add_argument("--rounds", type=int, default=10, help="turns of each build (default 10)")
     options = parser.parse_args()
     # Otherwise the nodes would outlive this process.
