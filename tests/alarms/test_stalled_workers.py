@@ -7,13 +7,18 @@ from msgspec.structs import replace
 
 from jobguard.alarms.changes import Alert, AllClear
 from jobguard.alarms.incidents import Causes
+from jobguard.observe import Cluster
+from jobguard.observe.facts.beats import Schedulers
+from jobguard.observe.facts.locks import Leader
 from jobguard.observe.facts.workers import route
-from jobguard.observe.health.attention import job_concerns
+from jobguard.observe.health.attention import attention, job_concerns
+from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.health.jobs.judge import judge
 from jobguard.observe.health.jobs.lateness import Late
 from jobguard.observe.problems import Kind
 from jobguard.runs.records.alarm import Alarm
 from jobguard.runs.records.run import Ground, Verdict
+from jobguard.runs.records.schedule import Obstacle, Unfit
 from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.summary.job_summary import JobSummary, add
 from tests.alarms.judged_jobs import facts
@@ -80,3 +85,29 @@ def test_a_stalled_worker_that_starts_a_run_now_and_then_raises_one_alarm_until_
             alarms = {step.keep.cause: step.keep} if step.keep else {}
             messages.append((int(minute), type(step.report)))
     assert messages == [(2, Alert), (20, AllClear)]
+
+
+def with_waiting_run() -> JobHealth:
+    waits = {"kind": Kind.NOT_STARTED, "state": "not started", "task": "t", "queue": "celery"}
+    late = Late(job="j", nominal_time=at(0), seconds=120, waited_seconds=120, why="x", **waits)
+    return judge(facts("j", DAY, JobSummary(), 2, late=[late]), partial(route, workers=[STUCK]), at(2))
+
+
+def with_earlier_drop() -> JobHealth:
+    summary = add(JobSummary(), run(0, Verdict.LATE, ground=Ground.NO_WORKER, queue="celery"))
+    summary = add(summary, run(1, started=at(1)))
+    return judge(facts("j", 1, summary, 3), partial(route, workers=[STUCK]), at(3))
+
+
+def urgent_concerns(job: JobHealth, obstacle: Obstacle) -> dict[Kind, list[str]]:
+    store = Cluster(health="well", summary="", leader="s1", term=1, members=[], revision=9)
+    leader = Leader(election="beat", host="h", pid=1, fencing_token=1, standing_by=[])
+    beats = Schedulers(unfit=Unfit(leader=1, error="refused", obstacle=obstacle))
+    found = attention(store, [leader], [job], schedulers=beats)
+    return {concern.kind: concern.jobs for concern in found if concern.urgent}
+
+
+@pytest.mark.parametrize("job", [with_waiting_run(), with_earlier_drop()], ids=["waits", "was dropped"])
+def test_while_the_broker_is_down_a_cut_off_worker_is_no_problem_of_its_own(job: JobHealth) -> None:
+    assert urgent_concerns(job, Obstacle.BROKER) == {Kind.NO_BROKER: ["j"]}
+    assert urgent_concerns(job, Obstacle.SCHEDULER) == {Kind.UNREADABLE: [], job.kind: ["j"]}

@@ -95,8 +95,7 @@ def attention(
     """
     sources = schedulers or Schedulers()
     beat = leading_beat(leaders)
-    blocked = _states_held_up(beat, sources)
-    held_up = [job for job in jobs if job.state in blocked]
+    held_up = [job for job in jobs if _is_held_up(job, beat, sources)]
     concerns = [
         *(_beats(beat, held_up, cluster) if beat or need_beat(jobs) else ()),
         *(() if has_workers else _no_workers(jobs)),
@@ -108,7 +107,7 @@ def attention(
         *(undone_runs(jobs, now) if now else ()),
         *_schedulers(sources, held_up),
         *_entries(sources, jobs),
-        *job_concerns(job for job in jobs if job.state not in blocked),
+        *job_concerns(job for job in jobs if not _is_held_up(job, beat, sources)),
         *absent,
     ]
     if any(concern.kind is Kind.ALL_GONE for concern in concerns):
@@ -119,14 +118,17 @@ def attention(
     )
 
 
-def _states_held_up(beat: Leader | None, sources: Schedulers) -> tuple[str, ...]:
-    """Return the states of the jobs that are late only because no beat leads, or the leader cannot work."""
+def _is_held_up(job: JobHealth, beat: Leader | None, sources: Schedulers) -> bool:
+    """Whether a job is late only because no beat leads, or the leader cannot work."""
     if beat is None:
-        return Kind.NOT_PLANNED.state, Kind.NOT_PUBLISHED.state
+        return job.state in (Kind.NOT_PLANNED.state, Kind.NOT_PUBLISHED.state)
     obstacle = sources.unfit.obstacle if sources.unfit else None
     if obstacle is Obstacle.PLANNING:
-        return (Kind.NOT_PLANNED.state,)
-    return (Kind.NOT_PUBLISHED.state,) if obstacle in _UNFIT else ()
+        return job.state == Kind.NOT_PLANNED.state
+    # Workers that keep reconnecting to a dead broker report a stall, but a restart would not help them.
+    if obstacle is Obstacle.BROKER and job.route and job.route.problem == "stalled":
+        return True
+    return obstacle in _UNFIT and job.state == Kind.NOT_PUBLISHED.state
 
 
 def _order(concern: Concern) -> tuple[bool, bool, bool, bool, bool, float]:
