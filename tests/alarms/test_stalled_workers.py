@@ -31,17 +31,21 @@ STUCK = replace(STALLED, queues=(), last_queues=("celery",), stall="hangs", full
 DAY = 1440
 
 
+def with_waiting_run(second: int, workers: list[Worker]) -> JobHealth:
+    waits = {"kind": Kind.NOT_STARTED, "state": "not started", "task": "t", "queue": "celery"}
+    late = Late(job="j", nominal_time=at(DAY), seconds=second, waited_seconds=second, why="x", **waits)
+    minute = DAY + second / 60
+    known = facts("j", DAY, JobSummary(), minute, late=[late])
+    return judge(known, partial(route, workers=workers), at(minute))
+
+
 def first_alarm(workers: list[Worker], *, from_s: float = 0) -> tuple[int, Alert]:
     """Return the second and the first alarm of a nightly run that waits. Until `from_s`, w1 seems idle."""
     causes = Causes()
     for second in (*range(35, 300, 5), *range(3590, 3700, 5)):
         listed = workers if second >= from_s else [replace(IDLE, worker="w1")]
-        waits = {"kind": Kind.NOT_STARTED, "state": "not started", "task": "t", "queue": "celery"}
-        late = Late(job="j", nominal_time=at(DAY), seconds=second, waited_seconds=second, why="x", **waits)
-        minute = DAY + second / 60
-        known = facts("j", DAY, JobSummary(), minute, late=[late])
-        job = judge(known, partial(route, workers=listed), at(minute))
-        for step in causes.steps([*job_concerns([job])], {job.job: job}, {}, at(minute)):
+        job = with_waiting_run(second, listed)
+        for step in causes.steps([*job_concerns([job])], {job.job: job}, {}, at(DAY + second / 60)):
             assert isinstance(step.report, Alert)
             return second, step.report
     raise AssertionError("no alarm has come")
@@ -87,12 +91,6 @@ def test_a_stalled_worker_that_starts_a_run_now_and_then_raises_one_alarm_until_
     assert messages == [(2, Alert), (20, AllClear)]
 
 
-def with_waiting_run() -> JobHealth:
-    waits = {"kind": Kind.NOT_STARTED, "state": "not started", "task": "t", "queue": "celery"}
-    late = Late(job="j", nominal_time=at(0), seconds=120, waited_seconds=120, why="x", **waits)
-    return judge(facts("j", DAY, JobSummary(), 2, late=[late]), partial(route, workers=[STUCK]), at(2))
-
-
 def with_earlier_drop() -> JobHealth:
     summary = add(JobSummary(), run(0, Verdict.LATE, ground=Ground.NO_WORKER, queue="celery"))
     summary = add(summary, run(1, started=at(1)))
@@ -107,7 +105,9 @@ def urgent_concerns(job: JobHealth, obstacle: Obstacle) -> dict[Kind, list[str]]
     return {concern.kind: concern.jobs for concern in found if concern.urgent}
 
 
-@pytest.mark.parametrize("job", [with_waiting_run(), with_earlier_drop()], ids=["waits", "was dropped"])
+@pytest.mark.parametrize(
+    "job", [with_waiting_run(120, [STUCK]), with_earlier_drop()], ids=["waits", "was dropped"]
+)
 def test_while_the_broker_is_down_a_cut_off_worker_is_no_problem_of_its_own(job: JobHealth) -> None:
     assert urgent_concerns(job, Obstacle.BROKER) == {Kind.NO_BROKER: ["j"]}
     assert urgent_concerns(job, Obstacle.SCHEDULER) == {Kind.UNREADABLE: [], job.kind: ["j"]}
