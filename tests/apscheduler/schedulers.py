@@ -33,6 +33,16 @@ def now() -> datetime:
     return datetime.now(UTC)
 
 
+def shut_down(scheduler: BackgroundScheduler) -> None:
+    """Let the scheduler finish its pass, and then shut it down.
+
+    A one-off job can end before APScheduler has removed it. After a shutdown, that removal would fail.
+    """
+    with scheduler._jobstores_lock:
+        pass
+    scheduler.shutdown()
+
+
 class Processes:
     """Makes schedulers, and collects how their runs end. Load does not make them miss a run."""
 
@@ -72,7 +82,7 @@ class Processes:
     def stop(self) -> None:
         for each in self.schedulers:
             if each.running and isinstance(each, BackgroundScheduler):
-                each.shutdown()
+                shut_down(each)
 
     def verdicts(self) -> list[str | None]:
         return [run.verdict for run in sorted(runs(self.client).items, key=lambda run: run.nominal_time)]

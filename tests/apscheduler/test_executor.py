@@ -50,6 +50,7 @@ from tests.apscheduler.schedulers import (
     held,
     now,
     processes,
+    shut_down,
     work,
 )
 from tests.harness.ports import REFUSING
@@ -304,7 +305,7 @@ def test_standing_by_delays_neither_other_jobs_nor_a_shutdown(processes: Process
     eventually(lambda: processes.standing_by("slow"))
     standby.add_job(work)
     eventually(lambda: processes.events)
-    standby.shutdown()
+    shut_down(standby)
     assert processes.verdicts() == ["running", "ran"]
     gate.set()
     assert processes.settle() == [EXECUTED, EXECUTED]

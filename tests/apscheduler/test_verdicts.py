@@ -32,7 +32,7 @@ from jobguard.runs import host_runs
 from jobguard.runs.holds import Hold
 from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.records.encoding import encode
-from tests.apscheduler.schedulers import DONE, MISSED, SECOND, Processes, now, work
+from tests.apscheduler.schedulers import DONE, MISSED, SECOND, Processes, now, shut_down, work
 from tests.apscheduler.schedulers import processes as processes
 from tests.harness.stores import eventually
 
@@ -279,13 +279,14 @@ def test_a_job_whose_scheduler_has_died_is_late_and_raises_an_alarm(
 
 
 def start_after(processes: Processes, run_date: datetime, job_store: Any, **job: Any) -> None:
-    """Start a process whose job store has a one-off job that is too late."""
+    """Start and end a process whose job store has a one-off job that is too late."""
     server = Server(processes, now() + DAY, DAY)
     server.scheduler.add_jobstore(job_store, "own")
     before = len(processes.events)
     server.scheduler.add_job(work, "date", run_date=run_date, jobstore="own", misfire_grace_time=1, **job)
     eventually(lambda: len(processes.events) > before)
     server.executor._record_first_runs()
+    shut_down(server.scheduler)
 
 
 def test_a_stored_one_off_job_that_a_restart_drops_is_missed_once_for_each_date(
