@@ -4,6 +4,7 @@ import os
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from jobguard.celery.task.pool.shared_files import WorkerLease
 from jobguard.runs.keys import Occurrence
@@ -27,10 +28,21 @@ def freed(bench: Bench, occurrence: Occurrence) -> Attempt:
     return attempt
 
 
+def _is_frozen(pid: int) -> bool:
+    """Whether all threads of the process have stopped. Without /proc, they are assumed to have."""
+    try:
+        return all(") T " in each.read_text() for each in Path(f"/proc/{pid}/task").glob("*/stat"))
+    # A thread has just ended.
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
 @contextmanager
 def stopped(pid: int) -> Iterator[None]:
     os.kill(pid, signal.SIGSTOP)
     try:
+        # On a busy host, a process's threads may work on for a moment after the signal was sent.
+        until(lambda: _is_frozen(pid), "it has stopped")
         yield
     finally:
         os.kill(pid, signal.SIGCONT)
