@@ -291,7 +291,7 @@ _READ = {
     "celery.app.task:Task": ("_default_request",),
     "celery.beat:Scheduler": ("_ensure_connected",),
     "celery.worker.request:Request": ("_context", "_already_revoked", "_already_cancelled", "_apply_result"),
-    "celery.worker.state": ("active_requests", "reserved_requests", "revoked", "task_ready"),
+    "celery.worker.state": ("active_requests", "requests", "reserved_requests", "revoked", "task_ready"),
 }
 
 

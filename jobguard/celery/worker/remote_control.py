@@ -32,7 +32,7 @@ COMMANDS = (RECEIVED,)
 requests_received: "WeakValueDictionary[int, Any]" = WeakValueDictionary()
 """Deliveries of scheduled runs. Celery keeps a request while it waits for its ETA, for a rate limit or for a
 process of the pool. It drops the request when the task has ended, and when the connection to the broker is
-lost. The key is the request's `id()`.
+lost: see `_is_dropped`. The key is the request's `id()`.
 """
 
 messages_taken: Counter[tuple[str, int]] = Counter()
@@ -59,7 +59,8 @@ def counts() -> tuple[tuple[str, int, int], ...]:
 
 def count_unacknowledged() -> int:
     """Count the messages that use up the worker's prefetch limit. Any thread may call this."""
-    return sum(not request.acknowledged for ref in _all_requests.valuerefs() if (request := ref()))
+    requests = (request for ref in _all_requests.valuerefs() if (request := ref()))
+    return sum(not (request.acknowledged or _is_dropped(request)) for request in requests)
 
 
 def held_requests() -> list[Any]:
@@ -93,11 +94,17 @@ def received(state: Any, ids: list[str], tasks: list[str], **_: object) -> dict[
 
 
 def _has_ended(request: Request) -> bool:
-    # A request has ended if it is in none of Celery's lists, and was acknowledged or had a timer. The timer
-    # matters because it and its request refer to each other. If the worker drops such a request with the
-    # connection to the broker, it stays in memory until Python collects cycles, which may take hours in a
-    # quiet worker.
-    return (request.acknowledged or compat.has_timer(request)) and not _is_listed(request)
+    return (request.acknowledged and not _is_listed(request)) or _is_dropped(request)
+
+
+def _is_dropped(request: Request) -> bool:
+    """Whether Celery has dropped the request with its connection to the broker, but it is still in memory.
+
+    Before 5.7, Celery leaves a prefetched request in `requests` forever. Since then, a request and its timer
+    refer to each other, and stay until Python collects cycles. That may take hours in a quiet worker.
+    """
+    was_listed = worker_state.requests.get(request.id) is request or compat.has_timer(request)
+    return was_listed and not _is_listed(request)
 
 
 def _is_listed(request: Request) -> bool:

@@ -5,7 +5,7 @@ import pickle
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from billiard.einfo import ExceptionInfo
@@ -113,10 +113,20 @@ def test_an_idle_worker_does_not_ask_the_broker(rig: Rig) -> None:
 
 def test_a_worker_that_holds_all_it_may_prefetch_has_not_stalled(rig: Rig) -> None:
     rig.bench.plan("work", "t")
-    limited = [Mock(request_dict={}, acknowledged=False) for _ in range(2)]
+    limited = [Mock(request_dict={}, acknowledged=False, _eta_timer_entry=None) for _ in range(2)]
     for message in limited:
         remote_control.count_message(message)
     assert rig.stall_after(200) == ""
+
+
+def test_messages_that_were_dropped_with_the_connection_hide_no_stall(rig: Rig) -> None:
+    rig.bench.plan("work", "t")
+    dropped = [Mock(id=name, request_dict={}, acknowledged=False, _eta_timer_entry=None) for name in "ab"]
+    for message in dropped:
+        remote_control.count_message(message)
+    # Celery before 5.7 leaves them here.
+    with patch.dict(worker_state.requests, {message.id: message for message in dropped}):
+        assert rig.stall_after(200) == Symptom.TAKES_NONE
 
 
 def test_a_new_pool_process_gets_the_time_that_the_app_allows_it(rig: Rig) -> None:

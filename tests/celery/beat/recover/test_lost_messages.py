@@ -312,13 +312,43 @@ def test_a_worker_says_which_runs_it_has_received(bench: Bench, app: Celery) -> 
     second.stop()
 
 
-def delivery_with_timer() -> Any:
-    class Retry:
+@pytest.mark.slow
+@pytest.mark.usefixtures("workers_answer_in_time")
+def test_a_prefetched_message_is_lost_when_redis_restarts_empty(bench: Bench, app: Celery) -> None:
+    fleet = LostMessages(app, bench.client, bench.keys)
+    worker = bench.worker("--concurrency=1", app="tests.celery.beat_app", TEST_GUARD="1")
+    app.send_task("beats.wait", [str(bench.gate("busy"))])
+    bench.wait_until_busy(worker)
+    bench.send(Occurrence("work", DUE), WORK)
+    until(lambda: answered(fleet) is Workers.RECEIVED, "it has it")
+    with redis.Redis.from_url(bench.broker) as broker:
+        broker.flushdb()
+        broker.client_kill_filter(skipme=True)
+    until(lambda: answered(fleet) is Workers.GUARDED, "it is known to be lost")
+    bench.gate("busy").touch()
+
+
+def prefetched_delivery() -> Any:
+    class Prefetched:
         id, acknowledged, request_dict, time_start = "1", False, {HEADER: {}}, None
 
-    retry = guarded_request(Retry, Any)()
+    request = guarded_request(Prefetched, Any)()
+    worker_state.task_reserved(request)
+    return request
+
+
+def test_a_worker_does_not_have_a_prefetched_run_that_it_dropped_with_its_connection() -> None:
+    request = prefetched_delivery()
+    before = remote_control.held_requests()
+    worker_state.reserved_requests.clear()  # Celery before 5.7 does only this, and keeps it in `requests`
+    after = remote_control.held_requests()
+    worker_state.task_ready(request)
+    assert (before, after) == ([request], [])
+
+
+def delivery_with_timer() -> Any:
+    retry = prefetched_delivery()
     retry._eta_timer_entry = Timer().call_after(600, print, (retry,))
-    worker_state.task_reserved(retry)
     return retry
 
 
