@@ -97,14 +97,14 @@ def _has_ended(request: Request) -> bool:
     return (request.acknowledged and not _is_listed(request)) or _is_dropped(request)
 
 
-def _is_dropped(request: Request) -> bool:
+def _is_dropped(request: Any) -> bool:
     """Whether Celery has dropped the request with its connection to the broker, but it is still in memory.
 
     Before 5.7, Celery leaves a prefetched request in `requests` forever. Since then, a request and its timer
     refer to each other, and stay until Python collects cycles. That may take hours in a quiet worker.
     """
     was_listed = worker_state.requests.get(request.id) is request or compat.has_timer(request)
-    return was_listed and not _is_listed(request)
+    return was_listed and not _is_listed(request) and not request.is_in_thread_pool
 
 
 def _is_listed(request: Request) -> bool:

@@ -94,6 +94,11 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
             clear_if_inherited(self.id, self.request_dict)
             remote_control.requests_received[id(self)] = self
 
+    @property
+    def is_in_thread_pool(self) -> bool:
+        """Whether the pool `threads` has this request. It keeps its queue when the connection is lost."""
+        return isinstance(self._future, Future) and not self._future.done()
+
     def leave_pool(self) -> bool:
         """Take this request back from the pool, if possible. Returns whether the pool will not start it."""
         return pool_result(self) is None or (isinstance(self._future, Future) and self._future.cancel())

@@ -111,9 +111,13 @@ def test_an_idle_worker_does_not_ask_the_broker(rig: Rig) -> None:
     assert (rig.stall_after(200), rig.lengths.called) == ("", False)
 
 
+def unacknowledged(name: str) -> Mock:
+    return Mock(id=name, request_dict={}, acknowledged=False, _eta_timer_entry=None, is_in_thread_pool=False)
+
+
 def test_a_worker_that_holds_all_it_may_prefetch_has_not_stalled(rig: Rig) -> None:
     rig.bench.plan("work", "t")
-    limited = [Mock(request_dict={}, acknowledged=False, _eta_timer_entry=None) for _ in range(2)]
+    limited = [unacknowledged(name) for name in "ab"]
     for message in limited:
         remote_control.count_message(message)
     assert rig.stall_after(200) == ""
@@ -121,7 +125,7 @@ def test_a_worker_that_holds_all_it_may_prefetch_has_not_stalled(rig: Rig) -> No
 
 def test_messages_that_were_dropped_with_the_connection_hide_no_stall(rig: Rig) -> None:
     rig.bench.plan("work", "t")
-    dropped = [Mock(id=name, request_dict={}, acknowledged=False, _eta_timer_entry=None) for name in "ab"]
+    dropped = [unacknowledged(name) for name in "ab"]
     for message in dropped:
         remote_control.count_message(message)
     # Celery before 5.7 leaves them here.

@@ -2,6 +2,7 @@
 
 import signal
 import time
+from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -30,7 +31,7 @@ from jobguard.runs.records.worker import Deliveries
 from jobguard.runs.transaction_parts import Fence
 from jobguard.runs.whereabouts import Workers
 from tests.celery.beat.questions import DUE, WORK, answered, planned, run
-from tests.harness.ports import refusing_port
+from tests.harness.ports import own_ports, refusing_port
 from tests.harness.workers import WORLDS, Bench, until
 
 pytestmark = pytest.mark.covers("C11")
@@ -323,7 +324,10 @@ def test_a_prefetched_message_is_lost_when_redis_restarts_empty(bench: Bench, ap
     until(lambda: answered(fleet) is Workers.RECEIVED, "it has it")
     with redis.Redis.from_url(bench.broker) as broker:
         broker.flushdb()
-        broker.client_kill_filter(skipme=True)
+        # Later tests use this process's pooled connections, so only the worker's are closed.
+        for client in broker.client_list():
+            if int(client["addr"].rpartition(":")[2]) not in own_ports():
+                broker.client_kill_filter(_id=client["id"])
     until(lambda: answered(fleet) is Workers.GUARDED, "it is known to be lost")
     bench.gate("busy").touch()
 
@@ -337,13 +341,15 @@ def prefetched_delivery() -> Any:
     return request
 
 
-def test_a_worker_does_not_have_a_prefetched_run_that_it_dropped_with_its_connection() -> None:
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_prefetched_run_is_dropped_with_the_connection_unless_a_thread_will_start_it(pool: str) -> None:
     request = prefetched_delivery()
+    request._future = Future() if pool == "threads" else None
     before = remote_control.held_requests()
     worker_state.reserved_requests.clear()  # Celery before 5.7 does only this, and keeps it in `requests`
     after = remote_control.held_requests()
     worker_state.task_ready(request)
-    assert (before, after) == ([request], [])
+    assert (before, after) == ([request], [request] if pool == "threads" else [])
 
 
 def delivery_with_timer() -> Any:
