@@ -10,6 +10,8 @@ from urllib.parse import urlsplit
 from tests.harness.patience import PATIENCE_S
 from tests.harness.ports import free_ports
 
+_ACCEPT_ROUNDS = 10
+
 
 @dataclass(eq=False)
 class _Connection:
@@ -129,6 +131,11 @@ class Distance:
                     end.transport.abort()
 
     async def _close(self) -> None:
+        # asyncio leaks a connection that it has accepted, unless `_carry` gets it. That takes a few rounds.
+        for listener in self._server.sockets:
+            self._loop.remove_reader(listener.fileno())
+        for _ in range(_ACCEPT_ROUNDS):
+            await asyncio.sleep(0)
         self._server.close()
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
