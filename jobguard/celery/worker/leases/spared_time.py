@@ -75,7 +75,8 @@ class SparedTime:
             case Reached(until):
                 return replace(self, reached_until=until)
             case Beats(names):
-                return replace(self, promises=dict.fromkeys(names, 0.0))
+                # A store that cannot commit may still answer reads, so this may come between two promises.
+                return replace(self, promises={name: self.promises.get(name, 0.0) for name in names})
             case Promised(beat, until):
                 return (
                     replace(self, promises={**self.promises, beat: until}) if beat in self.promises else self

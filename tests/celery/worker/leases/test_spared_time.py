@@ -35,6 +35,16 @@ def test_a_body_with_a_rerun_needs_the_promise_of_every_beat(
     assert times(*events) == expected
 
 
+@pytest.mark.parametrize(
+    ("read", "until"),
+    [([TWO_BEATS], 108), ([Beats(frozenset("abc"))], 102), ([Beats(), TWO_BEATS], 102)],
+    ids=["the same beats", "a new beat", "a beat has asked"],
+)
+def test_a_promise_outlasts_a_read_of_the_election(read: list[Event], until: float) -> None:
+    """A database whose commits hang still answers reads."""
+    assert times(TWO_BEATS, Promised("a", 109), *read, Promised("b", 108)) == (until, until)
+
+
 def test_remote_control_alone_gives_no_time_to_a_body_with_a_rerun() -> None:
     """A beat of 0.3.0 starts the rerun without asking, and so would any beat behind a split broker."""
     assert times(TWO_BEATS, Reached(110)) == (102, 110)
