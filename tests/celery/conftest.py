@@ -24,7 +24,7 @@ from tests.celery.stage import Stage
 from tests.harness import rabbitmq, redis_broker
 from tests.harness.missing import HAS_PROC
 from tests.harness.own_processes import for_all_tests
-from tests.harness.ports import own_ports
+from tests.harness.redis_broker import clients_of_other_processes
 from tests.harness.stores import IN_PLACE_OF_OURS, KINDS, Cluster, Kind, Node
 from tests.harness.workers import PATIENCE_S, Bench, until
 
@@ -115,9 +115,8 @@ def bench(tmp_path: Path, store: Node, broker_url: str, redis_url: str) -> Itera
 def _disconnect_other_consumers(broker: redis.Redis) -> None:
     """A pool process that was started late has its worker's connection, too, and outlives a killed worker by
     a moment. The broker would deliver the next test's first message to it."""
-    ours = own_ports()
-    for client in broker.client_list():
-        if client["cmd"] == "brpop" and int(client["addr"].rpartition(":")[2]) not in ours:
+    for client in clients_of_other_processes(broker):
+        if client["cmd"] == "brpop":
             broker.client_kill_filter(_id=client["id"])
 
 

@@ -12,7 +12,7 @@ import redis
 from tests.harness import redis_program
 from tests.harness.missing import HAS_PROC, MissingProgram
 from tests.harness.patience import PATIENCE_S
-from tests.harness.ports import free_ports
+from tests.harness.ports import free_ports, own_ports
 from tests.harness.stores import eventually
 
 
@@ -77,6 +77,11 @@ def running(directory: Path, config: dict[str, object] | None = None, port: int 
         yield Broker(f"redis://127.0.0.1:{port}/0", server.start())
     finally:
         server.kill()
+
+
+def clients_of_other_processes(broker: redis.Redis) -> list[dict[str, str]]:
+    ours = own_ports()
+    return [client for client in broker.client_list() if int(client["addr"].rpartition(":")[2]) not in ours]
 
 
 def is_running(pid: int) -> bool:

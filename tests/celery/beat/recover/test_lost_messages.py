@@ -31,7 +31,8 @@ from jobguard.runs.records.worker import Deliveries
 from jobguard.runs.transaction_parts import Fence
 from jobguard.runs.whereabouts import Workers
 from tests.celery.beat.questions import DUE, WORK, answered, planned, run
-from tests.harness.ports import own_ports, refusing_port
+from tests.harness.ports import refusing_port
+from tests.harness.redis_broker import clients_of_other_processes
 from tests.harness.workers import WORLDS, Bench, until
 
 pytestmark = pytest.mark.covers("C11")
@@ -325,9 +326,8 @@ def test_a_prefetched_message_is_lost_when_redis_restarts_empty(bench: Bench, ap
     with redis.Redis.from_url(bench.broker) as broker:
         broker.flushdb()
         # Later tests use this process's pooled connections, so only the worker's are closed.
-        for client in broker.client_list():
-            if int(client["addr"].rpartition(":")[2]) not in own_ports():
-                broker.client_kill_filter(_id=client["id"])
+        for client in clients_of_other_processes(broker):
+            broker.client_kill_filter(_id=client["id"])
     until(lambda: answered(fleet) is Workers.GUARDED, "it is known to be lost")
     bench.gate("busy").touch()
 
