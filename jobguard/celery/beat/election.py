@@ -204,9 +204,15 @@ class BeatElection:
         # This does not ask the store. It goes by this host's clock and the time when the lease expires.
         if self._closed or not self._election.is_leader() or self._is_clock_wrong():
             return None
+        return self._own_fence()
+
+    def has_resigned(self, fence: Fence) -> bool:
+        """Return whether this beat has given up the leadership that `fence` proves."""
+        return self._own_fence() != fence
+
+    def _own_fence(self) -> Fence | None:
         try:
             return Fence(self._election.key.encode(), self._election.create_revision)
-        # Another thread has resigned since the test above.
         except NotHolder:
             return None
 

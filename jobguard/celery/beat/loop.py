@@ -91,7 +91,13 @@ class Loop:
         lost_messages = LostMessages(app, client, self._keys, all_guarded=settings.all_workers_guarded)
         publish = partial(publisher.publish, self._send)
         self._lasting = Lasting(
-            source, publish, lost_messages, settings.allowed_tasks, self.pace, self.show_progress
+            source,
+            publish,
+            lost_messages,
+            settings.allowed_tasks,
+            self.pace,
+            self.show_progress,
+            self._election.has_resigned,
         )
         # This maps the source's `loaded_at`, by this host's clock, to that moment by the store's clock.
         self._registered: dict[float, datetime] = {}

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 
 from celery.utils.log import get_logger
 
@@ -25,11 +26,13 @@ from jobguard.celery.beat.schedule.job_source import JobSource
 from jobguard.celery.beat.send.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.send.dispatcher import Dispatcher
 from jobguard.celery.beat.send.sending import SendResult
+from jobguard.errors import JobguardError
 from jobguard.history.summarise import Summariser
 from jobguard.runs.keys import HOLD
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CLEAN_UP, CODE, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 from jobguard.runs.recovery import PACE, ResendPace
+from jobguard.runs.transaction_parts import Fence, see
 
 logger = get_logger("jobguard.beat")
 
@@ -53,6 +56,7 @@ class Lasting:
     allowed_tasks: Sequence[str] | None = None
     pace: ResendPace = PACE
     on_progress: Callable[[], None] = lambda: None
+    has_resigned: Callable[[Fence], bool] = lambda _: False
     outage: OutageReport = field(default_factory=OutageReport)
     # This has, by job, the planned times of the runs that were sent while the store was unreachable.
     sent_offline: dict[str, set[datetime]] = field(default_factory=dict)
@@ -134,7 +138,24 @@ class Term:
         self._stop_watching()
 
     def _publish(self, record: Open, job: ScheduledJob) -> SendResult:
-        return self._beat.publish(record, job, identity=self.definitions.registration.identity)
+        identity = self.definitions.registration.identity
+        is_overtaken = partial(self._is_overtaken, record)
+        return self._beat.publish(record, job, identity=identity, is_overtaken=is_overtaken)
+
+    def _is_overtaken(self, record: Open) -> bool:
+        """Return whether this beat has resigned, and a later leader has sent, taken or ended the run.
+
+        Resigning alone is no reason to hold the message back, because a later leader cannot always know that
+        it is safe to send the run.
+        """
+        if not self._beat.has_resigned(self.store.fence):
+            return False
+        try:
+            stored = see(self.store.client.get(self.store.keys.open(record.occurrence)), Open)
+        except JobguardError as error:
+            logger.info("jobguard: %s is sent, although another beat may lead: %s", record.job, error)
+            return False
+        return stored is None or _progress(stored.record) != _progress(record)
 
     def _publish_offline(self, record: Open, job: ScheduledJob) -> SendResult:
         identity = self.definitions.registration.identity
@@ -239,6 +260,10 @@ class Term:
         # A project's own scheduler sends its own entry instead of the stored message.
         own = {name for name in refused.keys() & jobs.keys() if jobs[name].source == source.name != CODE}
         return {name: why for name, why in refused.items() if name not in own}
+
+
+def _progress(record: Open) -> tuple[str, int, int, int]:
+    return record.planner, record.n, record.r, record.published
 
 
 def _recovery_pause_s(open_runs: int) -> float:

@@ -159,6 +159,8 @@ def _send(source: AnyScheduler, producers: Producers, report: FurtherMessages, m
         return SendResult(Sent.NO, stored_error(error))
     producers.begin_run()
     seen = _apply_entry(source, entry, producers.make(), message)
+    if seen is None:
+        return SendResult(Sent.NOT_YET)
     if _is_partly_out(seen, producers):
         report.note(record.occurrence, job, _sent_messages(seen, seen.error or producers.gave_up_with))
         seen = seen._replace(has_left=True)
@@ -185,8 +187,8 @@ def _sent_messages(seen: Departure, error: Exception | None) -> SentMessages:
     return SentMessages(count, count - seen.has_left - seen.further_left, why)
 
 
-def _apply_entry(source: AnyScheduler, entry: Any, producer: Any, message: RunToSend) -> Departure:
-    """Call the scheduler's `apply_entry`, and return what has left.
+def _apply_entry(source: AnyScheduler, entry: Any, producer: Any, message: RunToSend) -> Departure | None:
+    """Call the scheduler's `apply_entry`. Return what has left, or None if another leader has the run.
 
     Its methods may choose the task id, replace the options, write rows of their own, or send nothing at all.
     So our header does not travel through them, and is added as the message leaves.
@@ -194,8 +196,14 @@ def _apply_entry(source: AnyScheduler, entry: Any, producer: Any, message: RunTo
     scheduler = source.scheduler
     own_apply_async = source.scheduler.apply_async
     out = Outgoing(source.app, entry.task, message.header | {"own_call": True})
+    is_overtaken = None
 
     def apply_async(*args: Any, **kwargs: Any) -> Any:
+        nonlocal is_overtaken
+        if is_overtaken is None:
+            is_overtaken = message.is_overtaken()
+        if is_overtaken:
+            return None
         try:
             return own_apply_async(*args, **kwargs)
         except Exception as error:
@@ -213,4 +221,4 @@ def _apply_entry(source: AnyScheduler, entry: Any, producer: Any, message: RunTo
     # The project had set its own `apply_async` on this object, so put that back.
     if is_wrapped:
         scheduler.apply_async = own_apply_async
-    return out.seen
+    return None if is_overtaken else out.seen

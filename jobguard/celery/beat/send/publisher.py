@@ -99,7 +99,14 @@ class Publisher:
         return stored_error(error) if error else ""
 
     def publish(
-        self, send: Send, record: Open, job: ScheduledJob, *, identity: str = "", without_store: bool = False
+        self,
+        send: Send,
+        record: Open,
+        job: ScheduledJob,
+        *,
+        identity: str = "",
+        without_store: bool = False,
+        is_overtaken: Callable[[], bool] = lambda: False,
     ) -> SendResult:
         """Connect to the broker, and let the source `send` a run. `identity` is that of the namespace."""
         # An operator may have started the run, and could not see the message's options in the store.
@@ -109,7 +116,8 @@ class Publisher:
             logger.error("jobguard: no connection to the broker; %s is published later: %s", job.name, error)
             return SendResult(Sent.NO, error)
         ours = self._header(record, identity, without_store=without_store)
-        return send(self, RunToSend(record, job, ours, self._allowed.refusal(job, self._own_jobs())))
+        refusal = self._allowed.refusal(job, self._own_jobs())
+        return send(self, RunToSend(record, job, ours, refusal, is_overtaken))
 
     def _connect(self) -> str:
         try:
@@ -160,6 +168,9 @@ class Publisher:
                 return apply_async(entry)
             sending.calls += 1
             is_run = sending.calls == 1
+            if is_run and sending.message.is_overtaken():
+                sending.result = SendResult(Sent.NOT_YET)
+                return None
             # If the run's own message is surely unsent, further messages leave when it is sent again.
             if not is_run and (sending.is_repeat or not sending.result.may_be_out):
                 return None

@@ -14,12 +14,17 @@ class RunToSend:
     """A run that is to be sent now.
 
     `refusal` says why `jobguard_allowed_tasks` forbids the job's stored message, if it does.
+
+    A hook, the log or a scheduler's database may hold a beat up until another leader has sent the run.
+    Workers would start the run only once, but not so a broadcast, or the messages for further tenants. So
+    call `is_overtaken` just before the run's first message, and send nothing if it returns True.
     """
 
     record: Open
     job: ScheduledJob
     header: dict[str, Any]
     refusal: str
+    is_overtaken: Callable[[], bool] = lambda: False
 
 
 class Sent(Enum):

@@ -17,7 +17,7 @@ from celery import Celery
 from jobguard.celery.beat.report.further_messages import FurtherMessages
 from jobguard.celery.beat.send import producers
 from jobguard.celery.beat.send.producers import PATIENCE_S, Producers
-from jobguard.celery.beat.send.sending import RunToSend
+from jobguard.celery.beat.send.sending import RunToSend, SendResult, Sent
 from jobguard.celery.broker_link import BROKER_ANSWER_S, BrokerLink
 from jobguard.celery.kept_scheduler.kept_jobs import _send
 from jobguard.observe.problems import Kind
@@ -101,6 +101,19 @@ def send(request: pytest.FixtureRequest, app: Celery, stage: Stage) -> Send:
         return has_left
 
     return send
+
+
+@pytest.mark.parametrize(("is_overtaken", "count"), [(True, 0), (False, len(TENANTS))])
+def test_a_kept_scheduler_sends_all_messages_of_a_run_or_none_if_it_is_overtaken(
+    app: Celery, sent: list[dict[str, Any]], is_overtaken: bool, count: int
+) -> None:
+    kept = KeptPerTenant(app)
+    source: Any = SimpleNamespace(app=app, scheduler=kept, entry_to_send=lambda _: kept.schedule["work"])
+    # Once the first message has left, a worker may end the run, which then looks overtaken.
+    message = RunToSend(record(), job(), {"job": "work"}, "", lambda: is_overtaken or bool(sent))
+    answer = _send(source, Producers(app), FurtherMessages("default"), message)
+    assert len(sent) == count
+    assert (answer == SendResult(Sent.NOT_YET)) is is_overtaken
 
 
 def test_further_messages_wait_longer_than_the_claimed_one(send: Send, broker: Broker) -> None:

@@ -1,5 +1,6 @@
-"""A whole beat looks for the workers, and reports the messages that it could not send."""
+"""A whole beat looks for the workers, reports what it could not send, and leaves a successor its runs."""
 
+import logging
 from contextlib import closing
 from typing import Any
 
@@ -56,3 +57,34 @@ def test_a_beat_reports_a_tenant_that_it_has_left_out(app: Celery, stage: Stage)
     app.send_task = leave_out_south
     with closing(PerTenant(app)) as beat:
         eventually(lambda: beat.tick() >= 0 and stage.client.get(stage.keys.failed_subtasks("work")))
+
+
+@pytest.mark.parametrize(("has_successor", "tenants"), [(True, []), (False, ["north", "south", "west"])])
+def test_a_beat_that_has_resigned_in_a_blocked_log_sends_only_what_no_other_has_dealt_with(
+    app: Celery,
+    stage: Stage,
+    sent: list[dict[str, Any]],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    has_successor: bool,
+    tenants: list[str],
+) -> None:
+    app.conf.jobguard_jobs = {"work": {"start_deadline": 2}}
+    blocked = []
+
+    def block_once(line: logging.LogRecord) -> bool:
+        if "Sending due task" in line.msg and not blocked:
+            (run,) = stage.client.prefix(stage.keys.prefix("open")).kvs
+            blocked.append(run)
+            beat._loop._election.resign()  # as the watchdog does
+            if has_successor:
+                with closing(PerTenant(app)) as successor:
+                    eventually(lambda: successor.tick() >= 0 and not stage.client.get(run.key), 30)
+            sent.clear()
+        return True
+
+    caplog.set_level(logging.INFO, "celery.beat")
+    monkeypatch.setattr(logging.getLogger("celery.beat"), "filters", [block_once])
+    with closing(PerTenant(app)) as beat:
+        eventually(lambda: beat.tick() >= 0 and blocked)
+    assert [each["tenant"] for each in sent] == tenants
