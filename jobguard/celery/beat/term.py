@@ -21,18 +21,18 @@ from jobguard.celery.beat.report.unsent import UnsentReport
 from jobguard.celery.beat.schedule.definitions import Definitions
 from jobguard.celery.beat.schedule.entries import Reading
 from jobguard.celery.beat.schedule.imported_jobs import take_back_imports
-from jobguard.celery.beat.schedule.job import ScheduledJob
+from jobguard.celery.beat.schedule.job import ScheduledJob, occurrence_text
 from jobguard.celery.beat.schedule.job_source import JobSource
 from jobguard.celery.beat.send.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.send.dispatcher import Dispatcher
+from jobguard.celery.beat.send.overtaken import is_overtaken
 from jobguard.celery.beat.send.sending import SendResult
-from jobguard.errors import JobguardError
 from jobguard.history.summarise import Summariser
 from jobguard.runs.keys import HOLD
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CLEAN_UP, CODE, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 from jobguard.runs.recovery import PACE, ResendPace
-from jobguard.runs.transaction_parts import Fence, see
+from jobguard.runs.transaction_parts import Fence
 
 logger = get_logger("jobguard.beat")
 
@@ -139,23 +139,15 @@ class Term:
 
     def _publish(self, record: Open, job: ScheduledJob) -> SendResult:
         identity = self.definitions.registration.identity
-        is_overtaken = partial(self._is_overtaken, record)
-        return self._beat.publish(record, job, identity=identity, is_overtaken=is_overtaken)
+        return self._beat.publish(
+            record, job, identity=identity, is_overtaken=partial(self._is_overtaken, record)
+        )
 
     def _is_overtaken(self, record: Open) -> bool:
-        """Return whether this beat has resigned, and a later leader has sent, taken or ended the run.
-
-        Resigning alone is no reason to hold the message back, because a later leader cannot always know that
-        it is safe to send the run.
-        """
-        if not self._beat.has_resigned(self.store.fence):
+        if not (self._beat.has_resigned(self.store.fence) and is_overtaken(self.store, record)):
             return False
-        try:
-            stored = see(self.store.client.get(self.store.keys.open(record.occurrence)), Open)
-        except JobguardError as error:
-            logger.info("jobguard: %s is sent, although another beat may lead: %s", record.job, error)
-            return False
-        return stored is None or _progress(stored.record) != _progress(record)
+        logger.info("jobguard: %s is left to the next leader", occurrence_text(record.occurrence))
+        return True
 
     def _publish_offline(self, record: Open, job: ScheduledJob) -> SendResult:
         identity = self.definitions.registration.identity
@@ -260,10 +252,6 @@ class Term:
         # A project's own scheduler sends its own entry instead of the stored message.
         own = {name for name in refused.keys() & jobs.keys() if jobs[name].source == source.name != CODE}
         return {name: why for name, why in refused.items() if name not in own}
-
-
-def _progress(record: Open) -> tuple[str, int, int, int]:
-    return record.planner, record.n, record.r, record.published
 
 
 def _recovery_pause_s(open_runs: int) -> float:
