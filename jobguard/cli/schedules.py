@@ -290,7 +290,7 @@ def resume(call: Invocation, job: str, reason: str) -> None:
 def rewind(call: Invocation, reason: str) -> None:
     """Resume the jobs that have stopped because a clock had jumped ahead.
 
-    First make sure that the clocks are right now. A planned time that already has a verdict does not run
+    First make sure that the clocks are right now. A run that has started during the jump does not run
     again.
     """
     names = rewind_jobs(call.client, actor=by_cli(reason))

@@ -5,7 +5,9 @@ job up to 12:00, so it plans nothing for two hours. `rewind` moves these cursors
 
 No beat does that by itself. A clock may also jump back wrongly, and the beat would then plan the past again.
 
-Invariant: no record of a run is changed. So a planned time that already has a verdict does not run again.
+The beat has recorded the times in between as missed. `rewind` deletes those that are yet to come.
+
+Invariant: no other record of a run is changed. So a planned time that has started does not run again.
 """
 
 import secrets
@@ -14,13 +16,14 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from jobguard.client import Client
-from jobguard.etcd.txn import compare_mod, get_op, keys_read, put_op
+from jobguard.etcd.txn import compare_mod, delete_op, get_op, keys_read, prefix_end, put_op
 from jobguard.observe.health.jobs.lateness import is_ahead
 from jobguard.operate.audited import Actor, commit, store_time
-from jobguard.runs.keys import Keys, stamp
+from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import encode, first_readable
+from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.schedule import Cursor, StoredSchedule
-from jobguard.runs.transaction_parts import see
+from jobguard.runs.transaction_parts import only_if, see
 
 
 def rewind(client: Client, *, actor: Actor) -> list[str]:
@@ -46,6 +49,8 @@ def _rewind_job(client: Client, job: str, now: datetime, actor: Actor) -> bool:
         schedule = see(defined, StoredSchedule)
         if not (cursor and schedule and is_ahead(cursor.record, now)):
             return False
+        # The cursor moves last, so that a command which is interrupted can be repeated.
+        _forget_missed_after(client, job, now)
         present = Cursor(nominal=now, nonce=secrets.token_hex(8), cluster=cursor.record.cluster)
         # The leading beat watches the schedule, and reads the cursor again when that is written.
         begun = replace(schedule.record, since=min(schedule.record.since, now))
@@ -59,3 +64,14 @@ def _rewind_job(client: Client, job: str, now: datetime, actor: Actor) -> bool:
         writes = [put_op(keys.cursor(job), encode(present)), put_op(keys.schedule(job), encode(begun))]
         if commit(client, audit, unchanged, writes):
             return True
+
+
+def _forget_missed_after(client: Client, job: str, now: datetime) -> None:
+    keys = Keys(client.namespace)
+    for kv in client.range(keys.done(Occurrence(job, now)), prefix_end(keys.prefix("done", job))).kvs:
+        done = first_readable([kv], Done)
+        if done is None or done.nominal <= now:
+            continue
+        # After a restore, a missed run may have taken place.
+        if done.verdict is Verdict.MISSED and done.read_reason()[0] is not Ground.RESTORED:
+            only_if([compare_mod(kv.key, kv.mod_revision)], delete_op(kv.key)).send(client)
