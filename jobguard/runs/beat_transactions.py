@@ -6,12 +6,13 @@ transactions of a leader compare its `Fence`, and the store refuses those of a f
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
 
 import msgspec
 
 from jobguard.etcd.txn import compare_absent, compare_mod, compare_none, delete_op, prefix_end, put_op
-from jobguard.etcd.wire import Compare, RequestOp
+from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
@@ -24,6 +25,7 @@ from jobguard.runs.transaction_parts import (
     Ops,
     Seen,
     Transaction,
+    Written,
     nested,
     next_attempt,
     notify_callers,
@@ -59,7 +61,7 @@ def plan(
     """
     records: list[Open | Done] = [*opens, *dones]
     # After a restore from a backup, there may be no runs to write, but only the new cluster in the cursor.
-    return put_as_leader(
+    step = put_as_leader(
         fence,
         keys.cursor(job),
         cursor,
@@ -72,10 +74,21 @@ def plan(
         [put_new_run(keys, record) for record in records],
     )
 
+    def read(answer: TxnResponse) -> Led:
+        if not answer.succeeded:
+            return step.read(answer)
+        _, *puts = (response.response_txn for response in answer.responses)
+        pairs = zip(records, puts, strict=True)
+        left_out = tuple(record.occurrence for record, put in pairs if put and not put.succeeded)
+        return Written(answer.revision, left_out)
+
+    return replace(step, read=read)
+
 
 def put_new_run(keys: Keys, record: Open | Done) -> RequestOp:
     # While the store is unreachable, a beat may publish a run whose record it or another beat can write only
-    # later. By then, the run may have ended. After a failover, a worker may have opened the run again.
+    # later. By then, the run may have ended. After a failover, a worker may have opened the run again. After
+    # `rewind`, a run may have taken place while the clock was ahead.
     done = keys.done(record.occurrence)
     opened = keys.open(record.occurrence)
     put = put_op(opened if isinstance(record, Open) else done, encode(record))

@@ -5,7 +5,7 @@ reads the answer. Only its `send` reaches the store. For example, `claim` builds
 it and gets a `Claimed` or a `Rejected`. So a test can play a run's whole life without a store's process.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Generic, TypeVar, overload
@@ -108,9 +108,13 @@ class Seen(Generic[R]):
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """The transaction was carried out, perhaps by an earlier sending whose answer was lost."""
+    """The transaction was carried out, perhaps by an earlier sending whose answer was lost.
+
+    `left_out` has the runs of a plan that are known to have had a record already.
+    """
 
     revision: int
+    left_out: Collection[Occurrence] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -367,15 +367,16 @@ class Planner:
         moved = []
         for plan, outcome in zip(plans, outcomes, strict=True):
             if isinstance(outcome, Written):
-                planned += self._written(plan, outcome.revision)
+                planned += self._written(plan, outcome)
             else:
                 moved.append(plan.job)
         if moved:
             raise Stale(", ".join(moved))
         return planned
 
-    def _written(self, plan: Plan, revision: int) -> list[Seen[Open]]:
-        """Note that a plan is in the store. Return its runs that need not wait for another run."""
+    def _written(self, plan: Plan, written: Written) -> list[Seen[Open]]:
+        """Note that a plan is in the store. Return its new runs that need not wait for another run."""
+        revision = written.revision
         self.definitions.note_cursor(plan.job, Seen(plan.cursor, revision))
         self._put_on_agenda(plan.job)
         self.on_planned(plan.opens, plan.dones, plan.made_at)
@@ -385,7 +386,7 @@ class Planner:
         return [
             Seen(record, revision, revision)
             for record in plan.opens
-            if not record.takes_turns and not record.published
+            if not record.takes_turns and not record.published and record.occurrence not in written.left_out
         ]
 
 

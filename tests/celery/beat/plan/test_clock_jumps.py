@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from jobguard import observe
 from jobguard.cli import main
 from jobguard.observe.problems import Kind
+from jobguard.runs.records.run import Verdict
 from tests.celery.stage import START, Stage, concerns, job, operators, pause, work
 
 TWO_HOURS_S = 7200
@@ -52,6 +53,42 @@ def test_the_stopped_job_is_reported_and_the_advice_resumes_it(stage: Stage) -> 
     stage.at(TWO_HOURS_S)
     leader.plan_due()
     assert stage.now not in [run.nominal for run in stage.open()], "that run has taken place"
+
+
+@pytest.mark.parametrize("every_s", [60, 600, 3600])
+def test_after_a_rewind_each_time_that_has_not_run_is_sent_once(stage: Stage, every_s: int) -> None:
+    leader = stage.term(job(every_s=every_s, start_deadline=30))
+    stage.at(TWO_HOURS_S)
+    leader.plan_due()
+    work(stage)
+    stage.at(700)
+    rewind(stage)
+    leader.reload_jobs("work")
+    stage.sent.clear()
+    coming_s = [due_s for due_s in range(0, TWO_HOURS_S, every_s) if due_s > 700]
+    for due_s in coming_s:
+        stage.at(due_s)
+        leader.plan_due()
+        assert [run.nominal for run in stage.open()] == [stage.now]
+        work(stage)
+    assert len(stage.sent) == len(coming_s)
+    missed = [done.nominal for done in stage.done() if done.verdict is Verdict.MISSED]
+    assert bool(missed) is (every_s < 700), "the times that have really passed stay missed"
+
+
+def test_a_time_that_has_run_during_the_jump_is_not_sent_again(stage: Stage) -> None:
+    # Only a guarded worker would refuse it, and nobody claims the messages for further tenants.
+    leader = stage.term(job(every_s=3600))
+    stage.at(TWO_HOURS_S)
+    leader.plan_due()
+    work(stage)
+    stage.at(3700)
+    rewind(stage)
+    leader.reload_jobs("work")
+    stage.sent.clear()
+    stage.at(TWO_HOURS_S)
+    leader.plan_due()
+    assert stage.sent == []
 
 
 @pytest.mark.parametrize(
