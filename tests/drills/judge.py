@@ -28,6 +28,7 @@ MESSAGES_MAX = 5
 SILENCE_S = 120
 # No row's fault destroys stored data, so no alarm has a reason to advise one of these.
 _LOSES_DATA = re.compile(r"--force-new-cluster|store restore|member remove|FLUSH(ALL|DB)|DROP SCHEMA|rm -")
+_DROPPED = re.compile(rf"{PER_TENANT}: [^.]* dropped")
 
 
 def violations(record: Record) -> Iterator[str]:
@@ -67,6 +68,9 @@ def _tenants(record: Record) -> Iterator[str]:
         made_up_at = min((later for later in complete if later >= sent_at), default=float("inf"))
         looks = [look for look in record.looks if sent_at + 2 * PERIOD_S < look.at < made_up_at]
         was_reported = any(message.is_alarm and sent_at < message.at for message in record.messages)
+        # The first tenant's message is the run. Like any run, it is dropped at its deadline without an alarm.
+        if tenants == {*TENANTS[1:]}:
+            was_reported |= any(look.at > sent_at and _DROPPED.search(look.text) for look in record.looks)
         has_passed = any(look.exit_code == 0 for look in looks) or not was_reported
         if sent_at not in complete and has_passed and not is_under_way:
             yield f"{len(TENANTS) - len(tenants)} tenants were left out while status passed"

@@ -28,6 +28,7 @@ ALARM = Message(40, "It broke", "failure")
 RECOVERED = Message(210, "Recovered: It broke", "success")
 FAILS = Look(190, 1, "It broke.", ["Broke"])
 PASSES = Look(300, 0, "All is well.", [])
+LISTS_DROPPED = replace(PASSES, text=f"{PER_TENANT}: the run due at 17:32:00 UTC was dropped, because …")
 GOOD = Record(
     harm=Harm.JOBS_STOP,
     due=Due.FREQUENT_JOBS,
@@ -64,6 +65,7 @@ def statements(sent_at: float, left_out: int = 0) -> list[Entry]:
         OUTAGE,
         QUIET,
         {"successes": [*RUNS, *statements(-1, left_out=3), *statements(240)]},
+        {"successes": [*RUNS, *statements(210, 1), *statements(240)], "looks": [*GOOD.looks, LISTS_DROPPED]},
     ],
 )
 def test_a_kept_promise_passes(changes: dict[str, Any]) -> None:
@@ -91,6 +93,10 @@ BROKEN: dict[str, dict[str, Any]] = {
     "a healthy task was stopped": OUTAGE | {"successes": [*RUNS, LONG_RUN[0]]},
     "3 tenants were left out": {"successes": [*RUNS, *statements(-1, left_out=3)]},
     "1 tenants were left out": {"successes": [*RUNS, *statements(210, left_out=1), *statements(240)]},
+    "2 tenants were left out": {
+        "successes": [*RUNS, *statements(210, left_out=2), *statements(240)],
+        "looks": [*GOOD.looks, LISTS_DROPPED],
+    },
     "loses data": {
         "messages": [replace(ALARM, text="jobguard store recover --force-new-cluster"), RECOVERED]
     },
