@@ -5,7 +5,7 @@ job up to 12:00, so it plans nothing for two hours. `rewind` moves these cursors
 
 No beat does that by itself. A clock may also jump back wrongly, and the beat would then plan the past again.
 
-The beat has recorded the times in between as missed. `rewind` deletes those that are yet to come.
+The beat has recorded the times in between as missed or skipped. `rewind` deletes those that are yet to come.
 
 Invariant: no other record of a run is changed. So a planned time that has started does not run again.
 """
@@ -24,6 +24,8 @@ from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.schedule import Cursor, StoredSchedule
 from jobguard.runs.transaction_parts import only_if, see
+
+_LEFT_OUT = (Verdict.MISSED, Verdict.SKIPPED)
 
 
 def rewind(client: Client, *, actor: Actor) -> list[str]:
@@ -50,7 +52,7 @@ def _rewind_job(client: Client, job: str, now: datetime, actor: Actor) -> bool:
         if not (cursor and schedule and is_ahead(cursor.record, now)):
             return False
         # The cursor moves last, so that a command which is interrupted can be repeated.
-        _forget_missed_after(client, job, now)
+        _forget_left_out_after(client, job, now)
         present = Cursor(nominal=now, nonce=secrets.token_hex(8), cluster=cursor.record.cluster)
         # The leading beat watches the schedule, and reads the cursor again when that is written.
         begun = replace(schedule.record, since=min(schedule.record.since, now))
@@ -66,12 +68,12 @@ def _rewind_job(client: Client, job: str, now: datetime, actor: Actor) -> bool:
             return True
 
 
-def _forget_missed_after(client: Client, job: str, now: datetime) -> None:
+def _forget_left_out_after(client: Client, job: str, now: datetime) -> None:
     keys = Keys(client.namespace)
     for kv in client.range(keys.done(Occurrence(job, now)), prefix_end(keys.prefix("done", job))).kvs:
         done = first_readable([kv], Done)
         if done is None or done.nominal <= now:
             continue
         # After a restore, a missed run may have taken place.
-        if done.verdict is Verdict.MISSED and done.read_reason()[0] is not Ground.RESTORED:
+        if done.verdict in _LEFT_OUT and done.read_reason()[0] is not Ground.RESTORED:
             only_if([compare_mod(kv.key, kv.mod_revision)], delete_op(kv.key)).send(client)

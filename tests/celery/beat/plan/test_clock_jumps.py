@@ -76,6 +76,21 @@ def test_after_a_rewind_each_time_that_has_not_run_is_sent_once(stage: Stage, ev
     assert bool(missed) is (every_s < 700), "the times that have really passed stay missed"
 
 
+def test_a_job_that_was_paused_during_the_jump_resumes_too(stage: Stage) -> None:
+    leader = stage.term(job(every_s=600, start_deadline=30))
+    pause(stage, until=START + timedelta(seconds=2 * TWO_HOURS_S))
+    leader.reload_jobs("work")
+    stage.at(TWO_HOURS_S)
+    leader.plan_due()
+    stage.at(700)
+    stage.client.delete(stage.keys.control("work"))
+    rewind(stage)
+    leader.reload_jobs("work")
+    stage.at(1200)
+    leader.plan_due()
+    assert [run.nominal for run in stage.open()] == [stage.now]
+
+
 def test_a_time_that_has_run_during_the_jump_is_not_sent_again(stage: Stage) -> None:
     # Only a guarded worker would refuse it, and nobody claims the messages for further tenants.
     leader = stage.term(job(every_s=3600))
