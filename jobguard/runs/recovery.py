@@ -369,11 +369,12 @@ def _unstarted_for_long(record: Open, workers: Workers) -> RecoveryStep:
 
 def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) -> RecoveryStep:
     if record.unguarded or workers in (Workers.MIXED, Workers.VANISHED):
-        verdict = Verdict.UNCLAIMED
         reason = "no guarded worker claimed it; an unguarded one may have run it"
-    elif workers is Workers.UNKNOWN:
+        ground = Ground.OTHER if record.published else Ground.UNCONFIRMED
+        return End(Verdict.UNCLAIMED, with_send_error(reason, record), ground=ground)
+    if workers is Workers.UNKNOWN:
         return AskWorkers()
-    elif workers is Workers.NONE:
+    if workers is Workers.NONE:
         reason += ", unless a worker without jobguard did and was too busy to answer"
     if verdict is Verdict.LATE:
         return End(verdict, with_send_error(reason, record), ground=Ground.NO_WORKER, detail="")

@@ -307,6 +307,7 @@ class Ground(StrEnum):
                  BEAT_HELD_UP   a beat led, but planned it too late, as when it waited for the broker
                  RESTORED       it may have run before the store was restored
     unclaimed    BROADCAST      it was sent to all workers
+                 UNCONFIRMED    a beat was about to send it, and no beat has noted that it left
     failed       EXIT_CODE      its command has failed
     failed, lost SUBTASKS       by the subtasks that it waited for; the detail has their counts
     lost         OTHER          the detail is the attempt's error, without the process
@@ -320,6 +321,7 @@ class Ground(StrEnum):
 
     OTHER = "other"
     BROADCAST = "broadcast"
+    UNCONFIRMED = "unconfirmed"
     NO_WORKER = "no-worker"
     NOT_PUBLISHED = "not-published"
     NO_BEAT = "no-beat"

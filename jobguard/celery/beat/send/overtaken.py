@@ -11,7 +11,7 @@ from jobguard.celery.beat.schedule.job import occurrence_text
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import get_op, keys_read
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Done, Open, Verdict
+from jobguard.runs.records.run import Done, Ground, Open
 
 logger = get_logger("jobguard.beat")
 
@@ -27,12 +27,8 @@ def is_overtaken(store: LeaderStore, record: Open) -> bool:
         return False
     if opened:
         return attempt is not None or _progress(decode(opened.value, Open)) != _progress(record)
-    return done is None or not _is_left_to_plain_workers(decode(done.value, Done))
+    return done is None or decode(done.value, Done).read_reason()[0] is not Ground.UNCONFIRMED
 
 
 def _progress(record: Open) -> tuple[str, int, int, int]:
     return record.planner, record.n, record.r, record.published
-
-
-def _is_left_to_plain_workers(done: Done) -> bool:
-    return done.verdict is Verdict.UNCLAIMED and not done.is_broadcast

@@ -8,6 +8,7 @@ from jobguard.celery.beat.send.overtaken import is_overtaken
 from jobguard.errors import Unavailable
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Ground, Open, Verdict
+from jobguard.runs.whereabouts import Workers
 from tests.celery.stage import Stage, job
 
 
@@ -44,21 +45,41 @@ def test_a_claim_shows_that_before_the_successor_has_noted_it(
 
 
 @pytest.mark.parametrize(
-    ("verdict", "ground", "expected"),
+    ("verdict", "ground"),
     [
-        (Verdict.RAN, "", True),
-        (Verdict.LATE, Ground.NO_WORKER, True),
-        (Verdict.UNCLAIMED, Ground.BROADCAST, True),
-        (Verdict.UNCLAIMED, "", False),
+        (Verdict.RAN, ""),
+        (Verdict.LATE, Ground.NO_WORKER),
+        (Verdict.UNCLAIMED, Ground.BROADCAST),
+        (Verdict.UNCLAIMED, Ground.OTHER),
     ],
 )
-def test_an_ended_run_is_overtaken_unless_it_was_left_to_plain_workers(
-    stage: Stage, store: LeaderStore, run: Open, verdict: Verdict, ground: str, expected: bool
+def test_an_ended_run_is_overtaken(
+    stage: Stage, store: LeaderStore, run: Open, verdict: Verdict, ground: str
 ) -> None:
     done = run.ended(verdict, ground=ground, finished=stage.now, nonce="successor")
     stage.client.delete(stage.keys.open(run.occurrence))
     stage.client.put(stage.keys.done(run.occurrence), encode(done))
-    assert is_overtaken(store, run) is expected
+    assert is_overtaken(store, run)
+
+
+@pytest.mark.parametrize("has_sent", [True, False])
+def test_a_run_that_was_left_to_plain_workers_is_overtaken_only_if_the_successor_has_sent_it(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, has_sent: bool
+) -> None:
+    hourly = job(every_s=3600, start_deadline=120)
+    blocked = stage.term(hourly)
+    monkeypatch.setattr(blocked.dispatcher, "dispatch_all", lambda _: None)
+    stage.at(3600)
+    blocked.plan_due()
+    (run,) = stage.open()
+    successor = stage.term(hourly)
+    first = Workers.GUARDED if has_sent else Workers.MIXED
+    for seconds, workers in ((3640, first), (3680, Workers.MIXED), (3730, Workers.MIXED)):
+        stage.fleet.state = workers
+        stage.at(seconds)
+        stage.recover(successor)
+    assert [done.verdict for done in stage.done()] == [Verdict.UNCLAIMED]
+    assert bool(stage.sent) is is_overtaken(blocked.store, run) is has_sent
 
 
 def test_a_run_is_sent_if_the_store_does_not_answer(
