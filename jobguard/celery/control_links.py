@@ -9,7 +9,6 @@ long is replaced, and a beat calls `keep_alive`. A firewall that restarts forget
 the test before a request is brief, and leaves time for a new connection.
 """
 
-import math
 import os
 import time
 import uuid
@@ -115,9 +114,14 @@ def broadcast(app: Celery, command: str, **how: Any) -> Any:
 
 
 def keep_alive(app: Celery, wait_s: float) -> None:
-    """Ping the workers if the next request's link has been idle for a while. Call this every few seconds."""
-    used_at = max((control.used_at for control in _idle_links(app).copy()), default=math.inf)
-    if time.monotonic() - used_at >= _KEEP_ALIVE_S:
+    """Ping the workers if the next request's link is closed or long idle. Call this every few seconds.
+
+    A link is closed after a request without a reply, as when a beat starts before the workers.
+    """
+    if not (idle := _idle_links(app).copy()):
+        return
+    control = idle[-1]
+    if not control.link.connection.connected or time.monotonic() - control.used_at >= _KEEP_ALIVE_S:
         # Redis reads replies on a second connection, which only a request with a reply uses.
         broadcast(app, "ping", reply=True, timeout=wait_s)
 

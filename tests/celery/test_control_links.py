@@ -166,6 +166,18 @@ def test_a_standby_keeps_its_connection_ready_for_a_promise(
     assert (len(requests), distance.opened) == (1 + 3 + 1, opened)
 
 
+def test_a_standby_that_has_started_before_the_workers_gets_ready_without_waiting_a_minute(
+    app: Celery, redis_url: str, distance: Distance, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(control_links, "broadcast", partial(control_links.broadcast, limit=1))
+    assert control_links.broadcast(app, "ping", reply=True, timeout=0.01) == []
+    with worker(app, redis_url, lambda *_: None):
+        Promises(app, 15.0, store_answers=lambda _: True, joined_at=lambda: 0.0).stay_ready()
+        opened = distance.opened
+        assert ask(app, "ping", ["w1"])
+    assert distance.opened == opened
+
+
 def test_the_thread_for_promises_sends_no_keep_alive(
     app: Celery, clock: VirtualTime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
