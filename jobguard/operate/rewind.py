@@ -72,7 +72,8 @@ def _forget_left_out_after(client: Client, job: str, now: datetime) -> None:
     keys = Keys(client.namespace)
     for kv in client.range(keys.done(Occurrence(job, now)), prefix_end(keys.prefix("done", job))).kvs:
         done = first_readable([kv], Done)
-        if done is None or done.nominal <= now:
+        # A run that has had an attempt may have been sent.
+        if done is None or done.nominal <= now or done.n:
             continue
         # After a restore, a missed run may have taken place.
         if done.verdict in _LEFT_OUT and done.read_reason()[0] is not Ground.RESTORED:

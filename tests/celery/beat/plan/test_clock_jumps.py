@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from jobguard import observe
 from jobguard.cli import main
 from jobguard.observe.problems import Kind
+from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Verdict
 from tests.celery.stage import START, Stage, concerns, job, operators, pause, work
 
@@ -89,6 +90,19 @@ def test_a_job_that_was_paused_during_the_jump_resumes_too(stage: Stage) -> None
     stage.at(1200)
     leader.plan_due()
     assert [run.nominal for run in stage.open()] == [stage.now]
+
+
+def test_a_time_that_was_sent_and_then_skipped_keeps_its_verdict(stage: Stage) -> None:
+    leader = stage.term(job(every_s=3600))
+    stage.at(TWO_HOURS_S)
+    leader.plan_due()
+    (sent,) = stage.open()
+    skipped = sent.ended(Verdict.SKIPPED, finished=stage.now, nonce="worker")
+    stage.client.delete(stage.keys.open(sent.occurrence))
+    stage.client.put(stage.keys.done(sent.occurrence), encode(skipped))
+    stage.at(700)
+    rewind(stage)
+    assert stage.done() == [skipped]
 
 
 def test_a_time_that_has_run_during_the_jump_is_not_sent_again(stage: Stage) -> None:
