@@ -26,6 +26,8 @@ from jobguard.celery.broker_link import IDLE_MAX_S, BrokerLink, has_timed_out
 _IDLE_LINKS_MAX = 2
 # A leader pings the workers each minute anyway, and so needs no further request.
 _KEEP_ALIVE_S = 70.0
+# For this long after their last reply, the workers may only be restarting.
+_RESTART_S = 180.0
 _LATER_MAX_S = 3.0
 # On Redis, a longer wait could last twice as long as it was asked to.
 _WAIT_S = 0.25
@@ -36,7 +38,7 @@ class ControlLink:
 
     def __init__(self, app: Celery, node: str | None = None) -> None:
         self.link = BrokerLink(app, tests_briefly=True, node=node)
-        self.used_at = time.monotonic()
+        self.used_at = self.answered_at = time.monotonic()
         self._reply_name = str(uuid.uuid4())
 
     def broadcast(self, app: Celery, command: str, **how: Any) -> Any:
@@ -52,7 +54,9 @@ class ControlLink:
         except BaseException:
             self.link.distrust()
             raise
-        if how.get("reply") and not replies:
+        if replies:
+            self.answered_at = time.monotonic()
+        elif how.get("reply"):
             # The workers may be on another node, or a firewall has forgotten the connection for replies.
             self.link.nodes.are_workers_in_doubt = True
             self.link.distrust()
@@ -116,12 +120,15 @@ def broadcast(app: Celery, command: str, **how: Any) -> Any:
 def keep_alive(app: Celery, wait_s: float) -> None:
     """Ping the workers if the next request's link is closed or long idle. Call this every few seconds.
 
-    A link is closed after a request without a reply, as when a beat starts before the workers.
+    A link is closed after a request without a reply, as when a beat starts before the workers. If they stay
+    away, it is no longer reopened early.
     """
     if not (idle := _idle_links(app).copy()):
         return
     control = idle[-1]
-    if not control.link.connection.connected or time.monotonic() - control.used_at >= _KEEP_ALIVE_S:
+    now = time.monotonic()
+    expects_workers = not control.link.connection.connected and now - control.answered_at < _RESTART_S
+    if expects_workers or now - control.used_at >= _KEEP_ALIVE_S:
         # Redis reads replies on a second connection, which only a request with a reply uses.
         broadcast(app, "ping", reply=True, timeout=wait_s)
 

@@ -178,6 +178,23 @@ def test_a_standby_that_has_started_before_the_workers_gets_ready_without_waitin
     assert distance.opened == opened
 
 
+def test_a_beat_that_has_had_no_workers_for_long_pings_only_once_a_minute_again(
+    app: Celery, clock: VirtualTime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    control_links.broadcast(app, "ping")
+    requests = []
+    monkeypatch.setattr(control_links, "broadcast", lambda *_, **how: requests.append(how))
+    (control,) = control_links._idle_links(app)
+    control.link.drop()
+    clock.sleep(HOUR_S)
+    control.used_at = clock.monotonic() - 10
+    control_links.keep_alive(app, 1.0)
+    assert requests == []
+    clock.sleep(60)
+    control_links.keep_alive(app, 1.0)
+    assert len(requests) == 1
+
+
 def test_the_thread_for_promises_sends_no_keep_alive(
     app: Celery, clock: VirtualTime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
