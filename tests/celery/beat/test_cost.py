@@ -74,12 +74,18 @@ class Store:
         self, compare: Any, success: tuple[RequestOp, ...], failure: Any, **_: Any
     ) -> TxnResponse:
         self.asked += 1
-        yes = TxnResponse(succeeded=True)
         return TxnResponse(
-            succeeded=True,
-            header=ResponseHeader(revision=self.asked),
-            responses=tuple(ResponseOp(response_txn=yes if each.request_txn else None) for each in success),
+            succeeded=True, header=ResponseHeader(revision=self.asked), responses=_all_succeed(success)
         )
+
+
+def _all_succeed(operations: tuple[RequestOp, ...]) -> tuple[ResponseOp, ...]:
+    return tuple(
+        ResponseOp(response_txn=TxnResponse(succeeded=True, responses=_all_succeed(each.request_txn.success)))
+        if each.request_txn
+        else ResponseOp()
+        for each in operations
+    )
 
 
 @dataclass
