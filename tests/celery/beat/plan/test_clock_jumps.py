@@ -106,7 +106,8 @@ def test_a_time_that_was_sent_and_then_skipped_keeps_its_verdict(stage: Stage) -
 
 
 def test_a_time_that_has_run_during_the_jump_is_not_sent_again(stage: Stage) -> None:
-    # Only a guarded worker would refuse it, and nobody claims the messages for further tenants.
+    # If the beat sent the run again, a plain worker would repeat it. Any worker would repeat the tasks of
+    # further tenants.
     leader = stage.term(job(every_s=3600))
     stage.at(TWO_HOURS_S)
     leader.plan_due()
