@@ -9,9 +9,8 @@ from celery.utils.log import get_logger
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.schedule.job import occurrence_text
 from jobguard.errors import JobguardError
-from jobguard.etcd.txn import get_op, keys_read
-from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Done, Ground, Open
+from jobguard.runs.records.run import Ground, Open
+from jobguard.runs.state import reads, state_of
 
 logger = get_logger("jobguard.beat")
 
@@ -19,15 +18,14 @@ logger = get_logger("jobguard.beat")
 def is_overtaken(store: LeaderStore, record: Open) -> bool:
     """Return whether the run has been sent, started or dropped since this beat has read `record`."""
     run = record.occurrence
-    keys = (store.keys.open(run), store.keys.done(run), store.keys.attempt(run, record.n, record.r))
     try:
-        opened, done, attempt = keys_read(store.client.txn(success=tuple(map(get_op, keys))))
+        state = state_of(store.client.txn(success=reads(store.keys, run, record.n, record.r)))
     except JobguardError as error:
         logger.info("jobguard: %s is sent, although another beat may lead: %s", occurrence_text(run), error)
         return False
-    if opened:
-        return attempt is not None or _progress(decode(opened.value, Open)) != _progress(record)
-    return done is None or decode(done.value, Done).read_reason()[0] is not Ground.UNCONFIRMED
+    if state.open:
+        return state.attempt is not None or _progress(state.open.record) != _progress(record)
+    return state.done is None or state.done.record.read_reason()[0] is not Ground.UNCONFIRMED
 
 
 def _progress(record: Open) -> tuple[str, int, int, int]:
