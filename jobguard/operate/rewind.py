@@ -5,7 +5,8 @@ job up to 12:00, so it plans nothing for two hours. `rewind` moves these cursors
 
 No beat does that by itself. A clock may also jump back wrongly, and the beat would then plan the past again.
 
-The beat has recorded the times in between as missed or skipped. `rewind` deletes those that are yet to come.
+The beat has recorded the times in between as missed or skipped. `rewind` deletes those that are yet to come,
+unless the run may have been sent.
 
 Invariant: no other record of a run is changed. So a planned time that has started does not run again.
 """
