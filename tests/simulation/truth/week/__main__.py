@@ -12,6 +12,7 @@ import logging
 import os
 import pickle
 import sys
+import tempfile
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -46,20 +47,23 @@ def _parser() -> argparse.ArgumentParser:
 def _in_a_fork(work: Callable[[], T]) -> T:
     """Do `work` in a process of its own, because a real process can have only one virtual time."""
     reader, writer = os.pipe()
-    if not (pid := os.fork()):
-        try:
-            gc.disable()
-            with open(writer, "wb") as pipe:
-                pickle.dump(work(), pipe)
-        except BaseException:  # noqa: BLE001 - the parent fails
-            traceback.print_exc()
-            os._exit(1)
-        os._exit(0)
-    os.close(writer)
-    with open(reader, "rb") as pipe:
-        answer = pipe.read()
-    if os.waitpid(pid, 0)[1]:
-        sys.exit("the simulation has crashed")
+    # Beats keep notes in the temporary folder. All simulated hosts have the same name, and would share them.
+    with tempfile.TemporaryDirectory() as folder:
+        if not (pid := os.fork()):
+            try:
+                gc.disable()
+                tempfile.tempdir = folder
+                with open(writer, "wb") as pipe:
+                    pickle.dump(work(), pipe)
+            except BaseException:  # noqa: BLE001 - the parent fails
+                traceback.print_exc()
+                os._exit(1)
+            os._exit(0)
+        os.close(writer)
+        with open(reader, "rb") as pipe:
+            answer = pipe.read()
+        if os.waitpid(pid, 0)[1]:
+            sys.exit("the simulation has crashed")
     return pickle.loads(answer)
 
 
