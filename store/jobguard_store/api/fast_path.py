@@ -530,8 +530,9 @@ async def try_out() -> None:
     recorder = _RecordingTransport()
     connection.connection_made(recorder)
     ways = ("/plain", "/uvicorns", "/plain", "/uvicorns")
+    request = b"POST %b HTTP/1.1\r\nhost: node\r\ncontent-length: 1\r\n\r\n%d"
     for number, path in enumerate(ways):
-        connection.data_received(b"POST %b HTTP/1.1\r\ncontent-length: 1\r\n\r\n%d" % (path.encode(), number))
+        connection.data_received(request % (path.encode(), number))
     for _ in range(TRY_OUT_ROUNDS):
         await asyncio.sleep(0)
     connection.connection_lost(None)

@@ -208,8 +208,9 @@ HALVES = {
     "nothing": b"",
     "half a head": b"POST /v3/kv/put HTT",
     "half a body": request(PUT, put("half", "x" * 100))[:-50],
-    "half a body, chunked": b'POST /v3/kv/put HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{"key',
-    "half a body, to be told to go on": b"POST /v3/kv/put HTTP/1.1\r\nExpect: 100-continue\r\n"
+    "half a body, chunked": b"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
+    b'5\r\n{"key',
+    "half a body, to be told to go on": b"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n"
     b"Content-Length: 9\r\n\r\n",
     "half a lock": request("/v3/lock/lock", {"name": "bmFtZQ=="})[:-5],
 }
