@@ -96,7 +96,8 @@ def test_a_run_with_checkpoints_survives_three_deploys(
                     server = start()
                 eventually(new_workers_send, 120)
             (tmp_path / "end").touch()
-            eventually(lambda: [(run.verdict, run.lost) for run in runs(client).items] == [("ran", 0)], 60)
+            eventually(lambda: any(run.verdict == "ran" for run in runs(client).items), 60)
+            assert [(run.verdict, run.lost) for run in runs(client).items] == [("ran", 0)]
             new_workers_send()
         finally:
             os.killpg(server.pid, signal.SIGKILL)
