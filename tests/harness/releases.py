@@ -13,7 +13,10 @@ from tests.harness.missing import MissingHistory
 
 ROOT = Path(__file__).parents[2]
 OF_0_1 = ("581d5ca", "d8a38081")
-SINCE_1_2 = ("233e80d3",)
+LATEST = "fd7b47f9"
+"""The only release whose processes can run beside this build."""
+SINCE_1_3 = (LATEST,)
+SINCE_1_2 = ("233e80d3", *SINCE_1_3)
 SINCE_1_1 = ("c0f79744", *SINCE_1_2)
 SINCE_1_0 = ("443a1041", *SINCE_1_1)
 SINCE_0_8 = ("9c45243d", *SINCE_1_0)
@@ -29,7 +32,7 @@ RELEASES = (*OF_0_1, *SINCE_0_2)
 
 def cases(commits: tuple[str, ...]) -> list[Any]:
     """Return the commits as a test's parameters. Each landing needs only the upgrade from the latest."""
-    return [pytest.param(each, marks=() if each == RELEASES[-1] else pytest.mark.release) for each in commits]
+    return [pytest.param(each, marks=() if each == LATEST else pytest.mark.release) for each in commits]
 
 
 def build(commit: str) -> Path:

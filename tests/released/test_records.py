@@ -23,13 +23,22 @@ from jobguard.runs.call_limits import Completed
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.periods import RunKind, kind_of
-from jobguard.runs.records.alarm import Acknowledgement, Alarm, LastReports, Message, Receipt, Silence
+from jobguard.runs.records.alarm import (
+    Acknowledgement,
+    Alarm,
+    LastReports,
+    Message,
+    Receipt,
+    RolledBack,
+    Silence,
+)
 from jobguard.runs.records.clash import OwnEntries
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import Header
-from jobguard.runs.records.run import Attempt, Done, Open
-from jobguard.runs.records.schedule import Gone, StoredSchedule
+from jobguard.runs.records.run import Attempt, Done, Ground, Open
+from jobguard.runs.records.schedule import Deploy, Gone, StoredSchedule
 from jobguard.runs.records.subtasks import (
+    Cause,
     Failing,
     Lookout,
     OpenAccount,
@@ -38,6 +47,7 @@ from jobguard.runs.records.subtasks import (
     Tally,
     read_subtask,
 )
+from jobguard.runs.records.worker import Worker
 from jobguard.runs.summary.job_summary import JobSummary
 from tests.harness.postgres import Postgres
 from tests.harness.releases import (
@@ -52,6 +62,7 @@ from tests.harness.releases import (
     SINCE_1_0,
     SINCE_1_1,
     SINCE_1_2,
+    SINCE_1_3,
 )
 from tests.harness.stores import Cluster, Kind, make
 from tests.released.readings import FLAGS, keys_of, readings
@@ -180,6 +191,24 @@ def test_a_backlog_is_read_whole_and_in_its_order(client: Client) -> None:
     runs = [each for each, _ in backlog_of(Keys("night"), "bill").send(client).runs]
     assert [kind_of(each) for each in runs[:4]] == 2 * [RunKind.REPEAT] + 2 * [RunKind.REGULAR]
     assert all(each.takes_turns for each in runs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recorded", SINCE_1_3, indirect=True)
+def test_a_rollback_a_stall_and_a_restored_deploy_are_read_whole(client: Client) -> None:
+    kinds = {"rolled-back": RolledBack, "workers": Worker, "deploy": Deploy}
+    assert_read_whole(client, Keys("copy"), kinds)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recorded", SINCE_1_3, indirect=True)
+def test_messages_that_may_not_have_left_keep_their_causes(client: Client) -> None:
+    keys = Keys("copy")
+    (verdict,) = client.prefix(keys.prefix("done", "unconfirmed")).kvs
+    assert decode(verdict.value, Done).read_reason()[0] is Ground.UNCONFIRMED
+    (tally,) = client.prefix(keys.prefix("subtasks", "tenants")).kvs
+    (error,) = decode(tally.value, Tally).errors
+    assert (Cause(error.cause), error.count) == (Cause.NOT_SENT, 2)
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py postgres   # a dump, in FOLDER/postgres
 
 FOLDER is where this file is. The records name the path of CHECKOUT, so put that in /tmp.
-CHECKOUT is one of 233e80d3, so the imports below are those of that commit. Its beat, worker and library write
+CHECKOUT is one of fd7b47f9, so the imports below are those of that commit. Its beat, worker and library write
 the records; only verdicts that take a disaster are written here, with the library's record types.
 For the next release, move this file into its folder, and add what that release stores.
 """
@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 from apscheduler.schedulers.background import BackgroundScheduler
@@ -33,18 +34,22 @@ from readings import FLAGS, keys_of, readings  # noqa: E402
 
 from jobguard import Client, Config, observe, schedules  # noqa: E402
 from jobguard.apscheduler import OnceExecutor  # noqa: E402
+from jobguard.celery.beat.report.further_messages import FurtherMessages, SentMessages  # noqa: E402
 from jobguard.celery.task.pool.claim_journal import ROOT  # noqa: E402
+from jobguard.jobs.policy import Policy  # noqa: E402
 from jobguard.operate import people  # noqa: E402
 from jobguard.operate.acknowledge import acknowledge, close  # noqa: E402
 from jobguard.operate.config import put_config  # noqa: E402
 from jobguard.operate.holds import KeptHold  # noqa: E402
 from jobguard.runs.holds import staying  # noqa: E402
-from jobguard.runs.keys import Keys, Occurrence  # noqa: E402
-from jobguard.runs.records.alarm import Alarm  # noqa: E402
+from jobguard.runs.keys import Keys, Occurrence, cluster_name  # noqa: E402
+from jobguard.runs.records.alarm import Alarm, RolledBack  # noqa: E402
 from jobguard.runs.records.clash import OwnEntries  # noqa: E402
 from jobguard.runs.records.encoding import decode, encode  # noqa: E402
 from jobguard.runs.records.failover import JournalEntry  # noqa: E402
-from jobguard.runs.records.run import Attempt, Open, Verdict  # noqa: E402
+from jobguard.runs.records.run import Attempt, Ground, Open, Verdict  # noqa: E402
+from jobguard.runs.records.schedule import Deploy  # noqa: E402
+from jobguard.runs.records.worker import Worker, task_digests  # noqa: E402
 from tests.harness import postgres, redis_broker  # noqa: E402
 from tests.harness.ports import REFUSING  # noqa: E402
 from tests.harness.receiver import receiver  # noqa: E402
@@ -191,6 +196,7 @@ def write(kind: str, folder: Path, target: Path) -> None:
         Client(store.endpoints, namespace="mail", timeout=30) as mail,
         Client(store.endpoints, namespace="night", timeout=30) as night,
         Client(store.endpoints, namespace="site", timeout=30) as site,
+        Client(store.endpoints, namespace="copy", timeout=30) as copy,
     ):
         with project("app", folder, TEST_STORE=store.endpoints[0], TEST_JOURNAL=str(journal)):
             eventually(
@@ -204,9 +210,10 @@ def write(kind: str, folder: Path, target: Path) -> None:
         by_hand(client)
         by_programs(client)
         disasters(client)
+        after_a_restore(copy)
         leftovers(client, store.endpoints[0])
         eventually(lambda: only_long_leases_are_left(client), 60, "the end of the beat's and worker's leases")
-        record(target, client, shop, mail, night)
+        record(target, client, shop, mail, night, copy)
         if kind == "postgres":
             (target / "records.sql.xz").write_bytes(lzma.compress(dump(store.endpoints[0])))
             return
@@ -487,6 +494,39 @@ def disasters(client: Client) -> None:
         published_at=run.nominal,
     )
     client.put(keys.open(run), encode(retried))
+
+
+def after_a_restore(client: Client) -> None:
+    """A deploy in place of a backup's, a rollback, a stalled worker, and messages that did not leave."""
+    keys = Keys(client.namespace)
+    restored = Deploy(version=42, registered=FIRST, by="production-1 pid 7")
+    later = FIRST + timedelta(days=1)
+    client.put(
+        keys.deploy(), encode(Deploy(version=3, registered=later, by="copy-1 pid 7", restored=restored))
+    )
+    rollback = RolledBack(at=later, cluster=cluster_name(client.cluster_id()), seen=900, found=700)
+    client.put(keys.rolled_back(), encode(rollback))
+    worker = Worker(
+        worker="celery@copy-1",
+        host="copy-1",
+        pid=8,
+        since=later,
+        queues=("celery",),
+        tasks=task_digests(["copy.bill"]),
+        stall="waits for the result backend, which does not answer",
+    )
+    client.put(keys.worker(worker.worker), encode(worker), lease=client.grant(MONTHS_S).id)
+    for job, verdict, ground in (
+        ("unconfirmed", Verdict.UNCLAIMED, Ground.UNCONFIRMED),
+        ("tenants", Verdict.RAN, ""),
+    ):
+        opened = Open(n=1, r=0, job=job, nominal=later, task="copy.bill")
+        done = opened.ended(verdict, nonce="done", finished=later, reason="as told", ground=ground)
+        client.put(keys.done(opened.occurrence), encode(done))
+    further = FurtherMessages(client.namespace)
+    job = SimpleNamespace(task="copy.bill", policy=Policy())
+    further.note(Occurrence("tenants", later), job, SentMessages(3, 2, "the broker is down"))
+    further.store(client)
 
 
 def leftovers(client: Client, url: str) -> None:
