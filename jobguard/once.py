@@ -255,7 +255,10 @@ class _ClockStart(Start):
                 f"{self.name!r} counts its times in {job_zone}, and this host is in {self.zone}: choose one "
                 "zone for all hosts (zone, or --zone)"
             )
-        return self.joined or next(filter(self._has_our_work, situation.read_otherwise(me)), None)
+        if self.joined:
+            return self.joined
+        other = situation.read_otherwise(me)
+        return other if other and self._has_our_work(other) else None
 
     def _has_our_work(self, run: datetime) -> bool:
         """Whether another host's run began at about the time of this start, so it does the same work."""
@@ -284,8 +287,8 @@ class _ClockStart(Start):
                 return ended(f"nothing ran here, and {run} is not done: {left.why}", undone=undone)
         if self.joined:
             return ended(
-                f"nothing ran here, because this start counts as {run}, which a host with another zone or an "
-                f"older jobguard started: {left.why}"
+                f"nothing ran here, because this start counts as {run}, which a host with another zone "
+                f"started: {left.why}"
             )
         if self.other_work:
             return ended(

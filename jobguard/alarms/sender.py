@@ -62,7 +62,6 @@ class AlarmChannel(Protocol):
     """A setting that names receivers, and the rules for what they get."""
 
     election: str
-    is_sent_by_released_beats: bool
     outboxes: Sequence[Outbox[Any]]
 
     def write_news(self, view: Overview, fence: Fence, *, settled: bool) -> None:
@@ -166,9 +165,6 @@ class Sender:
 
     def _write_news(self) -> None:
         beat = next(iter(self._candidates("beat")), None)
-        if beat and not beat.level and self.channel.is_sent_by_released_beats:
-            self._fence = None
-            return
         fence = self._fence = Fence(self._election.key.encode(), self._election.create_revision)
         term = (fence, beat and beat.nonce)
         if term != self._term[0]:

@@ -45,7 +45,7 @@ def read_failover(client: Client) -> Failover | None:
 def _as_it_began(client: Client, status: DatabaseStatus, before: Failover | None) -> Failover:
     keys = Keys(client.namespace)
     read = partial(client.range, revision=status.first_revision)
-    # Before 0.6.0, two workers with one name have only one key under workers/.
+    # A worker's other keys count, too, because its entry may be missing while they are there.
     prefixes = map(keys.prefix, ("workers", "consumers", "children"))
     leases = {kv.lease for prefix in prefixes for kv in read(prefix, prefix_end(prefix), keys_only=True).kvs}
     unguarded = first_readable(read(keys.unguarded()).kvs, UnguardedWorkers)

@@ -62,8 +62,6 @@ def _health_of_local_beats(client: Client) -> Health:
     ]
     if not beats:
         summary = f"no jobguard beat of namespace {client.namespace!r} runs on this host with this store"
-        if users := beat_pulse.hidden_from_us():
-            summary += f", as far as this user can see: run this again as {' or '.join(users)}"
         return Health(state="no beat", summary=summary, beats=[])
     worst = min(beats, key=lambda beat: get_args(BeatState).index(beat.state))
     trouble = f": {store_error or worst.trouble}" if store_error or worst.trouble else ""
@@ -76,15 +74,12 @@ def _health_of_local_beats(client: Client) -> Health:
 
 def _beat_health(beat: beat_pulse.Beat, outage: BeatState | None) -> BeatHealth:
     age = max(boottime() - beat.at, 0.0)
-    state = beat.state or (
-        "stands back" if beat.stands_back else "no broker" if beat.no_broker else beat.role
-    )
+    state = beat.state
     if outage and state not in _NEED_A_RESTART:
         state = outage
     if age > beat_pulse.STALLED_S:
         state = "stalled"
-    trouble = beat.trouble or beat.no_broker
-    return BeatHealth(pid=beat.pid, state=state, last_tick_seconds=round(age, 3), trouble=trouble)
+    return BeatHealth(pid=beat.pid, state=state, last_tick_seconds=round(age, 3), trouble=beat.trouble)
 
 
 def _why_no_store(client: Client) -> str:

@@ -114,9 +114,7 @@ def status(call: Invocation) -> None:
         for receiver in delivery.receivers
     ]
     heads = ("RECEIVER", "SENDER", "LAST ACCEPTED", "FAILING SINCE", "ERROR")
-    call.answer(delivery, lambda: print_table(heads, rows, "" if delivery.older_beat else _NO_SENDER))
-    if delivery.older_beat:
-        click.echo("The leading beat has an older release. If it has a webhook, it sends to that.", err=True)
+    call.answer(delivery, lambda: print_table(heads, rows, _NO_SENDER))
 
 
 @command(reads=False, epilog="Example: jobguard acknowledge digest --reason 'restoring the database'")

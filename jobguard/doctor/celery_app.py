@@ -535,20 +535,19 @@ def escaping_tasks(guarding: Mapping[str, Worker]) -> Iterator[Finding]:
 def call_limits(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
     """Report workers that know a task with the option `jobguard`, but would ignore that option.
 
-    There, jobguard is not installed, or is older than the option.
+    There, jobguard is not installed.
     """
     asking = {name for name, task in app.tasks.items() if getattr(task, OPTION, None) is not None}
-    # Leave out workers without an entry in the store, because only that says whether they know the option.
+    # Leave out workers that are cut off, because only an entry in the store says that a worker is guarded.
     known = workers.tasks.keys() - workers.cut_off
     knowing = {node: asking & task_names(workers.tasks[node]) for node in known}
-    giving = {node for node, worker in workers.guarding.items() if worker.turns}
-    without = {node: tasks for node, tasks in knowing.items() if tasks and node not in giving}
+    without = {node: tasks for node, tasks in knowing.items() if tasks and node not in workers.guarding}
     if without:
         yield failed(
             "turns",
             f"{named(without)} would run {named(set().union(*without.values()))} without its limits: "
-            f"jobguard is not installed there, or older than the task option {OPTION}",
-            "upgrade jobguard there, and call jobguard.install(app), before you send such a task",
+            "jobguard is not installed there",
+            "set JOBGUARD_ENABLED=1 there, or call jobguard.install(app), before you send such a task",
         )
     elif any(knowing.values()):
         yield passed("turns", f"each worker that knows {named(asking)} enforces its limits")

@@ -388,7 +388,7 @@ def _check_webhook(client: Client) -> Iterator[Finding]:
 
 def _check_notify(client: Client) -> Iterator[Finding]:
     delivery = alarms(client)
-    if not delivery.receivers and not delivery.older_beat:
+    if not delivery.receivers:
         fix = "set JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK for the beats and the web UI (docs/alarms.md)"
         text = "no running process sends alarms, so a failed job alerts nobody"
         yield warned("notify", text, f"{fix}. {_IF_JUST_SET}")

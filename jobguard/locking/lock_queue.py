@@ -99,8 +99,8 @@ class Contender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The value of a contender's key, for people and the web UI. Fields are only added, never removed.
 
     `since` is when it got its turn, or began to wait for it. If a task waits for its turn, `worker` is
-    Celery's node name. `most` contenders may hold at the same time. `level` says what a candidate in an
-    election can do: from 1 on it leaves the webhook to an elected sender, and from 2 on it obeys holds.
+    Celery's node name. `most` contenders may hold at the same time. `level` is 2 in an election, because
+    the previous release refuses a hold while a beat has a lower one.
     """
 
     kind: Kind = "lock"

@@ -12,11 +12,10 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import put_op
 from jobguard.etcd.wire import RequestOp
-from jobguard.observe.facts.locks import contender
-from jobguard.observe.reader import KeyValues, Reader
+from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.standstill import PARTS, UnfinishedWork, unfinished_work
-from jobguard.runs.holds import MARGIN, OBEYS_HOLDS, Hold, HoldPhase, HoldState, staying
+from jobguard.runs.holds import MARGIN, Hold, HoldPhase, HoldState, staying
 from jobguard.runs.keys import HOLD, Keys, stamp
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.worker import Worker
@@ -68,14 +67,13 @@ class KeptHold:
     """A hold that this process has begun. It ends `ttl_s` after the last `renew`, unless it is detached."""
 
     def __init__(self, client: Client, actor: Actor, *, lasts: timedelta, ttl_s: float) -> None:
-        """Begin the hold. Raises AlreadyHeld if there is another one, and NotHeld if a beat would not obey.
+        """Begin the hold. Raises AlreadyHeld if there is another one.
 
         A hold that only waits for its old workers is `taken_over`, and comes back when this one ends.
         """
         self._client = client
         self._keys = Keys(client.namespace)
         self._actor = actor
-        _check_beats(Reader(client).read_one(Reader(client).part("elections", "beat")))
         while not self._begin(lasts, ttl_s):
             pass
 
@@ -107,7 +105,7 @@ class KeptHold:
     def standstill(self) -> Standstill:
         """Return how far the jobs have stopped.
 
-        Raises NotHeld if the hold is over, or if a beat has joined that would not obey.
+        Raises NotHeld if the hold is over.
         """
         reader = Reader(self._client)
         reading = reader.read(reader.part("elections", "beat"), *map(reader.part, (HOLD, *PARTS)))
@@ -115,7 +113,6 @@ class KeptHold:
         state = HoldState.of(self._keys, hold)
         now = self._client.store_time()
         self._check_ours(state, now)
-        _check_beats(beats)
         return Standstill(
             unfinished_work(reader, parts, now),
             list(readable(parts[PARTS.index("workers")], Worker)),
@@ -220,18 +217,6 @@ def end_hold(client: Client, *, actor: Actor, only: str = "") -> HoldState:
             client, actor.audit("end hold", "all jobs"), [state.unchanged(keys)], state.ending(keys, now)
         ):
             return state
-
-
-def _check_beats(candidates: KeyValues) -> None:
-    """Raise NotHeld if a beat is too old to obey a hold.
-
-    A standby counts, too, because it takes over when the deploy restarts the leader.
-    """
-    for beat in map(contender, candidates):
-        if beat.level < OBEYS_HOLDS:
-            raise NotHeld(
-                f"the beat on {beat.host} pid {beat.pid} is too old to obey a hold: upgrade it first"
-            )
 
 
 def _second(moment: datetime) -> str:

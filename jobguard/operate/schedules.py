@@ -16,7 +16,7 @@ from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, compare_none, delete_op, prefix_end, put_op
-from jobguard.etcd.wire import KeyValue, RequestOp, TxnRequest
+from jobguard.etcd.wire import KeyValue, RequestOp
 from jobguard.history.one_offs import has_ended
 from jobguard.inputs.masking import masked, restored
 from jobguard.jobs.policy import STORED_POLICIES, as_chosen
@@ -173,10 +173,7 @@ def remove(client: Client, job: str, *, actor: Actor, revision: int | None = Non
         return _discard(client, job, stored, actor)
     seen = _made_at_run_time(client, job, revision)
     audit = actor.audit("remove", f"schedule {job}", before=_text(seen.record))
-    opened = keys.prefix("open", job)
-    nothing_open = compare_none(opened, prefix_end(opened))
-    keep = TxnRequest(compare=(nothing_open,), failure=(put_op(keys.removed(job), encode(seen.record)),))
-    writes = [delete_op(keys.schedule(job)), delete_op(keys.control(job)), RequestOp(request_txn=keep)]
+    writes = [delete_op(keys.schedule(job)), delete_op(keys.control(job))]
     _write_seen(client, job, seen, writes, audit)
     return _definition_of(seen.record)
 

@@ -15,7 +15,6 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import StackAnswer, StackFrame, StackRequest
 from jobguard.runs.records.run import Active
-from jobguard.runs.records.worker import Worker
 from jobguard.runs.transaction_parts import see
 from jobguard.watch import Watch
 
@@ -72,7 +71,7 @@ def stack(client: Client, run_id: str) -> Stack:
             f"cut off from the store, or in C code that holds the GIL."
         )
         if run.trigger == "host":
-            why_none += " An async function never answers, nor does an older jobguard."
+            why_none += " An async function never answers."
     return Stack(at=datetime.now(UTC), why_none=why_none, log=answer.log if answer else None)
 
 
@@ -90,10 +89,6 @@ def _whom_to_ask(client: Client, run: observe.Run) -> tuple[str, str]:
     claim = see(client.get(keys.active(run.occurrence)), Active)
     if claim is None:
         return "", _NOT_RUNNING
-    worker = see(client.get(keys.worker(claim.record.worker)), Worker)
-    if worker and worker.lease == claim.lease and not worker.record.stacks:
-        name = worker.record.worker
-        return "", f"The worker {name} has an older jobguard, which cannot show stacks. Upgrade it."
     return claim.record.nonce, ""
 
 

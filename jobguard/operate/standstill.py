@@ -113,14 +113,11 @@ def of_runs(
     states: dict[Occurrence, RunState], claimed: Collection[Occurrence], workers: Collection[Worker]
 ) -> Iterator[UnfinishedWork]:
     """Judge the open runs. Those that are `claimed` are running, even if their records cannot be read."""
-    older = [worker for worker in workers if not worker.obeys_holds]
 
     @cache
-    def by_workers(task: str, queue: str) -> tuple[bool, str]:
-        if not route(task, queue, older).problem:
-            return True, "A worker with a jobguard before 0.6.0 may start it despite the hold."
+    def why_it_waits(task: str, queue: str) -> str:
         way = route(task, queue, workers)
-        return False, way.text if way.problem else _AFTERWARDS
+        return way.text if way.problem else _AFTERWARDS
 
     for run, state in states.items():
         if state.open is None:
@@ -134,8 +131,8 @@ def of_runs(
         elif is_parked(record := state.open.record):
             yield UnfinishedWork(run, _AFTERWARDS, is_awaited=False)
         else:
-            may_start, why = by_workers(record.task, record.queue)
-            yield UnfinishedWork(run, f"{why_open(record, state.phase, None)} {why}", is_awaited=may_start)
+            why = why_it_waits(record.task, record.queue)
+            yield UnfinishedWork(run, f"{why_open(record, state.phase, None)} {why}", is_awaited=False)
 
 
 def _of_hosts(reader: Reader, kvs: Collection[KeyValue]) -> Iterator[UnfinishedWork]:

@@ -28,7 +28,7 @@ POLL_ALLOWED_S = 1.2
 
 # The files in sql/ that install.sql runs, in this order, as a part of its block of PL/pgSQL.
 _PARTS = (
-    "tables", "basics", "commits", "ranges", "transactions", "released", "leases", "changes",
+    "tables", "basics", "commits", "ranges", "transactions", "leases", "changes",
     "restarts", "requests", "polls",
 )  # fmt: skip
 

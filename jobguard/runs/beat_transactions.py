@@ -283,8 +283,6 @@ def withdraw(
         ),
         # The cursor is not deleted, because the job may come back.
         delete_op(keys.schedule(job)),
-        # Delete any older schedule that an operator removed, or older beats would use it for the open runs.
-        delete_op(keys.removed(job)),
         *([put_op(keys.key("gone", job), encode(gone))] if gone else []),
         *keep_for_open_runs(keys, old),
         put_op(keys.audit(audit.at, nonce), encode(audit)),

@@ -9,7 +9,7 @@ keys say all this:
     deploy-hold/obeyed    the id of the hold that a leading beat has seen
 
 A hold stops four steps: a beat plans a run, a beat sends the first message of an attempt, a host takes a run,
-and a worker claims an attempt or a retry. Workers before 0.6.0 know nothing of holds.
+and a worker claims an attempt or a retry.
 
 Invariant: each of those steps compares `HoldState.unchanged`, or that deploy-hold/process is absent. So none
 follows the beginning of a hold.
@@ -29,9 +29,6 @@ from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.worker import Worker
 from jobguard.system.struct_types import build_decoders, structs_in
-
-OBEYS_HOLDS = 2
-"""A candidate in the beats' election obeys holds if its `level` is at least this."""
 
 MARGIN = timedelta(seconds=30)
 """A run that was due this long before a hold may not be planned yet. After a hold, runs get this long to
@@ -61,10 +58,8 @@ class Hold(Record, frozen=True, kw_only=True):
     - `renewed_until` is when it ends if it needs a process, and that has died.
     - `ended` is set if its deploy or an operator has ended it. Otherwise it expires.
     - `old_workers` keep the hold going after its command has succeeded. The leading beat ends it when they
-      are replaced. A beat of 0.5.0 ignores this field, keeps the hold for its full time, and calls it
-      expired.
-    - `stops_begun_runs` says that retries and reruns are kept back, too. The command of 0.5.0 waits for
-      those, so they must start during its hold.
+      are replaced.
+    - `stops_begun_runs` is always set, because the previous release lets retries and reruns start without it.
     """
 
     id: str
@@ -136,10 +131,6 @@ class HoldState:
         is_over = self.phase is HoldPhase.ENDED or now >= self.end
         return None if is_over else self.latest
 
-    def keeps_back(self, now: datetime, *, has_begun: bool) -> bool:
-        """Whether a run must wait. It `has_begun` if it is at a rerun or a retry."""
-        return (hold := self.active(now)) is not None and (hold.stops_begun_runs or not has_begun)
-
     def expired(self, now: datetime) -> Hold | None:
         """Return the hold if its time ran out or its process died, before the deploy had ended it."""
         is_unfinished = self.phase in (HoldPhase.COMMAND, HoldPhase.BETWEEN_STEPS)
@@ -183,7 +174,7 @@ NO_HOLD = HoldState()
 
 def staying(connected: Iterable[Worker]) -> dict[str, Worker]:
     """Return the workers that can still take a run, by the names that `old_workers` has."""
-    return {worker.process_name: worker for worker in connected if not worker.shutting_down}
+    return {worker.incarnation: worker for worker in connected if not worker.shutting_down}
 
 
 def is_parked(run: Open) -> bool:

@@ -118,7 +118,7 @@ class Keys:
         return self.key("imported", scheduler, job)
 
     def removed(self, job: str) -> bytes:
-        """Return the key in which beats before 0.3.0 look for the schedule of a removed job's open runs."""
+        """Return the key that may keep a removed job's schedule for open runs without a `former` copy."""
         return self.key("removed", job)
 
     def former(self, job: str, revision: int) -> bytes:

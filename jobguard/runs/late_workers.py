@@ -23,7 +23,7 @@ def what_workers_did(
     record: Open, message: Workers, listed: Collection[Worker], jobs: Mapping[str, Collection[str]]
 ) -> str:
     """Describe the workers that should have started a run. `jobs` are those that each worker is running."""
-    # A worker that is shutting down has given up its queues, and an old worker does not report them.
+    # A worker that is shutting down has given up its queues.
     ours = [
         _what_it_did(worker, record.task, jobs.get(worker.worker, ()))
         for worker in listed

@@ -224,7 +224,7 @@ def _kept_back(record: Open, facts: RunFacts) -> RecoveryStep | None:
     may_have_left = facts.maybe_sent or record.claimed or record.unguarded
     if facts.pause and not may_have_left:
         return End(Verdict.SKIPPED, facts.pause.skip_reason, ground=Ground.PAUSED)
-    if is_parked(record) and facts.hold.keeps_back(facts.now, has_begun=record.claimed):
+    if is_parked(record) and facts.hold.active(facts.now):
         return DoNothing()
     if facts.busy and record.takes_turns:
         return _while_job_is_busy(record, facts.workers) if facts.maybe_sent else DoNothing()

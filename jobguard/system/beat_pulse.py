@@ -25,7 +25,6 @@ from jobguard.system.posix import IS_POSIX
 
 if IS_POSIX:
     import fcntl
-    import pwd
 
 STALLED_S = 30.0
 """A beat that has finished no tick for so long hangs. If it leads, it gives up its leadership."""
@@ -49,12 +48,10 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True):
     namespace: str
     at: float
     trouble: str = ""
-    # Builds before 0.4.0 have these three instead of `state`. Their `jobguard health` may read this file.
+    # The previous release's `jobguard health` cannot read the file without this field.
     role: Literal["leader", "follower"]
-    stands_back: bool = False
-    no_broker: str = ""
-    state: BeatState | None = None
-    # These identify the beat's store. Both are 0 before 0.5.0, and the id is 0 until the store has answered.
+    state: BeatState
+    # These identify the beat's store. The id is 0 until the store has answered.
     cluster_id: int = 0
     urls_checksum: int = 0
 
@@ -101,8 +98,6 @@ class Pulse:
             at=boottime(),
             trouble=trouble[:_TEXT_MAX],
             role="leader" if state == "leader" else "follower",
-            stands_back=state == "stands back",
-            no_broker=trouble[:_TEXT_MAX] if state == "no broker" else "",
             state=state,
             # msgspec rejects a subclass of int.
             cluster_id=int(cluster_id),
@@ -126,10 +121,7 @@ class Pulse:
 
 
 def beats(namespace: str) -> list[Beat]:
-    """Read the records of the beats that run on this host in `namespace`.
-
-    Files that this user may not read are left out, and `hidden_from_us` lists their owners.
-    """
+    """Read the records of the beats that run on this host in `namespace`."""
     pulses = []
     for path in sorted(Path(tempfile.gettempdir()).glob(f"{_PREFIX}*")):
         try:
@@ -140,28 +132,6 @@ def beats(namespace: str) -> list[Beat]:
         if beat is not None and beat.namespace == namespace[:_TEXT_MAX]:
             pulses.append(beat)
     return pulses
-
-
-def hidden_from_us() -> list[str]:
-    """List the users whose beats hide their files from this user. Only beats of older versions do that."""
-    owners = set()
-    for path in Path(tempfile.gettempdir()).glob(f"{_PREFIX}*"):
-        try:
-            os.close(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
-        except PermissionError:
-            with suppress(FileNotFoundError):
-                owners.add(path.stat().st_uid)
-        except OSError:
-            continue
-    return sorted(_user(uid) for uid in owners)
-
-
-def _user(uid: int) -> str:
-    try:
-        return pwd.getpwuid(uid).pw_name
-    except KeyError:
-        # In a container, the user may have no name.
-        return f"uid {uid}"
 
 
 def _read(path: Path) -> Beat | None:

@@ -1,7 +1,5 @@
 """What users say about a job is checked, and stored where released builds ignore it."""
 
-import subprocess
-import sys
 from typing import Any
 
 import msgspec
@@ -12,10 +10,7 @@ from jobguard.celery.beat.schedule.entries import configured
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import ABOUT, About, Policy, policy_of
 from jobguard.observe import Schedule
-from jobguard.operate.acknowledge import acknowledge
 from jobguard.schedules import Definition
-from tests.alarms.desk import ANN, Desk
-from tests.harness import releases
 from tests.harness.sample_records import NOW
 
 
@@ -49,38 +44,6 @@ def test_a_job_of_the_code_stores_it_next_to_its_policy() -> None:
 def test_a_wrong_value_is_refused(wrong: dict[str, Any]) -> None:
     with pytest.raises(ConfigurationError, match="cannot be used"):
         policy_of({"digest": wrong}, "digest")
-
-
-@pytest.mark.slow
-def test_a_released_build_plans_such_a_job_and_shows_its_acknowledgement(desk: Desk) -> None:
-    desk.add("digest", owner="ann", alert_after=2)
-    desk.fail("digest")
-    acknowledge(desk.client, "digest", actor=ANN)
-    program = f"""
-from jobguard import Client, observe
-from jobguard.celery.beat.entries import stored_job
-from jobguard.observe.schedules import defined
-client = Client({list(desk.client.urls)!r}, namespace={desk.client.namespace!r}, timeout=30)
-assert "owner" not in observe.Schedule.__struct_fields__
-assert stored_job(defined(client, "digest").record).task == "t"
-assert [each.action for each in observe.audit(client).items] == ["acknowledge", "add"]
-assert observe.status(client).state == "trouble"
-"""
-    subprocess.run([sys.executable, "-c", program], cwd=releases.build("d8a38081"), check=True, timeout=120)
-
-
-@pytest.mark.slow
-def test_release_0_4_plans_a_job_with_a_later_policy(desk: Desk) -> None:
-    desk.add("digest", alert_if_running=600)
-    program = f"""
-from jobguard import Client, observe
-from jobguard.celery.beat.schedule.job import stored_job
-from jobguard.observe.facts.schedules import defined
-client = Client({list(desk.client.urls)!r}, namespace={desk.client.namespace!r}, timeout=30)
-assert not hasattr(observe.schedule(client, "digest"), "alert_if_running")
-assert stored_job(defined(client, "digest").record).task == "t"
-"""
-    subprocess.run([sys.executable, "-c", program], cwd=releases.build("c577a33b"), check=True, timeout=120)
 
 
 @pytest.mark.parametrize("name", sorted({*ABOUT, *About.__struct_fields__}))

@@ -10,10 +10,8 @@ import pytest
 
 from jobguard.alarms import outbox
 from jobguard.alarms.call_url import NotTaken, call
-from jobguard.alarms.sender import WEB
 from jobguard.alarms.webhook import signed
 from jobguard.errors import ConfigurationError
-from jobguard.observe.facts.alarms import alarms
 from jobguard.runs.keys import Keys
 from jobguard.settings import Settings
 from tests.alarms.desk import SECRET, TOKEN, Desk, work
@@ -121,19 +119,6 @@ def test_the_next_sender_sends_what_the_last_one_could_not(desk: Desk, service: 
     work(third)
     assert third.fence()
     assert len(service.requests) == 3
-
-
-def test_a_released_beat_that_leads_keeps_the_webhook_to_itself(desk: Desk, service: Receiver) -> None:
-    desk.add("digest")
-    desk.fail("digest")
-    desk.client.put(desk.beat.key, b'{"kind":"election","name":"beat"}', desk.beat.session.lease_id)
-    web = desk.sender(WEB, webhook=service.url)
-    work(web)
-    assert service.requests == []
-    assert (alarms(desk.client).older_beat, alarms(desk.client).receivers) == (True, [])
-    desk.beat.resign()
-    work(web)
-    assert [told(each) for each in service.requests] == [("digest", "failed")]
 
 
 def test_a_record_of_newer_code_keeps_no_event_back(desk: Desk, service: Receiver) -> None:

@@ -527,7 +527,7 @@ def wrong_starts(starts: Sequence[dict[str, Any]]) -> list[str]:
 @click.option("--plant", type=click.Choice(sorted(PLANTS)), help="A bug that it must find.")
 @click.option("--keep", type=click.Path(path_type=Path), help="Where logs, stores, journal and outbox stay.")
 @click.option("--store", type=click.Choice(CHAOS_STORES), default="jobguard", show_default=True)
-@click.option("--release", type=click.Choice(releases.SINCE_0_4), help="The build of one of the hosts.")
+@click.option("--release", type=click.Choice([releases.LATEST]), help="The build of one of the hosts.")
 def main(
     seconds: float, seed: int | None, plant: str | None, keep: Path | None, store: str, release: str | None
 ) -> None:

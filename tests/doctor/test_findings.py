@@ -509,11 +509,9 @@ def test_remap_sigterm_is_explained(app: Celery, bench: Bench, monkeypatch: pyte
 
 
 def test_workers_that_do_not_know_the_task_option_are_named(app: Celery) -> None:
-    """They know the task and run it without a key, because they are unguarded or older than the option."""
+    """They know the task and run it without a key, because they are unguarded."""
     task(app, "alone", jobguard={"lock": []})
-    now = advertisement("now@test", "prefork", 1)
-    older = {key: value for key, value in json.loads(encode(now)).items() if key != "turns"}
-    guarding = {"now@test": now, "older@test": decode(json.dumps(older).encode(), Worker)}
+    guarding = {"now@test": advertisement("now@test", "prefork", 1)}
     knows = ["alone [rate_limit=10/s]", "digest"]
 
     def found(*nodes: str) -> list[tuple[str, str]]:
@@ -524,9 +522,9 @@ def test_workers_that_do_not_know_the_task_option_are_named(app: Celery) -> None
 
     assert found() == []
     assert found("now@test") == [("pass", "each worker that knows alone enforces its limits")]
-    ((status, text),) = found("now@test", "older@test", "plain@test")
+    ((status, text),) = found("now@test", "plain@test")
     assert status == "fail"
-    assert text.startswith("older@test, plain@test would run alone without its limits")
+    assert text.startswith("plain@test would run alone without its limits")
 
 
 def test_an_app_needs_a_beat_although_its_namespace_has_only_configuration(app: Celery, bench: Bench) -> None:

@@ -12,7 +12,6 @@ import pytest
 from tests.harness.missing import MissingHistory
 
 ROOT = Path(__file__).parents[2]
-OF_0_1 = ("581d5ca", "d8a38081")
 LATEST = "fd7b47f9"
 """The only release whose processes can run beside this build."""
 SINCE_1_3 = (LATEST,)
@@ -26,8 +25,8 @@ SINCE_0_5 = ("e7558f93", *SINCE_0_6)
 SINCE_0_4 = ("c577a33b", *SINCE_0_5)
 SINCE_0_3 = ("a3c88172", *SINCE_0_4)
 SINCE_0_2 = ("44424ebc", *SINCE_0_3)
-RELEASES = (*OF_0_1, *SINCE_0_2)
-"""Oldest first. Each has a folder in tests/released with what it offered and what it stored."""
+RELEASES = ("581d5ca", "d8a38081", *SINCE_0_2)
+"""Oldest first. Each has a folder in tests/released with what it stored."""
 
 
 def cases(commits: tuple[str, ...]) -> list[Any]:

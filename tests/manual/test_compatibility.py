@@ -1,12 +1,10 @@
-"""docs/compatibility.md promises all that the releases have recorded, and the versions that we require."""
+"""docs/compatibility.md promises what the latest release has recorded, and the versions that we require."""
 
 import re
 import tomllib
 from pathlib import Path
 
-import pytest
-
-from tests.harness.releases import RELEASES
+from tests.harness.releases import LATEST
 from tests.manual import reference
 
 ROOT = Path(__file__).parents[2]
@@ -28,27 +26,26 @@ RECORDED = {
 }
 
 
-def recorded(commit: str) -> list[str]:
-    return [*filter(None, (ROOT / "tests" / "released" / commit / "surface.txt").read_text().splitlines())]
+def recorded() -> list[str]:
+    return [*filter(None, (ROOT / "tests" / "released" / LATEST / "surface.txt").read_text().splitlines())]
 
 
 def row_for(line: str) -> str | None:
     return next((row for row, beginning in RECORDED.items() if re.match(beginning, line)), None)
 
 
-@pytest.mark.parametrize("commit", RELEASES)
-def test_a_row_covers_each_recorded_line(commit: str) -> None:
-    assert [line for line in recorded(commit) if row_for(line) not in ROWS] == []
+def test_a_row_covers_each_recorded_line() -> None:
+    assert [line for line in recorded() if row_for(line) not in ROWS] == []
 
 
 def test_each_promise_is_recorded() -> None:
     """The other tests in tests/released open each release's stored data."""
-    assert {*map(row_for, recorded(RELEASES[-1])), "Stored data"} == set(ROWS)
+    assert {*map(row_for, recorded()), "Stored data"} == set(ROWS)
 
 
 def test_the_promised_modules_are_those_of_the_reference_and_of_the_record() -> None:
     assert tuple(MODULES) == reference.PUBLIC
-    lines = [line for commit in RELEASES for line in recorded(commit) if re.match(r"jobguard[._]", line)]
+    lines = [line for line in recorded() if re.match(r"jobguard[._]", line)]
     longest_first = sorted(MODULES, key=len, reverse=True)
     found = {next((each for each in longest_first if line.startswith(f"{each}.")), line) for line in lines}
     assert found == set(MODULES)

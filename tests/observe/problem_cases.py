@@ -91,7 +91,7 @@ def many_retries() -> Retries:
 
 
 def not_restarted(scene: Scene) -> None:
-    names = tuple(each.process_name for each in Reader(scene.client).records("workers", Worker))
+    names = tuple(each.incarnation for each in Reader(scene.client).records("workers", Worker))
     scene.put(
         scene.keys.key(HOLD, "record"), msgspec.structs.replace(hold_until(NOW - HOUR), old_workers=names)
     )
@@ -175,7 +175,9 @@ CASES = {
         )
     ),
     Kind.UNGUARDED: Case(lambda s: s.waits(published=1, unguarded="old@h")),
-    Kind.UNREADABLE: Case(lambda s: s.put(s.keys.unsent(), Unsent(leader=s.leader, unreadable="no table"))),
+    Kind.UNREADABLE: Case(
+        lambda s: s.put(s.keys.unfit(), Unfit(leader=s.leader, error="no table", obstacle=Obstacle.SCHEDULER))
+    ),
     Kind.NOT_SENT: Case(
         lambda s: s.put(s.keys.unsent(), Unsent(leader=s.leader, count=1, reasons={"a": "b"}))
     ),

@@ -25,6 +25,7 @@ from tests.harness.certificates import Authority
 from tests.harness.gateway import Gateway
 from tests.harness.postgres import DRIVERS, Postgres, pgbouncer
 from tests.harness.released_channels import of_release
+from tests.harness.releases import LATEST
 from tests.harness.stores import Cluster, Kind
 from tests.parity import requests
 from tests.parity.agreement import check
@@ -141,7 +142,7 @@ def test_it_does_so_in_a_crowd(oracle: Gateway, url: str, monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("each_driver", ["psycopg3"], indirect=True)  # that process has its own
 @pytest.mark.parametrize("examples", [3, pytest.param(100, marks=pytest.mark.release)])
-def test_it_does_so_for_a_process_of_0_4_on_this_schema(
+def test_it_does_so_for_a_process_of_the_latest_release_on_this_schema(
     oracle: Gateway, url: str, examples: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Client(url, timeout=60) as upgraded:
@@ -156,7 +157,7 @@ def test_it_does_so_for_a_process_of_0_4_on_this_schema(
         dialed.append(dial_released(url, deadline))
         return dialed[-1]
 
-    with of_release("c577a33b") as dial_released:
+    with of_release(LATEST) as dial_released:
         monkeypatch.setattr(DatabaseEndpoint, "dial", dial)
         compare(url, oracle, examples)
     assert dialed

@@ -9,12 +9,17 @@ import psycopg
 import pytest
 
 from jobguard import Client
+from jobguard.postgres.requests import checked
 from tests.harness import postgres
 from tests.harness.leftovers import threads_ended
 from tests.harness.postgres import DRIVERS, Postgres
 from tests.harness.stores import Cluster, Kind
 
 Admin = psycopg.Connection[Any]
+
+_PUT = checked("/v3/kv/put", b'{"key": "YQ==", "value": "bmV3"}').body.decode()
+PUT_A = f"jobguard.answer('put', '{_PUT}', true)"
+"""The call with which a process puts the key "a"."""
 
 
 @pytest.fixture(scope="session")

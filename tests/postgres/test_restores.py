@@ -21,7 +21,7 @@ from tests.harness.postgres import Postgres, tool
 from tests.harness.stores import eventually
 from tests.postgres.commands import run
 from tests.postgres.conftest import Admin, connections, value
-from tests.postgres.old_schema import FUNCTIONS, OLD_PUT, create_as_0_4
+from tests.postgres.old_schema import FUNCTIONS, create_as_0_4
 
 
 def dump(url: str, *options: str) -> bytes:
@@ -81,8 +81,8 @@ def test_a_process_keeps_out_of_each_step_of_a_restore(url: str, admin: Admin, r
     if release == "0.4.0":
         create_as_0_4(url)
     else:
-        with psycopg.connect(url) as connection:
-            connection.execute(schema_sql() + OLD_PUT)
+        with Client(url, timeout=60) as client:
+            client.put("a", "old")
     archive = dump(url)
     with Client(url, timeout=60) as client:
         client.put("a", "later")

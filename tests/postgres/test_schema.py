@@ -12,7 +12,7 @@ from jobguard.errors import Compacted, LeaseNotFound, ServerError
 from jobguard.postgres.schema import VERSION, WRITE_LOCK
 from tests.harness.postgres import Postgres
 from tests.harness.stores import eventually
-from tests.postgres.conftest import Admin, connections, value
+from tests.postgres.conftest import PUT_A, Admin, connections, value
 
 
 @pytest.mark.slow
@@ -69,7 +69,7 @@ def test_the_settings_of_the_application_do_not_weaken_a_write(
     assert sorted(revisions) == list(range(2, 42))
     with admin.transaction():
         admin.execute("SET LOCAL synchronous_commit = off")
-        admin.execute("""SELECT jobguard.answer('put', '{"key": "YQ=="}', true)""")
+        admin.execute(f"SELECT {PUT_A}")
         assert value(admin, "SHOW synchronous_commit") == "on"
 
 

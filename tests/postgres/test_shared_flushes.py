@@ -1,7 +1,6 @@
 """In a crowd, a write can be seen before it is durable. Still no client learns of it until then."""
 
 import os
-import re
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -19,18 +18,14 @@ from jobguard.etcd.txn import put_op
 from jobguard.postgres import crowd
 from jobguard.postgres.crowd import WritePace
 from jobguard.postgres.schema import WRITE_LOCK
-from tests.harness import releases
 from tests.harness.postgres import Postgres
 from tests.harness.stores import eventually
-from tests.postgres.conftest import Admin, connections, value
+from tests.postgres.conftest import PUT_A, Admin, connections, value
 from tests.postgres.standby import set_standby
 
 # A writer in a crowd puts the key "a", and dies before its second transaction.
-DYING_PUT = """
-BEGIN; SET LOCAL jobguard.shares = 'on';
-SELECT jobguard.answer('put', '{"key": "YQ==", "value": "bmV3"}', true); COMMIT"""
+DYING_PUT = f"BEGIN; SET LOCAL jobguard.shares = 'on'; SELECT {PUT_A}; COMMIT"
 STUCK = "wait_event = 'SyncRep'"
-NO_KEY = '{"compare": [{"key": "YQ=="}], "success": [{"request_put": {"key": "Yg=="}}]}'
 
 
 @pytest.fixture
@@ -43,16 +38,6 @@ def in_a_crowd(monkeypatch: pytest.MonkeyPatch) -> None:
 def host(url: str, number: int) -> Client:
     """With a URL of its own, a client has its own connections and pace, like another process."""
     return Client(f"{url}?keepalives_count={number + 1}", timeout=120)
-
-
-def ask_as_0_4(url: str, kind: str, body: str, *, writes: bool) -> None:
-    source = (releases.build("c577a33b") / "jobguard/postgres/database.py").read_text()
-    (request,) = re.findall(r'_REQUEST = b"""\\\n(.*?)"""', source, re.DOTALL)
-    values = {"timeout_ms": 120_000, "version": 1, "cluster": 0, "revision": 0, "witness": False}
-    isolation = "READ COMMITTED" if writes else "REPEATABLE READ"
-    values |= {"writes": writes, "isolation": isolation, "kind": kind, "body": f"'{body}'"}
-    with psycopg.connect(url, autocommit=True, application_name="jobguard") as old:
-        old.execute(request % values)
 
 
 @contextmanager
@@ -102,8 +87,6 @@ def test_no_request_is_answered_before_the_standby_has_what_it_saw(
             "a renewal in a crowd": lambda: sharer.keepalive(lease),
             "a delete of nothing in a crowd": lambda: sharer.delete("other"),
             "a write in a crowd": lambda: sharer.put("c", "v"),
-            "0.4.0's read": lambda: ask_as_0_4(url, "range", '{"key": "YQ=="}', writes=False),
-            "0.4.0's failed compare": lambda: ask_as_0_4(url, "txn", NO_KEY, writes=True),
         }
         stack.enter_context(without_standby(own_server, admin))
         for name, way in ways.items():
@@ -195,7 +178,7 @@ def test_a_read_is_answered_if_another_has_flushed_since_its_snapshot(
 def test_each_writer_learns_how_many_were_ahead_of_it(url: str, client: Client, admin: Admin) -> None:
     def put(_: int) -> int:
         with psycopg.connect(url, application_name="jobguard") as writer:
-            answer = value(writer, """SELECT jobguard.answer('put', '{"key": "YQ=="}', true)::json""")
+            answer = value(writer, f"SELECT {PUT_A}::json")
         return int(answer.get("others", 0))
 
     client.put("k", "v")

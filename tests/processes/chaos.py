@@ -29,7 +29,7 @@ from tests.harness.gateway import Gateway
 from tests.harness.linearizable import Operation, Put, Read, Stuck, Swap, check
 from tests.harness.links import Links
 from tests.harness.progress_lines import Minutes
-from tests.harness.releases import SINCE_0_4
+from tests.harness.releases import LATEST
 from tests.harness.stores import CHAOS_STORES, Cluster, Node, eventually, make
 from tests.processes.changes import Operator, data_dir, flag
 from tests.processes.fillable import filled, make_fillable
@@ -431,7 +431,7 @@ def different_hashes(cluster: Cluster, revision: int) -> list[str]:
 @click.option("--seconds", default=60.0, show_default=True, help="How long to make trouble.")
 @click.option("--seed", type=int, help="Repeat the faults of an earlier run.  [default: a new one]")
 @click.option("--store", type=click.Choice(CHAOS_STORES), default="jobguard", show_default=True)
-@click.option("--release", type=click.Choice(SINCE_0_4), help="Of some of a database's clients.")
+@click.option("--release", type=click.Choice([LATEST]), help="Of some of a database's clients.")
 def main(seconds: float, seed: int | None, store: str, release: str | None) -> None:
     """Trouble a cluster of three nodes or a database under load, and judge what its clients were told."""
     from tests.processes import chaos_postgres  # which needs this module

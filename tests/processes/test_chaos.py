@@ -4,6 +4,7 @@ import pytest
 
 from tests.harness.gateway import b64
 from tests.harness.linearizable import Operation, Put, Read
+from tests.harness.releases import LATEST
 from tests.processes import chaos_postgres
 from tests.processes.chaos import not_linearizable, run, wrong_events, wrong_revisions
 from tests.processes.load import KEYS, TWINS, Event, Record, Written, names
@@ -30,7 +31,7 @@ def test_what_clients_were_told_holds_through_a_minute_of_faults() -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.release
 def test_what_clients_got_holds_through_each_fault_of_postgresql_and_pgbouncer() -> None:
-    report = chaos_postgres.run(seconds=0, seed=1, pooled=True, release="c577a33b")
+    report = chaos_postgres.run(seconds=0, seed=1, pooled=True, release=LATEST)
     assert report.violations == [], str(report)
     assert len(report.faults) == 6
     assert report.outcomes["ok"] > 400

@@ -15,8 +15,6 @@ from tests.processes.changes import flag
 
 pytestmark = pytest.mark.slow
 
-WITHOUT_CALL_BACK = "233e80d3"
-
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
@@ -125,8 +123,8 @@ def test_a_member_moves_to_the_address_that_an_update_names(cluster: Cluster, is
     s1.wait_until_ready()
 
 
-def test_nodes_of_a_release_without_the_call_back_are_upgraded_and_rolled_back(cluster: Cluster) -> None:
-    released = ["env", "PYTHONSAFEPATH=1", f"PYTHONPATH={releases.build(WITHOUT_CALL_BACK)}"]
+def test_nodes_of_the_latest_release_are_upgraded_and_rolled_back(cluster: Cluster) -> None:
+    released = ["env", "PYTHONSAFEPATH=1", f"PYTHONPATH={releases.build(releases.LATEST)}"]
     for node in cluster.nodes:
         node.command = [*released, *node.command]
     start(*cluster.nodes)

@@ -87,9 +87,10 @@ def wait_until_it_leads(beat: BeatProcess) -> None:
     eventually(lambda: beat.leads, PATIENCE_S, f"the lead of {beat.name}")
 
 
-@pytest.fixture(params=releases.cases(releases.RELEASES))
+@pytest.fixture
 def released(request: pytest.FixtureRequest) -> Path:
-    return releases.build(request.param)
+    """The latest release, unless the test names others as indirect parameters."""
+    return releases.build(getattr(request, "param", releases.LATEST))
 
 
 @pytest.fixture
@@ -141,16 +142,13 @@ def upgrade_and_roll_back(
     released: Path,
     store: Client,
     *,
-    first: Callable[[], None] = lambda: None,
     last: Callable[[], None] = lambda: None,
 ) -> None:
     """Workers go first, there and back, so that each beat has workers of both builds.
 
-    `first` and `last` are the steps of the upgrade before and after those.
+    `last` is the step of the upgrade after those.
     """
     beat, worker = project.beat(released), project.worker(released)
-    project.runs_on(released)
-    first()
     project.runs_on(released)
     for build in (TODAY, released):
         newcomer = project.worker(build)  # both serve the queue for a while

@@ -1,4 +1,4 @@
-"""Beats, workers and commands of each released build work alongside a run that has checkpoints."""
+"""Beats, workers and commands of the latest release work alongside a run that has checkpoints."""
 
 import os
 import signal
@@ -18,21 +18,17 @@ from jobguard.runs.records.run import Verdict
 from tests.celery.conftest import bench, broker_url, redis_url, store
 from tests.celery.digest import APP, Digest
 from tests.harness import releases
-from tests.harness.beats import beats
 from tests.harness.workers import PATIENCE_S, Bench, CeleryProcess, until
 
 pytestmark = pytest.mark.slow
 
 __all__ = ["bench", "broker_url", "redis_url", "store"]
 
-POLICY = '{"on_lost": "rerun"}'  # an older beat does not know that the run is resumable
-
 
 class Released:
     def __init__(self, bench: Bench, build: Path) -> None:
-        self.commit = build.name
         path = os.pathsep.join((str(build), str(Path(__file__).parents[1] / "celery")))
-        self._bench, self._environment = bench, bench.environment(PYTHONPATH=path, TEST_POLICY=POLICY)
+        self._bench, self._environment = bench, bench.environment(PYTHONPATH=path)
         self.started: list[CeleryProcess] = []
 
     def celery(self, *arguments: str) -> CeleryProcess:
@@ -46,9 +42,9 @@ class Released:
         return self.started[-1]
 
 
-@pytest.fixture(params=releases.cases(releases.RELEASES))
-def released(request: pytest.FixtureRequest, bench: Bench) -> Iterator[Released]:
-    found = Released(bench, releases.build(request.param))
+@pytest.fixture
+def released(bench: Bench) -> Iterator[Released]:
+    found = Released(bench, releases.build(releases.LATEST))
     yield found
     for each in found.started:
         each.kill()
@@ -82,7 +78,6 @@ def test_a_run_resumes_under_a_released_beat_and_leaves_no_key_for_good(
     assert shown.process.wait(PATIENCE_S) == 0, shown.log
     assert "handed over" in shown.log
 
-    # A beat of 0.1.0 trims only the verdict, and today's then finds the checkpoint without one.
     later = msgspec.structs.replace(done, nominal=run.nominal + timedelta(days=1))
     aged = msgspec.structs.replace(done, finished=done.finished - timedelta(days=500))
     old_beat.stop()
@@ -91,9 +86,6 @@ def test_a_run_resumes_under_a_released_beat_and_leaves_no_key_for_good(
     old_beat = released.celery("beat", "-l", "INFO", "--pidfile=")
     until(lambda: not bench.done(run), "the verdict is trimmed")
     old_beat.stop()
-    # Since 0.2.0, `runs show` prints the task's own traceback.
+    # `runs show` prints the task's own traceback.
     assert not any("Traceback" in each.log for each in released.started if each is not shown)
-    assert bool(bench.client.get(bench.keys.checkpoint(run))) == (released.commit in releases.OF_0_1)
-    with beats(bench) as today:
-        today.start(APP)
-        until(lambda: not bench.client.get(bench.keys.checkpoint(run)), "the checkpoint is trimmed")
+    assert not bench.client.get(bench.keys.checkpoint(run))

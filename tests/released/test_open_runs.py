@@ -9,6 +9,7 @@ from jobguard import Client, observe, schedules
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Open
+from tests.harness import releases
 from tests.harness.beats import BeatProcess
 from tests.harness.stores import eventually
 from tests.released.mixed_project import PATIENCE_S, TODAY, Project, node, project, released, store
@@ -44,6 +45,7 @@ def mail(issue):
 """
 
 
+@pytest.mark.parametrize("released", releases.cases(releases.RELEASES), indirect=True)
 def test_open_runs_end_with_the_arguments_that_they_began_with(
     project: Project, released: Path, store: Client
 ) -> None:

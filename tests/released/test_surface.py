@@ -1,4 +1,4 @@
-"""Programs, scripts and dashboards that were written for a released build find all they use in today's."""
+"""Programs, scripts and dashboards that were written for the latest release find all they use in today's."""
 
 import subprocess
 import sys
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.releases import RELEASES
+from tests.harness.releases import LATEST
 from tests.released import surface
 
 HERE = Path(__file__).parent
@@ -22,11 +22,10 @@ def todays() -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", RELEASES)
-def test_all_that_was_released_is_still_there(commit: str, todays: list[str]) -> None:
+def test_all_that_was_released_is_still_there(todays: list[str]) -> None:
     """`surface.txt` stays as it is: what today's build offers besides needs no line there."""
-    lost = surface.lost((HERE / commit / "surface.txt").read_text().splitlines(), todays)
-    assert not lost, f"users of {commit} would miss this:\n" + "\n".join(lost)
+    lost = surface.lost((HERE / LATEST / "surface.txt").read_text().splitlines(), todays)
+    assert not lost, f"users of {LATEST} would miss this:\n" + "\n".join(lost)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,7 @@
-"""An upgrade from a release and a roll-back, each in a hold, with an open alarm and a report that is due."""
+"""All processes are stopped for an upgrade, in a hold, with an open alarm and a report that is due.
+
+The latest release is then rolled back to in the same way.
+"""
 
 import subprocess
 import sys
@@ -58,6 +61,9 @@ def test_no_run_alarm_or_report_is_lost_or_repeated(tmp_path: Path, url: str, re
         return [each for each in chat_texts(service) if "Daily report" in each]
 
     released = releases.build(release)
+    steps = [(released, TODAY)]
+    if release == releases.LATEST:
+        steps.append((TODAY, released))
     with receiver() as service, Client(url, timeout=60) as store, project_on(tmp_path, url) as project:
         project.environment |= {
             "JOBGUARD_NOTIFY": chat_url(service),
@@ -68,7 +74,7 @@ def test_no_run_alarm_or_report_is_lost_or_repeated(tmp_path: Path, url: str, re
         eventually(lambda: titles(service), PATIENCE_S, "the alarm")
         # The report of 0.5.0 has an open alarm only if it is acknowledged.
         jobguard(project, released, "acknowledge", "fail")
-        for number, (before, after) in enumerate([(released, TODAY), (TODAY, released)], 1):
+        for number, (before, after) in enumerate(steps, 1):
             project.environment["JOBGUARD_DAILY_REPORT"] = f"{next_minute():%H:%M}"
             jobguard(project, before, "hold", "--for", "10m")
             held_at = datetime.now(UTC)
@@ -76,7 +82,6 @@ def test_no_run_alarm_or_report_is_lost_or_repeated(tmp_path: Path, url: str, re
             beat.stop()
             beat, worker = project.beat(after), project.worker(after)
             wait_until_it_leads(beat)
-            # A worker of 0.5.0 knows no holds, so it starts the messages that were sent before.
             assert max(datetime.fromisoformat(due) for _, due, *_ in project.bodies()) < held_at
             jobguard(project, after, "hold", "--end")
             project.runs_on(after)
@@ -87,7 +92,7 @@ def test_no_run_alarm_or_report_is_lost_or_repeated(tmp_path: Path, url: str, re
             "fail failed",
             "Acknowledged: fail failed",
         ]
-        assert len(reports()) == 2
+        assert len(reports()) == len(steps)
         assert [each.job for each in observe.status(store).attention if each.needs_attention] == ["fail"]
         assert set(Counter(tuple(each[:3]) for each in project.bodies()).values()) == {1}
         eventually(lambda: is_work_accounted_for(project, store), PATIENCE_S, "each planned run of work")

@@ -17,7 +17,7 @@ from tests.harness.releases import ROOT
 from tests.manual.example_site import EXAMPLE
 from tests.systemd.container import PATIENCE_S, Container
 
-FORMER = releases.RELEASES[-1]
+FORMER = releases.LATEST
 PROJECT = ("django<6", "django-celery-beat", "celery[redis]")
 CHECKS = re.compile(r"jobguard (status|doctor|notify test|store import .* --from)\b")
 """The commands that the manual says to repeat. All others must work the first time."""

@@ -87,9 +87,7 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | RunWithout
             answer = _send_claim(process, claiming, give_up_at, earlier_retry, past_hold)
             if isinstance(answer, Claim | RunWithoutStore):
                 return answer
-            may_pass_hold = answer.hold is not None and not answer.hold.keeps_back(
-                process.client.store_time(), has_begun=delivery.header.n > 1 or delivery.r > 0
-            )
+            may_pass_hold = answer.hold is not None and not answer.hold.active(process.client.store_time())
             past_hold = answer.hold or past_hold
             if not (answer.reason in _PASSING or may_pass_hold) or time.monotonic() >= give_up_at:
                 return reject(process, delivery, answer)

@@ -125,8 +125,7 @@ def as_parent(header: Header, policy: Policy, task_id: str, *, has_claim: bool) 
         nominal=header.nominal,
         tolerated=policy.subtasks_may_fail,
         timeout_s=policy.subtasks_timeout,
-        # A beat before 0.3.0 does not set `asks`, and would take a waiting run for a lost retry.
-        waits=policy.subtasks == "wait" and has_claim and header.asks,
+        waits=policy.subtasks == "wait" and has_claim,
     )
     return Subtask(origin=origin, n=header.n, task_id=task_id, sender="", number=0, depth=0)
 
@@ -275,8 +274,7 @@ def note_replacement(request: Context, *, is_workflow: bool) -> None:
     """Note a call of `replace`. A run with a claim then waits for a workflow, whose last task gets its id."""
     if notes := notes_of(request) if hasattr(request, SUBTASK) else noted(request):
         notes.replacing = True
-        # A beat before 0.3.0, which does not set `asks`, would take the waiting run for a lost retry.
-        may_wait = notes.parent and notes.claimed and getattr(request, HEADER).get("asks")
+        may_wait = notes.parent and notes.claimed
         # A thread without Celery's request, as in celery-aio-pool, sends the workflow unmarked.
         notes.body.workflow = is_workflow and bool(may_wait and compat.delivered_request())
 

@@ -78,17 +78,15 @@ def received(state: Any, ids: list[str], tasks: list[str], **_: object) -> dict[
     leading beat sends it again.
 
     The answer also has `counts`, and those `tasks` that this worker does not know, whose messages Celery
-    throws away. For beats of 0.2.0, it lists the tasks that have a rate limit, too.
+    throws away.
     """
     wanted = set(ids)
     asked = [request for request in held_requests() if request.id in wanted]
-    limits = {} if state.consumer.disable_rate_limits else state.consumer.task_buckets
     return {
         "received": sorted(
             {request.id for request in asked if not request.hangs_before_claim(lambda _: True)}
         ),
         "taken": counts(),
-        "limited": [task for task in tasks if limits.get(task)],
         "unknown": [task for task in tasks if task not in state.app.tasks],
     }
 

@@ -123,7 +123,7 @@ class WorkerEntry:
         keys = self._shared.keys
         aside = list[RequestOp]()
         key = keys.worker(entry.worker)
-        ours = delete_op(keys.namesake(entry.worker, entry.process_name)), put_op(key, encode(entry), lease)
+        ours = delete_op(keys.namesake(entry.worker, entry.incarnation)), put_op(key, encode(entry), lease)
         while True:
             answer = send([compare_mod(key, self._revision)], [*aside, *ours, *also], [get_op(key)])
             if answer.succeeded:
@@ -132,8 +132,8 @@ class WorkerEntry:
             (kv,) = keys_read(answer)
             aside = []
             self._revision = kv.mod_revision if kv else 0
-            if kv and (other := first_readable([kv], Worker)) and other.process_name != entry.process_name:
-                aside = [put_op(keys.namesake(other.worker, other.process_name), kv.value, kv.lease)]
+            if kv and (other := first_readable([kv], Worker)) and other.incarnation != entry.incarnation:
+                aside = [put_op(keys.namesake(other.worker, other.incarnation), kv.value, kv.lease)]
 
     def _is_full(self) -> bool:
         now = time.monotonic()

@@ -35,8 +35,7 @@ class AlarmReceiver(msgspec.Struct, frozen=True, kw_only=True):
 class Alarms(msgspec.Struct, frozen=True, kw_only=True):
     """Where alarms go. Without `receivers`, no running process has them set up.
 
-    If `older_beat`, the leading beat has an older release. It sends to the webhook itself if it has one, and
-    does not report that.
+    `older_beat` is always false.
     """
 
     receivers: list[AlarmReceiver] = []
@@ -48,11 +47,10 @@ class Alarms(msgspec.Struct, frozen=True, kw_only=True):
 
 def alarms(client: Client, *, stale: bool = False) -> Alarms:
     reader = Reader(client, stale)
-    elections = (reader.part("elections", name) for name in ("beat", NOTIFY, WEBHOOK))
+    elections = (reader.part("elections", name) for name in (NOTIFY, WEBHOOK))
     ranges = reader.read(reader.part("delivered"), reader.part("undelivered"), *elections).ranges
     delivered, failing = (readable_by_name(reader.keys, kvs, Receipt) for kvs in ranges[:2])
-    beat, notify, webhook = (min(kvs, key=lambda kv: kv.create_revision, default=None) for kvs in ranges[2:])
-    older_beat = beat is not None and not contender(beat).level
+    senders = (min(kvs, key=lambda kv: kv.create_revision) for kvs in ranges[2:] if kvs)
     receivers = [
         AlarmReceiver(
             name=name,
@@ -64,9 +62,8 @@ def alarms(client: Client, *, stale: bool = False) -> Alarms:
             is_dead=name in failing and failing[name].is_dead,
             is_unusable=name in failing and failing[name].is_unusable,
         )
-        for sender in (notify, None if older_beat else webhook)
-        if sender
+        for sender in senders
         for name in contender(sender).value.split()[1:]
     ]
     last = max((receipt.at for receipt in delivered.values()), default=None)
-    return Alarms(receivers=receivers, delivered_at=last, older_beat=older_beat, stale=stale)
+    return Alarms(receivers=receivers, delivered_at=last, stale=stale)

@@ -19,7 +19,7 @@ from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.wording import named
 from jobguard.runs.records.clash import Clash, OwnEntries
 from jobguard.runs.records.encoding import readable
-from jobguard.runs.records.schedule import CODE, Control, Obstacle, StoredSchedule, Unfit, Unsent
+from jobguard.runs.records.schedule import CODE, Control, StoredSchedule, Unfit, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 
 _MARGIN = timedelta(minutes=1)
@@ -77,9 +77,6 @@ def schedulers(client: Client, *, stale: bool = False) -> Schedulers:
     term = queue[0].create_revision
     report = next((record for record in readable(unsent, Unsent) if record.leader == term), Unsent())
     fault = next((record for record in readable(unfit, Unfit) if record.leader == term), None)
-    # A leader before 0.4.0 reports an unreadable scheduler in this field.
-    if report.unreadable:
-        fault = fault or Unfit(leader=term, obstacle=Obstacle.SCHEDULER, error=report.unreadable)
     named = tuple(
         (reader.keys.parts(kv.key)[1], record) for kv in standbys for record in readable([kv], Unfit)
     )

@@ -4,7 +4,7 @@ The report's message went to the queue "reports", and the run is late. `route` c
 and may find that none consumes this queue, that none knows the task, or that all are busy.
 
 The leading beat notes the queue when it publishes a run. Each worker lists its queues and tasks in its entry.
-Release 0.1.0 does neither, so each of these facts may be unknown.
+A record may lack them, or be unreadable, so each of these facts may be unknown.
 """
 
 from collections.abc import Collection, Mapping
@@ -29,7 +29,7 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
     - `since` is when it last connected to the store.
     - `concurrency` is how many tasks it runs at a time, or 0 if that is not known.
     - `escaping` names tasks that were seen to run past the guard there.
-    - `queues` is null if the worker is too old to report which it consumes.
+    - `queues` is null if it is not known which the worker consumes.
     - `shutting_down`: it takes no more messages, and finishes its running tasks.
     - `full`: its pool has had no room for ten seconds. The tasks that fill it may be unguarded, and then are
       not in `holds`.
@@ -81,7 +81,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     - `consumers` take messages from that queue.
     - `knowing` are all workers that know the task, whatever their queues.
     - `busy` are those of them that have had no room for ten seconds.
-    - `silent` are older workers, which report neither queues nor tasks.
+    - `silent` are workers whose queues and tasks are unknown, as when their entries cannot be read.
     - `finishing` workers have consumed the queue, and are shutting down.
     - `stalled` workers should start the run, and have reported that they cannot.
     - `problem` is empty unless it is certain.
@@ -165,8 +165,8 @@ def _explained(way: Route, workers: int, stalls: Mapping[str, str]) -> tuple[Obs
         are = "are" if len(way.finishing) > 1 else "is"
         return "", f"The run waits for a new worker, while {named(way.finishing)} {are} shutting down."
     if way.silent:
-        older = f"jobguard on {named(way.silent)} is too old to report that"
-        return "", f"It is unknown whether a worker consumes {queue} and knows {task}: {older}."
+        why = f"the store has no readable report of {named(way.silent)}"
+        return "", f"It is unknown whether a worker consumes {queue} and knows {task}: {why}."
     if not way.knowing:
         return "unknown task", f"No worker knows {task}."
     if not way.queue:

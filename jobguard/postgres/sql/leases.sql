@@ -1,14 +1,5 @@
 -- Grant, renew and end leases.
 
-CREATE OR REPLACE FUNCTION jobguard.require_lease(put jsonb) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    wanted bigint := jobguard.number(put, 'lease');
-BEGIN
-    IF wanted <> 0 AND NOT EXISTS (SELECT FROM jobguard.leases WHERE id = wanted AND ttl_s > 0) THEN
-        PERFORM jobguard.refuse(5, 'etcdserver: requested lease not found');
-    END IF;
-END $$;
-
 CREATE OR REPLACE FUNCTION jobguard.grant_lease(wanted bigint, asked_s bigint) RETURNS jsonb
 LANGUAGE plpgsql AS $$
 DECLARE

@@ -90,10 +90,11 @@ BEGIN
     CASE kind
         WHEN 'range' THEN RETURN jobguard.read_range(request, latest);
         WHEN 'put', 'txn' THEN
-            IF request ? 'parents' THEN
-                RETURN jobguard.transact(request, latest);
+            -- Any other form would pass for an empty transaction, and seem to succeed.
+            IF NOT request ? 'parents' THEN
+                PERFORM jobguard.refuse(12, 'this program is too old for the schema jobguard: upgrade it');
             END IF;
-            RETURN jobguard.interpret(kind, request, latest);
+            RETURN jobguard.transact(request, latest);
         WHEN 'deleterange' THEN RETURN jobguard.delete_range(request, latest + 1);
         WHEN 'compaction' THEN RETURN jobguard.compact(jobguard.number(request, 'revision'));
         WHEN 'watch' THEN RETURN jobguard.changes_since(request);

@@ -10,7 +10,6 @@ from datetime import datetime, timedelta
 from jobguard.etcd.txn import get_op, get_prefix_op, only, ranges_read
 from jobguard.etcd.wire import TxnResponse
 from jobguard.inputs.masking import masked_command
-from jobguard.jobs.times import times_of, upcoming
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.host_runs.records import (
     CLOCKS_APART,
@@ -18,7 +17,6 @@ from jobguard.runs.host_runs.records import (
     OnceJob,
     OnceRun,
     holder_key,
-    margin_for_old_hosts,
 )
 from jobguard.runs.keys import HOLD, Keys, Occurrence, cluster_name, stamp
 from jobguard.runs.records.encoding import first_readable, readable
@@ -158,22 +156,15 @@ class Situation:
             return holder.since
         return self.done.started if self.done else None
 
-    def read_otherwise(self, me: Candidate) -> list[datetime]:
-        """Return the planned times that another host may have given to this same start, the latest first.
-
-        Two hosts can read one cron line differently. Release 0.1.0 has its own rules for periods and days,
-        and a host may count in another zone.
-        """
+    def read_otherwise(self, me: Candidate) -> datetime | None:
+        """Return the planned time that a host in another zone may have given to this same start."""
         stored = self.job.record if self.job else None
         if stored is None or stored.fingerprint == me.job.fingerprint:
-            return []
+            return None
         same_fields = stored.text.split()[:5] == me.job.text.split()[:5]
-        rounded = margin_for_old_hosts(me.job.fingerprint) and not margin_for_old_hosts(stored.fingerprint)
-        if not (same_fields or rounded) or me.again or self.done or self.has_open(me.nominal):
-            return []
-        # A host of release 0.1.0 stores a `latest` that is a little ahead of its own run.
-        near = upcoming(times_of(stored.fingerprint), stored.latest_run - CLOCKS_APART, 2)
-        return sorted({stored.latest_run, *near} - {me.nominal}, reverse=True)
+        if not same_fields or me.again or self.done or self.has_open(me.nominal):
+            return None
+        return None if stored.latest_run == me.nominal else stored.latest_run
 
     def other_work(self, me: Candidate) -> str:
         """If another process has used this run for a different command or call, describe that work."""

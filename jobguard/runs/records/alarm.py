@@ -43,7 +43,7 @@ class Alarm(Record, frozen=True, kw_only=True):
 
     - `kind` names the problem. Several kinds share one `state`, and releases up to 0.3.0 store only that.
     - `began` is when it was first reported, and `at` when it was last reported.
-    - `runs` is a digest of the runs that it concerned then.
+    - `runs` is a digest that stored alarms may have. No decision uses it.
     - `jobs` must succeed before the alarm is over.
     - `receivers` have got the alarm.
     - `incident` is its name at on-call services. Several alarms may share one.

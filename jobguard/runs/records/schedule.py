@@ -250,14 +250,12 @@ class Unsent(Record, frozen=True, kw_only=True):
     - `leader` is the fencing token of the beat that wrote the record. Under another leader, it means nothing.
     - `count` is the number of these entries, and `reasons` explains the first few, by name.
     - `stale_policies` has the first few names in `jobguard_jobs` that match no entry.
-    - `unreadable` says why the entries cannot be read at present. Since 0.4.0, that is in `Unfit` instead.
     """
 
     leader: int = 0
     count: int = 0
     reasons: dict[str, str] = {}
     stale_policies: list[str] = []
-    unreadable: str = ""
     # These are the first few of the scheduler's rows that have been disabled ever since a beat first read
     # them. They get no stored definition, so every release plans such a row as a new one when it is enabled.
     disabled: list[str] = []

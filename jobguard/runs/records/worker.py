@@ -34,19 +34,17 @@ class Worker(Record, frozen=True, kw_only=True):
     Several workers may share a node name. Then all but the last to write are under `Keys.namesake`.
 
     - `worker` is Celery's node name.
-    - `incarnation` is a random name of its process. Workers before 0.4.0 have none.
-    - `turns`: it heeds a task's option `jobguard`.
-    - `stacks`: it answers a `StackRequest`.
+    - `incarnation` is a random name of its process.
+    - `turns`, `stacks` and `obeys_holds` are always set, because the previous release checks them.
     - `answers` lists the remote-control commands of jobguard that it knows.
     - `escaping` names the tasks whose bodies were seen to bypass the guard.
     - `broker` is an address as in `Identity`. It is empty if the worker answers no questions there.
-    - `queues` are those that it consumes, or None if its version does not report them.
+    - `queues` are those that it consumes, or None if that is not known.
     - `tasks` are those that it knows, packed by `task_digests`.
     - `shutting_down`: it consumes no queue any more.
-    - `last_queues` are its former queues in that case, or if its event loop hangs. Workers before 0.7.0 do
-      not report them.
+    - `last_queues` are its former queues in that case, or if its event loop hangs.
     - `full`: its pool has had no room for some seconds, whether its tasks are guarded or not.
-    - `stall` says why it starts no run although it is not busy. Workers up to 1.2.0 do not report that.
+    - `stall` says why it starts no run although it is not busy.
     - `remaps_sigterm`: it does not wait for its tasks when it is stopped.
     - `deliveries` is stored only if the worker cannot be asked for them by remote control.
     """
@@ -75,14 +73,9 @@ class Worker(Record, frozen=True, kw_only=True):
     deliveries: Deliveries | None = None
 
     @property
-    def process_name(self) -> str:
-        """A name that changes when the worker restarts."""
-        return self.incarnation or f"{self.worker} {self.host} {self.pid}"
-
-    @property
     def is_unaskable(self) -> bool:
-        """Whether the worker has no remote control. Workers before 0.3.0 do not report that."""
-        return self.deliveries is not None and not self.answers
+        """Whether the worker has no remote control."""
+        return not self.answers
 
     def knows(self, task: str) -> bool:
         return has_digest(self.tasks, task)

@@ -1,7 +1,7 @@
 """Decide until when a subtask may be silent, and whether it is then lost or has only not reported.
 
 A digest has sent 412 mails, and an hour later three have still not reported. If every worker of their queue
-has jobguard, nothing can have run them unseen, and they are *lost*. If an older worker was there, too, it may
+has jobguard, nothing can have run them unseen, and they are *lost*. A worker without jobguard may instead
 have sent them in silence. Then they have only *not reported*.
 
 A lost subtask wakes a person. So the leading beat says "lost" only with evidence that no other worker has
@@ -156,7 +156,7 @@ def _after_patience(
 def _doubt(series: Series, lookout: Lookout, queue: str) -> str:
     """Return why a worker that is gone now may have done subtasks of a series without a report."""
     if series.began is None:
-        return "a worker that sent or ran them was killed, or has an older jobguard"
+        return "a worker that sent or ran them was killed, or has no jobguard"
     if series.began < lookout.since:
         return "they were sent before a beat began to watch the workers"
     if _has_other_workers(series, [name for name, until in lookout.until.items() if until >= series.began]):

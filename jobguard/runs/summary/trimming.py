@@ -153,7 +153,7 @@ def trim(
     job = occurrences[0].job
     opened = keys.prefix("open", job)
     nothing_open = compare_none(opened, prefix_end(opened))
-    # When an operator removes a schedule, a copy stays under removed/<job> for the runs that are still open.
+    # A schedule under removed/<job> is needed only by runs that are still open.
     unused = nested((nothing_open,), (delete_op(keys.removed(job)),))
     of_job = keys.summary, keys.days, keys.subtask_days, keys.outstanding_subtasks, keys.closed_subtasks
     return only_if(

@@ -104,7 +104,7 @@ class Members:
 
     def needs_call_back(self, hello: Hello) -> bool:
         """Whether this is a new start, which may connect if it answers at the member's peer URLs."""
-        return hello.can_be_called_back and not self.knows(hello) and self.refusal(hello) is None
+        return not self.knows(hello) and self.refusal(hello) is None
 
     def knows(self, hello: Hello) -> bool:
         return self._lives.get(hello.sender) == life_of(hello)

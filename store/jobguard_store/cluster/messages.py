@@ -37,8 +37,8 @@ class Hello:
 
     `disk` is drawn at random when the sender's database is created, `boot` counts the starts with that
     database, and `nonce` is drawn at each start. The receiver connects back to `peer_urls` if its log does
-    not name the sender yet. The sender can read log commands up to `level`, a field that old builds do not
-    send. If it `can_be_called_back`, its Roster has this `nonce` (see `cluster.call_back`).
+    not name the sender yet. The sender can read log commands up to `level`. Its Roster has this `nonce`
+    (see `cluster.call_back`). `can_be_called_back` is always set, because the previous release checks it.
     """
 
     cluster_id: int

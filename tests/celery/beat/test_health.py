@@ -113,12 +113,10 @@ def test_a_probe_of_another_user_sees_the_beat(monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setattr(tempfile, "tempdir", directory)
         mine = beat_pulse.Pulse("mine")
         mine.tick("leader", "")
-        older = Path(directory, "jobguard-beat-1-older")
-        older.touch(mode=0o600)
+        Path(directory, "jobguard-beat-1-unreadable").touch(mode=0o600)
         os.seteuid(65534)
         try:
             assert [each.role for each in beat_pulse.beats("mine")] == ["leader"]
-            assert beat_pulse.hidden_from_us() == ["root"]
         finally:
             os.seteuid(0)
         mine.close()

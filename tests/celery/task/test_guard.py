@@ -435,10 +435,7 @@ def test_a_run_behind_one_that_may_be_dead_goes_back_to_the_beat(
     assert opened.published == 0
 
 
-@pytest.mark.parametrize("is_of_0_5", [False, True])
-def test_a_rerun_is_held_unless_the_hold_waits_for_it(
-    bench: Bench, app: Celery, task: Any, is_of_0_5: bool
-) -> None:
+def test_a_rerun_is_held(bench: Bench, app: Celery, task: Any) -> None:
     run, bodies, now = bench.plan("work", "t"), [], datetime.now(UTC)
     bench.client.put(bench.keys.open(run), encode(Open(n=2, r=0, job="work", nominal=run.nominal, task="t")))
     hold = Hold(
@@ -447,13 +444,12 @@ def test_a_rerun_is_held_unless_the_hold_waits_for_it(
         since=now,
         covers_from=now,
         until=now + timedelta(hours=1),
-        stops_begun_runs=not is_of_0_5,
     )
     bench.client.put(bench.keys.key(HOLD, "record"), encode(hold))
     bench.client.put(bench.keys.key(HOLD, "process"), b"1")
-    with nullcontext() if is_of_0_5 else pytest.raises(Ignore):
+    with pytest.raises(Ignore):
         TaskGuard(app).run(task, task.request, header(bench.namespace, run, 2), lambda: bodies.append(run))
-    assert len(bodies) == is_of_0_5
+    assert bodies == []
 
 
 @pytest.mark.parametrize("is_time_up", [False, True])

@@ -2,20 +2,16 @@
 
 import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-import urllib3
 
 from jobguard import Client, observe
 from jobguard.inputs.masking import MASK
 from jobguard.operate.stacks import Stack, stack
-from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
-from tests.harness import releases
-from tests.harness.workers import Bench, WorkerProcess, until
+from tests.harness.workers import Bench, until
 
 pytestmark = pytest.mark.slow
 
@@ -139,38 +135,3 @@ def test_without_the_setting_only_the_arguments_are_stored(bench: Bench) -> None
     bench.send(failed, "chatter", 1, "ann", "/")
     assert (shown(bench, ran).arguments, shown(bench, ran).result) == ('[17,"x"]', None)
     assert (shown(bench, failed).verdict, shown(bench, failed).log) == ("failed", None)
-
-
-@pytest.mark.parametrize("release", releases.OF_0_1)  # which stored no arguments, and showed no stacks
-@pytest.mark.release
-@pytest.mark.of_nodes  # no release knows PostgreSQL
-@pytest.mark.skipif(urllib3.__version__.startswith("1."), reason="these releases require urllib3 2")
-def test_a_released_worker_is_left_alone_and_its_build_reads_our_records(bench: Bench, release: str) -> None:
-    old = bench.environment(PYTHONSAFEPATH="1", PYTHONPATH=f"{releases.build(release)}:{releases.ROOT}")
-    command = [sys.executable, "-m", "celery", "-A", APP, "worker", "-n", "old@test", "-c", "1", "-l", "INFO"]
-    log = bench.directory / "old.log"
-    with log.open("wb") as written:
-        process = subprocess.Popen(
-            [*command, "--without-mingle"], env=old, cwd=bench.directory, stdout=written, stderr=written
-        )
-    bench.workers.append(worker := WorkerProcess("old", process, log))
-    run, pipe = bench.plan("old", "in_c"), bench.gate("pipe")
-    os.mkfifo(pipe)
-    worker.wait_until_ready()
-    bench.send(run, "in_c", 1, str(pipe), False)
-    bench.started(run)
-    assert "old@test has an older jobguard" in stack_of(bench, run).why_none
-    pipe.write_text("go")
-    assert (shown(bench, run).verdict, shown(bench, run).arguments) == ("ran", None)
-    worker.stop()
-
-    bench.worker("-P", "solo", app=APP, JOBGUARD_RECORD_OUTPUT="1")
-    failed = bench.plan("chatter", "chatter")
-    bench.send(failed, "chatter", 1, "ann", "/")
-    assert shown(bench, failed).log
-    client = f"jobguard.Client([{bench.store.url!r}], namespace={bench.namespace!r})"
-    script = f"import jobguard, jobguard.observe as o; print(o.run({client}, {observe.run_id(failed)!r}))"
-    command = [sys.executable, "-c", script]
-    said = subprocess.check_output(command, env=old, cwd=bench.directory, text=True, timeout=60)
-    assert f"task_id={task_id(bench.namespace, failed, 1)!r}" in said  # which only the attempt's record has
-    assert "ann begins" not in said

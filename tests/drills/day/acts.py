@@ -13,7 +13,7 @@ from tests.harness import postgres, releases
 from tests.harness.patience import PATIENCE_S
 from tests.harness.stores import eventually
 
-LATEST_RELEASE = releases.RELEASES[-1]
+LATEST_RELEASE = releases.LATEST
 
 _GREYLISTS_S = 300
 _BETWEEN_HOSTS_S = 10

@@ -15,7 +15,7 @@ from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Open, Verdict
-from jobguard.runs.records.schedule import StoredSchedule, Unsent
+from jobguard.runs.records.schedule import Obstacle, StoredSchedule, Unfit, Unsent
 from jobguard_webui.reading import expire_all
 from tests.harness.sample_records import ANN, NOW, done, ended, health, put, run_of, worker
 from tests.observe.sample_jobs import YEARLY, failed
@@ -152,7 +152,9 @@ def test_the_first_page_shows_what_is_wrong_with_the_scheduler(client: Client, p
         for host, source in (("h1", "django-celery-beat"), ("h2", ""))
     ]
     reasons = {"<b>bad</b>": "its hour is 24"}
-    unsent = Unsent(leader=int(elected[0].revision), count=1, reasons=reasons, unreadable="no such table")
+    unsent = Unsent(leader=int(elected[0].revision), count=1, reasons=reasons)
+    unfit = Unfit(leader=unsent.leader, error="no such table", obstacle=Obstacle.SCHEDULER)
+    client.put(Keys(client.namespace).unfit(), encode(unfit))
     client.put(Keys(client.namespace).unsent(), encode(unsent))
     page = pages.get("/")
     assert page.status_code == 200

@@ -18,7 +18,7 @@ from jobguard.operate.audited import Actor
 from jobguard.operate.manual_runs import Wanted, bad_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import BROADCAST, Active, Ground, Open, Verdict
-from jobguard.runs.records.schedule import Unsent
+from jobguard.runs.records.schedule import Obstacle, Unfit
 from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.recovery import NO_WORKER, NOT_PUBLISHED, with_send_error
 from jobguard.runs.summary.same_error import error_pattern
@@ -314,7 +314,8 @@ def test_a_rerun_that_no_worker_starts_is_late(client: Client) -> None:
 
 def test_the_broker_is_not_blamed_for_the_database_of_a_scheduler(client: Client, led: int) -> None:
     waits(client, published=0, published_at=None)
-    put(client, Keys(client.namespace).unsent(), Unsent(leader=led, unreadable="connection refused"))
+    unfit = Unfit(leader=led, error="connection refused", obstacle=Obstacle.SCHEDULER)
+    put(client, Keys(client.namespace).unfit(), unfit)
     assert (trouble(client).state, trouble(client).jobs) == ("unreadable", ["digest"])
 
 

@@ -220,7 +220,7 @@ def test_a_distant_subtask_hides_no_lost_one() -> None:
             "no",
         ),
         ({}, changed(SERVED, lookout=replace(CALM, since=after(9))), False, "before a beat began"),
-        ({"began": None}, SERVED, False, "older jobguard"),
+        ({"began": None}, SERVED, False, "has no jobguard"),
     ],
 )
 def test_a_silent_subtask_is_lost_only_if_no_worker_could_have_done_it_unseen(

@@ -192,8 +192,6 @@ def test_a_hanging_run_looks_so_and_its_stack_is_one_click_away(client: Client, 
         assert "<code>&lt;send&gt;</code>, at line 7 of mail.py" in pages.get(f"{address}/stack").text
     finally:
         answers.stop()
-    worker(client, "prefork", lease=lease)
-    assert "has an older jobguard" in pages.get(f"{address}/stack").text
 
 
 def test_a_deeply_nested_checkpoint_does_not_break_its_run() -> None:

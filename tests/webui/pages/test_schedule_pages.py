@@ -48,7 +48,7 @@ def test_the_list_is_filtered_by_name_and_state(client: Client, pages: FlaskClie
 
     assert listed("name=MAIL") == ["mail/welcome", "mail/digest"]
     assert listed("state=paused") == ["mail/digest"]
-    assert listed("state=planned&name=mail") == ["mail/welcome"]
+    assert listed("state=paused&name=welcome") == []
     assert "No job matches" in pages.get("/schedules/?name=x").text
 
 
@@ -58,7 +58,7 @@ def test_the_list_names_the_trouble_of_a_job_and_can_show_such_jobs_alone(
     for job in ("billing", "digest"):
         planned_by_hand(client, job)
     ended(client, done("billing", 60, Verdict.FAILED), done("digest", 60))
-    page = pages.get("/schedules/?state=in+trouble").text
+    page = pages.get("/schedules/?state=unhealthy").text
     assert ">billing</a></th>" in page
     assert ">digest</a></th>" not in page
     assert ">healthy</span>" not in page

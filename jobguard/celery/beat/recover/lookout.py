@@ -157,7 +157,7 @@ class WorkerWatch:
         census = _Census(time.monotonic(), set(), set(), set())
         for worker in self._listed.records.values():
             queues = (ALL_QUEUES,) if worker.queues is None else worker.queues
-            (census.served if worker.incarnation else census.others).update(queues)
+            census.served.update(queues)
         if answers is None and not self._all_guarded:
             census.others.add(ALL_QUEUES)
         for queues in filter(None, (answers or {}).values()):

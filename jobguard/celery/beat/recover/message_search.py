@@ -208,7 +208,7 @@ class MessageSearch:
         return Findings(time.monotonic(), state, blind, stops, unguarded, unclear, joined_at=joined_at)
 
     def _able_to_list_messages(self) -> set[str]:
-        """Return the workers whose release can say which messages they hold."""
+        """Return the workers that can be asked which messages they hold."""
         return {name for name, worker in self._listed.items() if worker and RECEIVED in worker.answers}
 
     def _find_workers(
@@ -302,7 +302,7 @@ class MessageSearch:
                 if route.task in answer["unknown"] and route.queue in self._nodes[name].queues:
                     self._warn_of_thrown_away(self._nodes[name], route)
         return {
-            name: Deliveries(held=task_digests(answer["received"]), taken=answer.get("taken", ()))
+            name: Deliveries(held=task_digests(answer["received"]), taken=answer["taken"])
             for name, answer in answers.items()
         }
 

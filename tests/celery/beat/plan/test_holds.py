@@ -89,17 +89,16 @@ def test_a_run_started_by_hand_waits_for_the_end(
     assert (stage.tried, [each.ground for each in stage.done()]) == (tried, verdicts)
 
 
-@pytest.mark.parametrize("is_of_0_5", [False, True])
-def test_the_rerun_of_a_killed_run_waits_unless_the_hold_waits_for_it(stage: Stage, is_of_0_5: bool) -> None:
+def test_the_rerun_of_a_killed_run_waits_for_the_end_of_a_hold(stage: Stage) -> None:
     leader = stage.term(job(reruns=1))
     stage.at(60)
     leader.plan_due()
     stage.claim(1)
-    hold(stage, 200, stops_begun_runs=not is_of_0_5)
+    hold(stage, 200)
     leader.read_hold()
     stage.lapse(1)
     stage.recover(leader)
-    assert len(stage.sent) == 1 + is_of_0_5
+    assert len(stage.sent) == 1
     stage.at(200)
     stage.recover(leader)
     assert stage.sent == [("02:01:00", 1, 0), ("02:01:00", 2, 0)]
