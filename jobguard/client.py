@@ -107,7 +107,7 @@ class Client(EtcdClient):
                 password = settings.password
                 password_file = settings.password_file
         elif endpoints is _LOCAL_NODE:
-            # To obey these variables would move the locks of programs that were written for 0.4.0 or earlier.
+            # To obey these variables would move the locks of programs that already run with them.
             _warn_if_ignored("JOBGUARD_ENDPOINTS", _LOCAL_NODE)
             if namespace is _DEFAULT_NAMESPACE:
                 _warn_if_ignored("JOBGUARD_NAMESPACE", _DEFAULT_NAMESPACE)

@@ -430,7 +430,7 @@ _namespaces: dict[tuple[object, ...], str] = {}
 
 
 def with_namespace_in_use(settings: Settings) -> Settings:
-    """Keep the quotes, spaces or comment of JOBGUARD_NAMESPACE, if an older release has its data there."""
+    """Keep the quotes, spaces or comment of JOBGUARD_NAMESPACE, if the data is stored under that name."""
     if isolation.applies() or not (written := _untrimmed(settings.namespace)):
         return settings
     from jobguard.etcd.client import EtcdClient
@@ -463,7 +463,7 @@ def _untrimmed(namespace: str) -> str:
 
 
 def former_namespace(client: "EtcdClient", namespace: str) -> str:
-    """Return JOBGUARD_NAMESPACE as an older release has read it, if that has data and is not `namespace`."""
+    """Return JOBGUARD_NAMESPACE with less trimming, if that name has data and is not `namespace`."""
     from jobguard.etcd.txn import namespaced_key, prefix_end
 
     def use_of(name: str) -> tuple[bool, bool]:
@@ -479,7 +479,7 @@ def former_namespace(client: "EtcdClient", namespace: str) -> str:
 
     if not (written := _untrimmed(namespace)):
         return ""
-    # Release 0.2.0 trimmed nothing, and 0.3.0 trimmed everything but a comment.
+    # Data may be stored under the untrimmed value, or under one that has kept only its comment.
     commented = variable(_NAMESPACE, keep_comment=True) or namespace
     if use_of(written) > (use := use_of(commented)):
         return written

@@ -76,6 +76,6 @@ class Causes:
 
 
 def _only_named(alarm: Alarm) -> Alarm:
-    """Leave out the jobs that a build before 0.6.0 has added to an alarm without a message."""
+    """Leave out the jobs that joined an alarm without a message: they came later, and have no headline."""
     named = {name: seen for name, seen in alarm.jobs.items() if seen.headline or seen.at <= alarm.at}
     return replace(alarm, jobs=named or alarm.jobs)

@@ -27,7 +27,7 @@ def hide_from_subtasks(request: Context) -> None:
 
 
 def clear_if_inherited(task_id: str, headers: dict[str, Any]) -> None:
-    """Clear our header in a received message that is not its run's, as a subtask from an older worker."""
+    """Clear our header in a received message that is not its run's, as in a subtask that inherited it."""
     header = read_header(headers[HEADER])
     if header is not None and not header.belongs_to(task_id, headers.get("parent_id")):
         headers[HEADER] = None

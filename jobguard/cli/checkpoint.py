@@ -1,7 +1,7 @@
 """`jobguard checkpoint`: store how far a command has come that `jobguard run --once` has started.
 
 `jobguard run` names the run and its store in the command's environment. The names of these variables begin
-with JOBGUARD_ONCE, because release 0.1.0 takes any other new name for a misspelt setting.
+with JOBGUARD_ONCE, because any other unknown name counts as a misspelt setting.
 """
 
 import json

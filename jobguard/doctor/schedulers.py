@@ -143,7 +143,7 @@ def compared(
 def _difference(record: StoredSchedule, job: ScheduledJob) -> str:
     """Return how this code's job differs from the stored one; empty if beats would plan both the same."""
     ours = job.definition(record.since, record.version, record.by)
-    # An older version may have written the same times in another way.
+    # The stored record may spell the same times in another way.
     if job.is_planned_as(record):
         same = {name: getattr(record, name) for name in ("fingerprint", "text", "zone")}
         ours = msgspec.structs.replace(ours, **same)

@@ -27,8 +27,8 @@ AGREE_S = 2.0
 """Two clocks agree if they differ by no more than this. The store's answers have whole seconds."""
 
 _DATE_LAG_S = 1.1
-"""How far an answer's Date may be behind the store's clock: it has whole seconds, and released nodes renew
-it every tenth of a second."""
+"""How far an answer's Date may be behind the store's clock: it has whole seconds, and a node may renew
+it only every tenth of a second."""
 
 _CLOCKS_KEPT_S = 10.0
 """While some clocks disagree, the nodes are asked for theirs this often."""

@@ -447,7 +447,7 @@ class BackupStatus(Message, frozen=True):
 
 
 class NodeReport(Message, frozen=True):
-    """What a node of jobguard's own store knows about its host. An etcd and older builds send none."""
+    """What a node of jobguard's own store knows about its host. An etcd sends none."""
 
     disk_full: bool = False
     # Each file's path maps to its expiry, in seconds since 1970.

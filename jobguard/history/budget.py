@@ -315,7 +315,7 @@ class Budget:
         if last.weighing:
             # If the weighing has not ended after ten pauses, its process has probably died.
             return 10
-        # A host waits longer if there is a beat. It still looks, because beats of older releases never do.
+        # A host waits longer if there is a beat. It still looks, in case that beat hangs.
         return 3 if self.on_host and has_beat(client) else 0.5
 
     def _weigh_and_shrink(self, client: EtcdClient, space: Space, use: HistoryUse) -> HistoryUse:

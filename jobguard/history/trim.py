@@ -179,7 +179,7 @@ class Trimmer:
         return bool(gone)
 
     def _trim_orphans(self, fence: Fence) -> None:
-        """Delete records of runs without a verdict. An older beat has left them, or they came late."""
+        """Delete records that belong to no open run and no verdict, such as those that came late."""
         keys = self._keys
         for part in ("checkpoints", "subtasks"):
             if runs := [keys.occurrence(kv.key) for kv in self._next_page(part)]:

@@ -80,7 +80,7 @@ def described_text(printed: str, *app: str) -> tuple[str, str]:
 
 def parsed(text: str, *app: str) -> list[TracebackPart]:
     """Return the parts of a stored traceback."""
-    # Releases before 0.8.0 cut off the start without a mark.
+    # A stored traceback of the full length may have lost its start without a mark.
     if len(text) == TRACEBACK_MAX and "Traceback" not in text.partition("\n")[0]:
         text = f"…{text}"
     parts: list[TracebackPart] = []

@@ -24,7 +24,7 @@ def variable(name: str, *, keep_comment: bool = False) -> str | None:
     """
     written = os.environ.get(name, "")
     value = written.strip()
-    # An older release has taken the comment for a part of a folder's name, and may have its data there.
+    # If a folder exists whose name includes the comment, it may have the data.
     if not (keep_comment or name.endswith(_SECRETS) or _is_quoted(value) or os.path.exists(value)):
         value = _QUOTED_OR_COMMENT.sub(r"\1", written).strip()
     if _is_quoted(value):

@@ -6,7 +6,7 @@ To add a policy, add a field to `Policy`, and a row to `docs/policy-reference.md
 
 If it decides about alarms, also give it a field of `About` and a row in `ABOUT`, and declare it in the public
 classes `Definition` and `Schedule`. If workers need it, read it in `celery/task/claiming.py`, before the
-task's body starts. Never add it to `Policy.stored`, because released builds refuse a key that is new to them.
+task's body starts. Never add it to `Policy.stored`, because the previous release refuses a new key.
 """
 
 import re
@@ -64,8 +64,8 @@ class AboutField:
 class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a job does, who owns it, a link to its runbook, and when it raises an alarm.
 
-    None of this changes how a job runs. It is stored next to a job's policy and not in it, because released
-    builds ignore a field of a schedule that they do not know, but refuse such a policy.
+    None of this changes how a job runs. It is stored next to a job's policy and not in it, because a beat
+    ignores a field of a schedule that it does not know, but refuses such a policy.
     """
 
     description: str = ""

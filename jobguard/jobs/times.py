@@ -119,8 +119,7 @@ class FromMidnight:
 
     @property
     def fingerprint(self) -> str:
-        # Release 0.1.0 fails on a form that it does not know. So this looks like a daily cron at midnight,
-        # which is one of the real times.
+        # Fingerprints are stored and compared, so this form stays: a daily cron at midnight, and the period.
         return f"cron 0 0 * * * {zone_name(self.zone)} {_EACH}{self.period.total_seconds():.0f}"
 
     def after(self, moment: datetime) -> Iterator[datetime]:
@@ -144,7 +143,7 @@ class Cron:
     Day of month and day of week must both match, as in Celery, unless `either_day` is set.
 
     A day that is named by its position in the month is a text: L or LW among `days`, 2#2 or 5L among
-    `weekdays`. Release 0.1.0 cannot read such a fingerprint, and leaves the job to newer beats.
+    `weekdays`.
 
     `days` are those of the month, and weekday 0 is Sunday. `dst` is skip, once or both, for an hour that the
     clocks skip or repeat. `wildcard` says that the minute or the hour began with a star.
@@ -170,7 +169,6 @@ class Cron:
     @property
     def fingerprint(self) -> str:
         dst = self.dst if self._by_wall_clock else "elapsed"
-        # Release 0.1.0 ignores this suffix, and so expects fewer runs.
         dst += _EITHER if self.either_day else ""
         return f"cron {self._expression()} {zone_name(self.zone)} {dst}{self.window.fingerprint}"
 

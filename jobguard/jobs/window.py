@@ -32,7 +32,7 @@ class TimeBounds:
 
     @property
     def fingerprint(self) -> str:
-        """The end of a schedule's fingerprint. Version 0.1.0 cannot read it, and does not plan such a job."""
+        """The end of a schedule's fingerprint, which is empty without limits."""
         limits = {"start": self.start, "until": self.until}
         return "".join(
             f" {word} {(moment - _EPOCH) // _MICROSECOND} us" for word, moment in limits.items() if moment

@@ -122,7 +122,7 @@ class KindRow:
     - `several` is the headline if several jobs have the problem.
     - `event` is the webhook's name for it. It is set only for a job's own problem.
     - `check` is the name under which the doctor reports it.
-    - `state` is the word that releases have used for it, if that is not its `name`.
+    - `state` is its word in JSON and in stored alarms, if that is not its `name`.
     - `told_by` overrides the usual `outlet`.
     """
 
@@ -694,7 +694,7 @@ def word_for(state: str) -> str:
 
 
 KINDS = {kind.row.name: kind for kind in Kind}
-"""Each kind by its name. Every `state` that a released build has stored is such a name."""
+"""Each kind by its name. Every stored `state` is such a name."""
 
 
 def has_trait(kind: str | None, trait: Trait) -> bool:

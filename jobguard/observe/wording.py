@@ -282,7 +282,7 @@ def why_dropped(late: Done, obstacle: str, zone: str) -> str:
 
 
 def _about_deadline(late: Done, zone: str) -> str:
-    """Name a late run's deadline, and what the workers were doing. Builds before 0.4.0 store neither."""
+    """Name a late run's deadline, and what the workers were doing. A verdict may have neither."""
     if late.deadline is None:
         return ""
     allowed = duration((late.deadline - late.nominal).total_seconds())

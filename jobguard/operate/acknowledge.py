@@ -60,7 +60,6 @@ def acknowledge(
         writes = [delete_op(keys.emptied())]
     if has_trait(concern.kind, Trait.WITHDRAWN):
         writes = [delete_prefix_op(keys.prefix("gone"))]
-    # `before` and `after` stay empty, because released builds read them as schedules for an unknown action.
     commit(client, actor.audit("acknowledge", concern.headline), (), writes)
     return replace(concern, acknowledged=Acknowledged(by=record.by, at=record.at, note=record.note))
 

@@ -22,7 +22,7 @@ from jobguard.runs.records.worker import Worker
 from jobguard.runs.transaction_parts import only_if
 
 HOLD_VARIABLE = "INSIDE_JOBGUARD_HOLD"
-"""Gives a command the id of its hold. It does not begin with JOBGUARD_, because released builds refuse
+"""Gives a command the id of its hold. It does not begin with JOBGUARD_, because jobguard refuses
 unknown variables that do.
 """
 

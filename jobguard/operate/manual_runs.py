@@ -193,8 +193,8 @@ def _offer_to_hosts(client: Client, run: Occurrence, actor: Actor, *, start_over
 
 def _check_same_call(client: Client, run: Occurrence, last: Checkpoint, present: StoredSchedule) -> None:
     keys = Keys(client.namespace)
-    # A copied checkpoint has no `opened`, and was written when its run was opened. One of release 0.2.0 has
-    # none either, and its first revision is the best guess.
+    # A copied checkpoint has no `opened`, and was written when its run was opened. For any other without it,
+    # the first revision is the best guess.
     opened = last.opened or (kv.create_revision if (kv := client.get(keys.checkpoint(run))) else 0)
     original = record_at(client, keys, run.job, opened)
     if original is None or not original.calls_the_same(present):

@@ -397,7 +397,7 @@ def record_at(client: Client, keys: Keys, job: str, revision: int) -> StoredSche
     present, former, removed = reader.read(keys.schedule(job), copies, keys.removed(job)).ranges
     values = [kv.value for kv in present if kv.mod_revision <= revision]
     values += [kv.value for kv in former if int(revision) in keys.when_active(kv)[1]]
-    # No copy is kept for runs that have ended, or by releases before 0.3.0.
+    # A run that has ended has no copy under former/, and an open one may lack it.
     values = values or _before_next_change(reader, keys, job, revision)
     values = values or [kv.value for kv in removed if kv.mod_revision > revision]
     return next(filter(None, (decode_if_readable(value, StoredSchedule) for value in values)), None)

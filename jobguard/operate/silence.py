@@ -33,8 +33,6 @@ def silence(client: Client, jobs: Sequence[JobHealth], until: datetime, *, actor
         raise ConfigurationError(f"a silence until {stamp(until)} would end in the past: choose a later time")
     record = Silence(by=actor.by, until=until, note=actor.reason)
     for job in jobs:
-        # The end goes into the target, because released builds read `after` as a schedule if they do not know
-        # the action.
         audit = actor.audit("silence", f"the alarms of {job.job} until {until:%Y-%m-%dT%H:%M:%SZ}")
         commit(client, audit, (), [put_op(keys.key("silenced", job.job), encode(record))])
     return silenced([with_silence(health, record, now) for health in jobs])

@@ -34,7 +34,7 @@ _PARTS = (
 
 APPLY = 'jobguard cluster sql | psql -v ON_ERROR_STOP=1 "$DATABASE_URL"'
 
-# Read from the catalog, which needs no rights. The first edition, that of 0.4.0, names none.
+# Read from the catalog, which needs no rights. A schema that names no edition has the first.
 INSTALLED_EDITION = """\
 SELECT coalesce(max(substring(prosrc FROM 'edition constant text := ([0-9]+)')::int), 1) FROM pg_proc
     WHERE pronamespace = to_regnamespace('jobguard') AND proname = 'require_version'"""

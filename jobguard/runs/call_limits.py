@@ -64,7 +64,7 @@ class QueuedCall(Record, frozen=True, kw_only=True):
     # This is Celery's `request.retries`.
     r: int = 0
     most: int = 1
-    # This is the planned time of the run that has sent the call. Workers before 0.8.0 leave it out.
+    # This is the planned time of the run that has sent the call. It is None if that is not known.
     sent_by: datetime | None = None
 
     @property

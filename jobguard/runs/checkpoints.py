@@ -89,7 +89,7 @@ def following(
 
 def of_run(kv: KeyValue | None, opened_at: int) -> Checkpoint | None:
     """Return the checkpoint of a run that was opened at revision `opened_at`, if `kv` is one."""
-    # An older beat may have trimmed the verdict of a run with the same planned time, but not its checkpoint.
+    # An earlier checkpoint was left by a run with the same planned time, whose verdict is trimmed.
     return see(kv, Checkpoint).record if kv and kv.mod_revision >= opened_at else None
 
 
@@ -130,8 +130,7 @@ def store(
 def forget_orphans(keys: Keys, fence: Fence, runs: list[Occurrence]) -> Transaction[bool]:
     """Delete checkpoints and tallies of those `runs`, up to 60, that are not open and have no verdict.
 
-    An older beat leaves these behind when it trims a verdict. Jobs that hosts start themselves are left
-    alone, because the hosts clean up after them.
+    Jobs that hosts start themselves are left alone, because the hosts clean up after them.
     """
 
     def reasons_to_keep(run: Occurrence) -> tuple[bytes, ...]:

@@ -173,8 +173,8 @@ def _has_written_late(answer: TxnResponse) -> bool:
 def waiting_record(record: Open, waiting: Waiting, now: datetime) -> Open:
     """Return the record of a run that waits from `now` on.
 
-    To a beat before 0.3.0, this is a retry that only a worker can send. So it sends nothing, and starts no
-    rerun. It would end the run when its message `expires`, so the record has no such time.
+    It has the form of a retry that only a worker can send, so no beat sends a message or starts a rerun.
+    There is no message that could expire, so the record has no `expires`.
     """
     following = next_retry(record, record.r + 1, due=now, own_call=True)
     return msgspec.structs.replace(following, waiting=waiting, expires=None, gave_way=not waiting.subtasks)

@@ -154,10 +154,7 @@ class HoldState:
     def skip_reason(self) -> str:
         """The reason in the verdict of a run that the hold has kept from starting."""
         assert self.latest
-        return (
-            # Builds before 0.5.0 recognise a pause by the first words of this text.
-            f"the job was paused in a hold by {self.latest.who}"
-        )
+        return f"the job was paused in a hold by {self.latest.who}"
 
     def unchanged(self, keys: Keys) -> Compare:
         return compare_mod(keys.key(HOLD, "record"), self.mod_revision)

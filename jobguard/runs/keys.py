@@ -215,7 +215,7 @@ class Keys:
         return self.key("lookout")
 
     def outstanding_subtasks(self, job: str) -> bytes:
-        """Return the key that release 0.3.0 writes instead of open accounts."""
+        """Return the key of an `Outstanding` record, which a beat turns into an open account."""
         return self.key("outstanding-subtasks", job)
 
     def subtask_days(self, job: str) -> bytes:

@@ -42,7 +42,7 @@ class DatabasePast:
 
 
 def is_from_backup(record: Cursor | Open | Identity, cluster: str) -> bool:
-    """Whether a record was written in another cluster than the present one. Older code names no cluster."""
+    """Whether a record was written in another cluster than the present one. A record may name none."""
     return record.cluster not in ("", cluster)
 
 

@@ -187,7 +187,7 @@ class ClaimedRun:
     @classmethod
     def start(cls, process: PoolProcess, claim: Claim, delivery: Delivery, unsent_name: str) -> "ClaimedRun":
         """Return the run whose body may now be called. Raises Ignore if the run must not start."""
-        # A worker of an older version has sent this retry, and has not marked its header.
+        # A retry's header may lack the mark that the run's record has.
         if claim.opened.record.own_call and not delivery.header.own_call:
             delivery = delivery.as_own_call()
         run = cls(process, claim, delivery, unsent_name)

@@ -45,7 +45,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """A member of the store, as it describes itself. Numbers are null if it does not answer.
 
     - `version` is the release of etcd that it claims to be.
-    - `build` is the program that it runs, such as `jobguard 0.1.0`.
+    - `build` is the program that it runs, such as `etcd 3.5.30`.
     - `lag` is how many log entries it is behind the member that has applied most.
     - `clock_error_s` is by how much its clock is ahead of the majority's, or 0 if they agree.
     - `open_urls` are those at which other hosts need no password and no certificate.

@@ -596,7 +596,7 @@ def _with_progress(reader: Reader, runs: Sequence[Run]) -> list[Run]:
 
 def _progress(run: Run, kvs: Iterable[KeyValue]) -> RunProgress | None:
     last = first_readable(kvs, Checkpoint)
-    # An older worker leaves the checkpoint of a successful run behind, so ignore it.
+    # A successful run needs no checkpoint, so ignore one that was left behind.
     if last is None or run.verdict == Verdict.RAN:
         return None
     return RunProgress.of(last)

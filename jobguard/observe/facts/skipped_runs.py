@@ -115,7 +115,7 @@ def _skipped(reader: Reader, job: str, control: Control) -> SkippedRuns | None:
 
 
 def _recorded(newest_first: Sequence[Done], control: Control) -> Iterator[_Span]:
-    """Yield the skipped runs back to the start of the pause, which builds before 0.5.0 do not store."""
+    """Yield the skipped runs back to the start of the pause. Without `since`, the verdicts show it."""
     for done in newest_first:
         if done.read_reason()[0] is Ground.PAUSED:
             if control.since and done.finished < control.since:

@@ -13,7 +13,7 @@ def is_used_without_celery(reader: Reader, leaders: Sequence[Leader], locks: Seq
     An empty namespace does not count, because it usually means that a setting is wrong.
     """
     keys = reader.keys
-    # A beat leaves the first key behind, and a worker the second. Older workers have only their entries.
+    # A beat leaves the first key behind, and a worker may leave the second.
     *of_celery, config_values = reader.read(
         keys.deploy(),
         keys.joins(),

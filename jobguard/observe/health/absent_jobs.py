@@ -32,7 +32,7 @@ def absent_jobs(
 
     `gone` has the withdrawn jobs that are not back. `is_empty` says that the beats' own schedule has no job.
     """
-    # Builds before 0.6.0 also record one-offs that were cancelled.
+    # A record of a job that is not recurring is about a one-off that was cancelled.
     gone = {job: record for job, record in gone.items() if record.recurring}
     if is_empty and gone:
         yield _gone(Kind.ALL_GONE, gone)

@@ -72,7 +72,7 @@ def run_in_full(
     last = attempts[-1] if attempts and output else None
     arguments, note = _arguments(attempts, schedule, (*claimed, *opened, *done))
     request = _request(reader, shown) if shown.trigger in BY_HAND else None
-    # A worker before 0.8.0 stored only the traceback.
+    # If the verdict has no `failed_in`, the traceback names the line.
     traceback = attempts[-1].traceback if attempts else ""
     return msgspec.structs.replace(
         full,

@@ -1,7 +1,7 @@
 -- Small functions that the other files share.
 
 -- Every later version of the schema keeps these two functions, so that older clients get a clear refusal.
--- The edition is in the first one, because a restore of 0.4.0's dump replaces that, and leaves newer functions.
+-- The edition is in the first one, because the restore of any dump replaces that, but may leave newer functions.
 CREATE OR REPLACE FUNCTION jobguard.require_version(known integer) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     edition constant text := {edition};

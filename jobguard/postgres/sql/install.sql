@@ -5,7 +5,7 @@
 --     jobguard cluster sql | psql -v ON_ERROR_STOP=1 "$DATABASE_URL"
 --
 -- It is one statement, so it happens whole or not at all. It is safe to repeat, and safe while jobguard is
--- running, also an older release. It leaves a newer schema as it is, and locks none of your tables.
+-- running, also the previous release. It leaves a newer schema as it is, and locks none of your tables.
 
 DO $install$
 DECLARE

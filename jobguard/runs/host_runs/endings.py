@@ -85,7 +85,7 @@ def hand_over(keys: Keys, situation: Situation, me: Candidate, at: datetime) -> 
     """Offer this process's run to the others, so that it does not count as lost. None if it has no run."""
     if not (situation.job and situation.runs and situation.runs[0].holder == me.nonce):
         return None
-    # Builds before 0.8.0 report an abandoned run only if its `holder` is not empty.
+    # An empty `holder` would mean that no process has taken the run yet.
     offered = msgspec.structs.replace(situation.runs[0], holder="handed over", offered=at, shut_down_at=None)
     runs = offered, *situation.runs[1:]
     left = delete_op(holder_key(keys, me.job.job))

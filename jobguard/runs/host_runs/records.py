@@ -4,8 +4,8 @@ Say that the backup of 02:00 is running on web1, and web2 stands by. Then the `O
 an `OnceHolder` names web1's process, and web2 has a key under waiting/. When the backup ends, its run leaves
 the list and gets a verdict.
 
-Older hosts rewrite these records without the fields that they do not know. So each field that is added must
-be safe to lose.
+During an upgrade, a host rewrites these records without the fields that it does not know. So each field that
+is added must be safe to lose.
 """
 
 from contextlib import suppress
@@ -51,8 +51,6 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     - `cluster` is the store in which the run was last offered or taken.
     - `shut_down_at` is when its last process began an orderly shutdown.
     - `shutdowns` counts the lost tries that such a shutdown has ended.
-
-    Hosts of 0.8.0 drop the last two fields when they write. Older hosts also drop `offered` and `cluster`.
     """
 
     nominal: datetime
@@ -106,15 +104,13 @@ class OnceJob(StoredSchedule, frozen=True, kw_only=True):
     """A job that hosts start themselves, stored under once/<job>.
 
     - `by` is the host that wrote the record last.
-    - `latest` is `latest_run` plus the `margin_for_old_hosts`.
+    - `latest` is `latest_run` plus the `margin_of_latest`.
     - `runs` are the runs without a verdict, in the order of their arrival.
-    - `started_by` is a `StartedBy`. It is empty if release 0.1.0 wrote the record.
+    - `started_by` is a `StartedBy`. It is empty if that is not known.
     - `attended` says that the job's processes also take runs between its planned times, as APScheduler's do.
     - `offset_s` is how far into its period the latest run began, if the job has only a period.
     - `cluster` is the store in which the latest run began.
     - `passed_over` has the planned times before `latest_run` that may still lack a verdict.
-
-    Hosts of 0.8.0 drop `passed_over` when they write. Older hosts drop all fields from `attended` on.
     """
 
     latest: datetime
@@ -133,7 +129,7 @@ class OnceJob(StoredSchedule, frozen=True, kw_only=True):
     @property
     def latest_run(self) -> datetime:
         """The latest run that has begun, or was skipped."""
-        return self.latest - margin_for_old_hosts(self.fingerprint)
+        return self.latest - margin_of_latest(self.fingerprint)
 
     @property
     def next_due(self) -> datetime | None:
@@ -150,12 +146,11 @@ class OnceJob(StoredSchedule, frozen=True, kw_only=True):
         return max(self.latest_run, cursor.nominal) if cursor else self.latest_run
 
 
-def margin_for_old_hosts(fingerprint: str) -> timedelta:
+def margin_of_latest(fingerprint: str) -> timedelta:
     """Return how far a record's `latest` is ahead of the latest run.
 
-    Hosts of release 0.1.0 round a period such as 45m to one that cron's fields can express. So they would
-    give the same start another planned time, and run it again. But they refuse a run that is `CLOCKS_APART`
-    older than `latest`, and this margin makes all their runs look that old.
+    The margin is a part of the stored format: a host adds it when it writes, and subtracts it when it reads.
+    Only a period that counts from midnight, such as 45m, has one.
     """
     # A later version may have written a fingerprint that this one cannot read.
     with suppress(ValueError):

@@ -178,7 +178,7 @@ class Situation:
             work = self.done.work
         else:
             return ""
-        # Older code masks fewer secrets, so mask the stored command again.
+        # The stored command may have been masked by other rules, so mask it again.
         task = masked_command(task)
         where = " on this host" if host == me.holder.host else host and f" on {host}"
         other = f"another one{where}, {task!r}"

@@ -11,7 +11,7 @@ import msgspec
 
 from jobguard.etcd.txn import compare_absent, compare_none, delete_op, prefix_end, put_op
 from jobguard.etcd.wire import RequestOp
-from jobguard.runs.host_runs.records import OnceJob, OnceRun, PassedOver, holder_key, margin_for_old_hosts
+from jobguard.runs.host_runs.records import OnceJob, OnceRun, PassedOver, holder_key, margin_of_latest
 from jobguard.runs.host_runs.situation import Candidate, Situation, is_waiting, waiting_key
 from jobguard.runs.host_runs.writes import change_job, put_verdict
 from jobguard.runs.keys import Keys, Occurrence, stamp
@@ -36,7 +36,7 @@ def checkpoint_reset(keys: Keys, situation: Situation, me: Candidate) -> Ops:
 def with_my_times(situation: Situation, me: Candidate) -> OnceJob:
     """Return the job's record with this process's times and command, since its crontab may be newer."""
     stored = situation.job.record if situation.job else None
-    latest = max(stored.latest_run if stored else me.nominal, me.nominal) + margin_for_old_hosts(
+    latest = max(stored.latest_run if stored else me.nominal, me.nominal) + margin_of_latest(
         me.job.fingerprint
     )
     if stored is None:

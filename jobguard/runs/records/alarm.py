@@ -41,7 +41,7 @@ class Sighting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Alarm(Record, frozen=True, kw_only=True):
     """A cause that was reported and has not recovered, stored under alarms/<cause>.
 
-    - `kind` names the problem. Several kinds share one `state`, and releases up to 0.3.0 store only that.
+    - `kind` names the problem. Several kinds share one `state`. If `kind` is empty, `state` names it.
     - `began` is when it was first reported, and `at` when it was last reported.
     - `runs` is a digest that stored alarms may have. No decision uses it.
     - `jobs` must succeed before the alarm is over.
@@ -121,7 +121,7 @@ class LastReports(Record, frozen=True, kw_only=True):
     """When the last reports were sent, stored under the key named-setbacks.
 
     The last daily report covers the time up to `reported_at`, and read the store at `revision`. The last
-    message about an outage of the beats was sent at `outage_at`. Release 0.5.0 stores only `reported_at`.
+    message about an outage of the beats was sent at `outage_at`. A `revision` of 0 is not known.
     """
 
     reported_at: datetime
@@ -130,7 +130,7 @@ class LastReports(Record, frozen=True, kw_only=True):
 
 
 class Silence(Record, frozen=True, kw_only=True):
-    """A job raises no alarms `until` a time, stored under silenced/<job>. Builds before 0.5.0 ignore it."""
+    """A job raises no alarms `until` a time, stored under silenced/<job>."""
 
     by: str
     until: datetime

@@ -26,8 +26,8 @@ class Header(Record, frozen=True, kw_only=True):
       both.
     - `own_call` and `published` are copied from `Open`.
     - `deadline` is copied from there, too, in seconds since 1970. Only a run's first message has it.
-    - `identity` is the id in the namespace's `Identity`. It is empty from older code.
-    - `task_id` is the id of the run's message. Older code does not set it, and drops it when it resends.
+    - `identity` is the id in the namespace's `Identity`. If it is empty, any store may claim.
+    - `task_id` is the id of the run's message. If it is empty, `belongs_to` goes by the message's parent.
     - `without_store`: the store was unreachable when the message was sent, so perhaps no beat will resend it.
     - `asks`: if the worker's lease expires, the beat asks it whether the body still runs.
     - `result_key` encrypts the result in the run's verdict, so it is never stored. It is in hexadecimal.
@@ -38,7 +38,7 @@ class Header(Record, frozen=True, kw_only=True):
     - `deaths` is how many processes in a row died before they began that retry.
     - `passed_on` counts workers of another store or namespace.
     - `handed_on` counts workers that could not claim the run. It holds only for retry `handed_on_r`, because
-      the next retry inherits the header. Older code drops these two fields.
+      the next retry inherits the header.
     """
 
     job: str

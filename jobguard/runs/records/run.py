@@ -77,7 +77,7 @@ class Open(Record, frozen=True, kw_only=True):
 
     - `lost` counts the lost attempts. Up to `reruns` of them may be followed by a rerun.
     - `killed`: jobguard has killed an earlier attempt.
-    - `retries` are those of attempt `n`. Builds before 0.5.0 drop them.
+    - `retries` are those of attempt `n`.
     - `unguarded` names workers without jobguard that may have run this attempt or retry.
     - `waiting` is set when the task has ended, but the work that it sent has not.
     - `gave_way`: a retry or rerun has let other runs start (see `RunState.gave_way`).
@@ -159,8 +159,8 @@ class Active(Record, frozen=True, kw_only=True):
     - `nonce` identifies the delivery.
     - `worker` is Celery's node name.
     - `child` is the pool process's name under children/<lease>/.
-    - `arguments` are the message's, masked and cut. They are None in a retry, and from older code.
-    - `time_limit_s` is the task's. Workers before 0.5.0 do not report it.
+    - `arguments` are the message's, masked and cut. They are None in a retry, or if they are not known.
+    - `time_limit_s` is the task's. It is None if there is none, or if it is not known.
     """
 
     n: int
@@ -176,8 +176,7 @@ class Active(Record, frozen=True, kw_only=True):
     # The body may outlive its lease, but only until its worker has been silent for this many seconds.
     spared_s: float = 0.0
     time_limit_s: float | None = None
-    # The task's own limit ignores the app's, and is 0 if there is none. Commands and workers before 0.6.0
-    # store None.
+    # The task's own limit ignores the app's, and is 0 if there is none. None means that it is not known.
     own_time_limit_s: float | None = None
 
     @property
@@ -440,7 +439,7 @@ class Done(Record, frozen=True, kw_only=True):
 
     @property
     def run_in_the_way(self) -> Occurrence | None:
-        """The run that had not ended when this one was skipped for it. Release 0.1.0 has no `blocked_by`."""
+        """The open run for which this one was skipped. Without `blocked_by`, the reason names it."""
         if self.blocked_by:
             return Occurrence(self.job, self.blocked_by)
         if self.read_reason()[0] is Ground.IN_THE_WAY and not self.ground:
@@ -450,11 +449,7 @@ class Done(Record, frozen=True, kw_only=True):
 
 
 def _read_old_reason(done: Done) -> tuple[Ground, str]:
-    """Find the ground of a verdict that a build before 0.5.0 has written, or has copied into a summary.
-
-    Those builds also search this build's verdicts for the phrases below. So a reason must keep its phrase,
-    and only the rest of it can be reworded.
-    """
+    """Find the ground of a stored verdict that has none, by the phrases that such verdicts have."""
     reason = done.reason
     text = done.error or done.reason
     match done.verdict:

@@ -87,13 +87,13 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     - `since`: no run is owed for the time before it.
     - `policy` comes from `Policy.stored`.
     - `fail_chosen` is not in `policy`, because an explicit `on_lost="fail"` looks like the default there.
-    - `spread` is not in `policy`, because released builds would refuse it there.
+    - `spread` is not in `policy`, because the previous release would refuse it there.
     - `by` is the operator, or the beat's host, that changed the schedule last.
     - `portable`: `args`, `kwargs` and `options` are the whole message, so any beat can send it.
-    - `digest` is a checksum of the arguments of a schedule that is not portable. It is empty before 0.3.0.
+    - `digest` is a checksum of the arguments of a schedule that is not portable. It may be empty.
     - `row` is the `id` of its `jobs.rows.Row`.
     - `finished`: its scheduler has dropped it after its last run. It stays here for a while.
-    - `disabled` in its scheduler: its times then have an end, so that older builds expect no run either.
+    - `disabled` in its scheduler: its times then have an end, so that no run is expected.
     """
 
     job: str
@@ -257,7 +257,7 @@ class Unsent(Record, frozen=True, kw_only=True):
     reasons: dict[str, str] = {}
     stale_policies: list[str] = []
     # These are the first few of the scheduler's rows that have been disabled ever since a beat first read
-    # them. They get no stored definition, so every release plans such a row as a new one when it is enabled.
+    # them. They get no stored definition, so a beat plans such a row as a new one when it is enabled.
     disabled: list[str] = []
     disabled_count: int = 0
 
@@ -288,8 +288,8 @@ class Obstacle(StrEnum):
 class Unfit(Record, frozen=True, kw_only=True):
     """Why a beat cannot do its work. The leader stores it under no-broker, a standby under unfit-standbys/.
 
-    `leader` is the leading beat's fencing token, or 0 for a standby. Builds before 0.4.0 know no `obstacle`
-    but the broker. `reached_by` names a standby that offers to take over.
+    `leader` is the leading beat's fencing token, or 0 for a standby.
+    `reached_by` names a standby that offers to take over.
     """
 
     leader: int
@@ -344,7 +344,7 @@ class Deploy(Record, frozen=True, kw_only=True):
     same version. After an operator's roll-back, versions up to `over` cannot become active.
 
     `restored` is the deploy of a backup, if this one has replaced it only because it admitted none of the
-    running beats. Builds up to 1.2.0 ignore it.
+    running beats.
     """
 
     version: int = 0
@@ -398,8 +398,8 @@ class Identity(Record, frozen=True, kw_only=True):
 class Control(Record, frozen=True, kw_only=True):
     """An operator's pause of a job, stored under controls/<job>. No deploy changes it.
 
-    `until` is when the pause ends, or when it ended if the job was resumed. Builds before 0.5.0 do not store
-    `since`. `previous_until` is when the pause before this one ended. Builds before 0.8.0 drop it.
+    `until` is when the pause ends, or when it ended if the job was resumed. `previous_until` is when the
+    pause before this one ended. It and `since` are None if they are not known.
     """
 
     paused: bool = False
@@ -412,7 +412,6 @@ class Control(Record, frozen=True, kw_only=True):
     @property
     def skip_reason(self) -> str:
         """The reason in the verdict of a run that this pause skips."""
-        # Builds before 0.5.0 recognise a pause by the first words of this text, so do not change them.
         return f"the job was paused by {self.by}: {self.why}"
 
     def pauses(self, now: datetime) -> bool:
@@ -442,12 +441,12 @@ class Cursor(Record, frozen=True, kw_only=True):
     nonce: str
     cluster: str = ""
     not_due_at: datetime | None = None
-    # See `Polled.denied`. Builds before 0.8.0 drop it.
+    # See `Polled.denied`.
     denied: tuple[datetime, datetime] | None = None
-    # A beat without jobguard sent the runs up to this time, so they have no verdicts. Older builds drop it.
+    # A beat without jobguard sent the runs up to this time, so they have no verdicts.
     sent_by_other: datetime | None = None
     # The crontab's zone was changed, and its local times up to this moment have had their runs in the former
-    # zone. Builds before 0.7.0 drop it, and start those runs again.
+    # zone.
     had_until: datetime | None = None
 
 

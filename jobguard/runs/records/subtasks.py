@@ -7,8 +7,8 @@ mails fail, the job gets a `Failing` record until that is put right.
 A subtask that stays silent for too long is *given up*. It is *lost* if no worker can have done it unseen, and
 *unreported* otherwise. A run's account is *settled* when the run has ended, and it waits for no subtask.
 
-A worker of 0.3.0 that changes one of these records drops the fields that it does not know. So the default of
-each later field must mean "unknown", and must never lead to an alarm.
+During an upgrade, a worker that changes one of these records drops the fields that it does not know. So the
+default of each new field must mean "unknown", and must never lead to an alarm.
 """
 
 from datetime import date, datetime
@@ -211,8 +211,7 @@ class Tally(Record, frozen=True, kw_only=True):
 
     The counts:
 
-    - `failed` includes the `dropped` subtasks, and `succeeded` the `skipped` ones (see `Series`). So the
-      counts still add up in a release before 0.7.0, which knows neither.
+    - `failed` includes the `dropped` subtasks, and `succeeded` the `skipped` ones (see `Series`).
     - `lost_steps` were never sent, because they follow a lost step of a chain. `sent` and `lost` include
       them.
     - `cancelled` counts, by task, the steps after a failed step. They count as failed.
@@ -370,7 +369,7 @@ class Failing(Record, frozen=True, kw_only=True):
 
     Runs with failed or lost subtasks are under failed-subtasks/<job>, and raise an alarm. Runs whose subtasks
     may have been done without a report are under unreported-subtasks/<job>. The first four fields, and `at`,
-    repeat one of the `runs` for release 0.3.0.
+    repeat one of the `runs`. If `runs` is empty, they describe the only one.
     """
 
     nominal: datetime
@@ -384,7 +383,7 @@ class Failing(Record, frozen=True, kw_only=True):
     # This is the job's last success before these runs, if it was recent.
     succeeded_at: datetime | None = None
     runs: list[Undone] = []
-    # This is the latest success that has not ended the problem. Builds before 1.1.0 drop it.
+    # This is the latest success that has not ended the problem.
     later_success_at: datetime | None = None
 
 
@@ -403,7 +402,7 @@ class SubtaskSummary(Record, frozen=True, kw_only=True):
     - `runs` counts, for each day, the runs with too many failed subtasks.
     - `retried` and `recent` are like the summary's, but for the runs' subtasks.
     - `totals` says how long runs took until their last subtask had ended.
-    - `all_skipped` is set while a lock skips all subtasks. Builds before 0.7.0 drop it.
+    - `all_skipped` is set while a lock skips all subtasks.
     """
 
     runs: dict[date, int] = {}
@@ -414,7 +413,10 @@ class SubtaskSummary(Record, frozen=True, kw_only=True):
 
 
 class Outstanding(Record, frozen=True, kw_only=True):
-    """What release 0.3.0 stores instead of open accounts, under outstanding-subtasks/<job>."""
+    """A run that waits for subtasks and has no open account yet, under outstanding-subtasks/<job>.
+
+    It is only read. The leading beat replaces it with an open account.
+    """
 
     nominal: datetime
     tally: Tally

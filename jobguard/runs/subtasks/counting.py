@@ -364,7 +364,7 @@ class Counts(NamedTuple):
 
 
 def by_task(tally: Tally) -> dict[str, Counts]:
-    """Return the counts of each task. Subtasks that only workers of 0.3.0 have reported have the task ""."""
+    """Return the counts of each task. Subtasks whose task was not reported have the task ""."""
     rows: dict[str, list[Counts]] = defaultdict(list)
     for series in tally.senders.values():
         failed = unpacked(series.failed).bit_count()

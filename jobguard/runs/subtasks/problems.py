@@ -8,7 +8,7 @@ is stored as a `Failing` record. Any of these ends it:
 - `send_mail` succeeds in Tuesday's run, and that run has no problem itself.
 - An operator closes the problem.
 
-Workers of 0.3.0 do not name a subtask's task, so their subtasks count under the task "", which matches any.
+Subtasks whose task was not reported count under the task "", which matches any.
 
 Invariant: only a success of a matching task cures a failure. So a run that sends nothing cures nothing.
 """
@@ -131,7 +131,7 @@ def _described(
 
 
 def runs_of(failing: Failing) -> list[Undone]:
-    """Return the runs of a record. Release 0.3.0 stores only the latest one, and not its tasks."""
+    """Return the runs of a record. One without `runs` describes only the latest, and not its tasks."""
     sent = failing.sent
     count = failing.failed
     only = Undone(

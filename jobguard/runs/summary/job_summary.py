@@ -98,7 +98,7 @@ class JobSummary(Record, frozen=True, kw_only=True):
     - `bad_since` is when the first of them ended, or when it was due if it was late.
     - `skipped` counts the runs that were skipped since a started run last ended.
     - `took` has the seconds that the latest successful runs took, the oldest first.
-    - `longest` has the longest duration of each recent day. A beat before 0.5.0 drops it.
+    - `longest` has the longest duration of each recent day.
     - `retried` has the seconds that the runs in `took` spent retrying. It is empty if none retried.
     - `today` is the day of the latest verdict, and `pace` covers the days before it.
     - `ended` counts all the job's runs by their verdict.
@@ -118,11 +118,11 @@ class JobSummary(Record, frozen=True, kw_only=True):
     ended: dict[str, int] = {}
     pace: Pace | None = None
     recent: Recent | None = None
-    # A beat before 0.6.0 drops `hours` and `unneeded_at`.
+    # If this is None, `unneeded_at` is not known either.
     hours: Hours | None = None
     # When a run was last skipped because the task's option `once` was met already.
     unneeded_at: datetime | None = None
-    # This is the latest planned time of an ended run that no operator started. A beat before 0.8.0 drops it.
+    # This is the latest planned time of an ended run that no operator started.
     present: datetime | None = None
 
 
@@ -182,7 +182,7 @@ class Summarised(Record, frozen=True, kw_only=True):
     def until(self, written_at: int) -> int:
         """Return `revision`, but at most `written_at`, the revision at which this record was written.
 
-        An import by release 0.3.0 keeps the former store's revision, which may lie far ahead.
+        An imported record may have the former store's revision, which may lie far ahead.
         """
         return min(self.revision, written_at)
 
@@ -230,7 +230,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
 
 
 def _recent(summary: JobSummary) -> Recent | None:
-    """Return the job's recent record. A build before 0.5.0 keeps none, so its last bad run begins one."""
+    """Return the job's recent record. If the summary has none, its last bad run begins one."""
     if summary.recent is None and summary.last and not summary.last.is_fine:
         return after_verdict(None, summary.last)
     return summary.recent

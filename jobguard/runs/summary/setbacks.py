@@ -9,7 +9,7 @@ undone. So a job's `Recent` record has two parts:
   one that fails now and then.
 
 A job's summary has this record for its verdicts, and `SubtaskSummary` has another one for its subtasks.
-A build before 0.5.0 drops either when it writes. Then the next failure is a first one, and raises an alarm.
+If either is missing, the next failure is a first one, and raises an alarm.
 """
 
 import re

@@ -4,8 +4,8 @@ The founders' ids are hashes of what all their flags have in common: the peer UR
 that joins later gets its id from `member add`. All ids are below 2^63, so that signed 64-bit integers hold
 them.
 
-A new cluster's id is random (see `cluster.joining`). Older builds used the hash of its founders' ids, and
-their clusters keep that id.
+A new cluster's id is random (see `cluster.joining`). An existing cluster's may be the hash of its
+founders' ids.
 
 Invariant: an identity never changes after a node's first start has stored it.
 """

@@ -128,8 +128,7 @@ class Roster:
     If the sender is an empty founder, `cluster_id` is 0 and the list is empty. It `has_seen_a_cluster` if a
     cluster has refused it. `configuration` is the list as `raft.configuration` encodes it. `index` is the
     sender's last applied entry. If two lists differ, the one with the higher index is right. `founders` is a
-    hash of the founders' ids. Older builds do not send it, and use it as the cluster's id. `nonce` is the
-    one in the sender's Hello.
+    hash of the founders' ids. `nonce` is the one in the sender's Hello.
     """
 
     cluster_id: int

@@ -210,7 +210,7 @@ class LowerAlarm(_Logged, frozen=True, tag=10):
 
 
 class _AuthLogged(_Logged, frozen=True):
-    # The first builds have no users and roles, and read only level 1.
+    # Level 1 has no users and roles.
     level: ClassVar[int] = 2
 
 

@@ -264,8 +264,7 @@ class Journal:
         self._closed = True
 
     async def close(self) -> None:
-        # Write all rows that wait, so that the next start has less to replay. If a command is being written
-        # in parts, write all parts, because an older jobguard would take a half-written command for damage.
+        # Write all rows that wait, and the rest of a command in parts, so that the next start replays less.
         for rows in (self._rest, self._rows):
             if rows and not self._closed:
                 self._put(rows, NOTHING)

@@ -61,8 +61,7 @@ class Configuration:
             for member in self.members
         ]
         held: dict[str, object] = {"members": members, "removed": self.removed}
-        # The first builds do not know this key. They encode a snapshot's configuration again, and refuse the
-        # snapshot if the bytes differ. So the key is left out where it is not needed.
+        # A missing key means the first level.
         if self.level > FIRST_LEVEL:
             held["level"] = self.level
         return json.dumps(held, separators=(",", ":")).encode()

@@ -42,8 +42,8 @@ class MissingWal:
 
 def was_running(tx: Connection, row: meta.Meta) -> bool:
     """Whether the node's last start has not ended with a clean stop."""
-    # A new or restored file has counted no start. A number below the count proves nothing: an older build,
-    # which does not store the number, has run since.
+    # A new or restored file has counted no start. A number below the count proves nothing: the last start
+    # has not stored its number.
     return row.boot > 0 and tx.exec_driver_sql("PRAGMA user_version").scalar() == row.boot
 
 

@@ -111,7 +111,7 @@ class _Accounts:
         # A newer version of jobguard has written the record.
         except msgspec.DecodeError:
             return
-        # A beat of an older version has trimmed the run, and left its account.
+        # The run's records were trimmed, and only its account is left.
         if not seen.is_known:
             store.send(only_if([store.fence.holds()], delete_op(keys.open_account(run))))
             return
@@ -130,10 +130,9 @@ class _Accounts:
         return Origin(ns=self.store.keys.namespace, job=run.job, nominal=run.stamp, **policies)
 
     def _follow_problems(self, now: datetime) -> None:
-        """Delete the subtask problems of removed jobs, and update the runs on which 0.3.0 has reported.
+        """Delete the subtask problems of removed jobs, and update the runs that have no open account.
 
-        Workers of that release write an `Outstanding` record instead of an open account. They also never
-        clear a problem that is over, so the beat does both for them.
+        Such a run may have an `Outstanding` record instead, or a tally that ends its job's problem.
         """
         store = self.store
         keys = self.store.keys

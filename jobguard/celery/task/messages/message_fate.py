@@ -211,8 +211,8 @@ def _first_row(event: NotRun | Death, message: MessageFacts) -> Fate:
         # Perhaps only this worker is cut off from the store. A beat would wait half a minute or longer.
         case NotRun.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
             return _hand_on(message, irreplaceable=unknown_to_beats or message.is_redelivery)
-        # Beats would not replace a redelivery whose run has ended without a result, or that is the retry of a
-        # worker of an older version. So the worker resends these, too.
+        # Beats would not replace a redelivery whose run has ended without a result, or that is a retry whose
+        # header lacks `own_call`. So the worker resends these, too.
         case NotRun.CANNOT_CLAIM if unknown_to_beats or message.is_redelivery:
             return Fate(MessageAction.RESEND, Callers.WAIT, message.copy, LATER_S)
         # A message that was sent without the store is not resent here. It would reach its soft time limit

@@ -43,7 +43,7 @@ def decode_result(encoded: str | None) -> Any:
 
 
 def for_verdict(encoded: str | None, key: str) -> dict[str, Any]:
-    """Return the fields of `Done` that keep a result. It is not encrypted if an older beat sent no `key`."""
+    """Return the fields of `Done` that keep a result. It is not encrypted if the message has no `key`."""
     if encoded is None or not key:
         return {"result": encoded}
     tag = _tag(key, encoded.encode())

@@ -35,7 +35,7 @@ def free_claim(
     if state.open and claim and claim.record.child == report.incarnation:
         done = _end_attempt(shared, state.open.record, claim, report, ending, reason)
     elif state.open and standing in (Standing.OPEN, Standing.EARLY):
-        # If a worker of an older version has sent this retry, only the record says `own_call`.
+        # A retry's header may lack the `own_call` that the record has.
         if state.open.record.own_call:
             return Death.BEFORE_BODY, delivery.with_header(own_call=True)
         # If it had a body, that ran without the store, and a beat sends the run again.

@@ -105,7 +105,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     paused_by: str = ""
     paused_why: str = ""
     paused_until: datetime | None = None
-    # This is null if a release before 0.5.0 paused the job.
+    # This is null if the pause's start was not stored.
     paused_since: datetime | None = None
     # The job raises no alarm before this time, which is null if it is not silenced now.
     silenced_until: datetime | None = None

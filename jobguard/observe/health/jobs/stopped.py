@@ -46,7 +46,7 @@ def stopped(facts: JobFacts, now: datetime) -> Stopped | None:
         return None
     if facts.control.pauses(now) or facts.hold.excuses(now):
         return None
-    # Older builds do not record when a run was not needed, but only that the latest skip was no problem.
+    # A summary without `hours` does not say when a run was not needed, only that its last skip was harmless.
     if summary.hours is None and summary.skipped and not summary.blocked:
         return None
     locked_since = _locked_out_since(facts, definition, now)
