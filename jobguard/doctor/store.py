@@ -7,7 +7,7 @@ No check changes anything, and a failed check does not stop the others.
 import math
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from importlib.metadata import version
@@ -63,6 +63,9 @@ _CHANGES_MAX = 10_000
 _FIXED = {(3, 4): 42, (3, 5): 32, (3, 6): 12}
 """The first patch of each series without known faults in leases and revisions, by etcd's changelog."""
 
+_OLDEST_BESIDE = (1, 3)
+"""The oldest release whose processes can run beside this one."""
+
 NO_BEAT_NEEDED = passed("beats", "no beat leads, and none is needed: hosts start all jobs themselves")
 NO_JOBS = passed("beats", "no beat leads, and none is needed: this namespace has no scheduled jobs")
 
@@ -113,6 +116,7 @@ def check_store(client: Client) -> Iterator[Finding]:
 
 def _check_contents(client: Client) -> Iterator[Finding]:
     yield from run_check("jobs", lambda: _check_problems(client))
+    yield from run_check("versions", lambda: _check_workers_versions(client))
     yield from run_check("webhook", lambda: _check_webhook(client))
     yield from run_check("notify", lambda: _check_notify(client))
     yield from run_check("dst", lambda: _check_clock_changes(client))
@@ -206,7 +210,7 @@ def _open_ports(client: Client, members: Sequence[observe.Member]) -> tuple[set[
     """Return the URLs that let strangers in as clients, and those that let them in as peers."""
     clients = {url for member in members for url in member.open_urls or ()}
     peers = {url for member in members for url in member.open_peer_urls or ()}
-    # An etcd or an older build reports neither, so it is judged by the URLs that it announces.
+    # An etcd reports neither, so it is judged by the URLs that it announces.
     others = [member for member in members if member.open_urls is None and member.state != "unreachable"]
     if others and _needs_a_user(client):
         return clients, peers | _plain_peer_urls(others)
@@ -236,7 +240,31 @@ def _needs_a_user(client: Client) -> bool:
     return False
 
 
+def _check_workers_versions(client: Client) -> Iterator[Finding]:
+    workers = Reader(client).records("workers", Worker)
+    if outdated := {worker.worker for worker in workers if _is_too_old(worker.version)}:
+        yield _too_old(outdated)
+
+
+def _is_too_old(release: str) -> bool:
+    """Whether a process of this jobguard `release` cannot run beside this one. It may be unknown."""
+    numbers = re.match(r"(\d+)\.(\d+)", release)
+    return numbers is not None and tuple(map(int, numbers.groups())) < _OLDEST_BESIDE
+
+
+def _too_old(processes: Collection[str]) -> Finding:
+    oldest = ".".join(map(str, _OLDEST_BESIDE))
+    return failed(
+        "versions",
+        f"jobguard on {named(processes)} is older than {oldest}, and cannot run alongside this version",
+        "stop it there, upgrade it, and start it again",
+    )
+
+
 def _check_versions(cluster: observe.Cluster) -> Finding:
+    releases = {member.name: member.build.removeprefix("jobguard ") for member in cluster.members}
+    if outdated := {name for name, release in releases.items() if _is_too_old(release)}:
+        return _too_old(outdated)
     builds = {member.build for member in cluster.members if member.build} or {f"etcd {cluster.etcd}"}
     if len(builds) > 1:
         return warned("versions", f"the store's nodes run {named(builds)}", "finish the upgrade")
