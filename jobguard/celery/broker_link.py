@@ -26,7 +26,7 @@ from jobguard.celery import compat
 from jobguard.celery.broker_nodes import nodes_of
 
 BROKER_ANSWER_S = 5.0
-IDLE_MAX_S = 100.0
+_IDLE_MAX_S = 100.0
 """A firewall may forget a connection that is idle for much longer, and tell neither end."""
 # These are the transport options that limit a wait. The client of SQS has limits by default.
 _TIMEOUTS = {"redis": ("socket_timeout", "socket_connect_timeout"), "amqp": ("read_timeout", "write_timeout")}
@@ -60,6 +60,8 @@ class BrokerLink:
     gives a task's message one more try. If it `is_patient`, it has only the app's timeouts and retry policy.
 
     If it `tests_briefly`, it replaces an idle connection that is silent for a second, whatever its timeouts.
+
+    An owner that keeps the link open calls `note_use`. The link then knows when it `may_be_forgotten`.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class BrokerLink:
         self._only_node = node
         self._url = self.nodes.urls[0]
         self._tested_at = -math.inf
+        self._used_at = -math.inf
         self._is_blocked = False
         options = connection.transport_options
         if not is_patient:
@@ -143,6 +146,21 @@ class BrokerLink:
         # Keep a blocked connection, because RabbitMQ says on it when the alarm is over.
         if not self._is_blocked:
             self.drop()
+
+    # --- idle connections ---
+
+    def note_use(self) -> None:
+        self._used_at = time.monotonic()
+
+    @property
+    def idle_s(self) -> float:
+        """The seconds since `note_use`, or infinity before its first call."""
+        return time.monotonic() - self._used_at
+
+    @property
+    def may_be_forgotten(self) -> bool:
+        """Whether a firewall may have forgotten the connection, so a test could only wait for its timeout."""
+        return self.idle_s > _IDLE_MAX_S
 
     # --- choosing a node ---
 

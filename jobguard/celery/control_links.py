@@ -21,7 +21,7 @@ from typing import Any
 from celery import Celery
 
 from jobguard.celery import compat
-from jobguard.celery.broker_link import IDLE_MAX_S, BrokerLink, has_timed_out
+from jobguard.celery.broker_link import BrokerLink, has_timed_out
 
 _IDLE_LINKS_MAX = 2
 # A leader pings the workers each minute anyway, and so needs no further request.
@@ -38,7 +38,7 @@ class ControlLink:
 
     def __init__(self, app: Celery, node: str | None = None) -> None:
         self.link = BrokerLink(app, tests_briefly=True, node=node)
-        self.used_at = self.answered_at = time.monotonic()
+        self.answered_at = time.monotonic()
         self._reply_name = str(uuid.uuid4())
 
     def broadcast(self, app: Celery, command: str, **how: Any) -> Any:
@@ -98,7 +98,7 @@ def broadcast(app: Celery, command: str, **how: Any) -> Any:
         control = idle.pop()
     except IndexError:
         control = ControlLink(app)
-    if time.monotonic() - control.used_at > IDLE_MAX_S:
+    if control.link.may_be_forgotten:
         control.link.drop()
     request = partial(control.broadcast, app, command, **how)
     was_open = control.link.connection.connected
@@ -110,7 +110,7 @@ def broadcast(app: Celery, command: str, **how: Any) -> Any:
             raise
         return request()
     finally:
-        control.used_at = time.monotonic()
+        control.link.note_use()
         if len(idle) >= _IDLE_LINKS_MAX:
             control.link.drop()
         else:
@@ -126,9 +126,9 @@ def keep_alive(app: Celery, wait_s: float) -> None:
     if not (idle := _idle_links(app).copy()):
         return
     control = idle[-1]
-    now = time.monotonic()
-    expects_workers = not control.link.connection.connected and now - control.answered_at < _RESTART_S
-    if expects_workers or now - control.used_at >= _KEEP_ALIVE_S:
+    unanswered_s = time.monotonic() - control.answered_at
+    expects_workers = not control.link.connection.connected and unanswered_s < _RESTART_S
+    if expects_workers or control.link.idle_s >= _KEEP_ALIVE_S:
         # Redis reads replies on a second connection, which only a request with a reply uses.
         broadcast(app, "ping", reply=True, timeout=wait_s)
 

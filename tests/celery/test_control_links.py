@@ -39,6 +39,7 @@ def app(redis_url: str, distance: Distance, monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> VirtualTime:
     monkeypatch.setattr(control_links, "time", clock := VirtualTime())
+    monkeypatch.setattr(broker_link, "time", clock)
     return clock
 
 
@@ -187,7 +188,8 @@ def test_a_beat_that_has_had_no_workers_for_long_pings_only_once_a_minute_again(
     (control,) = control_links._idle_links(app)
     control.link.drop()
     clock.sleep(HOUR_S)
-    control.used_at = clock.monotonic() - 10
+    control.link.note_use()
+    clock.sleep(10)
     control_links.keep_alive(app, 1.0)
     assert requests == []
     clock.sleep(60)

@@ -11,7 +11,6 @@ for long, or if the other link has needed a new connection.
 Invariant: once a run has used up its patience, its remaining messages fail at once.
 """
 
-import math
 import time
 from collections.abc import Callable
 from functools import cached_property, partial
@@ -21,7 +20,7 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 
 from jobguard.celery import compat
-from jobguard.celery.broker_link import IDLE_MAX_S, BrokerBlocked, BrokerLink, retry_pauses
+from jobguard.celery.broker_link import BrokerBlocked, BrokerLink, retry_pauses
 from jobguard.runs.records.header import HEADER
 
 PATIENCE_S = 27.0
@@ -43,8 +42,7 @@ class Producers:
         self.link = BrokerLink(app)
         self._app = app
         self._show_progress = show_progress
-        # These say when the patient link last worked, and how many connections `link` had made by then.
-        self._used_at = -math.inf
+        # This is how many connections `link` had made when the patient link last worked.
         self._connections_made = 0
         self._patience_s = PATIENCE_S
         self.gave_up_with: Exception | None = None
@@ -64,7 +62,7 @@ class Producers:
         """Call this just after `link` was opened. So frequent jobs keep the patient link alive, too."""
         self._patience_s = PATIENCE_S
         self.gave_up_with = None
-        is_due = time.monotonic() - self._used_at > _KEEP_ALIVE_S
+        is_due = self._patient_link.idle_s > _KEEP_ALIVE_S
         if is_due and not self._is_stale() and self._test_patient_link():
             self._note_use()
 
@@ -74,11 +72,11 @@ class Producers:
         return works
 
     def _is_stale(self) -> bool:
-        is_forgotten = time.monotonic() - self._used_at > IDLE_MAX_S
-        return is_forgotten or self.link.connections_made != self._connections_made
+        has_other_reconnected = self.link.connections_made != self._connections_made
+        return self._patient_link.may_be_forgotten or has_other_reconnected
 
     def _note_use(self) -> None:
-        self._used_at = time.monotonic()
+        self._patient_link.note_use()
         self._connections_made = self.link.connections_made
 
     def _publish(self, publish: Callable[..., Any], body: Any, *args: Any, **how: Any) -> Any:
@@ -130,7 +128,7 @@ class Producers:
             self._show_progress()
             try:
                 # The other link finds out sooner that a node is silent.
-                if time.monotonic() - self._used_at > _IDLE_S:
+                if link.idle_s > _IDLE_S:
                     self.link.open()
                 if self._is_stale():
                     link.distrust()

@@ -14,6 +14,7 @@ import pytest
 import redis
 from celery import Celery
 
+from jobguard.celery import broker_link
 from jobguard.celery.beat.report.further_messages import FurtherMessages
 from jobguard.celery.beat.send import producers
 from jobguard.celery.beat.send.producers import PATIENCE_S, Producers
@@ -55,6 +56,7 @@ class Broker:
 def broker(monkeypatch: pytest.MonkeyPatch) -> Broker:
     broker = Broker(VirtualTime())
     monkeypatch.setattr(producers, "time", broker.clock)
+    monkeypatch.setattr(broker_link, "time", broker.clock)
     monkeypatch.setattr(redis.Redis, "lpush", lambda client, _queue, message: broker.push(client, message))
     return broker
 
