@@ -8,13 +8,15 @@ from datetime import timedelta
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import celery.beat
 import pytest
 import redis
 from celery import Celery
+from kombu.messaging import Producer
 
-from jobguard.celery import broker_link
+from jobguard.celery import broker_link, compat
 from jobguard.celery.beat.report.further_messages import FurtherMessages
 from jobguard.celery.beat.send import producers
 from jobguard.celery.beat.send.producers import PATIENCE_S, Producers
@@ -97,8 +99,8 @@ def send(request: pytest.FixtureRequest, app: Celery, stage: Stage) -> Send:
         else:
             message = RunToSend(run, job(), header(stage.keys.namespace, run.occurrence, 1, "skip"), "")
             has_left = _send(source, kept_producers, report, message).has_left
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(stage.client, "store_time", lambda: stage.now)
+        with pytest.MonkeyPatch.context() as patching:
+            patching.setattr(stage.client, "store_time", lambda: stage.now)
             report.store(stage.client)
         return has_left
 
@@ -210,6 +212,34 @@ def test_a_run_waits_for_a_silent_broker_only_once(app: Celery, send: Send, brok
     broker.failures = {}
     assert send(2)
     assert broker.queued == ["north", *TENANTS]
+
+
+def test_a_message_whose_first_try_uses_up_the_patience_gets_one_retry(send: Send, broker: Broker) -> None:
+    broker.failures = {"south": 1}
+    broker.stalls = True
+    assert send(1)
+    assert broker.queued == TENANTS
+
+
+@pytest.mark.parametrize(("stalls", "queued"), [(False, ["north", "west"]), (True, ["north"])])
+def test_without_retries_a_failed_message_stops_the_next_only_if_it_has_used_up_the_patience(
+    app: Celery, send: Send, broker: Broker, stalls: bool, queued: list[str]
+) -> None:
+    app.conf.task_publish_retry = False
+    broker.failures = {"south": 1}
+    broker.stalls = stalls
+    assert send(1)
+    assert broker.queued == queued
+
+
+@pytest.mark.parametrize(("chosen_s", "used_s"), [(None, PATIENCE_S), (5.0, PATIENCE_S), (60.0, 60.0)])
+def test_a_message_without_a_claim_waits_for_its_confirmation_at_least_as_long_as_the_patience(
+    app: Celery, chosen_s: float | None, used_s: float
+) -> None:
+    option = compat.confirm_option()
+    with patch.object(Producer, "publish") as published:
+        Producers(app).make().publish("body", headers={"task": "beats.work"}, **{option: chosen_s})
+    assert published.call_args.kwargs[option] == used_s
 
 
 def test_the_beat_shows_progress_between_its_waits_for_the_broker(app: Celery, broker: Broker) -> None:
