@@ -20,7 +20,6 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat import role
-from jobguard.celery.beat.broker_watch import BROKER_TEST_S, BrokerWatch
 from jobguard.celery.beat.election import BeatElection, beat_name
 from jobguard.celery.beat.full_store import log_failure
 from jobguard.celery.beat.handover import Handover
@@ -34,20 +33,15 @@ from jobguard.celery.beat.leader_store import (
 from jobguard.celery.beat.namespace import NamespaceOwner, Registration, SharedNamespace
 from jobguard.celery.beat.recover.cut_off_workers import CutOffWorkers
 from jobguard.celery.beat.recover.lost_messages import LostMessages
-from jobguard.celery.beat.recover.promises import Promises
-from jobguard.celery.beat.report.leftovers import Leftovers
 from jobguard.celery.beat.report.role_log import RoleLog
 from jobguard.celery.beat.role import BeatAction, Condition, Role
 from jobguard.celery.beat.roll_call import RollCall
 from jobguard.celery.beat.schedule.job_source import JobSource
-from jobguard.celery.beat.schedule.redbeat_runs import RedbeatRuns
 from jobguard.celery.beat.send.publisher import Publisher, stored_error
-from jobguard.celery.beat.send.scout import SCOUT_S, Scout
 from jobguard.celery.beat.send.sending import RunToSend, SendResult
-from jobguard.celery.beat.services import BeatStatus, services, watchdog
+from jobguard.celery.beat.services import BeatStatus, Services
 from jobguard.celery.beat.store_contact import WORKERS_REPORT_S, StoreContact
 from jobguard.celery.beat.term import Lasting, Term
-from jobguard.celery.scheduler_tables import has_redbeat
 from jobguard.client import Client
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable, WrongCluster
 from jobguard.etcd.probe import probe_store, try_to_write
@@ -57,9 +51,7 @@ from jobguard.runs.records.schedule import CODE, Deploy
 from jobguard.runs.recovery import PACE
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
-from jobguard.system.beat_pulse import Pulse
 from jobguard.system.clock import boottime
-from jobguard.system.threads import BackgroundWork
 
 logger = get_logger("jobguard.beat")
 
@@ -107,44 +99,22 @@ class Loop:
         self._tick_error = ""
         self._worked_at = 0.0
         self._ticks_led = 0
-        # These work alongside the loop.
-        self._pulse = Pulse(settings.namespace, client.urls)
         self._log = RoleLog()
-        self._promises = Promises(
-            app, settings.session_ttl, self._store_answers, lambda: self._election.campaigning_since
+        self._services = Services(
+            app,
+            settings,
+            client,
+            status=lambda: self.status,
+            election=self._election,
+            store_answers=self._store_answers,
+            further_messages=publisher.further_messages,
+            plans_from_code=source.name == CODE,
         )
-        self._leftovers = Leftovers(app, client, lambda: self.status.store)
-        self._broker = BrokerWatch(app, lambda: self.status.store is not None)
-        self._services = [
-            watchdog(self._election, lambda: self.status),
-            BackgroundWork("promises").every(1.0, self._promises.renew, first_s=0.0),
-            BackgroundWork("keep-alive").every(10.0, self._promises.stay_ready, first_s=0.0),
-            BackgroundWork("messages").every(
-                1.0, partial(publisher.further_messages.store, Client.from_settings(settings))
-            ),
-            BackgroundWork("broker").every(BROKER_TEST_S, self._broker.test),
-            *services(app, settings, lambda: self.status),
-        ]
-        if (scout := Scout(app)).is_needed():
-            self._services.append(BackgroundWork("scout").every(SCOUT_S, scout.look, first_s=0.0))
-        self._redbeat: RedbeatRuns | None = None
-        if source.name == CODE and self._leftovers.are_possible():
-            # One thread does both, so that they need only one connection to redbeat's Redis.
-            tables = BackgroundWork("leftovers").every(1.0, self._leftovers.look)
-            if has_redbeat():
-                self._redbeat = RedbeatRuns(app, lambda: self.status.store)
-                tables.every(1.0, self._redbeat.write)
-            self._services.append(tables)
-        self._has_started = False
 
     def close(self) -> None:
         """Resign, and stop the services. A signal handler may call this."""
         self._election.close()
-        for service in self._services:
-            service.close()
-        self._pulse.close()
-        if self._redbeat:
-            self._redbeat.close()
+        self._services.close()
 
     def tick(self) -> float:
         """Do what is due, and return the seconds until the next tick. Never raises."""
@@ -200,17 +170,14 @@ class Loop:
         self.status = BeatStatus(
             decided, term.store if term else None, job_count, self._ticks_led, clash, entries, other_code
         )
-        if not self._has_started:
-            self._has_started = True
-            for service in self._services:
-                service.start()
+        self._services.start_once()
         self.show_progress()
         self._log.note(decided)
 
     def show_progress(self) -> None:
         """Tell the watchdog and `jobguard health` that the loop does not hang."""
         self.status = status = replace(self.status, at=time.monotonic())
-        self._pulse.tick(status.role.state, status.role.why, self._election.known_cluster_id)
+        self._services.pulse.tick(status.role.state, status.role.why, self._election.known_cluster_id)
 
     # --- carrying out its role ---
 
@@ -232,7 +199,7 @@ class Loop:
         if self.term is None:
             return False
         # A deploy may stop the broker in its hold.
-        is_down = self._broker.is_down and not self.term.definitions.hold.excuses(datetime.now(UTC))
+        is_down = self._services.broker.is_down and not self.term.definitions.hold.excuses(datetime.now(UTC))
         return is_down or self.term.dispatcher.waits_for_broker()
 
     def _lead(self, fence: Fence, *, is_healthy: bool) -> float:
@@ -242,7 +209,7 @@ class Loop:
             return _FOLLOW_S
         try:
             pause = term.step(
-                self._leftovers.found,
+                self._services.leftovers.found,
                 after_outage=self._contact.was_just_down(),
                 just_joined=time.monotonic() < self._election.campaigning_since + WORKERS_REPORT_S,
             )
@@ -263,8 +230,8 @@ class Loop:
 
     def _send(self, publisher: Publisher, message: RunToSend) -> SendResult:
         result = self.source.send(publisher, message)
-        if self._redbeat and result.has_left:
-            self._redbeat.note_sent(message.record)
+        if self._services.redbeat and result.has_left:
+            self._services.redbeat.note_sent(message.record)
         return result
 
     def _wait(self) -> float:
@@ -309,7 +276,8 @@ class Loop:
             elected=datetime.now(UTC),
             made_way=self._made_way,
         )
-        self.term = Term(self._lasting, registration, CutOffWorkers(self._app, store, self._promises.quiet_s))
+        cut_off_workers = CutOffWorkers(self._app, store, self._services.promises.quiet_s)
+        self.term = Term(self._lasting, registration, cut_off_workers)
         return self.term
 
     def _stop_leading(self) -> None:

@@ -5,32 +5,40 @@ however long it waits.
 """
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from typing import Protocol
 
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.alarms.sender import BEAT, senders
+from jobguard.alarms.sender import BEAT, Sender, senders
+from jobguard.celery.beat.broker_watch import BROKER_TEST_S, BrokerWatch
 from jobguard.celery.beat.election import BeatElection
 from jobguard.celery.beat.leader_store import LeadershipEnded, LeaderStore
 from jobguard.celery.beat.recover.callers import CALLERS_S, CallerNotifier
+from jobguard.celery.beat.recover.promises import Promises
 from jobguard.celery.beat.recover.subtask_watch import SubtaskWatch
 from jobguard.celery.beat.report import heartbeat, overdue_log
 from jobguard.celery.beat.report.clash import ClashReport, LeasedRecord
+from jobguard.celery.beat.report.further_messages import FurtherMessages
+from jobguard.celery.beat.report.leftovers import Leftovers
 from jobguard.celery.beat.report.own_entries import OwnEntriesReport
 from jobguard.celery.beat.role import BeatAction, Role
 from jobguard.celery.beat.schedule.definitions import OtherCode
 from jobguard.celery.beat.schedule.job import ScheduledJob
+from jobguard.celery.beat.schedule.redbeat_runs import RedbeatRuns
+from jobguard.celery.beat.send.scout import SCOUT_S, Scout
+from jobguard.celery.scheduler_tables import has_redbeat
 from jobguard.client import Client
 from jobguard.history.budget import Budget
 from jobguard.history.trim import HistoryLimits, Trimmer
 from jobguard.settings import Settings
-from jobguard.system.beat_pulse import STALLED_S
-from jobguard.system.threads import BackgroundWork
+from jobguard.system.beat_pulse import STALLED_S, Pulse
+from jobguard.system.threads import BackgroundWork, Work
 
 logger = get_logger("jobguard.beat")
 
@@ -62,56 +70,135 @@ class BeatService(Protocol):
     def close(self) -> None: ...
 
 
-def services(app: Celery, settings: Settings, status: Callable[[], BeatStatus]) -> list[BeatService]:
-    """Return the services of a beat. Work has a thread of its own if it waits for more than the store."""
-    # The services have their own client, because they may read thousands of keys and would hold up the loop.
-    client = Client.from_settings(settings)
-    budget = Budget()
-    trimmer = Trimmer(client, HistoryLimits.of(settings))
-    log = overdue_log.OverdueLog(client)
-    callers = CallerNotifier(app)
-    subtasks = SubtaskWatch(app, all_guarded=settings.all_workers_guarded)
-    ttl = 3 * overdue_log.OVERDUE_CHECK_S
-    own_entries = OwnEntriesReport(LeasedRecord(client, "own-entries", ttl), settings.schedule_version)
+@dataclass(frozen=True, slots=True)
+class _AtClose:
+    """A service that has no thread to start, and only something to do when the beat stops."""
 
-    def as_leader(work: Callable[[LeaderStore], float | None]) -> Callable[[], float | None]:
+    close: Callable[[], None]
+
+    def start(self) -> None:
+        """Start nothing."""
+
+
+class Services:
+    """All services of a beat. They start in the order of one list, and stop in that same order.
+
+    Work has a thread of its own if it waits for more than the store. The loop uses the public attributes.
+    `redbeat` is None unless redbeat's entries have to be kept current.
+    """
+
+    def __init__(
+        self,
+        app: Celery,
+        settings: Settings,
+        loop_client: Client,
+        *,
+        status: Callable[[], BeatStatus],
+        election: BeatElection,
+        store_answers: Callable[[float], bool],
+        further_messages: FurtherMessages,
+        plans_from_code: bool,
+    ) -> None:
+        self._status = status
+        self._has_started = False
+        self.pulse = Pulse(settings.namespace, loop_client.urls)
+        self.promises = Promises(app, settings.session_ttl, store_answers, lambda: election.campaigning_since)
+        self.broker = BrokerWatch(app, lambda: status().store is not None)
+        self.leftovers = Leftovers(app, loop_client, lambda: status().store)
+        has_leftovers = plans_from_code and self.leftovers.are_possible()
+        self.redbeat = RedbeatRuns(app, lambda: status().store) if has_leftovers and has_redbeat() else None
+
+        # This client is not the loop's, because a service may read thousands of keys and would hold it up.
+        client = Client.from_settings(settings)
+        report_unsent = partial(further_messages.store, Client.from_settings(settings))
+        callers = CallerNotifier(app)
+        subtasks = SubtaskWatch(app, all_guarded=settings.all_workers_guarded)
+        alarms = senders(settings, BEAT, may_send=lambda: status().role.state != "stands back")
+        services: list[BeatService | None] = [
+            watchdog(election, status),
+            BackgroundWork("promises").every(1.0, self.promises.renew, first_s=0.0),
+            BackgroundWork("keep-alive").every(10.0, self.promises.stay_ready, first_s=0.0),
+            BackgroundWork("messages").every(1.0, report_unsent),
+            BackgroundWork("broker").every(BROKER_TEST_S, self.broker.test),
+            self._store_work(settings, client, alarms),
+            BackgroundWork("callers").every(CALLERS_S, self._as_leader(callers.round)),
+            BackgroundWork("subtasks").every(1.0, self._as_leader(subtasks.round)),
+            *alarms,
+            self._heartbeat(settings, client),
+            _scout(app),
+            self._leftover_work() if has_leftovers else None,
+            _AtClose(self.pulse.close),
+            _AtClose(self.redbeat.close) if self.redbeat else None,
+        ]
+        self._all = [service for service in services if service is not None]
+
+    def start_once(self) -> None:
+        if self._has_started:
+            return
+        self._has_started = True
+        for service in self._all:
+            service.start()
+
+    def close(self) -> None:
+        """Stop the services. A signal handler may call this, even twice."""
+        for service in self._all:
+            service.close()
+
+    def _as_leader(self, work: Callable[[LeaderStore], float | None]) -> Work:
         def if_leading() -> float | None:
             with suppress(LeadershipEnded):
-                return work(store) if (store := status().store) else None
+                return work(store) if (store := self._status().store) else None
             return None
 
         return if_leading
 
-    def look_around() -> None:
-        seen = status()
-        if seen.store:
-            log.look_for_other_beats()
-        elif seen.role.action is BeatAction.FOLLOW:
-            log.look_for_late_jobs()
-        if seen.other_code:
-            own_entries.look_as_leader(seen.entries, seen.other_code, datetime.now(UTC))
-        else:
-            entries = seen.entries if seen.role.action is BeatAction.FOLLOW else {}
-            own_entries.look(entries, log.lateness.jobs.schedules.revisions, datetime.now(UTC))
+    def _store_work(self, settings: Settings, client: Client, alarms: Sequence[Sender]) -> BackgroundWork:
+        """Return the thread that all work shares which waits only for the store."""
+        status = self._status
+        budget = Budget()
+        trimmer = Trimmer(client, HistoryLimits.of(settings))
+        log = overdue_log.OverdueLog(client)
+        ttl = 3 * overdue_log.OVERDUE_CHECK_S
+        own_entries = OwnEntriesReport(LeasedRecord(client, "own-entries", ttl), settings.schedule_version)
+        clash = ClashReport(
+            LeasedRecord(client, "clashes", settings.session_ttl), [sender.channel for sender in alarms]
+        )
 
-    store_work = BackgroundWork("store").every(overdue_log.OVERDUE_CHECK_S, look_around)
-    store_work.every(1.0, lambda: budget.keep(client))
-    store_work.every(1.0, as_leader(lambda store: trimmer.round(store.fence, status().job_count)))
-    alarms = senders(settings, BEAT, may_send=lambda: status().role.state != "stands back")
-    clash = ClashReport(
-        LeasedRecord(client, "clashes", settings.session_ttl), [sender.channel for sender in alarms]
-    )
-    store_work.every(1.0, lambda: clash.look(status().clash))
-    running: list[BeatService] = [
-        store_work,
-        BackgroundWork("callers").every(CALLERS_S, as_leader(callers.round)),
-        BackgroundWork("subtasks").every(1.0, as_leader(subtasks.round)),
-        *alarms,
-    ]
-    if settings.heartbeat:
-        calls = heartbeat.Heartbeat(settings.heartbeat, lambda: status().ticks_led, client)
-        running.append(BackgroundWork("heartbeat").every(heartbeat.HEARTBEAT_CHECK_S, calls.look))
-    return running
+        def look_around() -> None:
+            seen = status()
+            if seen.store:
+                log.look_for_other_beats()
+            elif seen.role.action is BeatAction.FOLLOW:
+                log.look_for_late_jobs()
+            if seen.other_code:
+                own_entries.look_as_leader(seen.entries, seen.other_code, datetime.now(UTC))
+            else:
+                entries = seen.entries if seen.role.action is BeatAction.FOLLOW else {}
+                own_entries.look(entries, log.lateness.jobs.schedules.revisions, datetime.now(UTC))
+
+        work = BackgroundWork("store").every(overdue_log.OVERDUE_CHECK_S, look_around)
+        work.every(1.0, lambda: budget.keep(client))
+        work.every(1.0, self._as_leader(lambda store: trimmer.round(store.fence, status().job_count)))
+        work.every(1.0, lambda: clash.look(status().clash))
+        return work
+
+    def _heartbeat(self, settings: Settings, client: Client) -> BackgroundWork | None:
+        if not settings.heartbeat:
+            return None
+        calls = heartbeat.Heartbeat(settings.heartbeat, lambda: self._status().ticks_led, client)
+        return BackgroundWork("heartbeat").every(heartbeat.HEARTBEAT_CHECK_S, calls.look)
+
+    def _leftover_work(self) -> BackgroundWork:
+        # One thread does both, so that they need only one connection to redbeat's Redis.
+        work = BackgroundWork("leftovers").every(1.0, self.leftovers.look)
+        if self.redbeat:
+            work.every(1.0, self.redbeat.write)
+        return work
+
+
+def _scout(app: Celery) -> BackgroundWork | None:
+    scout = Scout(app)
+    return BackgroundWork("scout").every(SCOUT_S, scout.look, first_s=0.0) if scout.is_needed() else None
 
 
 def watchdog(election: BeatElection, status: Callable[[], BeatStatus]) -> BackgroundWork:

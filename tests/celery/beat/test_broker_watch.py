@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -81,7 +82,8 @@ def test_the_leader_suspects_a_dead_broker_except_in_a_hold(
     loop.term.dispatcher.waits_for_broker.return_value = False
     loop.status = BeatStatus(LEADS, Mock())
     loop._handover = Mock()
-    (thread,) = (service for service in loop._services if getattr(service, "_name", "") == "jobguard-broker")
+    services: list[Any] = loop._services._all
+    (thread,) = (service for service in services if getattr(service, "_name", "") == "jobguard-broker")
     ((_, test),) = thread._added
     test()
     clock.sleep(QUIET_OUTAGE_S)

@@ -97,7 +97,7 @@ def tick_until(beat: Scheduler, condition: Callable[[], Any], what: str) -> Any:
 def test_a_leader_reports_a_dead_broker_although_no_run_is_due(
     stage: Stage, make_beat: MakeBeat, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jobguard.celery.beat.loop.BROKER_TEST_S", 0.1)
+    monkeypatch.setattr("jobguard.celery.beat.services.BROKER_TEST_S", 0.1)
     monkeypatch.setattr("jobguard.celery.beat.broker_watch.QUIET_OUTAGE_S", 0.0)
     monkeypatch.setattr("jobguard.celery.beat.handover._LEADER_S", 0.1)
     beat = make_beat(f"redis://{REFUSING}/0")

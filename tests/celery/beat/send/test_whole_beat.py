@@ -34,7 +34,7 @@ def test_a_beat_moves_to_the_node_of_the_workers(
     app: Celery, redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(broker_nodes, "_known", {})
-    monkeypatch.setattr("jobguard.celery.beat.loop.SCOUT_S", 0.1)
+    monkeypatch.setattr("jobguard.celery.beat.services.SCOUT_S", 0.1)
     with distant(redis_url, 0.0) as spare:
 
         def reply_on_the_spare(command: str, connection: Any, **_: object) -> list[dict[str, Any]]:
