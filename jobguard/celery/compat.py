@@ -216,15 +216,18 @@ def exit_before_next_task() -> None:
     tasks._rlock, tasks._reader.recv_bytes = nullcontext(), partial(sys.exit, pool.EX_RECYCLE)
 
 
-def give_up_answers(app: Any) -> None:
-    """Let a worker drop an answer to remote control if the broker has gone since the question.
+def wrap_replies(app: Any, wrapper: Callable[[Callable[..., None], str], None]) -> None:
+    """Let `wrapper` send a worker's replies to remote control.
 
-    Kombu would try forever, in the event loop, so the worker would not even stop. Beats ask so often that an
-    outage of the broker meets that moment, and they wait only a second for the answer.
+    It gets a function that sends the reply and takes a producer's options, and the reply's routing key.
     """
     mailbox = app.control.mailbox
-    briefly = {"max_retries": 2, "interval_start": 0, "interval_step": 0.2}
-    mailbox._publish_reply = partial(mailbox._publish_reply, retry_policy=briefly)
+    publish = mailbox._publish_reply
+
+    def publish_wrapped(reply: object, exchange: str, routing_key: str, *args: Any, **how: Any) -> None:
+        wrapper(partial(publish, reply, exchange, routing_key, *args, **how), routing_key)
+
+    mailbox._publish_reply = publish_wrapped
 
 
 def own_control(app: Any, reply_name: str, collect: Callable[..., Any]) -> Any:

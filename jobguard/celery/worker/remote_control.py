@@ -15,14 +15,19 @@ from weakref import WeakValueDictionary
 
 import msgspec
 from celery import Celery
+from celery.utils.log import get_logger
 from celery.worker import state as worker_state
 from celery.worker.control import inspect_command
+from kombu.exceptions import OperationalError
 
 from jobguard.celery import compat
 from jobguard.celery.ask_workers import GUARDED, REPORTS, priority_number
 from jobguard.celery.compat import Request
+from jobguard.celery.control_links import is_own_reply_name
 from jobguard.runs.records.schedule import Identity
 from jobguard.system.struct_types import build_decoders
+
+logger = get_logger(__name__)
 
 RECEIVED = "jobguard_received"
 
@@ -114,6 +119,42 @@ def _is_listed(request: Request) -> bool:
     # meanwhile.
     lists = scheduled, worker_state.reserved_requests, worker_state.active_requests
     return any(request in requests for requests in lists)
+
+
+# --- replies that fail ---
+
+_BRIEFLY = {"max_retries": 2, "interval_start": 0, "interval_step": 0.2}
+
+
+def give_up_own_replies(app: Celery) -> None:
+    """Keep a failed reply to one of jobguard's requests from blocking or ending this worker.
+
+    Kombu would reconnect forever, in the event loop, so the worker would not even stop. Beats ask so often
+    that an outage of the broker meets that moment, and they wait only a second for the reply.
+
+    After an error, Celery resets its remote control. That repairs a broken connection. But a broker that
+    refuses the reply, as a full Redis does, also refuses the reset, which ends the worker.
+    """
+
+    def send(publish: Callable[..., None], reply_name: str) -> None:
+        if not is_own_reply_name(str(reply_name)):
+            publish()
+            return
+        try:
+            publish(retry_policy=_BRIEFLY)
+        except Exception as error:
+            if _is_connection_error(app, error):
+                raise
+            logger.warning("jobguard: the broker has refused a reply to remote control: %s", error)
+
+    compat.wrap_replies(app, send)
+
+
+def _is_connection_error(app: Celery, error: Exception) -> bool:
+    # Kombu wraps the errors of a connection and those of a channel in the same class.
+    cause = error.__cause__ if isinstance(error, OperationalError) else error
+    with app.connection_for_write() as connection:
+        return isinstance(cause, connection.connection_errors)
 
 
 # --- which store this worker uses ---

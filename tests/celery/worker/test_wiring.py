@@ -18,6 +18,7 @@ The others are tested beside their parts:
     which store it serves             leases/test_cut_off.py
     telling bodies of a shutdown      tests/celery/test_resume.py
     requeueing at a shutdown          tests/celery/beat/recover/test_lost_messages.py
+    refused replies                   test_replies.py
     answers without a broker          tests/celery/test_stopping_processes.py
     replay after a failover           tests/postgres/test_celery.py
 """
