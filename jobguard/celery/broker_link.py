@@ -313,7 +313,8 @@ def _limits(connection: Any, answer_s: float) -> dict[str, Any]:
     chosen = connection.transport_options
     limits: dict[str, Any] = {name: chosen.get(name) or answer_s for name in _TIMEOUTS.get(kind, ())}
     if connection.transport_cls == "sentinel":
-        briefly = dict.fromkeys(_TIMEOUTS["redis"], _SENTINEL_ANSWER_S)
+        # By default, redis-py may retry a silent sentinel for 15 seconds before it asks the next.
+        briefly = dict.fromkeys(_TIMEOUTS["redis"], _SENTINEL_ANSWER_S) | {"retry": None}
         limits["sentinel_kwargs"] = briefly | (chosen.get("sentinel_kwargs") or {})
     if kind == "redis":
         # Redis would look for a worker's answer for this long, although the question is over.

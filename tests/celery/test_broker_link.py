@@ -96,6 +96,20 @@ def test_every_url_is_tried_and_those_that_have_failed_come_last(
     assert tried == [Connection(redis_url).as_uri()] * 2
 
 
+def test_a_silent_sentinel_is_asked_only_once(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some releases of redis-py would ask it again and again, with pauses, before they try the next."""
+    monkeypatch.setattr(broker_link, "_SENTINEL_ANSWER_S", 0.01)
+    app.conf.broker_transport_options = {"master_name": "main"}
+    connect = redis.Connection._connect
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        patch.object(redis.Connection, "_connect", autospec=True, side_effect=connect) as connects,
+    ):
+        app.conf.broker_url = f"sentinel://127.0.0.1:{silent.getsockname()[1]}/0"
+        assert "No master found" in str(connection_error(app))
+    assert connects.call_count == 1
+
+
 def test_the_broker_is_unreachable_if_all_its_nodes_are(app: Celery) -> None:
     app.conf.broker_url = DEAD
     assert "refused" in str(connection_error(app))
@@ -261,6 +275,7 @@ def test_the_apps_own_timeout_comes_first_and_a_silent_sentinel_takes_only_a_sec
     }
     options = BrokerLink(app).connection.transport_options
     assert (options["master_name"], options["socket_timeout"]) == ("main", used)
-    assert options["sentinel_kwargs"] == {**login, "socket_timeout": 1, "socket_connect_timeout": 1}
+    briefly = {"socket_timeout": 1, "socket_connect_timeout": 1, "retry": None}
+    assert options["sentinel_kwargs"] == login | briefly
     warnings = [finding.check for finding in messages(app, {}, {}) if finding.status == "warn"]
     assert ("sentinel" in warnings) == (chosen is None)
