@@ -148,16 +148,19 @@ def replace_retries(connection: Any, ensure: Callable[..., Any]) -> None:
 
 def abandon_read(connection: Any) -> None:
     """Let a connection close without reading anything more from its node, which may be silent."""
-    # Redis's channel would wait for the answer to its last BRPOP.
-    channel = connection._default_channel
-    if getattr(channel, "_in_poll", None):
-        channel._in_poll = None
-    # py-amqp would wait for RabbitMQ to confirm the end of TLS.
-    transport = getattr(connection._connection, "_transport", None)
-    if sock := getattr(transport, "sock", None):
-        # The socket may be closed already.
+    # Without this test, kombu would connect in order to return the driver's connection.
+    if not connection.connected:
+        return
+    transport = connection.transport
+    if transport.driver_name == "py-amqp":
+        # py-amqp would wait for RabbitMQ to confirm the end of TLS. The socket may be closed already.
         with suppress(OSError):
-            sock.setblocking(False)
+            connection.connection.sock.setblocking(False)
+    elif transport.driver_type == "redis":
+        # A channel would wait for the answer to its last BRPOP.
+        for channel in transport.channels:
+            if getattr(channel, "_in_poll", None):
+                channel._in_poll = None
 
 
 def keep_receivers_in_one_list(signal: Any) -> None:
