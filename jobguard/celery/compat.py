@@ -163,6 +163,12 @@ def abandon_read(connection: Any) -> None:
                 channel._in_poll = None
 
 
+def can_abandon_read(connection: Any) -> bool:
+    """Whether `abandon_read` works with this kombu. If not, a connection only takes longer to close."""
+    transport = connection.transport
+    return transport.driver_type != "redis" or hasattr(transport.Channel, "_in_poll")
+
+
 def keep_receivers_in_one_list(signal: Any) -> None:
     """Make a signal keep one list of receivers, so that Celery sees a receiver that is connected later."""
     # Celery's tracer, which runs the tasks, keeps a reference to the list. Before 5.7, the signal makes a new

@@ -9,6 +9,7 @@ from celery import Celery
 from celery.backends.base import DisabledBackend
 from celery.exceptions import ImproperlyConfigured
 
+from jobguard.celery import compat
 from jobguard.celery.ask_broker import redelivery_s
 from jobguard.celery.ask_workers import WorkerNode, route_of, task_names
 from jobguard.celery.beat.schedule.job import ScheduledJob
@@ -66,6 +67,19 @@ def messages(app: Celery, planned: Mapping[str, str], longest: Mapping[str, floa
         yield from _countdown(app)
     if transport == "sentinel":
         yield from _silent_master(app)
+
+
+def kombu_release(app: Celery) -> Iterator[Finding]:
+    """Warn if kombu lacks a private name that jobguard can do without."""
+    with app.connection_for_write() as connection:
+        can_abandon_read = compat.can_abandon_read(connection)
+    if not can_abandon_read:
+        yield warned(
+            "kombu",
+            "with this release of kombu, a beat may wait for the socket's timeout before it leaves a silent "
+            "Redis server",
+            "upgrade jobguard, or install an earlier release of kombu",
+        )
 
 
 def _acks_late(app: Celery, task: str) -> bool:

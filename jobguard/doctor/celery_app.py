@@ -36,7 +36,15 @@ from jobguard.celery.worker.other_beats import guarded_since
 from jobguard.celery.worker.remote_control import SERVES, has_no_lease, read_serves
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.client import Client
-from jobguard.doctor.broker import broker, explained, messages, remedy, strangers, unserved_queues
+from jobguard.doctor.broker import (
+    broker,
+    explained,
+    kombu_release,
+    messages,
+    remedy,
+    strangers,
+    unserved_queues,
+)
 from jobguard.doctor.findings import Finding, failed, passed, run_check, warned
 from jobguard.doctor.schedule_mistakes import schedule_mistakes
 from jobguard.doctor.schedulers import (
@@ -155,6 +163,7 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
     workers = workers.with_entries({*tasks.values(), *app.tasks}).without_strangers(app, planned.values())
     yield from _install(app, workers)
     if broker_answers:
+        yield from kombu_release(app)
         yield from _remote_control(app, workers)
         yield from _workers(workers, store_answers)
     yield from _worker_names(Reader(client).records("workers", Worker) if store_answers else ())

@@ -23,7 +23,7 @@ from jobguard.celery.ask_workers import ask, why_no_remote_control
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send.sending import Sent
 from jobguard.celery.broker_link import BrokerBlocked, BrokerLink
-from jobguard.doctor.broker import broker, messages
+from jobguard.doctor.broker import broker, kombu_release, messages
 from tests.celery.beat.messages import NOWHERE, record
 from tests.celery.stage import publish
 from tests.harness import redis_broker
@@ -228,6 +228,15 @@ def test_a_silent_tls_connection_to_rabbitmq_is_dropped_without_waiting(
         with accepted.result():
             threads.submit(link.drop).result(PATIENCE_S)
     assert not link.connection.connected
+
+
+def test_doctor_warns_of_a_kombu_whose_last_read_from_redis_cannot_be_abandoned(
+    app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app.conf.broker_url = DEAD[0]
+    assert list(kombu_release(app)) == []
+    monkeypatch.delattr("kombu.transport.redis.Channel._in_poll")
+    assert [(finding.check, finding.status) for finding in kombu_release(app)] == [("kombu", "warn")]
 
 
 # --- questions ---
