@@ -12,12 +12,13 @@ of the old one has ended, and the next transaction of the old one is refused.
 """
 
 import inspect
-import warnings
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+import sqlalchemy
 from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String, Table, insert, select, update
 from sqlalchemy.dialects import mysql, postgresql, sqlite
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 from sqlalchemy.orm import Session, scoped_session
 
 from jobguard.errors import Fenced
@@ -39,10 +40,34 @@ __all__ = ["advance", "create_guards", "fence", "fence_async", "guard_table", "m
 Transaction = Connection | Session | scoped_session[Any]
 
 _MYSQL = ("mysql", "mariadb")
+_NAME = "jobguard_guards"
+
+_in_schemas: dict[str, Table] = {}
+"""The tables of the default name that `guard_table` has declared in a schema, by that schema."""
 
 
 def guard_table(metadata: MetaData, name: str = "jobguard_guards") -> Table:
-    """Add the table of guards to your own metadata, so your migrations create it."""
+    """Add the table of guards to your own metadata, so your migrations create it.
+
+    If the metadata has a schema, `fence` uses this table unless the database's default schema has one, too.
+    Alembic then keeps that one, because it has the records.
+    """
+    table = _declare(metadata, name)
+    if table.schema and name == _NAME:
+        _in_schemas[table.schema] = table
+        _keep_default_table()
+    return table
+
+
+def _keep_default_table() -> None:
+    # A project's folder of migrations may have the name alembic, too. It has no origin.
+    if (alembic := find_spec("alembic")) and alembic.origin:
+        from jobguard.fencing.migrations import never_drop
+
+        never_drop(_NAME)
+
+
+def _declare(metadata: MetaData, name: str) -> Table:
     exact = String(255).with_variant(String(255, collation=EXACT_COLLATION), *_MYSQL)
     return Table(
         name,
@@ -54,13 +79,13 @@ def guard_table(metadata: MetaData, name: str = "jobguard_guards") -> Table:
     )
 
 
-guards = guard_table(MetaData())
+guards = _declare(MetaData(), _NAME)
 """The table that is used unless you pass another."""
 
 
 def create_guards(bind: Engine | Connection) -> None:
     """Create the default table of guards if it does not exist. With Alembic, use `guard_table` instead."""
-    guards.create(bind, checkfirst=True)
+    _in_use(bind, guards).create(bind, checkfirst=True)
 
 
 def fence(
@@ -75,6 +100,7 @@ def fence(
 
     Make it the transaction's first statement, and roll back if it raises. On MySQL and MariaDB, an earlier
     read of any table would hide the former holder's writes. The same holder may call it again.
+    Raises InvalidRequestError if no transaction is open, as in autocommit mode.
 
     This waits for an open transaction of the former holder. With `idle_timeout`, PostgreSQL closes this
     connection if this transaction sends no statement for so many seconds, so a successor waits no longer.
@@ -113,22 +139,24 @@ def advance(
     """
     refuse_unguarded(resource, token)
     connection = _connection(transaction, table)
+    table = _in_use(connection, table)
     if statement := idle_limit(connection.dialect.name, idle_timeout):
         connection.exec_driver_sql(statement)
     row = {"resource": resource, "cluster": str(cluster_id), "token": token}
     # In InnoDB, an UPDATE that finds no row locks the gap where the row would be. Two transactions that then
     # insert into the same gap deadlock. So there the insert comes first.
-    if connection.dialect.name in _MYSQL or not _advance(transaction, resource, token, cluster_id, table):
+    inserts_first = connection.dialect.name in _MYSQL
+    is_latest = not inserts_first and _advance(transaction, resource, token, cluster_id, table)
+    if not is_latest:
         _insert_if_absent(transaction, connection.dialect.name, row, table)
-        if not _advance(transaction, resource, token, cluster_id, table):
-            raise Fenced(_reason(connection, resource, token, cluster_id, table))
-    if _autocommits(connection):
-        warnings.warn(
-            f"{resource!r} is fenced in autocommit mode, so a former holder can still write after its "
-            "check: fence and write in one transaction",
-            RuntimeWarning,
-            stacklevel=2,
+        is_latest = _advance(transaction, resource, token, cluster_id, table)
+    if not _is_in_transaction(connection):
+        raise InvalidRequestError(
+            f"fence {resource!r} and write in one transaction, because in autocommit mode a former holder "
+            "can still write after its check"
         )
+    if not is_latest:
+        raise Fenced(_reason(connection, resource, token, cluster_id, table))
 
 
 def move(
@@ -139,8 +167,7 @@ def move(
     Call it only once no holder of the old cluster can run any more. An id is a number, or text as the store
     shows it, such as "18f7ce0140c3fcbb".
     """
-    # This call only rejects an async connection or an engine.
-    _connection(transaction, table)
+    table = _in_use(_connection(transaction, table), table)
     old = stored_cluster(old_cluster_id)
     new = stored_cluster(new_cluster_id)
     moved = update(table).where(table.c.cluster == old).values(cluster=new, token=0)
@@ -162,15 +189,38 @@ def _connection(transaction: Transaction, table: Table) -> Connection:
     return transaction
 
 
-def _autocommits(connection: Connection) -> bool:
-    """Ask the driver, after a write, whether that is committed already. The DB-API has no call for it."""
+def _in_use(bind: Engine | Connection, table: Table) -> Table:
+    """Return the table that has the records: `table`, unless that is the default and only a schema has it."""
+    if table is not guards or len(_in_schemas) != 1:
+        return table
+    (declared,) = _in_schemas.values()
+    database = sqlalchemy.inspect(bind)
+    is_only_in_schema = not database.has_table(_NAME) and database.has_table(_NAME, declared.schema)
+    return declared if is_only_in_schema else table
+
+
+def _is_in_transaction(connection: Connection) -> bool:
+    """Find out, after a write, whether that is still uncommitted. The DB-API has no call for it."""
     driver: Any = connection.connection.driver_connection
-    # With SQLite, programs often turn autocommit on and send BEGIN themselves.
     if connection.dialect.name == "sqlite":
-        return not getattr(driver, "in_transaction", True)
+        return bool(getattr(driver, "in_transaction", True))
     if hasattr(driver, "get_autocommit"):
-        return bool(driver.get_autocommit())
-    return getattr(connection.connection.dbapi_connection, "autocommit", False) is True
+        autocommits = bool(driver.get_autocommit())
+    else:
+        autocommits = getattr(connection.connection.dbapi_connection, "autocommit", False) is True
+    return not autocommits or _has_begun_by_hand(connection)
+
+
+def _has_begun_by_hand(connection: Connection) -> bool:
+    """Whether a program in autocommit mode has sent BEGIN. Otherwise a savepoint ends at once."""
+    try:
+        connection.exec_driver_sql("SAVEPOINT jobguard_fence")
+        connection.exec_driver_sql("RELEASE SAVEPOINT jobguard_fence")
+    except DBAPIError as error:
+        if error.connection_invalidated:
+            raise
+        return False
+    return True
 
 
 def _advance(transaction: Transaction, resource: str, token: int, cluster_id: int, table: Table) -> bool:

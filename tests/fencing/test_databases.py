@@ -12,10 +12,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from alembic.autogenerate import produce_migrations
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import Engine, MetaData, NullPool, create_engine, event, select, text
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy import Engine, MetaData, NullPool, create_engine, inspect, select, text
+from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -224,18 +227,87 @@ def test_an_engine_is_no_transaction(engine: Engine) -> None:
 
 
 @everywhere
-def test_autocommit_is_named(engine: Engine) -> None:
-    with pytest.warns(RuntimeWarning, match="'outbox' is fenced in autocommit mode"):
-        write(engine.execution_options(isolation_level="AUTOCOMMIT"), "outbox", 9)
+@pytest.mark.parametrize("token", [5, 10], ids=["an earlier holder", "a later holder"])
+def test_fencing_without_a_transaction_is_refused(engine: Engine, token: int) -> None:
+    write(engine, "outbox", 9)
+    with pytest.raises(InvalidRequestError, match="fence 'outbox' and write in one transaction"):
+        write(engine.execution_options(isolation_level="AUTOCOMMIT"), "outbox", token)
+
+
+@everywhere
+def test_a_manual_begin_is_a_transaction(engine: Engine) -> None:
+    with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as own:
+        own.exec_driver_sql("BEGIN")
+        fence(own, "outbox", holder(9))
+        own.exec_driver_sql("ROLLBACK")
+        own.exec_driver_sql("BEGIN")
+        fence(own, "outbox", holder(5))
+        own.exec_driver_sql("COMMIT")
     with pytest.raises(Fenced):
-        write(engine, "outbox", 5)
+        write(engine, "outbox", 4)
 
 
-@on("sqlite")
-def test_sqlite_with_its_own_begin_is_no_autocommit(engine: Engine) -> None:
-    own = engine.execution_options(isolation_level="AUTOCOMMIT")
-    event.listen(own, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
-    write(own, "outbox", 9)  # a warning would fail the test
+# --- a metadata with a schema ---
+
+
+@pytest.fixture
+def shop(url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Engine]:
+    """A database with the empty schema shop, which is not on the search path."""
+    monkeypatch.setattr("jobguard.fencing.sqlalchemy._in_schemas", {})
+    engine = create_engine(url, poolclass=NullPool)
+    with engine.begin() as transaction:
+        transaction.exec_driver_sql("CREATE SCHEMA shop")
+    yield engine
+    engine.dispose()
+
+
+def migrate(engine: Engine, metadata: MetaData) -> None:
+    """Generate a migration with Alembic, and apply it."""
+    with engine.begin() as transaction:
+        context = MigrationContext.configure(transaction, opts={"include_schemas": True})
+        for step in produce_migrations(context, metadata).upgrade_ops.ops:
+            Operations(context).invoke(step)
+
+
+@on("postgresql")
+@pytest.mark.parametrize("has_created_guards", [False, True])
+def test_fence_works_with_guard_table_in_a_schema_and_keeps_its_records(
+    shop: Engine, has_created_guards: bool
+) -> None:
+    if has_created_guards:
+        create_guards(shop)
+        write(shop, "outbox", 9)
+    guard_table(metadata := MetaData(schema="shop"))
+    migrate(shop, metadata)
+    if not has_created_guards:
+        write(shop, "outbox", 9)
+    # Neither of these may hide the records behind an empty table.
+    create_guards(shop)
+    migrate(shop, metadata)
+    with pytest.raises(Fenced, match="has seen token 9"):
+        write(shop, "outbox", 5)
+    with shop.begin() as transaction:
+        assert move(transaction, holder(9).cluster_id, 77) == 1
+
+
+@on("postgresql")
+def test_records_in_the_schema_stay_there(shop: Engine) -> None:
+    table = guard_table(metadata := MetaData(schema="shop"))
+    metadata.create_all(shop)
+    with shop.begin() as transaction:
+        fence(transaction, "outbox", holder(9), table=table)
+    migrate(shop, metadata)
+    with shop.begin() as transaction, pytest.raises(Fenced, match="has seen token 9"):
+        fence(transaction, "outbox", holder(5), table=table)
+
+
+@on("postgresql")
+def test_a_migration_still_drops_other_tables(shop: Engine) -> None:
+    guard_table(metadata := MetaData(schema="shop"))
+    with shop.begin() as transaction:
+        transaction.exec_driver_sql("CREATE TABLE leftover ()")
+    migrate(shop, metadata)
+    assert not inspect(shop).has_table("leftover")
 
 
 @everywhere
