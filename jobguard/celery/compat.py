@@ -225,16 +225,16 @@ def exit_before_next_task() -> None:
     tasks._rlock, tasks._reader.recv_bytes = nullcontext(), partial(sys.exit, pool.EX_RECYCLE)
 
 
-def wrap_replies(app: Any, wrapper: Callable[[Callable[..., None], str], None]) -> None:
+def wrap_replies(app: Any, wrapper: Callable[[Callable[..., None]], None]) -> None:
     """Let `wrapper` send a worker's replies to remote control.
 
-    It gets a function that sends the reply and takes a producer's options, and the reply's routing key.
+    It gets a function that sends the reply and takes a producer's options.
     """
     mailbox = app.control.mailbox
     publish = mailbox._publish_reply
 
-    def publish_wrapped(reply: object, exchange: str, routing_key: str, *args: Any, **how: Any) -> None:
-        wrapper(partial(publish, reply, exchange, routing_key, *args, **how), routing_key)
+    def publish_wrapped(*args: Any, **how: Any) -> None:
+        wrapper(partial(publish, *args, **how))
 
     mailbox._publish_reply = publish_wrapped
 

@@ -32,20 +32,6 @@ _LATER_MAX_S = 3.0
 # On Redis, a longer wait could last twice as long as it was asked to.
 _WAIT_S = 0.25
 
-_OWN_MARK = b"jobgrd".hex()
-"""The last group of the UUID that names a queue for replies. Workers of other versions read it."""
-
-
-def new_reply_name() -> str:
-    """Return a name for a queue of replies, by which a worker knows that a request is jobguard's."""
-    # The name has the form of Celery's own, because the broker's permissions may allow no other.
-    random_part, _, _ = str(uuid.uuid4()).rpartition("-")
-    return f"{random_part}-{_OWN_MARK}"
-
-
-def is_own_reply_name(name: str) -> bool:
-    return name.endswith(f"-{_OWN_MARK}")
-
 
 class ControlLink:
     """A link for remote control, with its own queue for replies. Only one thread may use it at a time."""
@@ -53,7 +39,7 @@ class ControlLink:
     def __init__(self, app: Celery, node: str | None = None) -> None:
         self.link = BrokerLink(app, tests_briefly=True, node=node)
         self.answered_at = time.monotonic()
-        self._reply_name = new_reply_name()
+        self._reply_name = str(uuid.uuid4())
 
     def broadcast(self, app: Celery, command: str, **how: Any) -> Any:
         """Do what `app.control.broadcast` does."""
@@ -62,7 +48,7 @@ class ControlLink:
             # RabbitMQ would refuse the request while a frozen or blocked connection still owns the queue.
             # Redis keeps its name, because it may still be reading that queue for the last request.
             if connection.transport.driver_type == "amqp":
-                self._reply_name = new_reply_name()
+                self._reply_name = str(uuid.uuid4())
             control = compat.own_control(app, self._reply_name, self._collect)
             replies = control.broadcast(command, connection=connection, **how)
         except BaseException:

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from celery import Celery
 
-from jobguard.celery.ask_workers import ask
 from tests.harness import redis_broker
 from tests.harness.beats import beats
 from tests.harness.clocks import HOUR_S
@@ -57,11 +56,10 @@ def test_a_worker_stops_although_the_broker_has_died_before_it_could_answer_a_qu
         closing(Bench(tmp_path, node, server.url)) as bench,
         Celery(broker=server.url, set_as_current=False) as asking,
     ):
-        # If Celery's own heartbeat became due during the freeze, it would wait for the broker forever.
-        worker = bench.worker("-Q", "other", "--without-heartbeat", **PATIENT)
-        until(lambda: ask(asking, "ping"), "the worker has a connection for its answers")
+        worker = bench.worker("-Q", "other", **PATIENT)
+        until(lambda: asking.control.ping(limit=1), "the worker has a connection for its answers")
         os.kill(worker.process.pid, signal.SIGSTOP)
-        ask(asking, "ping")
+        asking.control.ping(timeout=0.2)
         os.kill(server.pid, signal.SIGKILL)
         os.kill(worker.process.pid, signal.SIGCONT)
         log, signs = tmp_path / "w1.log", ("Control command error", "Connection to broker lost")

@@ -129,7 +129,7 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         main.entry.report_routes_of(worker)
         remote_control.report_serves(app, main.entry.serves)
         remote_control.report_incarnation(app, settings.namespace, entry.incarnation)
-        remote_control.give_up_own_replies(app)
+        remote_control.give_up_replies(app)
         signals.task_revoked.connect(partial(on_revoked, main.shared), weak=False, dispatch_uid=__name__)
         signals.task_unknown.connect(main.subtasks.on_unknown_task, weak=False, dispatch_uid=__name__)
 

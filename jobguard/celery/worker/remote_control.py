@@ -23,7 +23,6 @@ from kombu.exceptions import OperationalError
 from jobguard.celery import compat
 from jobguard.celery.ask_workers import GUARDED, REPORTS, priority_number
 from jobguard.celery.compat import Request
-from jobguard.celery.control_links import is_own_reply_name
 from jobguard.runs.records.schedule import Identity
 from jobguard.system.struct_types import build_decoders
 
@@ -126,20 +125,19 @@ def _is_listed(request: Request) -> bool:
 _BRIEFLY = {"max_retries": 2, "interval_start": 0, "interval_step": 0.2}
 
 
-def give_up_own_replies(app: Celery) -> None:
-    """Keep a failed reply to one of jobguard's requests from blocking or ending this worker.
+def give_up_replies(app: Celery) -> None:
+    """Keep a failed reply to remote control from blocking or ending this worker.
 
     Kombu would reconnect forever, in the event loop, so the worker would not even stop. Beats ask so often
     that an outage of the broker meets that moment, and they wait only a second for the reply.
 
     After an error, Celery resets its remote control. That repairs a broken connection. But a broker that
     refuses the reply, as a full Redis does, also refuses the reset, which ends the worker.
+
+    This covers all replies, because a beat asks with Celery's own commands, such as `ping`.
     """
 
-    def send(publish: Callable[..., None], reply_name: str) -> None:
-        if not is_own_reply_name(str(reply_name)):
-            publish()
-            return
+    def send(publish: Callable[..., None]) -> None:
         try:
             publish(retry_policy=_BRIEFLY)
         except Exception as error:

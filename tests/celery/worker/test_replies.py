@@ -5,9 +5,8 @@ import signal
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 from unittest.mock import patch
-from uuid import UUID, uuid4
+from uuid import uuid4
 
 import pytest
 import redis
@@ -16,8 +15,8 @@ from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 
 from jobguard.celery.ask_workers import ask
-from jobguard.celery.control_links import ControlLink, new_reply_name
-from jobguard.celery.worker.remote_control import give_up_own_replies
+from jobguard.celery.control_links import ControlLink
+from jobguard.celery.worker.remote_control import give_up_replies
 from tests.harness import redis_broker
 from tests.harness.stores import Node
 from tests.harness.workers import Bench, until
@@ -30,24 +29,22 @@ REFUSED = "jobguard: the broker has refused a reply"
 def app(redis_url: str) -> Iterator[Celery]:
     with Celery(broker=redis_url, set_as_current=False) as app:
         app.conf.control_exchange = uuid4().hex
-        give_up_own_replies(app)
+        give_up_replies(app)
         yield app
 
 
-def reply(app: Celery, reply_name: str, error: Exception | None) -> dict[str, Any]:
-    """Reply as a worker does, while each try raises `error`. Return the options of the message."""
+def reply(app: Celery, error: Exception) -> None:
+    """Reply as a worker does, while each try raises `error`."""
     with (
         app.connection_for_read() as connection,
         patch.object(Producer, "_publish", autospec=True, side_effect=error),
-        patch.object(Producer, "publish", autospec=True, side_effect=Producer.publish) as publish,
     ):
         node = app.control.mailbox.Node("w1", None, connection.default_channel, {"ping": lambda _: "pong"})
-        node.dispatch("ping", reply_to={"exchange": "replies", "routing_key": reply_name}, ticket="1")
-    return dict(publish.call_args.kwargs)
+        node.dispatch("ping", reply_to={"exchange": "replies", "routing_key": "asker"}, ticket="1")
 
 
-def test_a_refused_reply_to_jobguard_is_only_logged(app: Celery, caplog: pytest.LogCaptureFixture) -> None:
-    reply(app, new_reply_name(), FULL)
+def test_a_refused_reply_is_only_logged(app: Celery, caplog: pytest.LogCaptureFixture) -> None:
+    reply(app, FULL)
     (line,) = caplog.messages
     assert line.startswith(REFUSED)
     assert "maxmemory" in line
@@ -55,18 +52,7 @@ def test_a_refused_reply_to_jobguard_is_only_logged(app: Celery, caplog: pytest.
 
 def test_a_broken_connection_is_left_to_celery_which_resets_its_remote_control(app: Celery) -> None:
     with pytest.raises(OperationalError, match="cut"):
-        reply(app, new_reply_name(), redis.ConnectionError("cut"))
-
-
-def test_a_reply_to_another_program_has_celerys_own_retries_and_errors(app: Celery) -> None:
-    assert "retry_policy" not in reply(app, app.control.mailbox.oid, None)
-    with pytest.raises(OperationalError, match="maxmemory"):
-        reply(app, app.control.mailbox.oid, FULL)
-
-
-def test_a_reply_queue_is_named_like_celerys_so_the_same_permissions_cover_it() -> None:
-    name = new_reply_name()
-    assert str(UUID(name)) == name != new_reply_name()
+        reply(app, redis.ConnectionError("cut"))
 
 
 @pytest.mark.slow
