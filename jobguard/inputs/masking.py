@@ -22,6 +22,7 @@ from uuid import UUID
 from jobguard.inputs.excerpts import MARK, cut
 
 MASK = "••••••"
+UNCLEAR_MASK = f"{MASK} stands for a secret, but it is not clear for which one: write the secret out"
 ERROR_TEXT_MAX = 2000
 ARGUMENTS_MAX = 500
 
@@ -177,21 +178,66 @@ def masked_command(command: str) -> str:
 
 
 def restored(edited: Any, stored: Any) -> Any:
-    """Return `edited` with each mask replaced by the secret that `stored` has in the same place."""
+    """Return `edited` with each mask replaced by the secret that it stands for in `stored`.
+
+    A secret stays with its item, also if the items of a list were reordered or deleted. If it is not clear
+    which secret a mask stands for, the mask stays, and the caller must refuse the value.
+    """
     if edited == masked(stored):
         return stored
     match edited, stored:
         case dict(), dict():
-            return {
-                name: stored[name]
-                if name in stored and item == _masked_item(name, stored[name])
-                else restored(item, stored.get(name))
-                for name, item in edited.items()
-            }
+            return _restored_fields(edited, stored)
         case list(), list():
-            before = [*stored, *[None] * len(edited)]
-            return [restored(item, before[position]) for position, item in enumerate(edited)]
+            return _restored_items(edited, stored)
     return edited
+
+
+def _restored_fields(edited: dict[str, Any], stored: dict[str, Any]) -> dict[str, Any]:
+    shown = masked(stored)
+    looks = set(map(_look, shown.values()))
+    fields = dict(edited)
+    for name in edited.keys() & stored.keys():
+        if edited[name] == shown[name]:
+            fields[name] = stored[name]
+        # A value that now looks like that of another name may have been moved here, or edited in place.
+        elif _look(edited[name]) not in looks:
+            fields[name] = restored(edited[name], stored[name])
+    return fields
+
+
+def _restored_items(edited: list[Any], stored: list[Any]) -> list[Any]:
+    """Recognise each item by what was shown of it. One item may also have been edited in its place."""
+    before = _masked_positions(masked(stored))
+    after = _masked_positions(edited)
+    items = list(edited)
+    for look in before.keys() & after.keys():
+        first, *others = (stored[position] for position in before[look])
+        for position in after[look]:
+            if before[look] == after[look]:
+                items[position] = stored[position]
+            elif all(other == first for other in others):
+                items[position] = first
+    gone = [position for look in before.keys() - after.keys() for position in before[look]]
+    new = [position for look in after.keys() - before.keys() for position in after[look]]
+    if len(new) == 1 and new == gone:
+        items[new[0]] = restored(edited[new[0]], stored[new[0]])
+    return items
+
+
+def _masked_positions(items: list[Any]) -> dict[str, list[int]]:
+    positions: dict[str, list[int]] = {}
+    for position, item in enumerate(items):
+        if is_masked(item):
+            positions.setdefault(_look(item), []).append(position)
+    return positions
+
+
+def _look(value: Any) -> str:
+    """Return a text that is equal for values that are shown alike, whatever the order of their fields."""
+    if isinstance(value, dict):
+        return repr(sorted((repr(name), _look(item)) for name, item in value.items()))
+    return repr([*map(_look, value)] if isinstance(value, list) else value)
 
 
 def is_masked(value: Any) -> bool:

@@ -6,7 +6,7 @@ from jobguard.config import operators_value, write_value
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.inputs.harmful_text import TooDeep, is_too_deep
-from jobguard.inputs.masking import MASK, is_masked, restored
+from jobguard.inputs.masking import UNCLEAR_MASK, is_masked, restored
 from jobguard.observe.facts.config import config_key
 from jobguard.operate.audited import Actor, commit, commit_all
 from jobguard.runs.keys import Keys
@@ -47,7 +47,7 @@ def put_config(
     if revision and before:
         value = restored({key: value}, {key: operators_value(before.value)})[key]
     if is_masked(value):
-        raise ConfigurationError(f"{MASK} stands for a secret, but {key} has none there: write the value out")
+        raise ConfigurationError(UNCLEAR_MASK)
     replaced = before.value.decode(errors="replace") if before else ""
     audit = actor.audit("config", key, before=replaced, after=write_value(value).decode())
     seen = [] if revision is None else [compare_mod(full, revision)]

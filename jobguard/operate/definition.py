@@ -9,7 +9,7 @@ import msgspec
 
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.harmful_text import TOO_DEEP, is_too_deep
-from jobguard.inputs.masking import MASK, is_masked
+from jobguard.inputs.masking import UNCLEAR_MASK, is_masked
 from jobguard.jobs.policy import ABOUT, STORED_POLICIES, About, Policy, chosen
 from jobguard.jobs.preview import cron_surprises
 from jobguard.jobs.time_zones import zone_name
@@ -99,9 +99,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
         if any(map(is_too_deep, (self.args, self.kwargs, self.options, self.policy))):
             raise ConfigurationError(f"the arguments are {TOO_DEEP}")
         if is_masked([self.args, self.kwargs, self.options]):
-            raise ConfigurationError(
-                f"{MASK} stands for a secret, but none is stored there: write the value out"
-            )
+            raise ConfigurationError(UNCLEAR_MASK)
         times = self.times()
         policy = chosen(self.policy, Policy(), "policy")
         dst = {"dst": self.dst} if self.dst and isinstance(times, Cron) else {}

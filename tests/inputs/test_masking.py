@@ -11,6 +11,7 @@ from jobguard.inputs.masking import (
     ERROR_TEXT_MAX,
     MASK,
     error_text,
+    is_masked,
     masked,
     masked_command,
     restored,
@@ -68,6 +69,42 @@ def test_arguments_by_their_names_and_as_texts() -> None:
 def test_a_value_that_is_sent_back_as_shown_keeps_its_secrets(changed: Any, meant: Any) -> None:
     kept = {"to": "all", "token": "t1", "deep": [{"key": 1}, "db://u:x@h"]}
     assert restored(changed, kept) == meant
+
+
+EU = {"user": "eu", "password": "of eu"}
+US = {"user": "us", "password": "of us"}
+PORT = {"port": 25}
+
+
+@pytest.mark.parametrize(
+    ("stored", "meant"),
+    [
+        ([EU, US], [US]),
+        ([EU, US], [US, EU]),
+        ([EU, US], [PORT, EU, US]),
+        ([EU, US], [EU, US | PORT]),
+        ([[EU, US], 1], [[US], 2]),
+        (["db://u:x@one", "db://u:y@two"], ["db://u:y@two"]),
+        (["db://u:x@h", "db://u:y@h", 1], ["db://u:x@h", "db://u:y@h", 2]),
+        ({"main": EU, "spare": US}, {"main": EU | PORT, "spare": US | PORT}),
+    ],
+)
+def test_a_secret_stays_with_its_item(stored: Any, meant: Any) -> None:
+    assert restored(masked(meant), stored) == meant
+
+
+@pytest.mark.parametrize(
+    ("stored", "meant"),
+    [
+        ([EU, US], [US | PORT]),
+        ([EU, US], [US | PORT, EU | PORT]),
+        ([EU, US], [US, {"user": "new", "password": "unknown"}]),
+        (["db://u:x@h", "db://u:y@h"], ["db://u:y@h"]),
+        ({"main": EU, "spare": US}, {"main": US, "spare": EU}),
+    ],
+)
+def test_a_mask_that_could_stand_for_another_secret_is_not_restored(stored: Any, meant: Any) -> None:
+    assert is_masked(restored(masked(meant), stored))
 
 
 def test_an_error_is_cut_and_masked() -> None:
