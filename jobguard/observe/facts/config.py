@@ -17,7 +17,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.observe.facts.audit import latest_entries, shown_value
 from jobguard.observe.ids import NotFound
 from jobguard.observe.paging import Page, cut
-from jobguard.observe.reader import Reader
+from jobguard.observe.reader import Reader, under
 from jobguard.observe.wording import to_json
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import readable
@@ -74,7 +74,8 @@ def config_value(client: Client, key: str, *, stale: bool = False) -> ConfigEntr
     keys = reader.keys
     stored, refused = reader.read(config_key(keys, key), reader.part("refused-config")).ranges
     if not stored:
-        below = [_name(keys, kv) for kv in client.prefix(config_key(keys, f"{key}/"), keys_only=True).kvs[:3]]
+        lower = reader.read_one(under(config_key(keys, f"{key}/"), keys_only=True))
+        below = [_name(keys, kv) for kv in lower[:3]]
         others = f", but {', '.join(below)} {'are' if below[1:] else 'is'}" if below else ""
         raise NotFound(f"{key} is not set{others}")
     return config_entry(keys, stored[0], _by_prefix(refused))
@@ -128,18 +129,19 @@ def config_history(
     client: Client,
     key: str,
     *,
+    below: bool = True,
     longest: int | None = None,
     limit: int = 50,
     cursor: str | None = None,
     stale: bool = False,
 ) -> Page[ConfigChange]:
-    """Return a page of the changes of `key` and of all values below it, the latest first.
+    """Return a page of the changes of `key`, and of all values `below` it, the latest first.
 
     Programs that write with `jobguard.Config`, and etcdctl, record no change. `longest` is as in `audit`.
     """
 
     def wanted(record: Audit, revision: int) -> ConfigChange | None:
-        if not _is_change_of(key, record):
+        if not _is_change_of(key, record) or not (below or record.target == key):
             return None
         return ConfigChange(
             key=record.target,
