@@ -9,15 +9,15 @@ from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_mod, delete_op, delete_prefix_op, put_op
-from jobguard.etcd.wire import RequestOp
+from jobguard.etcd.wire import Compare, RequestOp
 from jobguard.observe.facts.schedules import no_such_job
 from jobguard.observe.health.absent_jobs import silenced
-from jobguard.observe.health.concern import LASTS, Acknowledged
+from jobguard.observe.health.concern import LASTS, Acknowledged, digest
 from jobguard.observe.health.store_health import store_concerns
 from jobguard.observe.problems import Kind, Trait, has_trait
 from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, commit
-from jobguard.operate.silence import check_note, end_silence, silence
+from jobguard.operate.silence import ProblemChanged, check_note, end_silence, silence
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import JOBS_KEPT, Acknowledgement
 from jobguard.runs.records.encoding import encode, readable
@@ -25,9 +25,22 @@ from jobguard.runs.records.subtasks import OpenAccount
 from jobguard.runs.subtasks.patience import GIVEN_UP_WITHIN
 from jobguard.runs.transaction_parts import TOGETHER, nested
 
+_CHANGED = "the problem was changed meanwhile"
+
+
+def acknowledgement_revision(concern: observe.Concern) -> str:
+    """Return a digest of a problem's acknowledgement, by which a caller says what it has seen."""
+    said = concern.acknowledged
+    return digest(said and (said.by, said.at.isoformat()))
+
+
+def jobs_revision(concern: observe.Concern) -> str:
+    """Return a digest of the jobs that closing a problem would affect."""
+    return digest(sorted(concern.jobs))
+
 
 def acknowledge(
-    client: Client, problem: str, *, actor: Actor, until: datetime | None = None
+    client: Client, problem: str, *, actor: Actor, until: datetime | None = None, revision: str | None = None
 ) -> observe.Concern:
     """Acknowledge a problem, replacing any earlier acknowledgement of it.
 
@@ -36,13 +49,17 @@ def acknowledge(
     now.
 
     With `until`, this silences the job, which may be healthy now, or all jobs of the cause.
+    Raises ProblemChanged if `revision` is given, and is not that of what would be replaced or closed.
     """
     if until:
-        return _silence(client, problem, until, actor)
+        return _silence(client, problem, until, actor, revision)
     check_note(actor)
+    unchanged = _unchanged(client, problem, revision)
     view = observe.overview(client)
     keys = Keys(client.namespace)
     concern = _find(view.attention, problem)
+    closes = concern.kind is Kind.SUBTASKS_NOT_REPORTED or has_trait(concern.kind, Trait.WITHDRAWN)
+    _require(revision, jobs_revision(concern) if closes else acknowledgement_revision(concern))
     now = client.store_time()
     # This includes the store's problems that were dismissed.
     concerns = [*view.attention, *store_concerns(view.cluster)]
@@ -60,15 +77,17 @@ def acknowledge(
         writes = [delete_op(keys.emptied())]
     if has_trait(concern.kind, Trait.WITHDRAWN):
         writes = [delete_prefix_op(keys.prefix("gone"))]
-    commit(client, actor.audit("acknowledge", concern.headline), (), writes)
+    if not commit(client, actor.audit("acknowledge", concern.headline), unchanged, writes):
+        raise ProblemChanged(_CHANGED)
     return replace(concern, acknowledged=Acknowledged(by=record.by, at=record.at, note=record.note))
 
 
-def close(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
+def close(client: Client, problem: str, *, actor: Actor, revision: str | None = None) -> observe.Concern:
     """End a problem of failed, lost or unreported subtasks. Their runs keep their counts.
 
     `problem` is its `cause`, or one of its jobs to close it for that job alone. Raises NotFound if there is
-    no such problem now, and ConfigurationError if it is of another kind.
+    no such problem now, ConfigurationError if it is of another kind, and ProblemChanged if `revision` is not
+    that of its jobs.
     """
     check_note(actor)
     concern = _find(observe.overview(client).attention, problem)
@@ -77,6 +96,7 @@ def close(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
             f"only a problem of subtasks can be closed, and this one is {concern.state!r}: fix its cause, or "
             "acknowledge it"
         )
+    _require(revision, jobs_revision(concern))
     return _close(client, concern, problem, actor)
 
 
@@ -98,23 +118,29 @@ def _close(client: Client, concern: observe.Concern, problem: str, actor: Actor)
     return replace(concern, acknowledged=Acknowledged(by=record.by, at=record.at, note=record.note))
 
 
-def _silence(client: Client, problem: str, until: datetime, actor: Actor) -> observe.Concern:
+def _silence(
+    client: Client, problem: str, until: datetime, actor: Actor, revision: str | None
+) -> observe.Concern:
     view = observe.overview(client)
     if jobs := [job for job in view.health if job.job == problem]:
-        return silence(client, jobs, until, actor=actor)
+        return silence(client, jobs, until, actor=actor, revision=revision)
     concern = next((other for other in view.attention if problem in (other.cause, other.kind)), None)
     if concern is None:
         raise no_such_job(Reader(client), problem)
     if not concern.is_about_jobs or problem != concern.cause:
         raise ConfigurationError("only jobs can be silenced: name a job, or acknowledge this without an end")
-    return silence(client, view.jobs_of(concern), until, actor=actor)
+    return silence(client, view.jobs_of(concern), until, actor=actor, revision=revision)
 
 
-def unacknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
+def unacknowledge(
+    client: Client, problem: str, *, actor: Actor, revision: str | None = None
+) -> observe.Concern:
     """End the silence of a job, or of a cause's jobs. If none is silenced, take back an acknowledgement.
 
-    Raises NotFound if there is no such problem now.
+    Raises NotFound if there is no such problem now, and ProblemChanged if it has another acknowledgement than
+    that of `revision`.
     """
+    unchanged = _unchanged(client, problem, revision)
     view = observe.overview(client)
     causes = (concern for concern in view.attention if concern.cause == problem and not concern.acknowledged)
     names = {problem, *(job for concern in causes if concern.is_about_jobs for job in concern.jobs)}
@@ -125,8 +151,24 @@ def unacknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Conc
     concern = _find(view.attention, problem)
     if concern.acknowledged:
         forget = delete_op(Keys(client.namespace).acknowledged(concern.cause))
-        commit(client, actor.audit("unacknowledge", concern.headline), (), [forget])
+        _require(revision, acknowledgement_revision(concern))
+        if not commit(client, actor.audit("unacknowledge", concern.headline), unchanged, [forget]):
+            raise ProblemChanged(_CHANGED)
     return replace(concern, acknowledged=None)
+
+
+def _unchanged(client: Client, cause: str, revision: str | None) -> list[Compare]:
+    """Return what a write must compare, so that no acknowledgement comes between the check and the write."""
+    if revision is None:
+        return []
+    key = Keys(client.namespace).acknowledged(cause)
+    stored = client.get(key)
+    return [compare_mod(key, stored.mod_revision if stored else 0)]
+
+
+def _require(revision: str | None, present: str) -> None:
+    if revision not in (None, present):
+        raise ProblemChanged(_CHANGED)
 
 
 def _find(concerns: Sequence[observe.Concern], problem: str) -> observe.Concern:

@@ -24,8 +24,10 @@ from jobguard.observe.problems import Kind, word_for
 from jobguard.observe.wording import clock as utc_clock
 from jobguard.observe.wording import duration as long_duration
 from jobguard.observe.wording import in_zone as text_in_zone
+from jobguard.operate.acknowledge import acknowledgement_revision, jobs_revision
+from jobguard.operate.silence import silences_revision
 from jobguard_webui.durations import has_more_to_do, seconds_taken, usual_seconds
-from jobguard_webui.hidden_fields import form_key
+from jobguard_webui.hidden_fields import form_key, sent_to
 from jobguard_webui.reading import sentence
 
 COOKIE = "jobguard_zone"
@@ -66,10 +68,14 @@ def install(app: Flask) -> None:
         first_line,
         exactly,
         unless_secret,
+        silences_revision,
+        acknowledgement_revision,
+        jobs_revision,
     ):
         app.add_template_filter(function)
     app.add_template_test(hanging)
-    app.jinja_env.globals.update(now=now, MASK=MASK, form_key=form_key, ABOUT=ABOUT, about_facts=about_facts)
+    app.jinja_env.globals.update(now=now, MASK=MASK, ABOUT=ABOUT, about_facts=about_facts)
+    app.jinja_env.globals.update(form_key=form_key, sent_to=sent_to)
 
 
 def drop_controls(response: Response) -> Response:

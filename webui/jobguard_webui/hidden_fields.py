@@ -1,5 +1,10 @@
 """Read the hidden fields of a form: numbers such as the revision that its page has shown, and its key.
 
+Invariant: a form acts on the state that its user saw, or not at all. So a form carries the revision of what
+it overwrites, and the action refuses another one. The macro `seen` writes that field. If a refused form comes
+back with a newer revision, for whatever reason it was refused, the macro also shows what has changed. Forms
+have autocomplete="off", or the Back button would put old text into a form with a new revision.
+
 Each page gives its form a key of its own. So it is carried out once, although a double click or the browser's
 history may send it again. A form without a key, as programs send it, is always carried out.
 """
@@ -31,6 +36,16 @@ def hidden_number(form: Mapping[str, str], name: str) -> int:
 def seen_revision(form: Mapping[str, str]) -> int | None:
     """Return the revision that the page showed, or None if the form has none."""
     return hidden_number(form, "revision") if form.get("revision") else None
+
+
+def seen_digest() -> str | None:
+    """Return the revision that the page showed, for a state whose revision is a digest."""
+    return request.form.get("revision") or None
+
+
+def sent_to(endpoint: str) -> Mapping[str, str]:
+    """Return what was typed into the form for `endpoint`, if this page is the answer to that form."""
+    return request.form if request.endpoint == endpoint else {}
 
 
 def form_key() -> str:

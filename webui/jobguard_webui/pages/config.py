@@ -47,12 +47,12 @@ def put() -> ResponseReturnValue:
         value = typed_value(text.replace("\r\n", "\n"))
         if isinstance(value, str) and text.startswith(("{", "[")) and _is_json(key):
             why = "it is not valid JSON, as the value is now. For a string, put it in double quotes"
-            return _page(key, text, refused=f"Nothing was set, because {why}."), 422
+            return _page(key, refused=f"Nothing was set, because {why}."), 422
         put_config(store().client, key, value, actor=by_form(), revision=revision)
     except (ValueChanged, observe.NotFound):
-        return _page(key, text, changed=True), 412
+        return _page(key), 412
     except ConfigurationError as wrong:
-        return _page(key, text, refused=sentence(f"Nothing was set: {wrong}")), 422
+        return _page(key, refused=sentence(f"Nothing was set: {wrong}")), 422
     flash(f"{key} is set. Every host sees it at once.", "good")
     return redirect(url_for("config.show", key=key), code=303)
 
@@ -65,21 +65,12 @@ def _is_json(key: str) -> bool:
         return False
 
 
-def _page(key: str, text: str | None = None, *, changed: bool = False, refused: str = "") -> str:
-    """Render the page of one value. `text` is what the operator typed, if it was not saved."""
+def _page(key: str, *, refused: str = "") -> str:
     try:
         entry = read(observe.config_value, key)
     except observe.NotFound:
         if not key:
             raise BadRequest("a value needs a key, such as digest/sender") from None
         entry = None
-    changes = read(observe.config_history, key, longest=VALUE_MAX, limit=HISTORY).items
-    return render_template(
-        "config/show.html",
-        key=key,
-        entry=entry,
-        history=[change for change in changes if change.key == key],
-        text=text,
-        changed=changed,
-        refused=refused,
-    )
+    history = read(observe.config_history, key, below=False, longest=VALUE_MAX, limit=HISTORY).items
+    return render_template("config/show.html", key=key, entry=entry, history=history, refused=refused)

@@ -98,7 +98,7 @@ def remove(id: str) -> ResponseReturnValue:
     try:
         schedules.remove(client, job, actor=by_form(), revision=revision)
     except schedules.ScheduleChanged as changed:
-        return render_template("schedules/remove.html", plan=changed.now, changed=True, given=form), 412
+        return render_template("schedules/remove.html", plan=changed.now), 412
     if plan.source == HOSTS:
         flash(f"{job} is removed, until a host starts it again.", "good")
         return redirect(url_for("schedules.index"), code=303)
@@ -180,7 +180,7 @@ def _require_rights_for(draft: Draft) -> None:
 def _rejected(plan: observe.Schedule | None, form: Form, error: JobguardError) -> ResponseReturnValue:
     match error:
         case schedules.ScheduleChanged():
-            return _form(error.now, form, changed=True), 412
+            return _form(error.now, form), 412
         case schedules.ScheduleExists():
             return _form(plan, form, wrong=WrongField("job", str(error))), 409
     return _form(plan, form, wrong=error), 422
@@ -200,9 +200,7 @@ def _wanted(plan: observe.Schedule | None, form: Form) -> tuple[str, schedules.D
     return job, read_definition(form)
 
 
-def _form(
-    plan: observe.Schedule | None, form: Form, *, wrong: JobguardError | None = None, changed: bool = False
-) -> str:
+def _form(plan: observe.Schedule | None, form: Form, *, wrong: JobguardError | None = None) -> str:
     """Render the form with everything that was typed."""
     if "back" in form:
         job, wanted = _wanted(plan, form)
@@ -212,10 +210,8 @@ def _form(
         "schedules/form.html",
         plan=plan,
         typed=form,
-        revision=plan.revision if plan and changed else _revision(plan, form),
         wrong=wrong,
         wrong_field=wrong.field if isinstance(wrong, WrongField) else "",
-        changed=changed,
         weekdays=WEEKDAYS,
     )
 

@@ -28,7 +28,7 @@ def roll_back() -> ResponseReturnValue:
             store().client, version, actor=by_form(), force=True, revision=seen_revision(form)
         )
     except DeployChanged as changed:
-        return _page(str(version), changed=str(changed)), 412
+        return _page(str(version), refused=f"Nothing was rolled back, because {changed}."), 412
     if done:
         flash(f"The schedule of version {version} becomes active once one of its beats leads.", "good")
     else:
@@ -36,7 +36,7 @@ def roll_back() -> ResponseReturnValue:
     return redirect(url_for("deploy.show"), code=303)
 
 
-def _page(asked: str, *, changed: str = "") -> str:
+def _page(asked: str, *, refused: str = "") -> str:
     now = read(observe.find_deploy)
     newest = max(now.version, now.rolled_back_from or 0) if now else 0
     wrong = _objection(asked, now, newest) if now and asked else ""
@@ -50,11 +50,11 @@ def _page(asked: str, *, changed: str = "") -> str:
             if now and installed.version != now.version
         ],
         typed={"version": asked},
-        reason=request.form.get("reason", ""),
+        given=request.form,
         wanted=int(asked) if now and asked and not wrong else None,
         wrong=wrong,
         wrong_field="version" if wrong else "",
-        changed=changed,
+        refused=refused,
     )
 
 

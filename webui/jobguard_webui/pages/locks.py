@@ -54,8 +54,9 @@ def release(id: str) -> ResponseReturnValue:
     form = request.form
     lock = read(observe.lock, id)
     revision = hidden_number(form, "revision")
-    wrong = _objection(lock, form)
-    if wrong:
+    if lock.revision != revision:
+        return _page(lock, form), 412
+    if wrong := _objection(lock, form):
         return _page(lock, form, refused=wrong), 422
     try:
         release_holders.release(
@@ -66,7 +67,7 @@ def release(id: str) -> ResponseReturnValue:
             then=release_holders.Then(form["then"] if lock.kind == "run" else "end"),
         )
     except release_holders.HolderChanged as changed:
-        return _page(changed.now, form, changed=True), 412
+        return _page(changed.now, form), 412
     if lock.run_id:
         outcome = "starts again" if form["then"] == "rerun" else "has ended"
         flash(f"The run {outcome}. {release_holders.effect_on_process(lock)}", "good")
@@ -92,19 +93,16 @@ def _objection(lock: observe.Lock, form: Mapping[str, str]) -> str:
     return ""
 
 
-def _page(
-    lock: observe.Lock, given: Mapping[str, str] | None = None, *, refused: str = "", changed: bool = False
-) -> str:
+def _page(lock: observe.Lock, given: Mapping[str, str], *, refused: str = "") -> str:
     return render_template(
         "runs/stop.html" if lock.kind == "run" else "locks/show.html",
         lock=lock,
         hanging=_hanging().get(lock.run_id) if lock.run_id else None,
-        command=_command(lock, (given or {}).get("then", "")),
+        command=_command(lock, given.get("then", "")),
         effect=release_holders.effect_on_process(lock),
         successor=release_holders.effect_on_successor(lock),
-        given={} if changed else given or {},
+        given=given,
         refused=refused,
-        changed=changed,
         idle=lock.liveness in IDLE,
     )
 

@@ -13,8 +13,10 @@ from jobguard.errors import ConfigurationError
 from jobguard.observe.facts.locks import as_shown
 from jobguard.observe.problems import Kind, Trait, has_trait
 from jobguard.operate.acknowledge import acknowledge, close, unacknowledge
+from jobguard.operate.silence import ProblemChanged
 from jobguard_webui.auth import by_form
 from jobguard_webui.formats import in_viewer_zone, viewer_zone
+from jobguard_webui.hidden_fields import seen_digest
 from jobguard_webui.reading import first_page, read, sentence, stale_because, store
 from jobguard_webui.schedule_form import end_of_silence, in_words, pause_ends
 
@@ -65,55 +67,70 @@ def _shared(name: str, reading: object, render: Callable[[], str]) -> Markup:
 
 @bp.get("/problems/<cause>")
 def ask(cause: str) -> ResponseReturnValue:
-    matching = [
-        concern for concern in in_viewer_zone(read(observe.overview)).attention if concern.cause == cause
-    ]
-    return (
-        render_template("alarms/acknowledge.html", concern=matching[0], **pause_ends())
-        if matching
-        else _over()
-    )
+    return _problem_page(cause)
 
 
 @bp.post("/problems/<cause>/acknowledge")
 def take_on(cause: str) -> ResponseReturnValue:
-    try:
-        concern = acknowledge(store().client, cause, actor=by_form())
-    except observe.NotFound:
-        return _over()
-    if has_trait(concern.kind, Trait.WITHDRAWN):
-        return _back(f"Closed: {concern.headline}.", "good")
-    return _back(f"Acknowledged: {concern.headline}. Its alarm is not repeated.", "good")
+    def act() -> str:
+        concern = acknowledge(store().client, cause, actor=by_form(), revision=seen_digest())
+        if has_trait(concern.kind, Trait.WITHDRAWN):
+            return f"Closed: {concern.headline}."
+        return f"Acknowledged: {concern.headline}. Its alarm is not repeated."
+
+    return _answer(cause, act)
 
 
 @bp.post("/problems/<cause>/silence")
 def mute(cause: str) -> ResponseReturnValue:
-    try:
+    def act() -> str:
         until = end_of_silence(request.form)
-        concern = acknowledge(store().client, cause, actor=by_form(), until=until)
-    except observe.NotFound:
-        return _over()
-    except ConfigurationError as wrong:
-        return _back(sentence(f"Nothing was silenced: {wrong}"), "warn")
-    return _back(f"{concern.headline} {in_words(until)}.", "good")
+        concern = acknowledge(store().client, cause, actor=by_form(), until=until, revision=seen_digest())
+        return f"{concern.headline} {in_words(until)}."
+
+    return _answer(cause, act)
 
 
 @bp.post("/problems/<cause>/close")
 def end(cause: str) -> ResponseReturnValue:
-    try:
-        concern = close(store().client, cause, actor=by_form())
-    except observe.NotFound:
-        return _over()
-    return _back(f"Closed: {concern.headline}.", "good")
+    def act() -> str:
+        concern = close(store().client, cause, actor=by_form(), revision=seen_digest())
+        return f"Closed: {concern.headline}."
+
+    return _answer(cause, act)
 
 
 @bp.post("/problems/<cause>/unacknowledge")
 def give_back(cause: str) -> ResponseReturnValue:
+    def act() -> str:
+        concern = unacknowledge(store().client, cause, actor=by_form(), revision=seen_digest())
+        return f"Not acknowledged any more: {concern.headline}."
+
+    return _answer(cause, act)
+
+
+def _answer(cause: str, act: Callable[[], str]) -> ResponseReturnValue:
+    """Carry out a form of a problem's page. `act` returns what to report."""
     try:
-        concern = unacknowledge(store().client, cause, actor=by_form())
+        return _back(act(), "good")
     except observe.NotFound:
         return _over()
-    return _back(f"Not acknowledged any more: {concern.headline}.", "good")
+    except ProblemChanged:
+        return _problem_page(cause, 412)
+    except ConfigurationError as wrong:
+        return _problem_page(cause, 422, refused=sentence(f"Nothing was changed: {wrong}"))
+
+
+def _problem_page(cause: str, status: int = 200, *, refused: str = "") -> ResponseReturnValue:
+    view = in_viewer_zone(read(observe.overview))
+    concern = next((concern for concern in view.attention if concern.cause == cause), None)
+    if concern is None:
+        return _over()
+    jobs = view.jobs_of(concern)
+    page = render_template(
+        "alarms/acknowledge.html", concern=concern, jobs=jobs, refused=refused, **pause_ends()
+    )
+    return page, status
 
 
 def _over() -> ResponseReturnValue:
