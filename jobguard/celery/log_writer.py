@@ -8,11 +8,13 @@ A task's lines are written as usual, because the task's own lines would block it
 under gevent, where a blocked write stops every greenlet.
 """
 
+import atexit
 import contextvars
 import logging
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from celery import current_task
@@ -26,45 +28,80 @@ _WAITING_MAX = 1000
 
 
 class _Writer:
-    """Writes lines in a thread, which runs only while there are any."""
+    """Writes lines in one thread, because a handler may open a database connection for each thread.
+
+    If a handler raises, Python reports the error, and a new thread continues, with a new connection.
+
+    Invariant: `write` never waits for a lock, because signal handlers log, too.
+    """
 
     def __init__(self) -> None:
         self._waiting = deque[tuple[Callable[[], None], threading.Event]](maxlen=_WAITING_MAX)
         # This is held while the thread runs.
         self._writing = threading.Lock()
+        # The idle thread waits for this lock, so releasing it wakes the thread.
+        self._asleep = threading.Lock()
         self._is_blocked = False
+        self._is_closed = False
 
     def write(self, line: Callable[[], None]) -> None:
-        written = threading.Event()
-        self._waiting.append((line, written))
-        self._start()
+        written = self._add(line)
         if not self._is_blocked and not written.wait(_WAIT_S):
             self._is_blocked = True
 
+    def close(self) -> None:
+        """Let the thread end once no line is waiting, because it would keep the app alive at exit."""
+        self._is_closed = True
+        self._wake()
+
+    def _add(self, line: Callable[[], None]) -> threading.Event:
+        written = threading.Event()
+        self._waiting.append((line, written))
+        self._wake()
+        self._start()
+        return written
+
+    def _wake(self) -> None:
+        # The lock may be released already.
+        with suppress(RuntimeError):
+            self._asleep.release()
+
     def _start(self) -> None:
         if self._waiting and self._writing.acquire(blocking=False):
+            thread = threading.Thread(target=self._run, name="jobguard-log", daemon=True)
             try:
-                start_without_signals(
-                    threading.Thread(target=self._run, name="jobguard-log", daemon=True).start
-                )
+                start_without_signals(thread.start)
             # The process is exiting, or has too many threads.
             except RuntimeError:
-                self._run()
+                self._run(stays=False)
 
-    def _run(self) -> None:
+    def _run(self, *, stays: bool = True) -> None:
         try:
-            while self._waiting:
-                line, written = self._waiting.popleft()
-                line()
-                self._is_blocked = False
-                written.set()
+            self._write_waiting()
+            while stays and not self._is_closed:
+                self._asleep.acquire()
+                self._write_waiting()
         finally:
             self._writing.release()
             # A line may have come since the loop has ended.
             self._start()
 
+    def _write_waiting(self) -> None:
+        while self._waiting:
+            line, written = self._waiting.popleft()
+            try:
+                line()
+            finally:
+                self._is_blocked = False
+                written.set()
+
 
 _writer = PerProcess(_Writer)
+
+
+@atexit.register
+def _close() -> None:
+    _writer.get().close()
 
 
 def write_in_background(record: logging.LogRecord) -> bool:

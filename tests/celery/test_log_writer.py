@@ -15,6 +15,7 @@ from jobguard.celery.beat.services import BeatStatus, watchdog
 from jobguard.celery.log_output import ensure_output
 from jobguard.system.beat_pulse import STALLED_S
 from jobguard.system.forks import PerProcess
+from tests.harness.clocks import HOUR_S
 from tests.harness.workers import until
 
 
@@ -66,12 +67,60 @@ def test_a_blocked_log_holds_up_no_caller_and_later_gets_the_latest_lines(
     logger.error("first")
     until(lambda: not log_writer._writer.get()._waiting, "the thread has taken it")
     # Only the first line is waited for.
-    monkeypatch.setattr(log_writer, "_WAIT_S", 3600)
+    monkeypatch.setattr(log_writer, "_WAIT_S", HOUR_S)
     for number in range(10):
         logger.error("%d", number)
     assert pipe.lines == []
     pipe.is_read.set()
     until(lambda: pipe.lines == ["first", "7", "8", "9"], "the lines are written")
+
+
+def test_callers_wait_again_once_the_log_is_no_longer_blocked(
+    pipe: Pipe, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_writer, "_WAIT_S", 0)
+    logger.error("blocked")
+    logger.error("still blocked")
+    pipe.is_read.set()
+    until(lambda: len(pipe.lines) == 2, "the lines are written")
+    monkeypatch.setattr(log_writer, "_WAIT_S", HOUR_S)
+    for number in range(100):
+        logger.error("%d", number)
+        assert pipe.lines[-1] == str(number)
+
+
+def test_one_thread_writes_all_lines(pipe: Pipe, logger: logging.Logger) -> None:
+    """A handler that uses Django's ORM opens a database connection for each thread."""
+    pipe.is_read.set()
+    for number in range(100):
+        logger.error("%d", number)
+    until(lambda: len(pipe.lines) == 100, "the lines are written")
+    assert len(set(pipe.writers)) == 1
+
+
+def test_a_handler_that_raises_is_reported_and_gets_the_next_line_in_a_new_thread(
+    pipe: Pipe, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reported: list[threading.ExceptHookArgs] = []
+    monkeypatch.setattr(threading, "excepthook", reported.append)
+    monkeypatch.setattr(log_writer, "_WAIT_S", HOUR_S)
+    pipe.is_read.set()
+    logger.error("%d", "no number")
+    logger.error("next")
+    assert pipe.lines == ["next"]
+    (error,) = until(lambda: reported, "the error is reported")
+    assert error.exc_type is TypeError
+    assert error.thread is not pipe.writers[-1]
+
+
+def test_a_process_that_can_start_no_thread_writes_its_lines_itself(
+    pipe: Pipe, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_writer, "start_without_signals", Mock(side_effect=RuntimeError))
+    pipe.is_read.set()
+    logger.error("first")
+    logger.error("second")
+    assert pipe.writers == [threading.current_thread()] * 2
 
 
 def test_a_task_writes_its_lines_itself(pipe: Pipe, logger: logging.Logger) -> None:
