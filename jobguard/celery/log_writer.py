@@ -12,17 +12,20 @@ import atexit
 import contextvars
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from celery import current_task
+from celery import current_task, signals
 
 from jobguard.system.forks import PerProcess
 from jobguard.system.threads import green, start_without_signals
 
 _WAIT_S = 1.0
+_EXIT_S = 10.0
+"""An exiting process waits this long for the lines that a slow handler has not taken yet."""
 _WAITING_MAX = 1000
 """While the log is blocked, this many of the latest lines are kept."""
 
@@ -41,8 +44,10 @@ class _Writer:
         self._writing = threading.Lock()
         # The idle thread waits for this lock, so releasing it wakes the thread.
         self._asleep = threading.Lock()
+        self._thread: threading.Thread | None = None
         self._is_blocked = False
         self._is_closed = False
+        self._has_given_up = False
 
     def write(self, line: Callable[[], None]) -> None:
         written = self._add(line)
@@ -50,9 +55,19 @@ class _Writer:
             self._is_blocked = True
 
     def close(self) -> None:
-        """Let the thread end once no line is waiting, because it would keep the app alive at exit."""
+        """Wait up to `_EXIT_S` until the waiting lines are written, and the thread has ended.
+
+        A running thread would keep the app's objects from being finalized. So from now on, it ends whenever
+        no line is waiting.
+        """
         self._is_closed = True
-        self._wake()
+        if self._thread is None or self._has_given_up:
+            return
+        deadline = time.monotonic() + _EXIT_S
+        if self._add(lambda: None).wait(_EXIT_S):
+            self._thread.join(max(deadline - time.monotonic(), 0.0))
+        else:
+            self._has_given_up = True
 
     def _add(self, line: Callable[[], None]) -> threading.Event:
         written = threading.Event()
@@ -74,6 +89,8 @@ class _Writer:
             # The process is exiting, or has too many threads.
             except RuntimeError:
                 self._run(stays=False)
+            else:
+                self._thread = thread
 
     def _run(self, *, stays: bool = True) -> None:
         try:
@@ -99,9 +116,14 @@ class _Writer:
 _writer = PerProcess(_Writer)
 
 
-@atexit.register
-def _close() -> None:
+def _close(**_: object) -> None:
     _writer.get().close()
+
+
+atexit.register(_close)
+# A pool process ends without `atexit`, and so does a worker that restarts itself at SIGHUP.
+signals.worker_process_shutdown.connect(_close)
+signals.worker_shutdown.connect(_close)
 
 
 def write_in_background(record: logging.LogRecord) -> bool:

@@ -1,6 +1,8 @@
 """A log whose reader has stalled holds up none of jobguard's own work."""
 
 import logging
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
@@ -16,7 +18,8 @@ from jobguard.celery.log_output import ensure_output
 from jobguard.system.beat_pulse import STALLED_S
 from jobguard.system.forks import PerProcess
 from tests.harness.clocks import HOUR_S
-from tests.harness.workers import until
+from tests.harness.forked import ROOT
+from tests.harness.workers import PATIENCE_S, until
 
 
 class Pipe(logging.Handler):
@@ -121,6 +124,64 @@ def test_a_process_that_can_start_no_thread_writes_its_lines_itself(
     logger.error("first")
     logger.error("second")
     assert pipe.writers == [threading.current_thread()] * 2
+
+
+BACKLOG = """
+import logging, os
+from celery import signals
+from jobguard.celery import log_writer
+from jobguard.celery.log_output import ensure_output
+from tests.harness.workers import until
+
+class Slow(logging.Handler):
+    def handle(self, record):
+        until(lambda: log_writer._writer.get()._is_closed, "the process exits")
+        os.write(1, f"{record.getMessage()}\\n".encode())
+
+log_writer._WAIT_S = 0
+log_writer._EXIT_S = 3600
+logger = logging.getLogger("jobguard.beat")
+logger.addHandler(Slow())
+ensure_output()
+for number in range(500):
+    logger.error("%d", number)
+"""
+EXITS = {
+    "the interpreter ends": "",
+    "a pool process ends": "signals.worker_process_shutdown.send(None); os._exit(0)",
+    "a worker restarts itself": "signals.worker_shutdown.send(None); os.execv('/bin/sh', ['sh', '-c', ''])",
+    "a forked child ends first": "os.fork() and os.wait()",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", EXITS.values(), ids=EXITS)
+def test_a_slow_handler_gets_each_waiting_line_once_before_the_process_ends(ending: str) -> None:
+    printed = subprocess.check_output([sys.executable, "-c", BACKLOG + ending], cwd=ROOT, timeout=PATIENCE_S)
+    assert list(map(int, printed.split())) == list(range(500))
+
+
+def test_an_exit_waits_for_a_blocked_log_only_once(
+    pipe: Pipe, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_writer, "_WAIT_S", 0)
+    logger.error("blocked")
+    for seconds in (0.01, HOUR_S):
+        monkeypatch.setattr(log_writer, "_EXIT_S", seconds)
+        log_writer._close()
+    assert pipe.lines == []
+
+
+def test_the_thread_ends_at_exit_and_a_later_line_is_still_written(
+    pipe: Pipe, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_writer, "_WAIT_S", HOUR_S)
+    pipe.is_read.set()
+    logger.error("first")
+    log_writer._close()
+    assert not pipe.writers[0].is_alive()
+    logger.error("late")
+    assert pipe.lines == ["first", "late"]
 
 
 def test_a_task_writes_its_lines_itself(pipe: Pipe, logger: logging.Logger) -> None:
