@@ -47,7 +47,7 @@ class _Writer:
         self._thread: threading.Thread | None = None
         self._is_blocked = False
         self._is_closed = False
-        self._has_given_up = False
+        self.has_given_up = False
 
     def write(self, line: Callable[[], None]) -> None:
         written = self._add(line)
@@ -61,13 +61,13 @@ class _Writer:
         no line is waiting.
         """
         self._is_closed = True
-        if self._thread is None or self._has_given_up:
+        if self._thread is None or self.has_given_up:
             return
         deadline = time.monotonic() + _EXIT_S
         if self._add(lambda: None).wait(_EXIT_S):
             self._thread.join(max(deadline - time.monotonic(), 0.0))
         else:
-            self._has_given_up = True
+            self.has_given_up = True
 
     def _add(self, line: Callable[[], None]) -> threading.Event:
         written = threading.Event()
@@ -120,7 +120,26 @@ def _close(**_: object) -> None:
     _writer.get().close()
 
 
-atexit.register(_close)
+@atexit.register
+def _at_exit() -> None:
+    _close()
+    if _writer.get().has_given_up:
+        _skip_blocked_handlers()
+
+
+def _skip_blocked_handlers() -> None:
+    """Keep `logging.shutdown` from waiting forever for the lock of a handler that is stuck in a write."""
+    to_shut_down = logging._handlerList  # type: ignore[attr-defined]
+    for reference in list(to_shut_down):
+        handler = reference()
+        if handler is None or handler.lock is None:
+            continue
+        if handler.lock.acquire(timeout=_WAIT_S):
+            handler.lock.release()
+        else:
+            to_shut_down.remove(reference)
+
+
 # A pool process ends without `atexit`, and so does a worker that restarts itself at SIGHUP.
 signals.worker_process_shutdown.connect(_close)
 signals.worker_shutdown.connect(_close)

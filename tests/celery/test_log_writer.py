@@ -161,6 +161,37 @@ def test_a_slow_handler_gets_each_waiting_line_once_before_the_process_ends(endi
     assert list(map(int, printed.split())) == list(range(500))
 
 
+BLOCKED = """
+import logging, threading
+from jobguard.celery import log_writer
+from jobguard.celery.log_output import ensure_output
+
+is_blocked = threading.Event()
+
+class Blocked(logging.Handler):
+    def emit(self, record):
+        is_blocked.set()
+        threading.Event().wait()
+
+class Healthy(logging.Handler):
+    def close(self):
+        print("closed")
+
+log_writer._WAIT_S = log_writer._EXIT_S = 0.01
+logger = logging.getLogger("jobguard.beat")
+logger.addHandler(Blocked())
+logging.getLogger("other").addHandler(Healthy())
+ensure_output()
+logger.error("never written")
+is_blocked.wait()
+"""
+
+
+@pytest.mark.slow
+def test_a_handler_that_blocks_forever_does_not_keep_the_process_from_ending() -> None:
+    assert subprocess.check_output([sys.executable, "-c", BLOCKED], timeout=PATIENCE_S) == b"closed\n"
+
+
 def test_an_exit_waits_for_a_blocked_log_only_once(
     pipe: Pipe, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
 ) -> None:
