@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import dropwhile
 
 from celery import current_task, signals
 
@@ -149,6 +150,18 @@ def write_in_background(record: logging.LogRecord) -> bool:
     """A logger's filter, which takes a record from the logger, and has it written by another thread."""
     if current_task or green():
         return True
-    to_handlers = logging.getLogger(record.name).callHandlers
-    _writer.get().write(partial(contextvars.copy_context().run, to_handlers, record))
+    logger = logging.getLogger(record.name)
+    if passed := _after_later_filters(logger, record):
+        _writer.get().write(partial(contextvars.copy_context().run, logger.callHandlers, passed))
     return False
+
+
+def _after_later_filters(logger: logging.Logger, record: logging.LogRecord) -> logging.LogRecord | None:
+    """Apply the filters that were added after ours, because the logger stops at a filter that says no."""
+    later = logging.Filterer()
+    later.filters = list(dropwhile(lambda added: added is not write_in_background, logger.filters))[1:]
+    result: object = later.filter(record)
+    # Since Python 3.12, a filter may replace the record.
+    if isinstance(result, logging.LogRecord):
+        return result
+    return record if result else None

@@ -215,6 +215,37 @@ def test_the_thread_ends_at_exit_and_a_later_line_is_still_written(
     assert pipe.lines == ["first", "late"]
 
 
+def test_each_filter_of_the_logger_sees_a_line_once_in_the_thread_that_logs_it(
+    pipe: Pipe, logger: logging.Logger
+) -> None:
+    earlier: list[threading.Thread] = []
+    later: list[threading.Thread] = []
+
+    def note_earlier(record: logging.LogRecord) -> bool:
+        earlier.append(threading.current_thread())
+        return True
+
+    def drop_noise(record: logging.LogRecord) -> bool:
+        later.append(threading.current_thread())
+        return record.msg != "noise"
+
+    logger.filters.insert(0, note_earlier)
+    logger.addFilter(drop_noise)
+    pipe.is_read.set()
+    logger.error("noise")
+    logger.error("news")
+    assert until(lambda: pipe.lines, "a line is written") == ["news"]
+    assert earlier == later == [threading.current_thread()] * 2
+
+
+def test_a_later_filter_may_replace_the_record_since_python_3_12(pipe: Pipe, logger: logging.Logger) -> None:
+    logger.addFilter(Mock(filter=lambda record: logging.makeLogRecord(vars(record) | {"msg": "masked"})))
+    pipe.is_read.set()
+    logger.error("secret")
+    expected = "masked" if sys.version_info >= (3, 12) else "secret"
+    assert until(lambda: pipe.lines, "a line is written") == [expected]
+
+
 def test_a_task_writes_its_lines_itself(pipe: Pipe, logger: logging.Logger) -> None:
     """Celery's formatter finds the task's name and id by the thread."""
     pipe.is_read.set()
