@@ -12,6 +12,7 @@ Invariant: a run of the former cluster starts only after the journal of every wo
 """
 
 from collections.abc import Collection
+from datetime import datetime
 from itertools import dropwhile
 
 from msgspec.structs import replace
@@ -68,6 +69,24 @@ def _is_covered(loss: Loss, replayed: Collection[Coverage]) -> bool:
     latest = max((report.latest_joins.get(loss.cluster, 0) for report in replayed), default=0)
     has_listed_workers = {*loss.leases} <= {join.lease for join in joins}
     return has_listed_workers and {*range(loss.joins + 1, latest + 1)} <= numbers
+
+
+def has_survivor(
+    failover: Failover, cluster: str, beats: Collection[datetime], replayed: Collection[Coverage]
+) -> bool:
+    """Whether a beat or a worker that the former `cluster` lists has come back. In a copy, none does.
+
+    `beats` are the `Deploy.registered` of the running beats, and `replayed` are the workers' journals.
+    """
+    if cluster in failover.intact:
+        # That cluster's workers have all come back before, so the next failover decides.
+        cluster = failover.losses[0].cluster
+    leases = {join.lease for journal in replayed for join in journal.joins}
+    return any(
+        not leases.isdisjoint(loss.leases) or not {*beats}.isdisjoint(loss.beats)
+        for loss in failover.losses
+        if loss.cluster == cluster
+    )
 
 
 def replay_claim(

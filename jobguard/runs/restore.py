@@ -67,7 +67,7 @@ def may_have_run_until(
 
 def first_cursor(schedule: StoredSchedule, identity: Identity | None) -> Cursor:
     """Return the cursor of a job that has none. If its schedule is from a backup, so is the cursor."""
-    # The identity itself stays from the backup until a beat of the active deploy leads.
+    # The identity itself may stay from the backup until a beat of the active deploy leads.
     made_in = identity.cluster if identity else ""
     if identity and identity.former and schedule.since < identity.since:
         made_in = identity.former

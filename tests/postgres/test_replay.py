@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from jobguard import Client
 from jobguard.celery.beat import roll_call
 from jobguard.celery.beat.leader_store import LeadershipEnded
+from jobguard.celery.beat.namespace import Project
 from jobguard.celery.beat.plan.planner import Planner
 from jobguard.celery.beat.roll_call import RollCall
 from jobguard.celery.task.pool import claim_journal
@@ -27,9 +28,10 @@ from jobguard.etcd import wire
 from jobguard.observe.problems import Kind
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.keys import Keys, Occurrence, cluster_name
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.failover import JournalEntry
 from jobguard.runs.records.run import Attempt, Ground, Verdict
+from jobguard.runs.records.schedule import Deploy, Identity
 from jobguard.runs.records.worker import UnguardedWorkers
 from jobguard.runs.restore import DatabasePast, is_from_backup
 from tests.celery.stage import START, Stage, concerns, job, shared_of
@@ -393,3 +395,104 @@ def test_a_new_worker_removes_the_old_journals_of_dead_workers(stage: Stage, wor
         os.utime(each.journal.folder, (0, 0))
     Worker(stage, "w4")
     assert [each.journal.folder.exists() for each in (worker, long_dead, just_dead)] == [True, False, True]
+
+
+# --- whose schedule is active afterwards ---
+
+SHOP = Project("shop", "redis://redis")
+OLD_BEAT = Deploy(version=41, registered=START - timedelta(days=1))
+RESTARTED_BEAT = Deploy(version=41, registered=START + timedelta(days=1))
+
+
+def deploy_42(stage: Stage) -> None:
+    """Version 42 has removed the job "charge". A beat with version 41 stands by, and a worker runs."""
+    stage.term(WORK, version=42, project=SHOP, standbys=[OLD_BEAT])
+    lease = stage.client.grant(3600).id
+    stage.client.put(stage.keys.worker("lost with its host"), b'{"v":2}', lease)
+
+
+def planned_by(stage: Stage, beat: Deploy, project: Project = SHOP) -> set[str]:
+    """Elect a beat whose code has the job "charge", after the wait for the workers. Return its jobs."""
+    with patch.object(roll_call, "WAIT", timedelta()):
+        past = RollCall(stage.client).past()
+    assert past
+    stage.past = past
+    leader = stage.term(
+        WORK, job("charge"), version=41, registered=beat.registered, project=project, standbys=[beat]
+    )
+    return set(leader.definitions.jobs)
+
+
+def test_a_beat_that_survives_a_failover_keeps_the_newer_schedule(stage: Stage, admin: Admin) -> None:
+    deploy_42(stage)
+    stop_replicating(admin)
+    promote(admin)
+    assert planned_by(stage, OLD_BEAT) == {"work"}
+    assert planned_by(stage, RESTARTED_BEAT) == {"work"}
+
+
+@pytest.mark.slow
+def test_a_worker_that_survives_a_failover_keeps_a_new_beat_from_installing_an_older_schedule(
+    stage: Stage, worker: Worker, admin: Admin
+) -> None:
+    deploy_42(stage)
+    stop_replicating(admin)
+    promote(admin)
+    worker.get_lease()
+    assert planned_by(stage, RESTARTED_BEAT, Project("shop", "redis://10.0.0.7")) == {"work"}
+    identity = first_readable([stage.client.get(stage.keys.identity())], Identity)
+    assert identity
+    assert (identity.broker, identity.cluster) == (SHOP.broker, cluster_name(stage.client.cluster_id()))
+
+
+@pytest.mark.slow
+def test_the_newer_schedule_also_outlasts_a_failover_that_follows_a_replayed_one(
+    stage: Stage, worker: Worker, admin: Admin
+) -> None:
+    stage.term(WORK, version=42, project=SHOP)
+    stop_replicating(admin)
+    promote(admin)
+    worker.get_lease()
+    assert planned_by(stage, OLD_BEAT) == {"work"}
+    assert stage.past.replayed
+    stop_replicating(admin)
+    promote(admin)
+    assert planned_by(stage, OLD_BEAT) == {"work"}
+    assert not stage.past.replayed
+
+
+@pytest.mark.parametrize("function", ["start_after_loss", "start_new_cluster"])
+def test_a_copy_with_the_same_app_and_broker_address_runs_its_own_code(
+    stage: Stage, admin: Admin, function: str
+) -> None:
+    deploy_42(stage)
+    stop_replicating(admin)
+    promote(admin, f"SELECT jobguard.{function}()")
+    assert planned_by(stage, RESTARTED_BEAT) == {"work", "charge"}
+
+
+@pytest.mark.slow
+def test_a_worker_that_the_copy_does_not_list_is_no_survivor(stage: Stage, admin: Admin) -> None:
+    """Staging's worker has used the same cluster id, as it does after an earlier snapshot of the disk."""
+    deploy_42(stage)
+    stop_replicating(admin)
+    of_staging = Worker(stage, "staging")
+    promote(admin)
+    of_staging.get_lease()
+    assert stage.client.prefix(stage.keys.prefix("replayed")).kvs
+    assert planned_by(stage, RESTARTED_BEAT) == {"work", "charge"}
+
+
+@pytest.mark.slow
+def test_a_copy_that_fails_over_before_a_beat_has_led_still_runs_its_own_code(
+    stage: Stage, admin: Admin
+) -> None:
+    deploy_42(stage)
+    stop_replicating(admin)
+    promote(admin)
+    of_staging = Worker(stage, "staging")
+    stage.stand_by(RESTARTED_BEAT)
+    stop_replicating(admin)
+    promote(admin)
+    of_staging.get_lease()
+    assert planned_by(stage, RESTARTED_BEAT) == {"work", "charge"}

@@ -35,6 +35,7 @@ from jobguard.celery.beat.leader_store import (
     Stale,
 )
 from jobguard.celery.beat.probe import Probe
+from jobguard.celery.beat.roll_call import has_failed_over
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.worker.remote_control import SERVES, Serves, broker_address, read_serves
 from jobguard.client import Client
@@ -134,6 +135,7 @@ class Registration:
 
     After a restore, the stored deploy may be another environment's. So the beat with the newest code among
     the running ones installs its schedule, and any other beat makes way for it: see `restore.outranks`.
+    A failover is no such restore, because the stored deploy is this environment's.
     """
 
     store: LeaderStore
@@ -179,7 +181,11 @@ class Registration:
             self._activate(msgspec.structs.replace(self._code, over=over), owner)
             return True
         is_just_restored = owner is not None and self._is_restored(owner.record)
-        if is_just_restored or (deploy and deploy.record.restored):
+        stands_in = deploy is not None and deploy.record.restored is not None
+        if owner and is_just_restored and not stands_in and self._has_failed_over(owner.record):
+            # Record the new cluster now, because a later leader may find no survivor of the failover.
+            self._write_identity(self._in_this_cluster(owner), owner)
+        elif is_just_restored or stands_in:
             self._replace_restored(deciding, owner, awaits_standbys=is_just_restored)
             return True
         if self.source == CODE:
@@ -220,6 +226,9 @@ class Registration:
     def _is_restored(self, owner: Identity) -> bool:
         return is_from_backup(owner, self.store.cluster) and not self.store.past.is_replayed(owner)
 
+    def _has_failed_over(self, owner: Identity) -> bool:
+        return has_failed_over(self.store.client, self.store.keys, owner.cluster)
+
     def _activate(self, ours: Deploy, owner: Seen[Identity] | None) -> None:
         keys = self.store.keys
         identity = self._our_identity(owner)
@@ -235,6 +244,9 @@ class Registration:
         identity = self._our_identity(owner)
         if owner and owner.record == identity:
             return
+        self._write_identity(identity, owner)
+
+    def _write_identity(self, identity: Identity, owner: Seen[Identity] | None) -> None:
         owner_mod = owner.mod_revision if owner else 0
         step = beat_transactions.identify(self.store.keys, self.store.fence, identity, owner_mod)
         if not isinstance(self.store.send(step), Written):
@@ -242,16 +254,23 @@ class Registration:
         self.owner = identity
 
     def _our_identity(self, owner: Seen[Identity] | None) -> Identity:
-        app = self.project.app
-        broker = self.project.broker
+        ours = self.project
+        known = self._in_this_cluster(owner)
+        return msgspec.structs.replace(known, app=ours.app, broker=ours.broker, handed_over=False)
+
+    def _in_this_cluster(self, owner: Seen[Identity] | None) -> Identity:
+        """Return the identity that the namespace has in the store's present cluster."""
         cluster = self.store.cluster
-        known = owner.record if owner else None
-        if known is None or self._is_restored(known):
-            # The store that the backup came from may still be in use, so this one needs an identity of its
-            # own.
-            former = known.cluster if known else ""
-            known = Identity(id=secrets.token_hex(8), since=store_time(self.store.client), former=former)
-        return msgspec.structs.replace(known, app=app, broker=broker, cluster=cluster, handed_over=False)
+        if owner and not self._is_restored(owner.record):
+            return msgspec.structs.replace(owner.record, cluster=cluster)
+        new = Identity(id=secrets.token_hex(8), since=store_time(self.store.client), cluster=cluster)
+        if owner is None:
+            return new
+        # The store that the backup came from may still be in use, so this one needs an id of its own.
+        known = owner.record
+        return msgspec.structs.replace(
+            known, id=new.id, since=new.since, cluster=cluster, former=known.cluster
+        )
 
     def _log_active_schedule(self, deploy: Deploy) -> None:
         older = deploy.version != self.version

@@ -6,13 +6,14 @@ from datetime import datetime, timedelta
 from celery.utils.log import get_logger
 from msgspec.structs import replace
 
+from jobguard.celery.beat.candidates import candidates
 from jobguard.celery.failover import read_failover
 from jobguard.client import Client
 from jobguard.etcd.txn import put_op
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.failover import Coverage
-from jobguard.runs.replay import can_be_replayed, is_replayed
+from jobguard.runs.replay import can_be_replayed, has_survivor, is_replayed
 from jobguard.runs.restore import DatabasePast
 
 logger = get_logger("jobguard.beat")
@@ -53,3 +54,15 @@ class RollCall:
             if is_waiting:
                 logger.warning("jobguard: the database has lost writes; waiting for the workers' claims")
         return None if is_waiting else self._waiting
+
+
+def has_failed_over(client: Client, keys: Keys, former: str) -> bool:
+    """Return whether the store is known to continue the cluster `former`, and so is no copy of it.
+
+    Only the leader may ask. A copy lists production's beats, too, but their keys are gone once a beat leads.
+    """
+    if not client.endpoints.kind.may_lose_writes or (failover := read_failover(client)) is None:
+        return False
+    beats = [beat.code.registered for beat in candidates(client, keys) if beat.code]
+    replayed = client.prefix(keys.prefix("replayed", failover.cluster)).kvs
+    return has_survivor(failover, former, beats, list(readable(replayed, Coverage)))

@@ -19,6 +19,7 @@ class Loss(msgspec.Struct, frozen=True, kw_only=True):
 
     `kept` is the cluster's last revision that was not lost. At that revision, the workers had these `leases`,
     and had joined `joins` times. With `has_unguarded`, workers without jobguard took messages, too.
+    `beats` has the `Deploy.registered` of each beat in the election, which no other process shares.
     """
 
     cluster: str
@@ -26,6 +27,7 @@ class Loss(msgspec.Struct, frozen=True, kw_only=True):
     leases: tuple[int, ...]
     joins: int
     has_unguarded: bool
+    beats: tuple[datetime, ...] = ()
 
 
 class Failover(Record, frozen=True, kw_only=True):
