@@ -183,6 +183,7 @@ def _check_quorum(client: Client) -> Iterator[Finding]:
     yield from findings
     yield from _check_access(client, cluster)
     yield _check_versions(cluster)
+    yield from _check_uvicorn(cluster)
     yield from _check_space(client, cluster)
     if cluster.etcd:
         yield from _check_compaction(client)
@@ -275,6 +276,21 @@ def _check_versions(cluster: observe.Cluster) -> Finding:
             f"upgrade etcd to {better} or later",
         )
     return passed("versions", f"jobguard {version('jobguard')} here, {named(builds)} on the store's nodes")
+
+
+def _check_uvicorn(cluster: observe.Cluster) -> Iterator[Finding]:
+    nodes = [
+        f"{member.called} (uvicorn {member.unsupported_uvicorn})"
+        for member in cluster.members
+        if member.unsupported_uvicorn
+    ]
+    if nodes:
+        yield warned(
+            "uvicorn",
+            f"jobguard does not support the uvicorn of {named(nodes)}: gRPC clients such as etcdctl cannot "
+            "connect there, other requests need more CPU, and incomplete ones are never closed",
+            "install a newer jobguard or an older uvicorn there, and restart the node",
+        )
 
 
 def fixed_in(version: str) -> str:

@@ -463,6 +463,8 @@ class NodeReport(Message, frozen=True):
     copying_members: tuple[str, ...] = ()
     # The node's file was deleted, moved or replaced, so a restart would lose its data.
     file_is_gone: bool = False
+    # This is the version of the node's uvicorn, if the node cannot serve gRPC with it.
+    unsupported_uvicorn: str = ""
 
 
 class StatusResponse(Response, frozen=True):

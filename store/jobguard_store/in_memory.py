@@ -67,6 +67,7 @@ class MemoryNode:
     disk_full = False
     disk_hangs = False
     file_is_gone = False
+    unsupported_uvicorn = ""
     copying_members = ()
     authentication_is_on = False
 

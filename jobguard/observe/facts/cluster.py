@@ -58,6 +58,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     - `backups` is null if it makes none.
     - `certificate_expires` is when the first of its certificates expires.
     - `certificate_errors` say why it could not start with its certificate files as they are now.
+    - `unsupported_uvicorn` is the version of its uvicorn, if it cannot serve gRPC with that version.
     """
 
     id: str
@@ -85,6 +86,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     backups: BackupStatus | None = None
     certificate_expires: datetime | None = None
     certificate_errors: list[str] = []
+    unsupported_uvicorn: str = ""
 
     @property
     def called(self) -> str:
@@ -346,6 +348,7 @@ def _member(listed: WireMember, answer: Answer, majority: _Majority, release: st
         backups=answer.backups,
         certificate_expires=min(ends, default=None),
         certificate_errors=list(report.certificate_errors),
+        unsupported_uvicorn=report.unsupported_uvicorn,
     )
 
 

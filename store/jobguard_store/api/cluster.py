@@ -143,6 +143,7 @@ def node_report(node: Node) -> wire.NodeReport:
         disk_full=node.disk_full,
         disk_hangs=node.disk_hangs,
         file_is_gone=node.file_is_gone,
+        unsupported_uvicorn=node.unsupported_uvicorn,
         copying_members=tuple(f"{member:x}" for member in node.copying_members),
         certificates=certificate_expiries(config),
         certificate_errors=_certificate_errors(config),

@@ -434,8 +434,8 @@ def bind(config: NodeConfig) -> ClientPorts:
     return ports
 
 
-async def _protocol() -> Any:
-    """Return FastProtocol, or uvicorn's own protocol if FastProtocol does not work with this uvicorn."""
+async def _protocol(node: Node) -> Any:
+    """Return FastProtocol. If it fails with this uvicorn, note that on the node, and return uvicorn's own."""
     try:
         from jobguard_store.api import fast_path
 
@@ -443,23 +443,27 @@ async def _protocol() -> Any:
         await asyncio.to_thread(asyncio.run, fast_path.try_out())
     except Exception as error:  # noqa: BLE001 - an unknown uvicorn may raise anything
         log.warning(
-            "uvicorn %s is not supported here (%s: %s). This node serves, but needs more CPU for each"
-            " request and never closes incomplete ones: install a newer jobguard or an older uvicorn",
+            "uvicorn %s is not supported here (%s: %s). This node serves no gRPC clients, such as etcdctl."
+            " It serves the others, but needs more CPU for each request and never closes incomplete ones:"
+            " install a newer jobguard or an older uvicorn",
             uvicorn.__version__,
             type(error).__name__,
             error,
         )
+        node.unsupported_uvicorn = uvicorn.__version__
         return "auto"
     return fast_path.FastProtocol
 
 
 async def serve(node: Node, config: NodeConfig, ports: ClientPorts) -> Server:
     """Serve clients at `ports`. Raises StartupError if another process began to listen there after `bind`."""
+    # This comes first, because the API copies what it notes on the node.
+    protocol = await _protocol(node)
     api = Api(node, config.election_s, GrpcProcess(config.data_dir))
     server = _Uvicorn(
         uvicorn.Config(
             api,
-            http=await _protocol(),
+            http=protocol,
             ws="none",
             lifespan="off",
             loop="none",

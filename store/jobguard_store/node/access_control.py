@@ -73,6 +73,7 @@ class GuardedNode(Node):
 
     def __init__(self, node: Node, token: str | None = None) -> None:
         super().__init__(node.config, node._replica)
+        self.unsupported_uvicorn = node.unsupported_uvicorn
         self._token = token
 
     async def arrive(self) -> None:

@@ -73,6 +73,8 @@ class Node:
         self.config = config
         self.counts = replica.state.counts
         self._replica = replica
+        # The server sets this to uvicorn's version, if it must do without its fast path and without gRPC.
+        self.unsupported_uvicorn = ""
 
     @classmethod
     async def start(cls, config: NodeConfig) -> Self:

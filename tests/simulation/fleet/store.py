@@ -51,6 +51,7 @@ class Store:
     backup_schedule = SimpleNamespace(status=lambda: None)  # it makes no backups
     disk_full = disk_hangs = file_is_gone = authentication_is_on = False
     copying_members = ()
+    unsupported_uvicorn = ""
     config = SimpleNamespace(listen_client_urls=(), client_tls=TlsFiles(), peer_tls=TlsFiles())
 
     def __init__(self, kernel: Kernel, cluster_id: int = 7001) -> None:

@@ -9,6 +9,8 @@ from urllib.parse import urlsplit
 import pytest
 import uvicorn
 
+from jobguard import Client
+from jobguard.doctor.store import check_store
 from jobguard_store.api import fast_path
 from jobguard_store.api.http_exchange import BODY_BYTES_MAX
 from tests.harness.gateway import Gateway, b64
@@ -131,6 +133,26 @@ def test_an_incompatible_uvicorn_serves_with_its_own_protocol(
     said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert len(said) == 1
     assert said[0].startswith(f"uvicorn {uvicorn.__version__} is not supported here")
+    assert "gRPC" in said[0]
+
+
+@pytest.mark.parametrize("is_supported", [True, False])
+def test_the_doctor_names_a_node_with_an_incompatible_uvicorn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_supported: bool
+) -> None:
+    if not is_supported:
+        monkeypatch.setattr(fast_path, "STATUS_LINE", {})
+    inside = Inside(tmp_path)
+    try:
+        with Client(inside.url) as client:
+            inside.run(inside.node.introduced())
+            found = [finding for finding in check_store(client) if finding.check == "uvicorn"]
+    finally:
+        inside.stop()
+    assert [finding.status for finding in found] == ([] if is_supported else ["warn"])
+    for finding in found:
+        assert f"{inside.config.name} (uvicorn {uvicorn.__version__})" in finding.text
+        assert "gRPC" in finding.text
 
 
 @pytest.mark.slow
