@@ -194,7 +194,7 @@ def test_what_the_pages_show_in_python_runs(
 def test_the_commands_that_the_pages_show_are_understood(line: str, tmp_path: Path) -> None:
     """Each is parsed, option by option, and not carried out."""
     line = re.sub(r"\$\(date [^)]*\)", "today", line)  # one word, as in a shell
-    words = shlex.split(re.split(r" \|| 2>", line.removeprefix("$ "))[0], comments=True)
+    words = shlex.split(re.split(r" \|| 2?>", line.removeprefix("$ "))[0], comments=True)
     backups = ("/backups/", "/path/to/backup")
     words = [__file__ if word.startswith(backups) else word for word in words]  # one that is there
     for file in ("store.toml", "settings.toml"):

@@ -1,7 +1,7 @@
 """A reader follows docs/your-project.md with our own store, for a Flask app that knows no jobguard.
 
-They get the mail and the page, release a lock with the README's two requests, and switch off again. Only the
-ports, the paths and the mail server are the test's. The slow tier's own venv stands in for the installs.
+They get the mail and the page, and switch off again. Another reader pastes the README's lock section. Only
+the ports, the paths and the mail server are the test's. The slow tier's own venv stands in for the installs.
 """
 
 import re
@@ -15,7 +15,7 @@ import urllib3
 
 from tests.harness import debian, redis_broker
 from tests.harness.mailbox import Mailbox, mailbox
-from tests.harness.pages import Shell, blocks, shows, steps
+from tests.harness.pages import Shell, blocks
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
 from tests.manual.first_switch import run_former_beat, see_the_doctor
@@ -86,24 +86,6 @@ def first_page(address: str, token: str) -> str:
         return browser.request("GET", address, headers={"Cookie": cookie}).data.decode()
 
 
-def release_by_rest(shell: Shell, readme: str) -> None:
-    (block,) = (block for block in blocks(readme, "console") if block.startswith("$ curl"))
-    (find, *listed), (release, *released) = steps(block.replace("\\\n", ""))
-    shell.run(
-        f"export {' '.join(f'{name}={value}' for name, value in debian.environment('curl').items())} PATH"
-    )
-    shell.run(f"PATH=$PATH:{debian.program(*debian.CURL).parent}")
-    hold = "import jobguard, time; lock = jobguard.client().lock('reports'); lock.acquire(); time.sleep(900)"
-    shell.run(f'python -c "{hold}" &')
-    eventually(lambda: shell.says(find, ["fencing_token"]), 240, "the lock is listed")
-    printed = shell.run(find)[1]
-    (token,) = re.findall(r'"fencing_token":(\d+)', printed)
-    assert shows(printed, [line.replace(":42,", f":{token},") for line in listed])
-    assert shell.says(release.replace('"42"', f'"{token}"'), released)
-    assert shell.says("jobguard locks list", ["No lock is held."])
-    shell.run("kill $!")
-
-
 def switch_off(shell: Shell, section: str) -> None:
     for job in ("' web '", "' beat '", "' worker '", "' store '"):
         shell.run(f"kill %?{job}; wait %?{job}")
@@ -145,5 +127,23 @@ def test_a_reader_gets_the_mail_and_the_page(
     shell.run("jobguard trigger digest")
     eventually(lambda: "jobguard: digest failed" in inbox.subjects, 240, "the alarm")
     assert shell.says("jobguard runs show digest", ["shop has no subscribers"])
-    release_by_rest(shell, localised((ROOT / "README.md").read_text()))
     switch_off(shell, WITH_OUR_STORE)
+
+
+@pytest.mark.slow
+def test_a_reader_pastes_the_readmes_commands_and_releases_a_lock(
+    shell: Shell, localised: Callable[[str], str], tmp_path: Path
+) -> None:
+    section = (ROOT / "README.md").read_text().partition("\n## Locks")[2].partition("\n## ")[0]
+    start_store, hold_lock, release = (
+        f"```console\n{block}```" for block in blocks(localised(section).replace("\\\n", ""), "console")
+    )
+    for name, value in debian.environment("curl").items():
+        shell.run(f"export {name}={value}")
+    shell.run(f"PATH=$PATH:{debian.program(*debian.CURL).parent}")
+    shell.run(localised("export JOBGUARD_ENDPOINTS=http://127.0.0.1:2379"))
+    follow(start_store + "\n" + hold_lock, shell, tmp_path, installs=False)
+    eventually(lambda: shell.says("jobguard locks list", ["reports"]), 240, "the lock is held")
+    eventually(lambda: shell.says("cat web.log", [localised("127.0.0.1:8000")]), 240, "the web UI listens")
+    follow(release, shell, tmp_path, installs=False)
+    assert shell.says("jobguard locks list", ["No lock is held."])
