@@ -28,8 +28,8 @@ def zone_called(name: str) -> tzinfo:
     try:
         return ZoneInfo(name)
     # ZoneInfoNotFoundError is a KeyError.
-    except (OSError, KeyError, ValueError) as error:
-        return _spelled_otherwise(name, error)
+    except (OSError, KeyError, ValueError):
+        return _spelled_otherwise(name)
 
 
 def zone_name(zone: tzinfo) -> str:
@@ -37,12 +37,12 @@ def zone_name(zone: tzinfo) -> str:
     return getattr(zone, "key", None) or str(zone)
 
 
-def _spelled_otherwise(name: str, error: Exception) -> ZoneInfo:
+def _spelled_otherwise(name: str) -> ZoneInfo:
     known = {zone.lower(): zone for zone in available_timezones()}
     if spelling := known.get(name.strip().lower().replace(" ", "_")):
         return ZoneInfo(spelling)
     meant = _meant(name.strip().lower().replace(" ", "_"), known)
-    hint = f"did you mean {meant!r}?" if meant else f"a name such as Europe/Berlin is needed ({error})"
+    hint = f"did you mean {meant!r}?" if meant else "a name such as Europe/Berlin is needed"
     raise ValueError(f"no such time zone here: {name!r}; {hint}") from None
 
 
