@@ -21,6 +21,7 @@ _BY_PURPOSE: dict[str, dict[str, tuple[str | None, str]]] = {
         "jobs": ("jobguard.cli.jobs", "List jobs with their state, last run and next time, or show one job."),
         "runs": ("jobguard.cli.runs", "Show how runs ended and why; stop them, or start them again."),
         "workers": ("jobguard.cli.status", "List the workers, and what each is running."),
+        "audit": ("jobguard.cli.audit", "List who changed what, when and why."),
         "doctor": ("jobguard.cli.doctor", "Diagnose current and upcoming problems, and suggest fixes."),
         "health": ("jobguard.cli.health", "Check this host's beat, for a liveness probe."),
     },
