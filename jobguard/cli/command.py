@@ -8,7 +8,7 @@ import functools
 import getpass
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, tzinfo
@@ -28,6 +28,7 @@ from jobguard.settings import Settings
 
 if TYPE_CHECKING:
     from jobguard.operate.import_schedules import OldSchedule
+    from jobguard.operate.warnings import ActionWarning
 
 # A longer cell does not widen its column, and shifts only its own line.
 _COLUMN_MAX = 80
@@ -112,7 +113,7 @@ def command(
             options = {name: given.pop(name) for name in list(given) if name.startswith(SETTING)}
             not_set = ""
             login = None
-            changes = "reason" in given
+            changes = "reason" in given and not given.get("dry_run")
             try:
                 settings = read_settings(options)
                 not_set = no_store_is_set(options, settings)
@@ -136,6 +137,11 @@ def command(
         return (group.command if group else click.command)(**how)(run)
 
     return make
+
+
+def warn(warnings: "Iterable[ActionWarning]") -> None:
+    for warning in warnings:
+        click.echo(one_line(f"Warning: {warning.text} {warning.remedy}".rstrip()), err=True)
 
 
 def page_options(limit: int) -> Callable[[Any], Any]:

@@ -20,6 +20,7 @@ from jobguard.cli.command import (
     print_table,
     require_terminal,
     utc,
+    warn,
 )
 from jobguard.cli.schedule_options import read_moment, read_start
 from jobguard.inputs.excerpts import first_line
@@ -30,8 +31,7 @@ from jobguard.observe.facts.skipped_runs import skipped_by_pause
 from jobguard.observe.facts.subtasks import RunSubtasks
 from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.wording import as_argument, clock, duration
-from jobguard.operate import stacks
-from jobguard.operate.holds import hold_state
+from jobguard.operate import stacks, warnings
 from jobguard.operate.manual_runs import BadRuns, Wanted, bad_runs, next_repeat, run_all_again
 from jobguard.operate.release_holders import Then, effect_on_process, run_to_stop, stop_run
 from jobguard.runs.keys import Keys, Occurrence, period_of, stamp
@@ -265,16 +265,12 @@ def again(
         uses = uses if now.portable else " It uses the job's current arguments."
         text = f"{job} runs again, as the run of {started.stamp}.{resumes}{uses}"
         call.answer(_as_json(started), text)
-        if hold := hold_state(call.client).active(call.client.store_time()):
-            click.echo(f"Warning: {one_line(hold.who)} holds all jobs, so the run waits.", err=True)
-        elif now.policy.get("overlap") != "allow" and (other := _in_the_way(call, started)):
-            click.echo(
-                f"The repeat waits until the run due at {utc(other.nominal_time)} has ended.", err=True
-            )
+        warn(warnings.of_repeat(call.client, started))
     elif confirm:
         runs = run_all_again(call.client, wanted, count=confirm, actor=by_cli(reason), start_over=start_over)
         text = f"{len(runs)} runs start again now, with their jobs' current arguments."
         call.answer({"started": list(map(_as_json, runs))}, text)
+        warn(warnings.of_hold(call.client))
         if left := confirm - len(runs):
             raise click.ClickException(
                 f"{left} did not start, because their jobs were removed, or have other arguments than their "
@@ -291,11 +287,6 @@ def again(
 
 def _as_json(run: Occurrence) -> dict[str, object]:
     return {"job": run.job, "nominal_time": run.nominal, "run_id": run_id(run)}
-
-
-def _in_the_way(call: Invocation, repeat: Occurrence) -> observe.Run | None:
-    in_progress = observe.job(call.client, repeat.job).in_progress
-    return next((run for run in in_progress if run.occurrence != repeat), None)
 
 
 def _latest_bad_run(call: Invocation, job: str) -> str:

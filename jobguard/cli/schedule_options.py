@@ -16,6 +16,8 @@ from jobguard.jobs.host_times import seconds_in
 from jobguard.jobs.time_zones import zone_called
 from jobguard.operate.definition import Definition
 
+Changing = Callable[[Definition], Definition]
+
 JSON = "JSON"
 _NEVER = "never"
 TIMES = ("cron", "every_seconds", "at")
@@ -31,7 +33,7 @@ def definition_command(group: click.Group, epilog: str) -> Callable[[Callable[..
 
     def make(function: Callable[..., None]) -> click.Command:
         @functools.wraps(function)
-        def run(call: Invocation, job: str, reason: str, **given: Any) -> None:
+        def run(call: Invocation, job: str, reason: str, dry_run: bool, **given: Any) -> None:
             chosen = {name: value for name, value in given.items() if value is not None}
             if chosen.get("until") == _NEVER:
                 chosen["until"] = None
@@ -49,7 +51,7 @@ def definition_command(group: click.Group, epilog: str) -> Callable[[Callable[..
                     cleared |= {"zone": "UTC", "dst": ""}
                 return msgspec.structs.replace(before, **{**cleared, **chosen})
 
-            function(call, job, define, reason)
+            function(call, job, define, reason, dry_run)
 
         for option in reversed(DEFINITION):
             run = option(run)
@@ -203,5 +205,6 @@ DEFINITION = (
         help='Such as {"overlap": "allow"}. Policies that you leave out are reset to their defaults.',
     ),
     *ABOUT_OPTIONS,
+    click.option("--dry-run", is_flag=True, help="Only show what would change, and when the job would run."),
     REASON,
 )

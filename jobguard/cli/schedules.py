@@ -4,7 +4,7 @@ import codecs
 import os
 import pwd
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import cache
@@ -13,6 +13,7 @@ from shlex import quote
 from typing import BinaryIO
 
 import click
+from msgspec.structs import replace
 
 from jobguard import observe
 from jobguard import schedules as operations
@@ -22,27 +23,38 @@ from jobguard.cli.command import (
     by_cli,
     command,
     current_project,
+    one_line,
     page_options,
     print_table,
     utc,
+    warn,
 )
-from jobguard.cli.jobs import delay_text, jobs, pause_text
-from jobguard.cli.schedule_options import definition_command, read_duration, read_end, read_moment
+from jobguard.cli.jobs import delay_text, jobs
+from jobguard.cli.schedule_options import Changing, definition_command, read_duration, read_end, read_moment
 from jobguard.errors import ConfigurationError
 from jobguard.hosts.crontab.convert import Daemon, converted, count_not_converted
 from jobguard.hosts.crontab.lines import setting_names
 from jobguard.hosts.crontab.users import names_users
 from jobguard.jobs.preview import Fire, by_the_clock
 from jobguard.jobs.time_zones import zone_name
-from jobguard.observe.facts.runs import UNENDED
 from jobguard.observe.facts.schedules import resumed_schedule
-from jobguard.observe.facts.workers import is_unknown
 from jobguard.observe.wording import named
-from jobguard.operate.definition import Definition, likely_slips
+from jobguard.operate import warnings
+from jobguard.operate.audited import Actor
+from jobguard.operate.definition import Definition
+from jobguard.operate.edits import EditedSchedule, carry_out
 from jobguard.operate.holds import hold_state, waits_for_caller
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.rewind import rewind as rewind_jobs
-from jobguard.operate.schedules import sent_back, with_masks
+from jobguard.operate.schedules import (
+    Draft,
+    definition_of,
+    preview_add,
+    preview_change,
+    sent_back,
+    with_masks,
+)
+from jobguard.operate.warnings import ActionWarning, texts
 from jobguard.runs.keys import Keys, stamp
 from jobguard.system.clock import host_zone
 
@@ -118,60 +130,65 @@ def _print_changes(page: observe.Page[observe.Change]) -> None:
 @definition_command(
     schedules, epilog="Example: jobguard schedules add digest --task app.digest --cron '30 2 * * *'"
 )
-def add(call: Invocation, job: str, definition: Callable[[Definition], Definition], reason: str) -> None:
+def add(call: Invocation, job: str, definition: Changing, reason: str, dry_run: bool) -> None:
     """Create a schedule for JOB. The leading beat plans it within a second, and no deploy removes it."""
-    wanted = definition(Definition(task=""))
-    _answer_with_schedule(call, operations.add(call.client, job, wanted, actor=by_cli(reason)), wanted)
+    actor = by_cli(reason)
+    draft = preview_add(call.client, job, definition(Definition(task="")), actor=actor)
+    _carry_out(call, draft, actor, dry_run=dry_run)
 
 
 @definition_command(
     schedules, epilog="Example: jobguard schedules change digest --cron '0 3 * * *' --zone Europe/Berlin"
 )
-def change(call: Invocation, job: str, definition: Callable[[Definition], Definition], reason: str) -> None:
+def change(call: Invocation, job: str, definition: Changing, reason: str, dry_run: bool) -> None:
     """Change a schedule that was created at run time. Options that you leave out keep their values."""
-    old = operations.get(call.client, job)
-    schedule = operations.change(
-        call.client, job, lambda before: sent_back(definition(before), before), actor=by_cli(reason)
-    )
-    _answer_with_schedule(call, schedule, definition(old))
+    actor = by_cli(reason)
+    draft = preview_change(call.client, job, lambda old: sent_back(definition(old), old), actor=actor)
+    _carry_out(call, draft, actor, dry_run=dry_run)
+    assert draft.before
+    old = definition_of(draft.before)
     given = definition(old).policy
-    now = operations.get(call.client, job).policy
+    now = definition_of(draft.after).policy
     if reset := [
         f"{name}={was}" for name, was in old.policy.items() if name not in given and now.get(name) != was
     ]:
-        click.echo(
-            f"Warning: --policy replaces the whole policy, so it has dropped {', '.join(reset)}.", err=True
-        )
+        drops = "would drop" if dry_run else "has dropped"
+        warn([ActionWarning(f"--policy replaces the whole policy, so it {drops} {', '.join(reset)}.")])
 
 
-def _answer_with_schedule(call: Invocation, schedule: observe.Schedule, wanted: Definition) -> None:
+def _carry_out(call: Invocation, draft: Draft, actor: Actor, *, dry_run: bool) -> None:
     project = current_project()
-    due = schedule.due_next
-    # The time is also printed in the app's time zone, because a crontab in code uses that zone.
-    local = due.astimezone(project.zone()) if project and due else None
-    in_zone = ""
-    if project and local and local.utcoffset():
-        in_zone = f" ({local:%a %H:%M} in {zone_name(project.zone())})"
-    text = f"{schedule.job} is planned {by_the_clock(schedule.text)}, next {utc(due)}{in_zone}."
-    if delay := delay_text(schedule):
-        text += f" It starts {delay}."
-    if schedule.ended:
-        text = f"{schedule.job} has ended: no run is due before its end date {utc(schedule.until)}."
-    call.answer(schedule, text)
-    for warning in likely_slips(wanted):
-        click.echo(f"Warning: {warning}", err=True)
-    if not call.client.prefix(Keys(call.client.namespace).prefix("elections", "beat"), keys_only=True).kvs:
-        click.echo(
-            f"Warning: no beat leads in the namespace {call.client.namespace!r}, so nothing runs yet.",
-            err=True,
-        )
-    if not project.knows(schedule.task) if project else is_unknown(call.client, schedule.task):
-        who = "neither this app nor a worker that answers" if project else "no worker with jobguard"
-        click.echo(
-            f"Warning: {who} knows the task {schedule.task}. "
-            f"Is it misspelt? jobguard schedules change {schedule.job} --task NAME",
-            err=True,
-        )
+    edited = carry_out(call.client, draft, actor=actor, dry_run=dry_run)
+    wanted = definition_of(draft.after)
+    found = list(warnings.of_definition(call.client, edited.job, wanted, project.knows if project else None))
+    call.answer(replace(edited, warnings=texts(found)), "\n".join(_about_edit(edited, dry_run=dry_run)))
+    warn(found)
+    if dry_run:
+        click.echo("Nothing was changed, because this is a dry run.", err=True)
+
+
+def _about_edit(edited: EditedSchedule, *, dry_run: bool) -> Iterator[str]:
+    if edited.ended:
+        ends = "would end" if dry_run else "has ended"
+        yield f"{edited.job} {ends}: no run is due before its end date {utc(edited.until)}."
+    else:
+        planned = f"{edited.job} {'would be' if dry_run else 'is'} planned {by_the_clock(edited.text)}"
+        delay = delay_text(edited)
+        yield f"{planned}, next {_next_time(edited.due_next)}.{f' It starts {delay}.' if delay else ''}"
+    if edited.catch_up:
+        yield f"Before that, the run due at {utc(edited.catch_up)} starts at once, so that it is not lost."
+    if edited.missed:
+        yield f"The run due at {utc(edited.missed)} is missed, because it is too late to catch up."
+    if dry_run:
+        yield from (f"  {one_line(change.text)}" for change in edited.changes)
+
+
+def _next_time(due: datetime | None) -> str:
+    """Format a time in UTC, and also in the app's time zone, because a crontab in code uses that zone."""
+    project = current_project()
+    if project and due and (local := due.astimezone(project.zone())).utcoffset():
+        return f"{utc(due)} ({local:%a %H:%M} in {zone_name(project.zone())})"
+    return utc(due)
 
 
 @command(schedules, reads=False, epilog="Example: jobguard schedules remove digest --reason 'not read'")
@@ -189,17 +206,7 @@ def remove(call: Invocation, job: str, reason: str) -> None:
         )
         return
     call.answer({"job": job, "removed": removed}, f"{job} is no longer planned.")
-    _warn_of_open_runs(call, job)
-
-
-def _warn_of_open_runs(call: Invocation, job: str) -> None:
-    """Say that the runs that were due before a pause or a removal are not affected by it."""
-    if count := len(observe.runs(call.client, job=job, verdict=UNENDED).items):
-        runs, which = ("1 run is", "it") if count == 1 else (f"{count} runs are", "one")
-        click.echo(
-            f"Warning: {runs} still waiting or running. To stop {which}: jobguard runs stop {quote(job)}",
-            err=True,
-        )
+    warn(warnings.of_open_runs(call.client, job))
 
 
 @command(
@@ -268,9 +275,7 @@ def pause(call: Invocation, job: str, reason: str, until: datetime | None) -> No
     operations.pause(call.client, job, actor=by_cli(reason), until=until)
     ends = f"until {utc(until)}" if until else "until it is resumed"
     call.answer(lambda: observe.schedule(call.client, job), f"{job} is paused {ends}.")
-    if before.paused:
-        click.echo(f"This replaces the pause {pause_text(before)}", err=True)
-    _warn_of_open_runs(call, job)
+    warn(warnings.of_pause(call.client, before))
 
 
 @command(schedules, reads=False, epilog="Example: jobguard schedules resume digest")
@@ -330,7 +335,6 @@ def trigger(call: Invocation, job: str, wait: bool, timeout: timedelta | None, r
     """
     if timeout and not wait:
         raise click.UsageError("--timeout needs --wait")
-    warning = observe.overlap(call.client, job)
     hold = hold_state(call.client).active(call.client.store_time())
     actor = by_cli(reason)
     if wait and hold and waits_for_caller(call.client, hold, actor):
@@ -339,19 +343,17 @@ def trigger(call: Invocation, job: str, wait: bool, timeout: timedelta | None, r
             "after the deploy, or leave out --wait"
         )
     occurrence = operations.trigger(call.client, job, actor=actor)
+    found = list(warnings.of_trigger(call.client, occurrence))
     call.answer(
         {
             "job": job,
             "nominal_time": occurrence.nominal,
             "run_id": observe.run_id(occurrence),
-            "warning": warning,
+            "warning": " ".join(texts(found)),
         },
         f"{job} starts as the run of {occurrence.stamp}.",
     )
-    if warning:
-        click.echo(f"Warning: {warning} To stop that one: jobguard runs stop {quote(job)}", err=True)
-    if hold:
-        click.echo(f"Warning: {hold.who} holds all jobs, so the run waits until that has ended.", err=True)
+    warn(found)
     if wait:
         ended = operations.wait_for(
             call.client, occurrence, timeout=timeout.total_seconds() if timeout else None
@@ -387,6 +389,7 @@ def backfill(
         {"job": job, "planned": [run.nominal for run in planned]},
         f"{len(planned)} runs of {job} are planned.",
     )
+    warn(warnings.of_hold(call.client))
 
 
 def _print_window(window: operations.Window) -> None:

@@ -1,6 +1,6 @@
 """Describe a schedule as users write it at run time: in Python, on the command line or in a REST request."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from typing import Any
@@ -9,7 +9,8 @@ import msgspec
 
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.harmful_text import TOO_DEEP, is_too_deep
-from jobguard.inputs.masking import UNCLEAR_MASK, is_masked
+from jobguard.inputs.masking import UNCLEAR_MASK, is_masked, value_text
+from jobguard.jobs.message_times import timing_of
 from jobguard.jobs.policy import ABOUT, STORED_POLICIES, About, Policy, chosen
 from jobguard.jobs.preview import cron_surprises
 from jobguard.jobs.time_zones import zone_name
@@ -17,9 +18,22 @@ from jobguard.jobs.times import At, Cron, Every, Times, cron, within
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import RUN_TIME, StoredSchedule
 
-_OPTIONS = {
-    *("queue", "exchange", "routing_key", "priority", "countdown", "expires", "headers", "serializer"),
-    *("compression", "time_limit", "soft_time_limit", "ignore_result"),
+_TEXT = (str, "a text")
+_SECONDS = (float, "a number of seconds")
+# These are Celery's usual options, each with the type that it needs, and that type in words.
+_OPTIONS: dict[str, tuple[Any, str]] = {
+    "queue": _TEXT,
+    "exchange": _TEXT,
+    "routing_key": _TEXT,
+    "serializer": _TEXT,
+    "compression": _TEXT,
+    "priority": (int | str, "a whole number"),
+    "countdown": _SECONDS,
+    "time_limit": _SECONDS,
+    "soft_time_limit": _SECONDS,
+    "expires": (float | str, "a number of seconds, or a time"),
+    "headers": (dict, "an object"),
+    "ignore_result": (bool | int, "true or false"),
 }
 
 
@@ -130,6 +144,26 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
         except (TypeError, ValueError) as error:
             raise ConfigurationError(f"args, kwargs and options must be plain JSON: {error}") from None
         return record
+
+
+def check_options(options: Mapping[str, Any], before: Mapping[str, Any]) -> None:
+    """Raise ConfigurationError if no run could be sent with an option that is new since `before`."""
+    for name, value in msgspec.to_builtins(options).items():
+        if name not in _OPTIONS or value in (None, before.get(name)):
+            continue
+        kind, needed = _OPTIONS[name]
+        is_no_time = name == "expires" and isinstance(value, str) and not timing_of({name: value}).expires
+        is_no_number = name == "priority" and isinstance(value, str) and not value.isdecimal()
+        if is_no_time or is_no_number or not _has_type(value, kind):
+            raise ConfigurationError(f"the option {name} needs {needed}, and not {value_text(value, 50)}")
+
+
+def _has_type(value: object, kind: Any) -> bool:
+    try:
+        msgspec.convert(value, kind)
+    except msgspec.ValidationError:
+        return False
+    return True
 
 
 def likely_slips(definition: Definition) -> Iterator[str]:

@@ -25,7 +25,7 @@ from jobguard.jobs.window import split_window, utc_text
 from jobguard.observe.facts.schedules import defined
 from jobguard.observe.reader import Reader, under
 from jobguard.operate.audited import Actor, commit, store_time
-from jobguard.operate.definition import Definition
+from jobguard.operate.definition import Definition, check_options
 from jobguard.operate.moved_times import left_behind, owed_by_move, unless_kept_back
 from jobguard.runs.beat_transactions import keep_for_open_runs, put_new_run
 from jobguard.runs.holds import HoldState
@@ -89,23 +89,20 @@ class OlderSchedule(JobguardError):
 
 
 class Draft(msgspec.Struct, frozen=True, kw_only=True):
-    """The records of a schedule before and after a change that was checked, and not made yet."""
+    """An edit or a new job that was checked and decided at the time `at`, and that `save` can write.
+
+    `revision` is that of the record `before`.
+    """
 
     before: StoredSchedule | None
     after: StoredSchedule
+    at: datetime
+    revision: int = 0
 
 
 def add(client: Client, job: str, definition: Definition, *, actor: Actor) -> observe.Schedule:
     """Add a schedule. Raises ScheduleExists, and ConfigurationError if the schedule cannot be planned."""
-    record = _added(client, job, definition, actor)
-    audit = actor.audit("add", f"schedule {job}", after=_text(record))
-    keys = Keys(client.namespace)
-    hosts_revision = 0
-    while True:
-        free = compare_mod(keys.schedule(job), 0), compare_mod(keys.once(job), hosts_revision)
-        if commit(client, audit, free, [put_op(keys.schedule(job), encode(record))]):
-            return observe.schedule(client, job)
-        hosts_revision = _must_be_free(client, job)
+    return save(client, preview_add(client, job, definition, actor=actor), actor=actor)
 
 
 def change(
@@ -124,11 +121,26 @@ def change(
 
     Raises NotFound and ConfigurationError, and ScheduleChanged if the schedule is not at `revision` any more.
     """
-    seen, new = _changed(client, job, changing, actor, revision)
-    audit = actor.audit("change", f"schedule {job}", before=_text(seen.record), after=_text(new))
-    writes = [put_op(Keys(client.namespace).schedule(job), encode(new)), *_missed(client, seen.record, new)]
-    _write_seen(client, job, seen, writes, audit)
-    return observe.schedule(client, job)
+    return save(client, preview_change(client, job, changing, actor=actor, revision=revision), actor=actor)
+
+
+def save(client: Client, draft: Draft, *, actor: Actor) -> observe.Schedule:
+    """Write a draft. Raises ScheduleChanged or ScheduleExists if the job is no longer as it was."""
+    keys = Keys(client.namespace)
+    new = draft.after
+    job = new.job
+    put = put_op(keys.schedule(job), encode(new))
+    if old := draft.before:
+        audit = actor.audit("change", f"schedule {job}", before=_text(old), after=_text(new))
+        _write_seen(client, job, Seen(old, draft.revision), [put, *_missed(client, old, new)], audit)
+        return observe.schedule(client, job)
+    audit = actor.audit("add", f"schedule {job}", after=_text(new))
+    hosts_revision = 0
+    while True:
+        free = compare_mod(keys.schedule(job), 0), compare_mod(keys.once(job), hosts_revision)
+        if commit(client, audit, free, [put]):
+            return observe.schedule(client, job)
+        hosts_revision = _must_be_free(client, job)
 
 
 def preview_add(
@@ -138,9 +150,18 @@ def preview_add(
 
     With `since`, the runs that were due after that time are owed, too.
     """
-    record = _added(client, job, definition, actor, since)
+    if not isinstance(job, str):
+        raise ConfigurationError(f"a job's name must be text, and {job!r} is not")
+    if len(job.encode()) > NAME_BYTES_MAX:
+        raise ConfigurationError(f"a job's name may have {NAME_BYTES_MAX} bytes at most")
+    now = store_time(client)
+    since = since or now
+    record = definition.record(job, by=actor.by, since=since)
+    check_options(record.options, {})
+    _must_fit(record)
+    _must_come(definition, since)
     _must_be_free(client, job)
-    return Draft(before=None, after=record)
+    return Draft(before=None, after=record, at=now)
 
 
 def preview_change(
@@ -152,8 +173,22 @@ def preview_change(
     revision: int | None = None,
 ) -> Draft:
     """Return what `change` would write. Raises the same errors."""
-    seen, new = _changed(client, job, changing, actor, revision)
-    return Draft(before=seen.record, after=new)
+    seen = _made_at_run_time(client, job, revision)
+    now = store_time(client)
+    old = seen.record
+    before = definition_of(old)
+    definition = _unmasked(changing if isinstance(changing, Definition) else changing(before), before)
+    new = definition.record(job, by=actor.by, since=now)
+    check_options(new.options, old.options)
+    _must_fit(new, old)
+    since = old.since
+    if new.fingerprint != old.fingerprint:
+        only_the_end = split_window(new.fingerprint)[0] == split_window(old.fingerprint)[0]
+        _must_come(definition, now, may_end=only_the_end)
+        since = _since_of_new_times(client, old, new, now)
+    return Draft(
+        before=old, after=msgspec.structs.replace(new, since=since), at=now, revision=seen.mod_revision
+    )
 
 
 def remove(client: Client, job: str, *, actor: Actor, revision: int | None = None) -> Definition:
@@ -175,12 +210,12 @@ def remove(client: Client, job: str, *, actor: Actor, revision: int | None = Non
     audit = actor.audit("remove", f"schedule {job}", before=_text(seen.record))
     writes = [delete_op(keys.schedule(job)), delete_op(keys.control(job))]
     _write_seen(client, job, seen, writes, audit)
-    return _definition_of(seen.record)
+    return definition_of(seen.record)
 
 
 def get(client: Client, job: str) -> Definition:
     """Return the definition of a schedule, even if it comes from the code. Raises NotFound."""
-    return _definition_of(defined(client, job).record)
+    return definition_of(defined(client, job).record)
 
 
 def _discard(client: Client, job: str, stored: KeyValue, actor: Actor) -> Definition:
@@ -227,7 +262,7 @@ def _forget(
     # The action is not called "remove", because no beat could bring the job back.
     if not commit(client, actor.audit("forget", f"schedule {job}"), unchanged, writes):
         raise ScheduleChanged(observe.schedule(client, job))
-    return _definition_of(record)
+    return definition_of(record)
 
 
 def _must_be_free(client: Client, job: str) -> int:
@@ -254,42 +289,6 @@ def _exists(there: observe.Schedule) -> ScheduleExists:
 
 def _origin(source: str) -> str:
     return "the code" if source == CODE else source
-
-
-def _added(
-    client: Client, job: str, definition: Definition, actor: Actor, since: datetime | None = None
-) -> StoredSchedule:
-    if not isinstance(job, str):
-        raise ConfigurationError(f"a job's name must be text, and {job!r} is not")
-    if len(job.encode()) > NAME_BYTES_MAX:
-        raise ConfigurationError(f"a job's name may have {NAME_BYTES_MAX} bytes at most")
-    now = store_time(client)
-    since = since or now
-    record = definition.record(job, by=actor.by, since=since)
-    _must_fit(record)
-    _must_come(definition, since)
-    return record
-
-
-def _changed(
-    client: Client,
-    job: str,
-    changing: Callable[[Definition], Definition] | Definition,
-    actor: Actor,
-    revision: int | None,
-) -> tuple[Seen[StoredSchedule], StoredSchedule]:
-    seen = _made_at_run_time(client, job, revision)
-    now = store_time(client)
-    old = seen.record
-    before = _definition_of(old)
-    definition = _unmasked(changing if isinstance(changing, Definition) else changing(before), before)
-    new = definition.record(job, by=actor.by, since=now)
-    _must_fit(new, old)
-    if new.fingerprint == old.fingerprint:
-        return seen, msgspec.structs.replace(new, since=old.since)
-    only_the_end = split_window(new.fingerprint)[0] == split_window(old.fingerprint)[0]
-    _must_come(definition, now, may_end=only_the_end)
-    return seen, msgspec.structs.replace(new, since=_since_of_new_times(client, old, new, now))
 
 
 def _since_of_new_times(client: Client, old: StoredSchedule, new: StoredSchedule, now: datetime) -> datetime:
@@ -386,7 +385,7 @@ def definition_at(client: Client, job: str, revision: int) -> Definition:
     Raises NotFound if the audit log has no change of the job after that.
     """
     if before := _before_next_change(Reader(client), Keys(client.namespace), job, revision):
-        return _definition_of(decode(before[0], StoredSchedule))
+        return definition_of(decode(before[0], StoredSchedule))
     raise observe.NotFound(f"the audit log has no change of {job} after revision {revision}")
 
 
@@ -403,14 +402,17 @@ def record_at(client: Client, keys: Keys, job: str, revision: int) -> StoredSche
     return next(filter(None, (decode_if_readable(value, StoredSchedule) for value in values)), None)
 
 
-def _before_next_change(reader: Reader, keys: Keys, job: str, revision: int) -> list[bytes]:
-    """Return the job's record before its first change after `revision`, if the audit log has that change."""
+def next_change(reader: Reader, keys: Keys, job: str, revision: int) -> Audit | None:
+    """Return the job's first change after `revision`, if the audit log has that change."""
     later = under(keys.prefix("audit"), min_mod_revision=revision + 1)
     in_order = sorted(reader.read_one(later), key=lambda kv: kv.mod_revision)
-    for entry in readable(in_order, Audit):
-        if entry.action in _CHANGES and entry.target == f"schedule {job}":
-            return [entry.before.encode()] if entry.before else []
-    return []
+    of_job = (entry for entry in readable(in_order, Audit) if entry.target == f"schedule {job}")
+    return next((entry for entry in of_job if entry.action in _CHANGES), None)
+
+
+def _before_next_change(reader: Reader, keys: Keys, job: str, revision: int) -> list[bytes]:
+    entry = next_change(reader, keys, job, revision)
+    return [entry.before.encode()] if entry and entry.before else []
 
 
 # --- which version of which app has the active schedule -------------------------------------------
@@ -474,7 +476,7 @@ def take_over(client: Client, app: str, *, actor: Actor) -> Identity:
 # --- between a definition and its record ----------------------------------------------------------
 
 
-def _definition_of(record: StoredSchedule) -> Definition:
+def definition_of(record: StoredSchedule) -> Definition:
     times = times_of(record.fingerprint)
     unsaid = times.dst if isinstance(times, Cron) and times.dst != "once" else ""
     return Definition(

@@ -370,7 +370,7 @@ def test_a_schedule_is_made_changed_and_removed(run: Run) -> None:
     assert heads.split() == ["AT", "JOB", "ACTION", "BY", "WHY", "WHAT"]
     assert "remove" in remove
     assert "moved" in change
-    assert "overlap from skip to allow" in change
+    assert "If runs overlap: from the next is skipped to both run" in change
     assert "add" in add
 
 

@@ -167,7 +167,7 @@ def test_a_job_is_paused_resumed_and_started(client: Client, api: FlaskClient) -
     end = "2199-01-01T00:00:00Z"
     paused = api.post(f"{path}/pause", json={"reason": "mail moves", "until": end})
     assert (paused.json["paused"], paused.json["paused_until"]) == (True, end)
-    assert paused.json == api.get(path).json
+    assert paused.json == api.get(path).json | {"warnings": []}
     resumed = api.post(f"{path}/resume")
     assert (resumed.status_code, resumed.json["paused"]) == (200, False)
     started = api.post(f"{path}/trigger", json={"reason": "was edited"})

@@ -17,6 +17,7 @@ from jobguard.jobs.policy import ABOUT
 from jobguard.jobs.preview import by_the_clock
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.observe import Concern, ConfigEntry, Overview, Run, Schedule, job_id, to_json
+from jobguard.observe.differences import policy_in_words
 from jobguard.observe.facts.schedules import about_facts
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.health.jobs.lateness import LATE
@@ -43,6 +44,7 @@ def install(app: Flask) -> None:
         with_local_time,
         local,
         own_zone,
+        policy,
         by_the_clock,
         wall,
         field,
@@ -170,6 +172,10 @@ def in_viewer_zone(view: Overview) -> Overview:
 def own_zone(schedule: Schedule) -> str:
     """Return the time zone of a schedule that is due by another clock than the viewer's, or an empty text."""
     return schedule.zone if schedule.by_clock and schedule.zone != zone_name(viewer_zone()) else ""
+
+
+def policy(schedule: Schedule, name: str) -> str:
+    return policy_in_words(name, schedule.policy.get(name, ""), fail_chosen=schedule.fail_chosen)
 
 
 def field(moment: datetime | None) -> str:

@@ -14,6 +14,7 @@ from jobguard.client import Client
 from jobguard.config import editable_text, operators_value
 from jobguard.inputs.masking import is_secret, masked, value_text
 from jobguard.jobs.preview import by_the_clock
+from jobguard.observe.differences import described, differences
 from jobguard.observe.ids import opaque
 from jobguard.observe.paging import Page, cursor_text
 from jobguard.observe.reader import Reader, last_keys
@@ -163,7 +164,7 @@ def _difference(audit: Audit) -> str:
         decode_if_readable(text.encode(), StoredSchedule) for text in (audit.before, audit.after)
     )
     if audit.before and audit.after:
-        return after.changes_from(before) if before and after else ""
+        return described(differences(before, after, arguments=False)) if before and after else ""
     one = after or before
     return f"{one.text}, task {one.task}" if one else ""
 

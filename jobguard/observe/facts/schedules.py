@@ -16,7 +16,7 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
-from jobguard.etcd.wire import KeyValue
+from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.inputs.masking import masked
 from jobguard.jobs.policy import ABOUT, NOTHING, AboutField
 from jobguard.jobs.preview import Fire, in_words, preview
@@ -30,7 +30,7 @@ from jobguard.observe.reader import Reader
 from jobguard.observe.wording import duration
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode, decode_if_readable, first_readable, readable
+from jobguard.runs.records.encoding import decode, decode_if_readable, encode, first_readable, readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.records.schedule import Deploy as StoredDeploy
@@ -120,6 +120,24 @@ def schedule(client: Client, job: str, *, stale: bool = False) -> Schedule:
     return _schedules(reader, [_stored(reader, job)])[0]
 
 
+def schedule_with(client: Client, definition: StoredSchedule) -> Schedule:
+    """Return a job's schedule as it would be with another definition. Its `revision` is the present one."""
+    reader = Reader(client)
+    keys = reader.keys
+    job = definition.job
+    stored, pause = reader.read(keys.schedule(job), keys.control(job)).ranges
+    kv = KeyValue(value=encode(definition), mod_revision=stored[0].mod_revision if stored else int64(0))
+    return _schedules(reader, [(kv, pause[0] if pause else None)])[0]
+
+
+def existing_jobs(client: Client, among: Collection[str], *, stale: bool = False) -> set[str]:
+    """Return those of these jobs that a beat plans, or that hosts start."""
+    reader = Reader(client, stale)
+    keys = reader.keys
+    asked = (RangeRequest(key=of(job), keys_only=True) for job in among for of in (keys.schedule, keys.once))
+    return {keys.parts(kv.key)[1] for kvs in reader.read_each(asked) for kv in kvs}
+
+
 def resumed_schedule(client: Client, job: str) -> Schedule:
     """Return a job's schedule with the runs that its latest pause has skipped. Raises NotFound."""
     return msgspec.structs.replace(schedule(client, job), skipped=skipped_by_pause(client, job))
@@ -160,11 +178,14 @@ def upcoming_fires(client: Client, job: str, count: int, *, stale: bool = False)
     Raises ConfigurationError if only the job's own code can compute them, as for Celery's solar schedules.
     """
     try:
-        definition = decode(_stored(Reader(client, stale), job)[0].value, StoredSchedule)
-        times = times_of(definition.fingerprint)
+        return fires_of(decode(_stored(Reader(client, stale), job)[0].value, StoredSchedule), count)
     except ValueError as error:
         raise ConfigurationError(f"{job} cannot be previewed: {error}") from None
-    return preview(times, max(datetime.now(UTC), definition.since), count)
+
+
+def fires_of(definition: StoredSchedule, count: int) -> list[Fire]:
+    """Return a definition's next times. Raises ValueError if only the job's own code can compute them."""
+    return preview(times_of(definition.fingerprint), max(datetime.now(UTC), definition.since), count)
 
 
 def defined(client: Client, job: str) -> Seen[StoredSchedule]:

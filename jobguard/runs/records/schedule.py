@@ -188,29 +188,44 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         digests = {self.call_digest, other.call_digest} - {""}
         return self.task == other.task and len(digests) < 2
 
-    def changes_from(self, before: "StoredSchedule") -> str:
-        """Describe what has changed since `before`. Arguments may be secret, so their values are left out."""
-        old, new = (
-            {
-                "times": definition.text,
-                "task": definition.task,
-                "version": definition.version,
-                "spread": definition.spread,
-            }
-            | {"disabled": definition.disabled}
-            | definition.policy
-            for definition in (before, self)
-        )
-        facts = [
-            f"{fact} from {old.get(fact)} to {value}" for fact, value in new.items() if old.get(fact) != value
-        ]
-        said = [name for name in MESSAGE_FIELDS if getattr(before, name) != getattr(self, name)]
+    @property
+    def facts(self) -> dict[str, Any]:
+        """All that a user or a deploy can choose, by its name. Two schedules differ in these."""
+        return {
+            "times": self.text,
+            "task": self.task,
+            "version": self.version,
+            "spread": self.spread,
+            "disabled": self.disabled,
+            **self.policy,
+            **{name: getattr(self, name) for name in MESSAGE_FIELDS},
+            **msgspec.structs.asdict(self.about),
+        }
+
+    def changed_facts(self, before: "StoredSchedule") -> list[str]:
+        """Return the names of the facts that differ from `before`, even if only one schedule has them."""
+        old = before.facts
+        new = self.facts
+        names = [name for name in new | old if old.get(name) != new.get(name)]
         if self.digest and before.digest not in ("", self.digest):
-            said.append("arguments")
-        if self.fail_chosen != before.fail_chosen and old.get("on_lost") == new.get("on_lost"):
-            facts.append("on_lost set to fail" if self.fail_chosen else "on_lost back to its default")
-        said += [name for name in ABOUT if getattr(before.about, name) != getattr(self.about, name)]
-        return ", ".join([*facts, *(f"other {name}" for name in said)])
+            names.append("arguments")
+        if self.fail_chosen != before.fail_chosen and "on_lost" not in names:
+            names.append("on_lost")
+        return names
+
+    def changes_from(self, before: "StoredSchedule") -> str:
+        """Describe for a log what has changed since `before`. Arguments may be secret, and are left out."""
+        old = before.facts
+        new = self.facts
+
+        def described(name: str) -> str:
+            if name in (*MESSAGE_FIELDS, "arguments", *ABOUT):
+                return f"other {name}"
+            if old.get(name) == new.get(name):
+                return "on_lost set to fail" if self.fail_chosen else "on_lost back to its default"
+            return f"{name} from {old.get(name)} to {new.get(name)}"
+
+        return ", ".join(map(described, self.changed_facts(before)))
 
 
 class Gone(Record, frozen=True, kw_only=True):

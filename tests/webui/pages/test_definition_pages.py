@@ -75,7 +75,7 @@ def test_a_job_is_moved_and_the_change_taken_back(client: Client, pages: FlaskCl
     entry = audits(client)[-1]
     assert (entry.action, entry.via, entry.reason) == ("change", "web", "the backup is late")
     told = pages.get(saved.headers["Location"]).text
-    back = html.unescape(re.findall(r'<a href="([^"]*)">Take it back', told)[0])
+    back = html.unescape(re.findall(r'<a href="([^"]*)">Revert', told)[0])
     assert html.escape(back) in pages.get("/audit/").text
     undo = pages.get(back).text
     assert "digest will run at 02:30 every day" in undo
@@ -161,7 +161,7 @@ def test_a_job_is_made_removed_and_brought_back(client: Client, pages: FlaskClie
     assert (audits(client)[-1].action, audits(client)[-1].reason) == ("remove", "not read")
     told = pages.get(removed.headers["Location"]).text
     assert "<b>mail" not in told
-    back = html.unescape(re.findall(r'<a href="([^"]*)">Bring it back', told)[0])
+    back = html.unescape(re.findall(r'<a href="([^"]*)">Restore', told)[0])
     assert send(pages, back, fields(pages.get(back).text), step="save").status_code == 303
     assert schedules.get(client, name) == before
 

@@ -237,9 +237,9 @@ def test_the_jobs_of_one_deploy_share_a_row_of_the_audit_log(client: Client, pag
     for number in range(3):
         entry = Audit(at=NOW, by="h1", action="install", target=f"schedule job{number}", reason="version 7")
         put(client, Keys(client.namespace).audit(NOW, str(number)), entry)
-    add(client, "a", "b")
+    add(client, "a", "job1")
     page = pages.get("/audit/").text
-    assert (page.count('<th scope="row">'), "3 jobs" in page, ">job1</a>" in page) == (3, True, True)
+    assert (page.count('<th scope="row">'), "3 jobs" in page, page.count(">job1</a>")) == (3, True, 2)
 
 
 def test_a_viewer_gets_no_action_buttons_from_the_shared_first_page(

@@ -134,7 +134,7 @@ def edit_a_job(operator: Operator) -> None:
     job, args = operator.world.editable_job(), observe.to_json([operator.world.text()]).decode()
     preview = operator.submit(f"{page_of(job)}/edit", "definitions.change", args=args)
     operator.submit(preview, "definitions.change", step="save")
-    operator.expect_audit("change", job, saying="other args")
+    operator.expect_audit("change", job, saying="Arguments: changed")
 
 
 @action("definitions.remove")

@@ -23,10 +23,11 @@ class Release(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Released(msgspec.Struct, frozen=True, kw_only=True):
-    """The lock as it was before its release, and the entry in the audit log."""
+    """The lock as it was before its release, the entry in the audit log, and what its holder may still do."""
 
     released: observe.Lock
     audit: Audit
+    warnings: list[str] = []
 
 
 @bp.get("")
@@ -67,4 +68,6 @@ def release(id: Id, revision: Annotated[int, IfMatch("holder")], asked: Release)
     released = release_holders.release(
         store().client, id, revision=revision, actor=by_api(asked.reason), then=asked.then
     )
-    return Released(released=released.lock, audit=released.audit)
+    lock = released.lock
+    effects = (release_holders.effect_on_process(lock), release_holders.effect_on_successor(lock))
+    return Released(released=lock, audit=released.audit, warnings=[text for text in effects if text])

@@ -1,5 +1,6 @@
 """`/runs`: the runs of all jobs."""
 
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Annotated
 
@@ -8,10 +9,11 @@ from flask import Blueprint, g, url_for
 from msgspec.structs import replace
 
 from jobguard import observe
-from jobguard.operate import manual_runs, stacks
+from jobguard.operate import manual_runs, stacks, warnings
 from jobguard.operate.audited import IdempotentRequest, KeyReused
 from jobguard.operate.manual_runs import NotConfirmed
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
+from jobguard.operate.warnings import ActionWarning, texts
 from jobguard.runs.keys import Occurrence
 from jobguard_webui.api.endpoint import Cursor, Id, JobName, Limit, RequestKey, Why, operation
 from jobguard_webui.api.schedules import Reason, Started
@@ -134,7 +136,8 @@ def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAg
         key=own_key(key),
         start_over=asked.start_over,
     )
-    return StartedAgain(started=[_started(run) for run in started])
+    held = list(warnings.of_hold(store().client))
+    return StartedAgain(started=[_started(run, held) for run in started])
 
 
 @bp.post("/<id>/again")
@@ -151,7 +154,9 @@ def start_again(id: Id, why: Reason, start_over: StartOver = False, key: Request
     repeat = manual_runs.repeat_of(store().client, original, actor=by_api(why.reason), start_over=start_over)
     run = observe.run(store().client, observe.run_id(repeat))
     ended = f"The repeat has already ended as {run.verdict}. To run it once more, send its run_id."
-    return _started(repeat, warning=ended if run.ended else "")
+    return _started(
+        repeat, [ActionWarning(ended)] if run.ended else warnings.of_repeat(store().client, repeat)
+    )
 
 
 @bp.post("/<id>/stop")
@@ -165,7 +170,8 @@ def stop(id: Id, asked: Stop) -> observe.Run:
     return observe.run(store().client, id)
 
 
-def _started(run: Occurrence, warning: str = "") -> Started:
+def _started(run: Occurrence, found: Iterable[ActionWarning]) -> Started:
+    warning = " ".join(texts(found))
     return Started(job=run.job, nominal_time=run.nominal, run_id=observe.run_id(run), warning=warning)
 
 

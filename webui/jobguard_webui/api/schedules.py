@@ -11,9 +11,19 @@ from werkzeug.exceptions import BadRequest
 from jobguard import observe, schedules
 from jobguard.jobs.preview import Fire
 from jobguard.observe.facts.schedules import resumed_schedule
-from jobguard.operate.audited import KeyReused
+from jobguard.operate import warnings
+from jobguard.operate.audited import Actor, KeyReused
 from jobguard.operate.definition import Definition
-from jobguard.operate.schedules import sent_back, with_masks
+from jobguard.operate.edits import EditedSchedule, carry_out
+from jobguard.operate.schedules import (
+    Draft,
+    definition_of,
+    preview_add,
+    preview_change,
+    sent_back,
+    with_masks,
+)
+from jobguard.operate.warnings import texts
 from jobguard_webui.api.endpoint import (
     Cursor,
     Id,
@@ -33,6 +43,7 @@ bp = Blueprint("schedules", __name__)
 Revision = Annotated[int, IfMatch("schedule")]
 SeenRevision = Annotated[int | None, IfMatch("schedule", optional=True)]
 Name = Annotated[str, msgspec.Meta(min_length=1)]
+DryRun = Annotated[bool, msgspec.Meta(description="Change nothing, and answer as the change would.")]
 
 
 class ChangedSchedule(Definition, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -62,6 +73,13 @@ class Removed(msgspec.Struct, frozen=True, kw_only=True):
 
     job: str
     removed: Definition
+    warnings: list[str] = []
+
+
+class PausedSchedule(observe.Schedule, frozen=True, kw_only=True):
+    """A schedule that was just paused. `warnings` mention a replaced pause, and runs that still start."""
+
+    warnings: list[str] = []
 
 
 class Pause(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -75,6 +93,7 @@ class Started(msgspec.Struct, frozen=True, kw_only=True):
     """The run that was started. The leading beat publishes it.
 
     If another run of the job is running, `warning` says whether this one is skipped, waits or also runs.
+    It also mentions a hold.
     """
 
     job: str
@@ -104,6 +123,7 @@ class Backfilled(msgspec.Struct, frozen=True, kw_only=True):
 
     job: str
     planned: list[datetime]
+    warnings: list[str] = []
 
 
 @bp.get("/schedules")
@@ -120,9 +140,10 @@ def index(limit: Limit = 50, cursor: Cursor | None = None) -> observe.Page[obser
     location=lambda made: url_for(".show", id=made.id),
     raises=(schedules.ScheduleExists,),
 )
-def add(new: NewSchedule) -> observe.Schedule:
+def add(new: NewSchedule) -> EditedSchedule:
     """Create a schedule. The leading beat plans it within a second, and no deploy removes it."""
-    return schedules.add(store().client, new.job, new.definition(), actor=by_api(new.reason))
+    actor = by_api(new.reason)
+    return _carry_out(preview_add(store().client, new.job, new.definition(), actor=actor), actor)
 
 
 @bp.get("/schedules/<id>")
@@ -134,7 +155,7 @@ def show(id: Id) -> observe.Schedule:
 
 @bp.put("/schedules/<id>")
 @operation(etag=True, raises=(schedules.ScheduleChanged,))
-def change(id: Id, revision: Revision, wanted: ChangedSchedule) -> observe.Schedule:
+def change(id: Id, revision: Revision, wanted: ChangedSchedule, dry_run: DryRun = False) -> EditedSchedule:
     """Replace a schedule that was created at run time. `If-Match` names the revision that you saw.
 
     Secrets are masked when you read them. A mask that you send back leaves the secret as it is. A whole
@@ -143,7 +164,16 @@ def change(id: Id, revision: Revision, wanted: ChangedSchedule) -> observe.Sched
     """
     job = observe.job_of(id)
     definition = partial(sent_back, wanted.definition())
-    return schedules.change(store().client, job, definition, actor=by_api(wanted.reason), revision=revision)
+    actor = by_api(wanted.reason)
+    draft = preview_change(store().client, job, definition, actor=actor, revision=revision)
+    return _carry_out(draft, actor, dry_run=dry_run)
+
+
+def _carry_out(draft: Draft, actor: Actor, *, dry_run: bool = False) -> EditedSchedule:
+    client = store().client
+    edited = carry_out(client, draft, actor=actor, dry_run=dry_run)
+    found = warnings.of_definition(client, edited.job, definition_of(draft.after))
+    return msgspec.structs.replace(edited, warnings=texts(found))
 
 
 @bp.delete("/schedules/<id>")
@@ -155,7 +185,8 @@ def remove(id: Id, revision: Revision, why: Reason) -> Removed:
     """
     job = observe.job_of(id)
     removed = schedules.remove(store().client, job, actor=by_api(why.reason), revision=revision)
-    return Removed(job=job, removed=with_masks(removed))
+    found = warnings.of_open_runs(store().client, job)
+    return Removed(job=job, removed=with_masks(removed), warnings=texts(found))
 
 
 @bp.get("/schedules/<id>/backfills")
@@ -175,7 +206,8 @@ def plan_backfill(id: Id, asked: Backfill) -> Backfilled:
     job = observe.job_of(id)
     window = (utc(asked.start), utc(asked.end))
     planned = schedules.backfill(store().client, job, *window, count=asked.count, actor=by_api(asked.reason))
-    return Backfilled(job=job, planned=[run.nominal for run in planned])
+    found = warnings.of_hold(store().client)
+    return Backfilled(job=job, planned=[run.nominal for run in planned], warnings=texts(found))
 
 
 @bp.get("/schedules/<id>/fires")
@@ -188,7 +220,7 @@ def fires(id: Id, count: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 5) -> Fir
 
 @bp.post("/schedules/<id>/pause")
 @operation(etag=True, raises=(schedules.PauseChanged,))
-def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> observe.Schedule:
+def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> PausedSchedule:
     """Pause a job. Runs that are due meanwhile are skipped, and not caught up.
 
     This replaces another pause. With `If-Match`, it does not replace a pause that is newer than the schedule
@@ -196,8 +228,11 @@ def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> observe.Schedu
     """
     job = observe.job_of(id)
     until = asked.until and utc(asked.until)
-    schedules.pause(store().client, job, actor=by_api(asked.reason), until=until, revision=revision)
-    return observe.schedule(store().client, job)
+    client = store().client
+    before = observe.schedule(client, job)
+    schedules.pause(client, job, actor=by_api(asked.reason), until=until, revision=revision)
+    paused = msgspec.structs.asdict(observe.schedule(client, job))
+    return PausedSchedule(**paused, warnings=texts(warnings.of_pause(client, before)))
 
 
 @bp.post("/schedules/<id>/resume")
@@ -221,7 +256,7 @@ def trigger(id: Id, why: Reason, key: RequestKey | None = None) -> Started:
     job = observe.job_of(id)
     occurrence = schedules.trigger(store().client, job, actor=by_api(why.reason), key=own_key(key))
     run_id = observe.run_id(occurrence)
-    warning = observe.overlap(store().client, job, besides=run_id)
+    warning = " ".join(texts(warnings.of_trigger(store().client, occurrence)))
     return Started(job=job, nominal_time=occurrence.nominal, run_id=run_id, warning=warning)
 
 

@@ -6,9 +6,11 @@ from flask.typing import ResponseReturnValue
 from jobguard import observe
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.wording import checks_after_loss
+from jobguard.operate import warnings
 from jobguard.operate.manual_runs import AT_ONCE, CannotResume, resumable, run_again
 from jobguard.runs.records.run import Verdict
 from jobguard_webui.auth import by_form
+from jobguard_webui.notices import warn
 from jobguard_webui.reading import first_page, read, store
 
 bp = Blueprint("again", __name__, url_prefix="/again")
@@ -60,12 +62,13 @@ def _preview_one(run: observe.Run) -> str:
 @bp.post("/")
 def start() -> ResponseReturnValue:
     asked = request.form.getlist("run")
-    started = 0
+    started = []
     changed = []
     start_over = request.form.get("start_over") == "1"
     for run in asked:
         try:
-            started += run_again(store().client, run, actor=by_form(), start_over=start_over) is not None
+            if repeat := run_again(store().client, run, actor=by_form(), start_over=start_over):
+                started.append(repeat)
         except observe.NotFound:
             # The job was removed meanwhile.
             pass
@@ -76,9 +79,14 @@ def start() -> ResponseReturnValue:
         flash(f"{changed[0]}.{others}", "warn")
     if not asked:
         flash("Nothing was started, because no run was selected.", "warn")
-    if left := len(asked) - started - len(changed):
+    if left := len(asked) - len(started) - len(changed):
         flash(f"{left} of {len(asked)} runs had already been repeated, or are gone.", "warn")
     if started:
-        many = f"{started} runs start" if started > 1 else "The run starts"
+        many = f"{len(started)} runs start" if started[1:] else "The run starts"
         flash(f"{many} again now. Each job leaves this page when its run has succeeded.", "good")
+        warn(
+            warnings.of_hold(store().client)
+            if started[1:]
+            else warnings.of_repeat(store().client, started[0])
+        )
     return redirect(url_for("overview.show"), code=303)

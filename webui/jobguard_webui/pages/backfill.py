@@ -9,9 +9,11 @@ from werkzeug.datastructures import MultiDict
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.time_zones import zone_name
+from jobguard.operate import warnings
 from jobguard_webui.auth import by_form
 from jobguard_webui.formats import viewer_zone
 from jobguard_webui.hidden_fields import SENT_BEFORE, hidden_number, is_sent_first
+from jobguard_webui.notices import warn
 from jobguard_webui.reading import read, store
 from jobguard_webui.schedule_form import WrongField, read_moment, read_zone
 
@@ -39,6 +41,7 @@ def start(id: str) -> ResponseReturnValue:
     except (schedules.NotConfirmed, ConfigurationError) as error:
         return _page(id, form, refused=str(error))
     flash(f"{_runs(len(planned))} of {job} will start.", "good")
+    warn(warnings.of_hold(store().client))
     return redirect(url_for("schedules.show", id=id), code=303)
 
 

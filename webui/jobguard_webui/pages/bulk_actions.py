@@ -1,6 +1,6 @@
 """The pages that pause, resume or start many jobs at once, for example for maintenance."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from flask import Blueprint, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
@@ -9,9 +9,12 @@ from werkzeug.exceptions import BadRequest
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.observe.facts.skipped_runs import skipped_lately
+from jobguard.operate import warnings
 from jobguard.operate.audited import KeyReused
+from jobguard.operate.warnings import ActionWarning
 from jobguard_webui.auth import by_form, own_key
 from jobguard_webui.hidden_fields import seen_revision
+from jobguard_webui.notices import warn
 from jobguard_webui.reading import read, sentence, store
 from jobguard_webui.schedule_form import end_of_pause, in_words, pause_ends
 
@@ -40,9 +43,10 @@ def start() -> ResponseReturnValue:
     who = by_form()
     form = request.form.get("form")
 
-    def trigger(job: str) -> None:
+    def trigger(job: str) -> Iterable[ActionWarning]:
         # With a key for each job, a form that is sent again starts only what it has not started before.
-        schedules.trigger(store().client, job, actor=who, key=own_key(form and f"{form} {job}"))
+        run = schedules.trigger(store().client, job, actor=who, key=own_key(form and f"{form} {job}"))
+        return warnings.of_trigger(store().client, run)
 
     if done := _each(trigger):
         flash(f"{_jobs(done)} started by hand.", "good")
@@ -54,15 +58,21 @@ def pause() -> ResponseReturnValue:
     form = request.form
     who = by_form()
     seen = seen_revision(request.form)
+
+    def pause_one(job: str) -> Iterable[ActionWarning]:
+        before = observe.schedule(store().client, job)
+        schedules.pause(store().client, job, actor=who, until=until, revision=seen)
+        return warnings.of_pause(store().client, before)
+
     try:
         if "job" not in form:
             raise ConfigurationError("no job is selected")
         until = end_of_pause(form)
-        done = _each(lambda job: schedules.pause(store().client, job, actor=who, until=until, revision=seen))
+        done = _each(pause_one)
     except ConfigurationError as wrong:
         return _page(form, refused=sentence(f"Nothing was paused: {wrong}")), 422
     if done:
-        flash(f"{_jobs(done)} paused {in_words(until)}. Runs that have started continue.", "good")
+        flash(f"{_jobs(done)} paused {in_words(until)}.", "good")
     return redirect(url_for("maintenance.show", name=request.args.get("name")), code=303)
 
 
@@ -70,20 +80,28 @@ def pause() -> ResponseReturnValue:
 def resume() -> ResponseReturnValue:
     who = by_form()
     seen = seen_revision(request.form)
-    if done := _each(lambda job: schedules.resume(store().client, job, actor=who, revision=seen)):
+
+    def resume_one(job: str) -> Iterable[ActionWarning]:
+        schedules.resume(store().client, job, actor=who, revision=seen)
+        return ()
+
+    if done := _each(resume_one):
         flash(f"{_jobs(done)} resumed.", "good")
     return redirect(url_for("maintenance.show"), code=303)
 
 
-def _each(act: Callable[[str], object]) -> int:
+def _each(act: Callable[[str], Iterable[ActionWarning]]) -> int:
     """Call `act` for each job that was selected, and return how many it has changed.
 
-    Say how many jobs were left alone, because they were removed or paused after the page was read.
+    Show the warnings that it returns. Say how many jobs were left alone, because they were removed or
+    paused after the page was read.
     """
     done = gone = newer = 0
+    found = []
     for id in request.form.getlist("job"):
         try:
-            act(observe.job_of(id))
+            job = observe.job_of(id)
+            found += [ActionWarning(f"{job}: {warning.text}") for warning in act(job)]
             done += 1
         except observe.NotFound:
             gone += 1
@@ -92,6 +110,7 @@ def _each(act: Callable[[str], object]) -> int:
         # The form was sent before with another reason, and this job was started then.
         except KeyReused:
             done += 1
+    warn(found)
     if gone:
         flash(f"{_jobs(gone)} no longer there.", "warn")
     if newer:

@@ -3,23 +3,37 @@
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from flask import Blueprint, flash, redirect, render_template, request, url_for
+from flask import Blueprint, flash, g, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 from markupsafe import Markup
-from msgspec.structs import replace
 from werkzeug.datastructures import MultiDict
+from werkzeug.exceptions import Forbidden
 
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError, JobguardError
-from jobguard.jobs.preview import Fire, at_clock_changes, clock_changes, in_words, preview
+from jobguard.jobs.preview import Fire, at_clock_changes, clock_changes, in_words
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, times_of
-from jobguard.operate.definition import likely_slips
-from jobguard.operate.schedules import Draft, definition_at, preview_add, preview_change, with_masks
+from jobguard.observe.differences import DST, OVERLAP, FieldChange, differences
+from jobguard.observe.facts.schedules import defined, fires_of
+from jobguard.operate import warnings
+from jobguard.operate.edits import carry_out
+from jobguard.operate.revert import Wanted, revert
+from jobguard.operate.schedules import (
+    Draft,
+    definition_at,
+    preview_add,
+    preview_change,
+    record_at,
+    with_masks,
+)
+from jobguard.operate.warnings import ActionWarning
+from jobguard.runs.keys import Keys
 from jobguard.runs.records.schedule import HOSTS, RUN_TIME, StoredSchedule
-from jobguard_webui.auth import by_form, may_choose, require_choice
-from jobguard_webui.formats import in_zone, viewer_zone, wall
+from jobguard_webui.auth import by_form, require_choice
+from jobguard_webui.formats import in_zone, shortly, viewer_zone, wall
 from jobguard_webui.hidden_fields import hidden_number, seen_revision
+from jobguard_webui.notices import in_a_banner, warn
 from jobguard_webui.reading import read, store
 from jobguard_webui.schedule_form import WEEKDAYS, WrongField, empty_fields, fields_of, read_definition
 
@@ -47,6 +61,8 @@ class Outlook:
 def new() -> ResponseReturnValue:
     """Show the form. With `job` and `back`, show how to bring back a job as it was at that revision."""
     require_choice("add")
+    if "back" in request.args:
+        _require_operator()
     return _preview(None, request.args) if "back" in request.args else _form(None, empty_fields())
 
 
@@ -58,11 +74,12 @@ def add() -> ResponseReturnValue:
 
 @bp.get("/<id>/edit")
 def edit(id: str) -> ResponseReturnValue:
-    """Show the form. With `back`, show how to go back to the definition at that revision."""
+    """Show the form. With `back`, show how to revert the first edit after that revision."""
     plan = read(observe.schedule, observe.job_of(id))
     if plan.source != RUN_TIME:
         return render_template("schedules/of_code.html", plan=plan)
     if "back" in request.args:
+        _require_operator()
         return _preview(plan, request.args)
     # The definition is read after its revision. So if it has changed in between, saving is rejected.
     return _form(plan, fields_of(with_masks(schedules.get(store().client, plan.job))))
@@ -99,11 +116,12 @@ def remove(id: str) -> ResponseReturnValue:
         schedules.remove(client, job, actor=by_form(), revision=revision)
     except schedules.ScheduleChanged as changed:
         return render_template("schedules/remove.html", plan=changed.now), 412
+    warn(warnings.of_open_runs(client, job))
     if plan.source == HOSTS:
         flash(f"{job} is removed, until a host starts it again.", "good")
         return redirect(url_for("schedules.index"), code=303)
     back = url_for("definitions.new", job=job, back=revision)
-    flash(Markup('{} is removed. <a href="{}">Bring it back…</a>').format(job, back), "good")
+    flash(Markup('{} is removed. <a href="{}">Restore…</a>').format(job, back), "good")
     return redirect(url_for("schedules.index"), code=303)
 
 
@@ -119,54 +137,63 @@ def _answer(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
 
 def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
     client = store().client
-    who = by_form()
     try:
-        job, wanted = _wanted(plan, form)
-        draft = (
-            preview_change(client, job, wanted, actor=who, revision=_revision(plan, form))
-            if plan
-            else preview_add(client, job, wanted, actor=who)
-        )
+        draft, found = _draft(plan, form)
     except REJECTED as error:
         return _rejected(plan, form, error)
-    _require_rights_for(draft)
-    before = draft.before
-    after = draft.after
+    edited = carry_out(client, draft, actor=by_form(), dry_run=True)
     known = {schedule.task for schedule in observe.schedules(client, limit=JOBS_MAX).items}
     return render_template(
         "schedules/preview.html",
         plan=plan,
-        job=job,
-        after=_outlook(after),
-        before=_outlook(before) if before else None,
-        slips=list(likely_slips(wanted)),
-        new_task="" if after.task in known else after.task,
-        others=after.changes_from(replace(before, text=after.text)) if before else "",
+        job=edited.job,
+        edited=edited,
+        after=_outlook(draft.after),
+        before=_outlook(draft.before) if draft.before else None,
+        warnings=map(in_a_banner, found),
+        new_task="" if edited.task in known else edited.task,
         form=form,
-        revision=_revision(plan, form),
+        revision=draft.revision,
         viewer=viewer_zone(),
         zone=zone_name(viewer_zone()),
     )
 
 
 def _save(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
-    client = store().client
-    who = by_form()
     try:
-        job, wanted = _wanted(plan, form)
-        if plan is None:
-            now = schedules.add(client, job, wanted, actor=who)
-            flash(f"{job} was added. A deploy does not remove it.", "good")
-        else:
-            revision = _revision(plan, form)
-            if not may_choose("change"):
-                _require_rights_for(preview_change(client, job, wanted, actor=who, revision=revision))
-            now = schedules.change(client, job, wanted, actor=who, revision=revision)
-            back = url_for("definitions.edit", id=now.id, back=now.revision - 1)
-            flash(Markup('{} is changed. <a href="{}">Take it back…</a>').format(job, back), "good")
+        draft, found = _draft(plan, form)
+        edited = carry_out(store().client, draft, actor=by_form())
     except REJECTED as error:
         return _rejected(plan, form, error)
-    return redirect(url_for("schedules.show", id=now.id), code=303)
+    if plan:
+        back = url_for("definitions.edit", id=edited.id, back=edited.revision - 1)
+        flash(Markup('{} is changed. <a href="{}">Revert…</a>').format(edited.job, back), "good")
+    else:
+        flash(f"{edited.job} was added. A deploy does not remove it.", "good")
+    if edited.catch_up:
+        flash(f"The run due {shortly(edited.catch_up)} starts at once.", "warn")
+    warn(found)
+    return redirect(url_for("schedules.show", id=edited.id), code=303)
+
+
+def _draft(plan: observe.Schedule | None, form: Form) -> tuple[Draft, list[ActionWarning]]:
+    """Decide what the form would change. Its preview and its saving both begin here."""
+    client = store().client
+    job, wanted = _wanted(plan, form)
+    if plan:
+        draft = preview_change(
+            client, job, wanted.definition, actor=by_form(), revision=_revision(plan, form)
+        )
+    else:
+        draft = preview_add(client, job, wanted.definition, actor=by_form())
+    _require_rights_for(draft)
+    discards = [ActionWarning(wanted.warning)] if wanted.warning else []
+    return draft, [*discards, *warnings.of_definition(client, job, wanted.definition)]
+
+
+def _require_operator() -> None:
+    if not g.visitor.may_change:
+        raise Forbidden("only operators may see a job's earlier arguments")
 
 
 def _require_rights_for(draft: Draft) -> None:
@@ -191,28 +218,44 @@ def _revision(plan: observe.Schedule | None, form: Form) -> int | None:
     return seen_revision(form) or (plan.revision if plan else None)
 
 
-def _wanted(plan: observe.Schedule | None, form: Form) -> tuple[str, schedules.Definition]:
+def _wanted(plan: observe.Schedule | None, form: Form) -> tuple[str, Wanted]:
+    client = store().client
     job = plan.job if plan else form.get("job", "")
     if "back" in form:
-        return job, definition_at(store().client, job, hidden_number(form, "back"))
+        revision = hidden_number(form, "back")
+        return job, revert(client, job, revision) if plan else Wanted(definition_at(client, job, revision))
     if not (job := job.strip()):
         raise WrongField("job", "a job needs a name")
-    return job, read_definition(form)
+    return job, Wanted(read_definition(form))
+
+
+def _changed_since(plan: observe.Schedule | None, form: Form) -> list[FieldChange]:
+    """Return what others have changed since the form's revision, as far as the audit log has it."""
+    seen = seen_revision(form)
+    if plan is None or seen in (None, plan.revision):
+        return []
+    client = store().client
+    before = record_at(client, Keys(client.namespace), plan.job, seen or 0)
+    return differences(before, defined(client, plan.job).record, arguments=True) if before else []
 
 
 def _form(plan: observe.Schedule | None, form: Form, *, wrong: JobguardError | None = None) -> str:
     """Render the form with everything that was typed."""
+    theirs = _changed_since(plan, form)
     if "back" in form:
         job, wanted = _wanted(plan, form)
         kept = [("job", job), ("reason", form.get("reason", ""))]
-        form = MultiDict([*kept, *fields_of(with_masks(wanted)).items(multi=True)])
+        form = MultiDict([*kept, *fields_of(with_masks(wanted.definition)).items(multi=True)])
     return render_template(
         "schedules/form.html",
         plan=plan,
         typed=form,
         wrong=wrong,
         wrong_field=wrong.field if isinstance(wrong, WrongField) else "",
+        theirs=theirs,
         weekdays=WEEKDAYS,
+        OVERLAP=OVERLAP,
+        DST=DST,
     )
 
 
@@ -225,7 +268,7 @@ def _outlook(schedule: StoredSchedule) -> Outlook:
     return Outlook(
         words=words[:1].lower() + words[1:],
         zone="" if isinstance(times, Every) else schedule.zone,
-        fires=preview(times, now, NEXT_TIMES),
+        fires=fires_of(schedule, NEXT_TIMES),
         clocks=[f"When the clocks change: {note}." for note in at_clock_changes(times, now)] or _kept(times),
     )
 

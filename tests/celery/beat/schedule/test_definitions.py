@@ -362,7 +362,8 @@ def test_operators_can_list_what_a_deploy_changed(stage: Stage) -> None:
         ("install", "work", "version 1"): "every 60 s, task t",
         ("install", "gone", "version 1"): "every 60 s, task t",
         ("install", "work", "version 2"): (
-            "times from every 60 s to every 30 s, version from 1 to 2, overlap from skip to allow"
+            "Schedule: from every 60 s to every 30 s; Version: from 1 to 2; "
+            "If runs overlap: from the next is skipped to both run"
         ),
         ("withdraw", "gone", "version 2"): "every 60 s, task t",
     }

@@ -1,0 +1,60 @@
+"""Say what an edit of a job leads to. A preview, a dry run and the edit itself all report this outcome.
+
+Invariant: a preview is the edit without its write. Both come from the same `Draft`.
+"""
+
+from datetime import datetime
+
+import msgspec
+
+from jobguard import observe
+from jobguard.client import Client
+from jobguard.jobs.policy import from_stored
+from jobguard.jobs.times import due
+from jobguard.observe.differences import FieldChange, differences
+from jobguard.observe.facts.schedules import schedule_with
+from jobguard.operate.audited import Actor
+from jobguard.operate.schedules import Draft, save
+
+
+class EditedSchedule(observe.Schedule, frozen=True, kw_only=True):
+    """A schedule after an edit, or as it would be after a dry run.
+
+    - `changes` has the fields that differ. It is empty for a new job.
+    - `catch_up` is the planned time of a run that starts at once, before `due_next`. A crontab that is moved
+      to a time that has passed would otherwise lose that run.
+    - `missed` is the planned time of such a run if the job's policies do not let it start so late.
+    """
+
+    changes: list[FieldChange] = []
+    catch_up: datetime | None = None
+    missed: datetime | None = None
+    warnings: list[str] = []
+
+
+def carry_out(client: Client, draft: Draft, *, actor: Actor, dry_run: bool = False) -> EditedSchedule:
+    """Save a draft, unless this is a dry run, and return its outcome. The caller adds the warnings."""
+    schedule = schedule_with(client, draft.after) if dry_run else save(client, draft, actor=actor)
+    catch_up, missed = (None, None) if schedule.paused else _owed(draft)
+    return EditedSchedule(
+        **msgspec.structs.asdict(schedule),
+        changes=differences(draft.before, draft.after, arguments=True) if draft.before else [],
+        catch_up=catch_up,
+        missed=missed,
+    )
+
+
+def _owed(draft: Draft) -> tuple[datetime | None, datetime | None]:
+    """Return the run of the new times that is due already, as the first if it starts, and else the second."""
+    new = draft.after
+    if draft.before is None or draft.before.fingerprint == new.fingerprint or new.times is None:
+        return None, None
+    policy = from_stored(new.policy)
+    now = draft.at - new.delay
+    owed = due(new.times, new.since, now, catch_up=policy.catch_up)
+    if not owed.starts:
+        return None, owed.upto
+    nominal = owed.starts[-1]
+    deadline = policy.start_deadline
+    is_too_late = deadline is not None and (now - nominal).total_seconds() >= deadline
+    return (None, nominal) if is_too_late else (nominal, None)
