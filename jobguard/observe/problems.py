@@ -565,6 +565,12 @@ class Kind(StrEnum):
         traits=Trait.ABSENT,
     )
     TOO_LARGE = KindRow("too large", SCHEDULE, ADVICE, "The schedule has {count:,} jobs", check="size")
+    DROPPED_CALLS = KindRow(
+        "dropped calls", WORKERS, ADVICE, "The limit of {task} has dropped {calls}",
+        text="Within the last day, {calls} of {task} got no slot, and did not run.",
+        fix='if each call must run, remove "wait" and "on_skip" from the task\'s option jobguard',
+        check="turns",
+    )
     LONG_NAMES = KindRow(
         "long names", SCHEDULE, ADVICE, "Some names are too long",
         text="The name of {names}, or of its task, has more than {most:,} bytes. Pages or runs may fail.",

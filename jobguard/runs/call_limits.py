@@ -16,7 +16,7 @@ and no completed call is recorded. Then no other call can start until this one l
 """
 
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from jobguard.etcd.txn import (
     compare_absent,
@@ -33,7 +33,7 @@ from jobguard.etcd.txn import (
     put_op,
     ranges_read,
 )
-from jobguard.etcd.wire import Compare, TxnResponse
+from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.transaction_parts import Seen, Transaction, nested, only_if, see
@@ -70,6 +70,24 @@ class QueuedCall(Record, frozen=True, kw_only=True):
     @property
     def holder(self) -> str:
         return f"{self.host} pid {self.pid}"
+
+
+DROPS_KEPT = timedelta(days=1)
+
+
+class DroppedCalls(Record, frozen=True, kw_only=True):
+    """Calls that their `limit` has dropped in one hour, stored under dropped-calls/<task>/<hour> on a lease.
+
+    The key's version counts them. So any number of workers can add a call without reading the key.
+    """
+
+    task: str
+    hour: datetime
+
+
+def count_drop(keys: Keys, task: str, now: datetime, lease: int) -> RequestOp:
+    hour = now.replace(minute=0, second=0, microsecond=0)
+    return put_op(keys.dropped_calls(task, hour), encode(DroppedCalls(task=task, hour=hour)), lease)
 
 
 class Completed(Record, frozen=True, kw_only=True):

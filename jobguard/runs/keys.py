@@ -276,6 +276,9 @@ class Keys:
     def turn(self, name: str, lease: int, nonce: str) -> bytes:
         return self.key("locks", name, f"{lease:x}", nonce)
 
+    def dropped_calls(self, task: str, hour: datetime) -> bytes:
+        return self.key("dropped-calls", task, stamp(hour))
+
     def lock_lease(self, lease: int) -> bytes:
         return self.key("lock-leases", f"{lease:x}")
 

@@ -81,9 +81,24 @@ def few(customer: Any, gate: str) -> str:
     return work(gate)
 
 
-@app.task(name="few_now", jobguard={"limit": ["customer"], "at_most": 2})
+@app.task(name="few_now", jobguard={"limit": ["customer"], "at_most": 2, "wait": 0})
 def few_now(customer: Any, gate: str) -> str:
     return work(gate)
+
+
+@app.task(name="few_later", max_retries=0, jobguard={"limit": ["customer"], "at_most": 1})
+def few_later(customer: Any, gate: str) -> str:
+    return work(gate)
+
+
+@app.task(name="few_later_acks_late", acks_late=True, jobguard={"limit": ["customer"], "at_most": 1})
+def few_later_acks_late(customer: Any, gate: str) -> str:
+    return work(gate)
+
+
+@app.task(name="collect")
+def collect(results: list[str]) -> list[str]:
+    return results
 
 
 @app.task(name="again", bind=True, max_retries=5, jobguard=LOCK)

@@ -68,7 +68,7 @@ def fan_out(*hows: str) -> None:
 
 
 OPTIONS: dict[str, dict[str, Any]] = {
-    "capped": {"limit": [], "at_most": 1},
+    "capped": {"limit": [], "at_most": 1, "wait": 0},
     "capped loudly": {"limit": [], "at_most": 1, "on_skip": "raise"},
     "locked": {"lock": []},
     "locked loudly": {"lock": [], "on_skip": "raise"},

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 
 import msgspec
 
@@ -14,6 +14,7 @@ from jobguard.observe.reader import Reader
 from jobguard.postgres.facts import DatabaseStatus
 from jobguard.postgres.neighbours import Neighbours
 from jobguard.runs import recovery
+from jobguard.runs.call_limits import count_drop
 from jobguard.runs.holds import Hold
 from jobguard.runs.host_runs import OnceRun
 from jobguard.runs.keys import HOLD, cluster_name
@@ -202,6 +203,9 @@ CASES = {
     ),
     Kind.SILENCED: advice(lambda s: s.paste("jobguard acknowledge digest --until 3d")),
     Kind.TOO_LARGE: advice(lambda s: s.patch.setattr("jobguard.observe.health.attention.JOBS_MAX", 0)),
+    Kind.DROPPED_CALLS: advice(
+        lambda s: s.client.txn(success=(count_drop(s.keys, "fetch", datetime.now(UTC), 0),))
+    ),
     Kind.LONG_NAMES: advice(lambda s: s.job("é" * 501)),
     Kind.UNREADABLE_RECORDS: Case(lambda s: s.client.put(s.keys.schedule("digest"), b'{"v":2}')),
     Kind.UNKNOWN_TIMES: advice(lambda s: s.host_job("cron 0 2 * * * Mars/Olympus once")),

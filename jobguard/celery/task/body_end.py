@@ -70,6 +70,8 @@ class BodyFacts:
 
     skipped: str = ""
     skip_ground: Ground = Ground.OTHER
+    # This says why a run was given back before its body, if its task's `limit` was full.
+    found_no_room: str = ""
     retry_at: datetime | None = None
     retry_error: str = ""
     asked_to_leave: bool = False

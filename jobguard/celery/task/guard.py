@@ -318,6 +318,8 @@ class ClaimedRun:
         )
         self._send(step, is_given_back=True)
         self._log_end(datetime.now(UTC), "given back", "its message comes again")
+        if why := notes_of(delivery.request).body.found_no_room:
+            resend.drop(delivery, delivery.fate(NotRun.NO_ROOM), why)
         resend.carry_out(delivery, delivery.fate(NotRun.HANDED_BACK))
 
     def _finish(self, verdict: Verdict, traceback: str = "", is_replaced: bool = False, **how: Any) -> None:

@@ -23,6 +23,7 @@ from jobguard.runs.records.header import Header
 
 # A run that cannot start now is tried again after this time. A beat waits just as long.
 LATER_S = 30.0
+_FOR_ROOM_S = 5.0
 # How long a worker pauses before it sends a message on for the first time, the second time, and so on.
 # Workers poll Redis each second, and Redis gives a message to the worker that has waited longest. After a
 # pause of whole seconds, the sender would be that worker, and would get its own message back each time.
@@ -64,6 +65,8 @@ class NotRun(Enum):
     OVER = auto()
     # The body has begun, and has raised `Reject(requeue=True)`.
     HANDED_BACK = auto()
+    # The task's `limit` is full, so the claim was given back.
+    NO_ROOM = auto()
 
 
 class Death(Enum):
@@ -239,6 +242,8 @@ def _first_row(event: NotRun | Death, message: MessageFacts) -> Fate:
         case NotRun.NOT_PLANNED if header.without_store and not message.is_stray:
             return _pass_on(message, "it was sent without the store, and no beat has planned it yet")
 
+        case NotRun.NO_ROOM:
+            return Fate(MessageAction.RESEND, Callers.WAIT, header, _FOR_ROOM_S)
         case NotRun.HANDED_BACK if message.unacknowledged:
             return Fate(MessageAction.REQUEUE)
         # This includes IN_USE, because the claim of the other copy may be about to be taken back.

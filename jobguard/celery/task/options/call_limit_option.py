@@ -6,7 +6,8 @@
     {"once": names, "window": "run"}    one call completes among the subtasks of a run and of its repeats
 
 `names` are names of the task's arguments. Their values and the task's name make the key that a call must
-hold. A call that does not get the key within `wait` seconds is skipped.
+hold. A call that does not get the key within `wait` seconds is skipped. But with a `limit` that has
+neither `wait` nor `on_skip`, it is sent again, to run later.
 
 Invariant: a misspelt option or argument is an error, and the value of an argument whose name sounds secret is
 not shown.
@@ -49,7 +50,7 @@ class CallLimitOption:
     `names` are the arguments that make the key. After a call has completed, no other call with its key runs
     for `window` seconds. With `per_run`, that rule holds within the run that has sent the call instead. A
     call waits `wait` seconds for its turn, and is then skipped. It raises Skipped if `raises` is set, and
-    otherwise returns None.
+    otherwise returns None. If the option `postpones`, no call is skipped.
     """
 
     task: str
@@ -61,6 +62,7 @@ class CallLimitOption:
     per_run: bool = False
     wait: float = 0.0
     raises: bool = False
+    postpones: bool = False
 
     def name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return the name of the key that a call with these arguments must hold.
@@ -108,6 +110,7 @@ def _parse(task: Task, options: Mapping[str, Any]) -> CallLimitOption:
         names=_names(options[kind], signature),
         signature=signature,
         raises=_choice(options.get("on_skip", "return")) == "raise",
+        postpones=kind == "limit" and options.keys().isdisjoint(_COMMON),
     )
     if options.get("window") == "run":
         # A call that gave up would count as a success, although the call before it may still fail.

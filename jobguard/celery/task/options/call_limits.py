@@ -11,10 +11,12 @@ If a call cannot have the key, one of these follows:
     an earlier retry of this call still has the key                wait until it has given the key up
     this call has completed, and its result is not stored          return the result that was kept
     a subtask of another period has the `lock`, as in a backfill   send this call again, to run later
+    the `limit` is full, and has neither `wait` nor `on_skip`      send this call again, to run later
     another call has the key, or completed in the `once` window    skip this call
 
 A skipped call returns None, because `Ignore` would leave chords and callers waiting. If the store does not
-answer, a call fails. But a scheduled run, and a call with the window "run", is given back, and starts later.
+answer, a call fails. But a scheduled run, a call with the window "run", and one whose `limit` postpones, is
+given back, and starts later.
 
 Invariant: a body that lost its key never counts as completed, except as `_counts_late` says.
 """
@@ -32,6 +34,7 @@ from celery.exceptions import Ignore, Reject
 from celery.utils.log import get_logger
 
 from jobguard.body import current
+from jobguard.celery.ask_broker import redelivery_s
 from jobguard.celery.compat import Context, Task
 from jobguard.celery.task import body_end, subtasks
 from jobguard.celery.task.body_end import BodyEnd, ClaimStep, How, ending
@@ -42,7 +45,15 @@ from jobguard.celery.task.options.call_limit_option import CallLimitOption
 from jobguard.celery.task.pool.pool_process import HOST, PoolProcess
 from jobguard.celery.task.pool.shared_files import NOT_SPARED, Activity, Rival, Sparing, WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
-from jobguard.errors import LeaseNotFound, LockLost, OutcomeUnknown, ServerError, Skipped, Unavailable
+from jobguard.errors import (
+    JobguardError,
+    LeaseNotFound,
+    LockLost,
+    OutcomeUnknown,
+    ServerError,
+    Skipped,
+    Unavailable,
+)
 from jobguard.locking.lock_queue import RECORD_TURN_S, SHORT_WAIT_S, wait_in_queue
 from jobguard.runs import call_limits, lock_leases
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed, QueuedCall, QueuedTurn, TurnQueue
@@ -68,11 +79,12 @@ _FOREVER = datetime.max.replace(tzinfo=UTC)
 # Postponed calls are due at least, and at most, this far apart.
 _APART_MIN_S = 0.04
 _APART_MAX_S = 1.0
-# This is well below the time after which brokers take an unacknowledged message back.
+# By default, this is well below the time after which brokers take an unacknowledged message back.
 _POSTPONED_MAX_S = 900.0
 # The store counts as unreachable if the worker has waited this long for a lease or its renewal.
 _OVERDUE_S = 2.0
 _AFTER_OTHER_WORK_S = 5.0
+_AFTER_FULL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +165,7 @@ class LimitedCall:
                     continue
                 full = len(line.turns) >= self.option.at_most
                 if (full and not self._follows_itself(line, lease)) or time.monotonic() >= began + longest_s:
-                    raise self._refusal(line.turns)
+                    self._give_up(line.turns)
             time.sleep(pause)
             pause = min(2 * pause, _PAUSE_MAX_S)
 
@@ -412,6 +424,18 @@ class LimitedCall:
             notes_of(self.request).body.skip_ground = Ground.NOT_WANTED
         raise Skipped(f"{self.name} was completed by {by} at {stamp(when)}{window}")
 
+    def _give_up(self, stood: tuple[QueuedTurn, ...]) -> None:
+        """End this delivery with an exception. Return if it cannot be resent, and must keep waiting."""
+        if not self.option.postpones:
+            raise self._refusal(stood)
+        why = self._taken_by(stood)
+        if not self.unscheduled:
+            notes_of(self.request).body.found_no_room = why
+            raise Reject(why, requeue=True)
+        if _postpone(self, _AFTER_FULL_S):
+            logger.debug("%s is sent again, to run later: %s", self, why)
+            raise Dropped(f"sent again, to run later: {why}")
+
     def _refusal(self, stood: tuple[QueuedTurn, ...]) -> Exception:
         """Skip this call. Postpone it instead if all calls in its lock's queue work for other periods."""
         why = self._taken_by(stood)
@@ -503,7 +527,7 @@ def _sending_run(process: PoolProcess, request: Context) -> Occurrence | None:
 
 def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
     outage_s = boottime() - call.process.lease().answer_due_at
-    may_postpone = call.unscheduled and call.option.per_run
+    may_postpone = call.unscheduled and (call.option.per_run or call.option.postpones)
     try:
         # Waiting for the store would hold up all tasks behind this one.
         if may_postpone and outage_s > _OVERDUE_S:
@@ -514,6 +538,8 @@ def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -
         notes_of(call.request).body.skipped = str(skipped)
         if hasattr(call.request, SUBTASK):
             subtasks.watch_for_return()
+        if call.option.kind == "limit":
+            _count_drop(call)
         if call.option.raises:
             raise
         return None
@@ -530,6 +556,21 @@ def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -
     return body_end.run(call.process, partial(run.call_body, body), run.record)
 
 
+def _count_drop(call: LimitedCall) -> None:
+    """Let `status` count a call that its `limit` has dropped. The call ends in the same way if this fails."""
+    process = call.process
+    kept_s = call_limits.DROPS_KEPT.total_seconds()
+    try:
+        # Without a lease, the count would stay forever.
+        if lease := process.completion_leases.lease(kept_s):
+            now = process.client.store_time()
+            step = call_limits.count_drop(process.keys, call.task.name, now, lease)
+            process.client.txn(success=(step,), timeout=_LEAVE_S)
+    except JobguardError as error:
+        process.completion_leases.forget(kept_s)
+        logger.warning("%s: status will not count this dropped call: %s", call, error)
+
+
 def _postpone(call: LimitedCall, after_s: float) -> bool:
     """Publish the call again. Unlike a retry, this does not count against the task's `max_retries`."""
     again = call.task.signature_from_request(call.request)
@@ -540,9 +581,11 @@ def _postpone(call: LimitedCall, after_s: float) -> bool:
     is_sent = resend.publish(again, round(due - now, 3), call)
     # Postponed calls are spaced out, because thousands that came due together would keep the pool busy.
     apart_s = min(max(4 * (boottime() - now), _APART_MIN_S), _APART_MAX_S)
+    # The broker would deliver a copy twice if a worker held it for longer than the visibility timeout.
+    longest_s = min(_POSTPONED_MAX_S, (redelivery_s(call.task.app) or math.inf) / 2)
     with files.locked("postponed"):
         following = max(due, float(files.read("postponed") or 0)) + apart_s
-        files.write("postponed", b"%f" % (following if following < now + _POSTPONED_MAX_S else 0))
+        files.write("postponed", b"%f" % (following if following < now + longest_s else 0))
     return is_sent
 
 

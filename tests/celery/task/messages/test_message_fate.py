@@ -275,6 +275,10 @@ class Worker:
         run = RunWithoutStore(process, self.delivery(), "no leader")
         self.answers_celery(lambda: body_end.run(process, body, run.record))
 
+    def finds_no_room(self) -> None:
+        delivery = self.delivery()
+        self.answers_celery(lambda: resend.drop(delivery, delivery.fate(NotRun.NO_ROOM), "it is full"))
+
     def dies(
         self,
         death: Death,
@@ -365,6 +369,7 @@ SITUATIONS: dict[str, tuple[NotRun | Death, Callable[[Worker], None]]] = {
     ),
     "another attempt ran": (NotRun.OVER, claims(RejectionReason.DONE, done=replace(RAN, n=2))),
     "late": (NotRun.OVER, claims(RejectionReason.DONE, done=replace(RAN, verdict=Verdict.LATE))),
+    "its limit is full": (NotRun.NO_ROOM, Worker.finds_no_room),
     "handed back": (NotRun.HANDED_BACK, Worker.hands_back),
     "died": (Death.BEFORE_BODY, lambda worker: worker.dies(Death.BEFORE_BODY)),
     "died, found late": (

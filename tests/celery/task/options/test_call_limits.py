@@ -385,6 +385,33 @@ def test_thousands_of_postponed_subtasks_come_due_one_by_one(
     assert pauses == pytest.approx(2 * [30 + number * apart_s for number in range(10)])
 
 
+def test_no_call_is_postponed_beyond_the_brokers_visibility_timeout(
+    process: PoolProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses: list[float] = []
+    monkeypatch.setattr(resend, "publish", lambda _, after_s, *__: pauses.append(after_s) or True)
+    monkeypatch.setattr(in_worker, "boottime", lambda: 5000.0)
+    ours = call(process, {"limit": [], "at_most": 1})
+    ours.task.app.conf.update(broker_url="redis://", broker_transport_options={"visibility_timeout": 8})
+    for _ in range(300):
+        in_worker._postpone(ours, 1.0)
+    assert 3.9 < max(pauses) <= 4
+
+
+def test_a_call_that_cannot_be_sent_again_keeps_waiting_for_its_limit(
+    stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    holder = stands(stage, "other", ttl=600)
+
+    def fail_while_the_holder_ends(*_: object) -> bool:
+        stage.client.delete(holder.key)
+        return False
+
+    monkeypatch.setattr(resend, "publish", fail_while_the_holder_ends)
+    assert isinstance(call(process, {"limit": ["customer"], "at_most": 1}).take(), HeldKey)
+    assert stage.client.get(holder.key) is None
+
+
 def test_a_postponed_subtask_waits_for_the_entry_that_it_has_left_behind(
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,8 +11,10 @@ from celery import chain, chord
 from celery.exceptions import ChordError, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 
 import jobguard
+from jobguard import observe
 from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
+from jobguard.runs.keys import task_id
 from jobguard.runs.records.run import Verdict
 from tests.celery.task.options.fleet import Fleet
 from tests.harness.stores import etcd, nodes
@@ -192,6 +194,37 @@ def test_at_most_two_at_a_time(fleet: Fleet, customer: int) -> None:
     now.touch()
     assert [each.get(PATIENCE_S) for each in two] == ["result"] * 2
     fleet.free("few_now", customer)
+    (concern,) = (it for it in observe.status(fleet.client).attention if it.kind == "dropped calls")
+    assert (concern.headline, concern.needs_attention) == ("The limit of few_now has dropped 1 call", False)
+
+
+@pytest.mark.covers("O4")
+def test_by_default_a_limit_drops_no_call_and_occupies_no_process(fleet: Fleet, customer: int) -> None:
+    gate = fleet.gate()
+    calls = [fleet.app.signature("few_later", (customer, str(gate))) for _ in range(12)]
+    result = chord(calls, app=fleet.app)(fleet.app.signature("collect"))
+    fleet.started("few_later", customer)
+    # This is behind eleven waiting calls, which are more than the pool has processes.
+    assert fleet.send("collect", ["free"]).get(PATIENCE_S) == ["free"]
+    assert len(fleet.lines("few_later", customer)) == 1
+    gate.touch()
+    assert result.get(PATIENCE_S) == ["result"] * 12
+    assert len(fleet.lines("few_later", customer)) == 12
+
+
+@pytest.mark.covers("O4")
+@pytest.mark.parametrize("task", ["few_later", "few_later_acks_late"])
+def test_a_scheduled_run_waits_for_a_slot_of_its_limit(fleet: Fleet, customer: int, task: str) -> None:
+    bench, gate = fleet.bench, fleet.gate()
+    holder = fleet.send(task, customer, str(gate))
+    fleet.started(task, customer)
+    run = bench.plan(f"job {customer}", task)
+    bench.send(run, task, 1, customer, str(gate))
+    fleet.said(f"[{task_id(bench.namespace, run, 1)}] not run: {task}(")
+    assert bench.done(run) is None
+    gate.touch()
+    assert (holder.get(PATIENCE_S), bench.verdict(run).verdict) == ("result", "ran")
+    assert len(fleet.lines(task, customer)) == 2
 
 
 @pytest.mark.covers("O4", "P13")

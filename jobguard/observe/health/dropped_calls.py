@@ -1,0 +1,23 @@
+"""Say how many calls the option `limit` has dropped within the last day."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+
+from jobguard.etcd.wire import KeyValue
+from jobguard.observe.health.concern import Concern, system_concern
+from jobguard.observe.problems import Kind
+from jobguard.runs.call_limits import DROPS_KEPT, DroppedCalls
+from jobguard.runs.records.encoding import readable
+
+
+def dropped_calls(kvs: Iterable[KeyValue], now: datetime) -> Iterator[Concern]:
+    """Yield one concern for each task."""
+    by_task = Counter[str]()
+    for kv in kvs:
+        for record in readable([kv], DroppedCalls):
+            if now - record.hour < DROPS_KEPT:
+                by_task[record.task] += int(kv.version)
+    for task, count in sorted(by_task.items()):
+        calls = "1 call" if count == 1 else f"{count:,} calls"
+        yield system_concern(Kind.DROPPED_CALLS, task, task=task, calls=calls)
