@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Self
 
 from jobguard.election import Election
+from jobguard.errors import ConfigurationError
 from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient, Grant, Known
 from jobguard.etcd.tls import Path
@@ -91,7 +92,7 @@ class Client(EtcdClient):
 
         Without `endpoints`, and with JOBGUARD_CONFIG_DIR set, the settings of the environment supply the
         store, the namespace, the certificates and the user. Without that variable, it uses the local node,
-        and warns if the environment says otherwise. `EtcdClient` explains the arguments.
+        and refuses an environment that names another. `EtcdClient` explains the arguments.
         """
         self._may_be_isolated = endpoints is _LOCAL_NODE
         if endpoints is _LOCAL_NODE and variable(config_dir.VARIABLE):
@@ -106,11 +107,11 @@ class Client(EtcdClient):
             if password is None and password_file is None:
                 password = settings.password
                 password_file = settings.password_file
-        elif endpoints is _LOCAL_NODE:
+        elif endpoints is _LOCAL_NODE and not isolation.applies():
             # To obey these variables would move the locks of programs that already run with them.
-            _warn_if_ignored("JOBGUARD_ENDPOINTS", _LOCAL_NODE)
+            _refuse_to_ignore("JOBGUARD_ENDPOINTS", _LOCAL_NODE, repr(_LOCAL_NODE))
             if namespace is _DEFAULT_NAMESPACE:
-                _warn_if_ignored("JOBGUARD_NAMESPACE", _DEFAULT_NAMESPACE)
+                _refuse_to_ignore("JOBGUARD_NAMESPACE", _DEFAULT_NAMESPACE, "namespace='default'")
         super().__init__(
             endpoints,
             namespace=str(namespace) if namespace is _DEFAULT_NAMESPACE else namespace,
@@ -264,13 +265,12 @@ class Client(EtcdClient):
         return config_of(self, prefix, kind)
 
 
-def _warn_if_ignored(name: str, used: str) -> None:
-    # The variable's value stays out of the log, because it may have a password.
-    if variable(name) not in (None, used):
-        log.warning(
-            "jobguard.Client() ignores %s, and uses %r. Write jobguard.client() to use your settings, or "
-            "jobguard.Client(%r) to stay there",
-            *(name, used, _LOCAL_NODE),
+def _refuse_to_ignore(name: str, default: str, to_stay: str) -> None:
+    # The variable's value stays out of the message, because it may have a password.
+    if variable(name) not in (None, default):
+        raise ConfigurationError(
+            f"jobguard.Client() does not read {name}: write jobguard.Client({to_stay}) to stay where your "
+            "locks are now, or stop all their holders and write jobguard.client() to use your settings"
         )
 
 

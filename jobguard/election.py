@@ -13,7 +13,7 @@ from jobguard.etcd.wire import Compare
 from jobguard.lock import Seat
 from jobguard.locking.blocks import Block, Wait, check_arguments, in_own_thread, warn_of_odd_timeout
 from jobguard.locking.held_places import HeldPlace, callers_holds, refuse_endless_wait
-from jobguard.locking.late_settings import warn_if_made_too_early
+from jobguard.locking.late_settings import refuse_if_made_too_early
 from jobguard.locking.lock_queue import Contender, Place, root
 from jobguard.locking.waiting import take_turn
 from jobguard.session import Session
@@ -73,7 +73,7 @@ class Election(Block):
             refuse_endless_wait(self._client, "election", self.name)
 
     def _new_wait(self, timeout: float | None = None) -> AbstractContextManager[Wait]:
-        warn_if_made_too_early(self._client, self._title)
+        refuse_if_made_too_early(self._client, self._title)
         warn_of_odd_timeout(timeout)
         return nullcontext(Wait(timeout))
 

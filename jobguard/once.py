@@ -28,7 +28,7 @@ from jobguard.hosts.start import Ended, Start, Turn, is_skip
 from jobguard.jobs import host_times
 from jobguard.jobs.policy import NOTHING
 from jobguard.locking.blocks import check_arguments, in_own_thread, refuse_generator
-from jobguard.locking.late_settings import warn_if_made_too_early
+from jobguard.locking.late_settings import refuse_if_made_too_early
 from jobguard.runs import host_runs
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.clash import Clash
@@ -118,7 +118,7 @@ class Once:
         return outcome
 
     def _new_start(self, function: str, work: str) -> "_ClockStart":
-        warn_if_made_too_early(self.client, f"once {self.name!r}")
+        refuse_if_made_too_early(self.client, f"once {self.name!r}")
         at = datetime.now(UTC)
         planned = self.due()
         return _ClockStart(

@@ -4,7 +4,7 @@ In a Django site, reading the settings takes milliseconds. `store_choice` takes 
 keep what it has read for as long as that result stays the same.
 
 A lock that was made before the Celery app keeps the environment's namespace. To move it would let old and new
-processes hold it together during an upgrade. So it stays, and warns.
+processes hold it together during an upgrade. So it stays, and refuses to be taken.
 
 Invariant: this module never makes a Celery app load its configuration, and never imports that itself. During
 an import it is too early: Django's settings may be half loaded, and the handlers of `on_after_configure` that
@@ -21,6 +21,7 @@ from types import SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from jobguard.errors import ConfigurationError
 from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.inputs.django_tests import TEST_PREFIX, in_django_tests
@@ -79,10 +80,10 @@ def _spellings(variable: str, celery_namespace: str | None) -> tuple[str, ...]:
 
 @dataclass(slots=True)
 class _Origin:
-    """The settings from which a client was made, and the results of `store_choice` compared with them."""
+    """The settings from which a client was made, and the results of `store_choice` that agree with them."""
 
     settings: Settings
-    compared: set[Hashable] = field(default_factory=set)
+    agreeing: set[Hashable] = field(default_factory=set)
 
 
 _origins: WeakKeyDictionary[EtcdClient, _Origin] = WeakKeyDictionary()
@@ -93,36 +94,35 @@ def note_origin(client: EtcdClient, settings: Settings) -> None:
     _origins[client] = _Origin(settings)
 
 
-def warn_if_made_too_early(client: EtcdClient, title: str) -> None:
-    """Warn, once for each client, if the settings now name another store or namespace than it uses."""
+def refuse_if_made_too_early(client: EtcdClient, title: str) -> None:
+    """Raise ConfigurationError if the settings now name another store or namespace than `client` uses."""
     origin = _origins.get(client)
     if origin is None:
         return
     try:
         choice = store_choice()
-        if choice in origin.compared:
+        if choice in origin.agreeing:
             return
-        origin.compared.add(choice)
         now = _settings_so_far()
     except Exception as error:  # noqa: BLE001 - a configuration is the project's code, which no lock needs
         log.debug("%s cannot be compared with the settings: %r", title, error)
         return
-    difference = _difference(origin.settings, now) if now else ""
-    if difference and _origins.pop(client, None) is not None:
-        log.warning(
-            "%s %s, so other processes may not share it. Configure your Celery app before you call "
-            "jobguard.client(), or set the store and the namespace in the environment",
-            *(title, difference),
+    if now and (difference := _difference(origin.settings, now)):
+        raise ConfigurationError(
+            f"{title} {difference}, so other processes would not share it. To stay, create it from a "
+            "jobguard.Client with explicit endpoints and namespace. To move, stop all its holders, and "
+            "configure your Celery app before you call jobguard.client()"
         )
+    origin.agreeing.add(choice)
 
 
 def _difference(then: Settings, now: Settings) -> str:
     if set(then.endpoints).isdisjoint(now.endpoints):
-        return "stays in its store, but the settings now name another one"
+        return "was created for one store, but the settings now name another one"
     # In the test store, the prefix of Django's tests makes no difference.
     is_alias = isolation.is_on and now.namespace == TEST_PREFIX + then.namespace
     if then.namespace != now.namespace and not is_alias:
-        return f"stays in the namespace {then.namespace!r}, but the settings now name {now.namespace!r}"
+        return f"was created in the namespace {then.namespace!r}, but the settings now name {now.namespace!r}"
     return ""
 
 

@@ -15,7 +15,7 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.locking.blocks import Block, Wait, check_arguments, in_own_thread, warn_of_odd_timeout
 from jobguard.locking.gate import Gate
 from jobguard.locking.held_places import HeldPlace, callers_holds, give_up_lost_places
-from jobguard.locking.late_settings import warn_if_made_too_early
+from jobguard.locking.late_settings import refuse_if_made_too_early
 from jobguard.locking.lock_queue import Contender, root
 from jobguard.locking.waiting import take_turn
 from jobguard.session import Session, renew_when_lost
@@ -101,7 +101,7 @@ class Places(Block):
         give_up_lost_places(self._client, self.name)
 
     def _new_wait(self, timeout: float | None = None) -> AbstractContextManager[Wait]:
-        warn_if_made_too_early(self._client, self._title)
+        refuse_if_made_too_early(self._client, self._title)
         timeout = self._timeout if timeout is None else timeout
         warn_of_odd_timeout(timeout)
         # The gate would block a greenlet's whole thread, and with it the greenlet that holds the lock.

@@ -1,6 +1,7 @@
 """JOBGUARD_CONFIG_DIR supplies the settings that are not set anywhere else."""
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -61,21 +62,26 @@ def test_only_a_client_without_endpoints_uses_it(folder: Path) -> None:
 
 @pytest.mark.usefixtures("folder")
 @pytest.mark.parametrize(
-    ("name", "value", "warns"),
+    ("name", "value", "is_refused"),
     [
         ("JOBGUARD_ENDPOINTS", "postgres://shop:secret@127.0.0.8/shop", True),
         ("JOBGUARD_ENDPOINTS", "http://127.0.0.1:2379", False),
         ("JOBGUARD_NAMESPACE", "shop", True),
     ],
 )
-def test_without_it_a_client_stays_with_its_locks_and_says_what_it_ignores(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, name: str, value: str, warns: bool
+def test_without_it_a_client_neither_moves_its_locks_nor_ignores_the_environment(
+    monkeypatch: pytest.MonkeyPatch, name: str, value: str, is_refused: bool
 ) -> None:
     monkeypatch.delenv("JOBGUARD_CONFIG_DIR")
     monkeypatch.setenv(name, value)
-    clients = Client(), Client("http://127.0.0.1:2379")
-    assert {(each.urls, each.namespace) for each in clients} == {(("http://127.0.0.1:2379",), "default")}
-    assert [f"ignores {name}" in each and "secret" not in each for each in caplog.messages] == [True] * warns
+    staying = "Client()"
+    if is_refused:
+        with pytest.raises(ConfigurationError, match=f"does not read {name}") as refusal:
+            Client()
+        assert "secret" not in str(refusal.value)
+        (staying,) = re.findall(r"write jobguard\.(Client\(.+?\)) to stay", str(refusal.value))
+    client = eval(staying)
+    assert (client.urls, client.namespace) == (("http://127.0.0.1:2379",), "default")
 
 
 def test_a_relative_folder_survives_a_change_of_directory(

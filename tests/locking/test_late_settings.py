@@ -1,5 +1,6 @@
 """A program may name its store after it has made a lock or a configuration."""
 
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -13,7 +14,7 @@ import pytest
 from celery import Celery, _state
 
 import jobguard
-from jobguard import Client, Config, Settings
+from jobguard import Client, Config, ConfigurationError, Settings
 from tests.harness.stores import Cluster
 
 USES: dict[str, Callable[[Client], Any]] = {
@@ -37,35 +38,39 @@ def early(store: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch) -> It
 
 
 @pytest.mark.parametrize("use", USES)
-def test_what_was_made_before_the_app_warns_once(
-    early: Client, use: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    work = USES[use](early)(lambda: early.prefix(early.key("")).count)
+def test_what_was_made_before_the_app_is_refused_each_time(early: Client, use: str) -> None:
+    work = USES[use](early)(lambda: pytest.fail("it has run in the wrong namespace"))
     Celery("shop").conf.jobguard_namespace = "shop"
-    assert work() > 0
-    work()
-    warning = f"{use} 'x' stays in the namespace {early.namespace!r}, but the settings now name 'shop'"
-    assert caplog.text.count(warning) == 1
+    why = f"{use} 'x' was created in the namespace {early.namespace!r}, but the settings now name 'shop'"
+    for _ in range(2):
+        with pytest.raises(ConfigurationError, match=re.escape(why) + ".*To stay, .*To move, "):
+            work()
+    assert early.prefix(early.key("")).count == 0
 
 
 @pytest.mark.parametrize("is_loaded", [False, True])
 @pytest.mark.parametrize(
-    ("name", "value", "warns"),
+    ("name", "value", "refuses"),
     [("ENDPOINTS", "http://127.0.0.1:1", True), ("TIMEOUT", 7, False), ("TYPO", 7, False)],
 )
-def test_only_another_store_is_worth_a_warning_and_the_app_is_not_loaded_for_it(
-    early: Client, caplog: pytest.LogCaptureFixture, name: str, value: object, warns: bool, is_loaded: bool
+def test_only_another_store_is_refused_and_the_app_is_not_loaded_for_it(
+    early: Client, name: str, value: object, refuses: bool, is_loaded: bool
 ) -> None:
+    def is_refused() -> bool:
+        try:
+            with early.lock("x"):
+                return False
+        except ConfigurationError:
+            return True
+
     app = Celery("shop")
     app.config_from_object(SimpleNamespace(**{f"CELERY_JOBGUARD_{name}": value}), namespace="CELERY")
     if is_loaded:
         app.conf.get("timezone")
-    with early.lock("x"):
-        assert app.configured is is_loaded
-    assert ("the settings now name" in caplog.text) is (warns and is_loaded)
+    assert is_refused() is (refuses and is_loaded)
+    assert app.configured is is_loaded
     app.conf.get("timezone")
-    with early.lock("x"):
-        assert ("the settings now name" in caplog.text) is warns
+    assert is_refused() is refuses
 
 
 def test_a_lock_does_not_import_the_apps_configuration(
@@ -84,12 +89,10 @@ def test_a_lock_does_not_import_the_apps_configuration(
 
 
 @pytest.mark.usefixtures("early")
-def test_a_client_with_its_own_endpoints_never_warns(
-    client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_client_with_its_own_endpoints_is_never_refused(client: Client) -> None:
     Celery("shop").conf.jobguard_namespace = "shop"
-    with client.lock("x"):
-        assert not caplog.text
+    with client.lock("x") as lock:
+        assert lock.is_valid()
 
 
 @pytest.mark.parametrize("where", ["environment", "app", "settings module", "defaults", "new app"])
