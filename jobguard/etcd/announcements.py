@@ -30,8 +30,22 @@ class Announcement:
         if header not in (known, known.partition(b" ")[0]):
             self._header.write(header)
 
-    def others(self) -> list[tuple[str, Endpoint]]:
+    def others(self, *, has_login: bool) -> list[tuple[str, Endpoint]]:
         """Return the addresses that a client may use besides its own, each with the cluster to expect."""
+        unsafe = self.unsafe_for_logins() if has_login else []
+        return [(cluster, endpoint) for cluster, endpoint in self._announced() if endpoint.url not in unsafe]
+
+    def unsafe_for_logins(self) -> list[str]:
+        """Return the addresses at which a password would leave this host unencrypted for the first time.
+
+        A client that lists only loopback addresses may reach the store through an encrypted tunnel.
+        """
+        if not all(map(is_loopback, self._own)):
+            return []
+        plain = (endpoint.url for _, endpoint in self._announced() if not endpoint.tls)
+        return [url for url in plain if not is_loopback(url)]
+
+    def _announced(self) -> list[tuple[str, Endpoint]]:
         cluster, *urls = self._header.read().decode("latin-1").split(" ")
         has_tls = any(url.startswith("https:") for url in self._own)
         is_local = any(map(is_loopback, self._own))

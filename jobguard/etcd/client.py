@@ -562,7 +562,7 @@ class EtcdClient:
         """
         untried = len(self.endpoints.nodes) - tries
         detour = self.endpoints.detour
-        if untried + bool(detour and detour.announcement.others()) <= 0:
+        if untried + bool(detour and detour.others()) <= 0:
             return False
         node, _ = self.endpoints.next()
         try:

@@ -222,6 +222,19 @@ class Detour:
         self._own = own
         self._look_again_at: dict[Address, float] = {}
 
+    def others(self) -> list[tuple[str, Endpoint]]:
+        return self.announcement.others(has_login=self._own[0].login is not None)
+
+    def advice(self) -> str:
+        """Name the members that are not tried because of the login, as the end of an error's text."""
+        unsafe = self.announcement.unsafe_for_logins() if self._own[0].login else []
+        if not unsafe:
+            return ""
+        return (
+            f"; the members at {', '.join(unsafe)} were not tried, because the password would travel "
+            "unencrypted: if that network is safe, add them to the endpoints"
+        )
+
     def member(self) -> Node | None:
         """Return the member to ask in place of the own nodes, if one is needed and has been found."""
         detour = self.found
@@ -233,13 +246,13 @@ class Detour:
             for node in self._own:
                 self._start_look(node)
         elif is_needed:
-            for cluster, endpoint in self.announcement.others():
+            for cluster, endpoint in self.others():
                 self._start_look(AnnouncedNode(cluster, endpoint, like=self._own[0]))
         return detour
 
     def wait_for_member(self, deadline: float) -> bool:
         """Return whether a member is found by the deadline."""
-        while not self.member() and self.announcement.others() and time.monotonic() < deadline:
+        while not self.member() and self.others() and time.monotonic() < deadline:
             time.sleep(BACKOFF_FIRST)
         return self.found is not None
 
@@ -358,11 +371,12 @@ class Endpoints:
             if node not in errors or time.monotonic() < deadline:
                 errors[node] = text
             self.wait_for_backoff(deadline)
-        raise Unavailable(
+        why = (
             "; ".join(errors[node] for node in self.nodes if node in errors)
             or "; ".join(errors.values())
             or "timed out before the request was sent"
         )
+        raise Unavailable(why + (self.detour.advice() if self.detour else ""))
 
     def _accepted(self, node: Node, answer: HttpAnswer) -> None:
         self.worked(node)

@@ -212,4 +212,31 @@ def test_which_addresses_are_used(own: str, headers: list[str], usable: list[str
     announcement = Announcement([own])
     for header in headers:
         announcement.hear(header.encode())
-    assert [each.url for _, each in announcement.others()] == usable
+    assert [each.url for _, each in announcement.others(has_login=False)] == usable
+
+
+def test_a_client_behind_a_tunnel_sends_its_password_to_no_other_host(network: Network) -> None:
+    network.first = "http://127.0.0.1:12379"
+    network.clusters = dict.fromkeys((network.first, SECOND, THIRD), OURS)
+    with network.client() as client:
+        assert network.who_answers(client) == network.first
+        del network.clusters[network.first]
+        client.endpoints.nodes[0].close()
+        with pytest.raises(Unavailable, match=f"the members at {SECOND}, {THIRD} were not tried.*add them"):
+            client.txn(timeout=0.3)
+    assert {url for url, _ in network.asked} == {network.first}
+
+
+@pytest.mark.parametrize(
+    ("own", "member"),
+    [
+        (["http://127.0.0.1:1"], "https://second.invalid:2379"),
+        (["http://localhost:1"], "http://127.0.0.1:2"),
+        (["http://127.0.0.1:1", THIRD], SECOND),
+    ],
+    ids=["encrypted", "on this host", "the client already uses that network"],
+)
+def test_other_clients_with_a_password_follow_the_members(own: list[str], member: str) -> None:
+    announcement = Announcement(own)
+    announcement.hear(f"a {member}".encode())
+    assert [endpoint.url for _, endpoint in announcement.others(has_login=True)] == [member]
