@@ -241,7 +241,9 @@ class _ClockStart(Start):
 
     def _misfit(self) -> str:
         """Return a warning if this start came at none of the job's times, or else an empty text."""
-        if host_times.fits(self.job._times, self.planned, self.at):
+        times = self.job._times
+        is_shifted = self.began and host_times.is_shifted(times, self.planned, self.began, self.at)
+        if host_times.fits(times, self.planned, self.at) and not is_shifted:
             return ""
         return (
             f"this start at {self.at:%H:%M:%S} UTC does not fit the times of {self.name!r}, "

@@ -17,6 +17,8 @@ CLOCK_OFF_MAX = timedelta(minutes=1)
 
 _MINUTE = timedelta(minutes=1)
 _HOUR = timedelta(hours=1)
+# This allows for a container whose image is pulled first.
+_STARTS_WITHIN = timedelta(minutes=3)
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 _PART = re.compile(r"(\d+(?:\.\d+)?)\s*((?:sec|second|min|minute|hr|hour|day|week)s?|[smhdw])(?![a-z])")
 _PERIOD = re.compile(rf"(?:{_PART.pattern}\s*)+")
@@ -98,6 +100,22 @@ def fits(times: HostTimes, planned: datetime, start: datetime) -> bool:
     # The factor is 1.5, because the lengths of months and days vary by less.
     pauses = following is None or following - planned > 1.5 * step
     return not pauses or start - planned < step - _early(step)
+
+
+def is_shifted(times: HostTimes, planned: datetime, began: datetime, start: datetime) -> bool:
+    """Say whether a start was probably meant for the run after `planned`, by a scheduler in another zone.
+
+    A scheduler in London starts the job of 04:00 UTC at 03:00 once its clocks have gone forward. That start
+    counts for yesterday's run, which `began` 23 hours ago. A late start is much closer to that.
+    """
+    following = next(times.after(planned), None)
+    if following is None or following - planned <= _HOUR:
+        return False
+    is_another_start = start - began >= (following - planned) / 2 - CLOCK_OFF_MAX
+    # With a scheduler's random delay, a start that is an hour early may come at any time in that hour.
+    is_in_last_hour = following - start <= _HOUR + EARLY_MAX
+    is_whole_hours_early = (start + EARLY_MAX - following) % _HOUR <= EARLY_MAX + _STARTS_WITHIN
+    return is_another_start and (is_in_last_hour or is_whole_hours_early)
 
 
 def step_before(times: HostTimes, planned: datetime) -> timedelta:

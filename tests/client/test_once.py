@@ -17,6 +17,7 @@ from jobguard.cli import checkpoint
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, LockLost, Skipped
 from jobguard.hosts.start import Start
+from jobguard.jobs import host_times
 from jobguard.jobs.times import cron
 from jobguard.observe.facts.locks import locks
 from jobguard.observe.facts.runs import run, runs
@@ -462,6 +463,39 @@ def test_a_start_long_after_the_one_that_ran_says_so(client: Client) -> None:
     done = decode(kv.value, Done)
     client.put(kv.key, encode(msgspec.structs.replace(done, started=done.nominal)))
     assert "this late start counts as the run of" in client.once("backup", **times).take().warning
+
+
+def test_a_start_that_another_zone_has_made_early_is_not_taken_for_a_late_one(client: Client) -> None:
+    soon = datetime.now(UTC) + timedelta(minutes=50)
+    times = {"cron": f"{soon.minute} {soon.hour} * * *", "zone": "UTC"}
+    with client.once("backup", **times) as late_on_purpose:
+        assert late_on_purpose
+    assert not client.once("backup", **times).take().undone, "the same start on another host"
+    (kv,) = client.prefix(Keys(client.namespace).prefix("done")).kvs
+    done = decode(kv.value, Done)
+    client.put(kv.key, encode(msgspec.structs.replace(done, started=done.nominal)))
+    ended = client.once("backup", **times).take()
+    assert ended.undone
+    assert "check them and their zone" in ended.warning
+
+
+@pytest.mark.parametrize(
+    ("fields", "after", "is_shifted"),
+    [
+        ("0 4 * * *", "23h", True),
+        ("0 4 * * *", "23h 40m", True),
+        ("0 4 * * *", "15h 1m", True),
+        ("0 */2 * * *", "1h", True),
+        ("0 4 * * *", "2h", False),
+        ("0 4 * * *", "15h 20m", False),
+        ("0 * * * *", "40m", False),
+    ],
+)
+def test_which_second_starts_point_to_the_zone(fields: str, after: str, is_shifted: bool) -> None:
+    planned = datetime(2027, 3, 27, 4, tzinfo=UTC)
+    start = planned + timedelta(seconds=host_times.seconds_in(after))
+    times = host_times.host_times(cron_fields=fields)
+    assert host_times.is_shifted(times, planned, planned + timedelta(seconds=2), start) is is_shifted
 
 
 @pytest.mark.parametrize("zone", ["Etc/UTC", "UTC0", ":/etc/localtime", "CET-1CEST,M3.5.0,M10.5.0/3"])
