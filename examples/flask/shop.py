@@ -1,7 +1,7 @@
 """A shop with an application factory, a fenced nightly digest, and jobguard's web UI under /jobs."""
 
 import os
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 from celery import Celery, Task, shared_task
 from celery.schedules import crontab
@@ -43,10 +43,16 @@ def place_order():
 @shared_task(name="shop.write_digest", acks_late=True)
 def write_digest():
     """Count the orders of the day before the planned time, so a late run or a rerun gets the same result."""
-    run = jobguard.current()
-    # This comes first in the transaction. It raises Fenced if a later attempt has been here.
-    fence(db.session, "digest", run)
-    due = run.nominal_time
+    try:
+        run = jobguard.current()
+    except jobguard.NotGuarded:
+        # jobguard is switched off, or the task was called by hand.
+        due = datetime.now(UTC)
+    else:
+        # This comes first in the transaction. It raises Fenced if a later attempt has been here.
+        fence(db.session, "digest", run)
+        # A repeat is planned a few microseconds after its original, and must write the same row.
+        due = run.nominal_time.replace(microsecond=0)
     count = Order.query.filter(Order.placed >= due - timedelta(days=1), Order.placed < due).count()
     db.session.merge(Digest(due=due, orders=count))
     db.session.commit()

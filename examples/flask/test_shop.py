@@ -19,13 +19,18 @@ def app(tmp_path, monkeypatch):
         shop.db.engine.dispose()
 
 
-def test_a_rerun_writes_the_same_digest(app):
+def test_a_repeat_writes_the_same_digest(app):
     assert app.test_client().post("/orders").status_code == 201
-    tonight = datetime.now(UTC) + timedelta(hours=1)
-    for token in (1, 2):
-        with fake_run(nominal_time=tonight, fencing_token=token):
+    tonight = datetime.now(UTC).replace(microsecond=0) + timedelta(hours=1)
+    for token, planned in enumerate([tonight, tonight + timedelta(microseconds=1)], 1):
+        with fake_run(nominal_time=planned, fencing_token=token):
             shop.write_digest()
     assert [digest.orders for digest in shop.Digest.query] == [1]
+
+
+def test_the_digest_is_written_with_jobguard_switched_off(app):
+    shop.write_digest()
+    assert shop.Digest.query.count() == 1
 
 
 def test_an_attempt_that_wakes_up_after_its_rerun_is_rejected(app):

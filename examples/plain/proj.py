@@ -1,6 +1,7 @@
 """A Celery project with one scheduled job, and the line that makes it start once."""
 
 import os
+import uuid
 
 from celery import Celery
 from sqlalchemy import create_engine, text
@@ -25,18 +26,24 @@ def outbox():
     engine = create_engine(f"sqlite:///{os.environ.get('OUTBOX', 'outbox.db')}")
     with engine.begin() as tx:
         create_guards(tx)
-        tx.execute(text("create table if not exists outbox (occurrence text primary key, worker text)"))
+        tx.execute(text("create table if not exists outbox (run text primary key, worker text)"))
     return engine
 
 
 @app.task(name="proj.send_digest")
 def send_digest():
-    """Send the digest of this run. If an earlier attempt died half-way, do only what is left."""
-    run = jobguard.current()
+    """Send the digest of this run. Its reruns and repeats have the same key, so they send no second one."""
     with outbox().begin() as tx:
-        # First in the transaction: from here on, an earlier attempt that still runs cannot write any more.
-        fence(tx, "digest", run)
+        try:
+            run = jobguard.current()
+        except jobguard.NotGuarded:
+            # jobguard is switched off, or the task was called by hand.
+            key = str(uuid.uuid4())
+        else:
+            # First in the transaction: from here on, an earlier attempt that still runs cannot write.
+            fence(tx, "digest", run)
+            key = run.key
         tx.execute(
-            text("insert or ignore into outbox values (:occurrence, :worker)"),
-            {"occurrence": run.nominal_time.isoformat(), "worker": os.uname().nodename},
+            text("insert or ignore into outbox values (:run, :worker)"),
+            {"run": key, "worker": os.uname().nodename},
         )

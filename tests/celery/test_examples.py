@@ -23,6 +23,7 @@ from jobguard.celery.commands import jobguard as of_an_app
 from jobguard.cli import main
 from jobguard.fencing.sqlalchemy import create_guards, fence
 from jobguard.jobs.policy import policy_of
+from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.settings import Settings
@@ -46,7 +47,7 @@ WHOLE_PROGRAMS = ("other-schedulers.md", "tutorial.md", "containers.md", "web-ui
     [pytest.param("plain", "proj", "outbox", marks=pytest.mark.release), ("django", "shop", "shop_sent")],
 )
 def test_an_example(bench: Bench, example: str, name: str, table: str) -> None:
-    """Two beats and two workers: one run each occurrence, one row for each."""
+    """Two beats and two workers: one row for each run, and none for a repeat."""
     folder, outbox = ROOT / "examples" / example, bench.directory / "outbox.db"
     environment = {
         **os.environ,
@@ -62,6 +63,11 @@ def test_an_example(bench: Bench, example: str, name: str, table: str) -> None:
         subprocess.run(
             [sys.executable, "manage.py", "migrate", "-v", "0"], cwd=folder, env=environment, check=True
         )
+
+    def rows() -> int:
+        with contextlib.closing(sqlite3.connect(outbox)) as database:
+            return int(database.execute(f"select count(*) from {table}").fetchone()[0])
+
     beat = [*CELERY, "-A", name, "beat", "--pidfile="]
     worker = [*CELERY, "-A", name, "worker", "-c", "1", "-n"]
     with running(folder, environment, beat, beat, [*worker, "w1@x"], [*worker, "w2@x"]):
@@ -70,14 +76,19 @@ def test_an_example(bench: Bench, example: str, name: str, table: str) -> None:
         until(lambda: _ran(bench), "an occurrence ran")
         seen = _ask(name, folder, environment, "runs", "list", "-o", "json")
 
-        def one_each() -> bool:
-            """At some moment: between the row and the verdict there is one more row."""
-            with contextlib.closing(sqlite3.connect(outbox)) as database:
-                (sent,) = database.execute(f"select count(*) from {table}").fetchone()
-            return bool(sent == _ran(bench))
-
-        until(one_each, "a row for each run")
+        _ask(name, folder, environment, "runs", "again", "digest", _ran(bench)[0].stamp, "--reason", "unsure")
+        until(lambda: any(run != run.original for run in _ran(bench)), "the repeat ran")
+        # Between a row and its verdict, there is one more row.
+        until(lambda: rows() == len({run.original for run in _ran(bench)}), "a row for each run")
     assert '"verdict": "ran"' in seen
+
+    before = rows()
+    module = "shop.tasks" if example == "django" else "proj"
+    program = f"import {name}; from {module} import send_digest; send_digest()"
+    python = ["manage.py", "shell"] if example == "django" else []
+    switched_off = environment | {"JOBGUARD_ENABLED": "0"}
+    subprocess.run([sys.executable, *python, "-c", program], cwd=folder, env=switched_off, check=True)
+    assert rows() == before + 1
 
 
 def _ask(name: str, folder: Path, environment: dict[str, str], *words: str) -> str:
@@ -85,9 +96,9 @@ def _ask(name: str, folder: Path, environment: dict[str, str], *words: str) -> s
     return forked.run(command, cwd=folder, env=environment, check=True).stdout
 
 
-def _ran(bench: Bench) -> int:
+def _ran(bench: Bench) -> list[Occurrence]:
     found = (decode(kv.value, Done) for kv in bench.client.prefix(bench.keys.prefix("done")).kvs)
-    return sum(done.verdict is Verdict.RAN for done in found)
+    return [done.occurrence for done in found if done.verdict is Verdict.RAN]
 
 
 # --- the README and docs/ -------------------------------------------------------------------------
@@ -122,6 +133,8 @@ def test_what_the_pages_show_in_python_runs(
     # Otherwise the apps of later tests would get the pages' shared tasks.
     monkeypatch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))
     monkeypatch.setattr(_state, "_apps", WeakSet())
+    # The pages' handler of SIGTERM must not stay in this process.
+    monkeypatch.setattr("signal.signal", lambda *_: None)
     monkeypatch.setenv("JOBGUARD_TOKEN", "7")  # as `jobguard run` sets them
     monkeypatch.setenv("JOBGUARD_CLUSTER_ID", "1")
     monkeypatch.setenv("JOBGUARD_ENDPOINTS", bench.store.url)

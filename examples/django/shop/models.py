@@ -4,7 +4,7 @@ from django.db import models
 
 
 class Sent(models.Model):
-    """A digest that was sent, with the time it was planned for."""
+    """A digest that was sent, with the key of its run."""
 
-    occurrence = models.DateTimeField(primary_key=True)
+    run = models.UUIDField(primary_key=True)
     worker = models.CharField(max_length=200)

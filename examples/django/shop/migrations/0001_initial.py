@@ -9,7 +9,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="Sent",
             fields=[
-                ("occurrence", models.DateTimeField(primary_key=True, serialize=False)),
+                ("run", models.UUIDField(primary_key=True, serialize=False)),
                 ("worker", models.CharField(max_length=200)),
             ],
         ),
