@@ -77,7 +77,7 @@ class Body:
             return self._turn.finish()
         if isinstance(failure, (HandedOver, *self._interruptions)):
             if self._start.attended and isinstance(failure, HandedOver):
-                self._turn._hand_over()
+                self._start._hand_over(self._turn._me)
             self._turn.lose()
             return False
         caller_tries_again = self._retries or (self._resumes and self._turn.progress.is_interrupted)

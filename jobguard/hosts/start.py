@@ -313,6 +313,13 @@ class Start(ABC):
                 time.sleep(_PAUSE_S)
         return Ended("the wait was cancelled")
 
+    def _hand_over(self, me: host_runs.Candidate) -> None:
+        """Offer this process's run to the others. If that fails, they still continue it, as a lost one."""
+        with suppress(JobguardError):
+            at = self.client.store_time()
+            while step := host_runs.hand_over(self.keys, self.read(me.nominal), me, at):
+                step.send(self.client)
+
     def _let_holder_return(self, situation: host_runs.Situation, me: host_runs.Candidate) -> None:
         """Give a running function time to claim its run again, because the store may have hung for all."""
         if situation.has_open(me.nominal):
@@ -419,14 +426,6 @@ class Turn:
         self._start.survived = True
         self.progress.commits.close()
         self.session.close()
-
-    def _hand_over(self) -> None:
-        """Offer the run to the other processes. If that fails, they still continue it, as a lost one."""
-        start = self._start
-        with suppress(JobguardError):
-            at = start.client.store_time()
-            while step := host_runs.hand_over(start.keys, start.read(self.planned), self._me, at):
-                step.send(start.client)
 
     def _keep_claim(self, ended: Event) -> None:
         """Claim the run again whenever its claim lapses, until its body has `ended`.
