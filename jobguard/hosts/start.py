@@ -268,6 +268,7 @@ class Start(ABC):
     def _wait_for_turn(self, me: host_runs.Candidate, session: Session) -> "Turn | Ended":
         """Read the job and carry out the next step, until this process has the run or has nothing to do."""
         has_answered = False
+        step: host_runs.HostStep | None = None
         logged_hold = ""
         session.on_suspect(self._was_cut_off.set)
         while not self.wait.cancelled:
@@ -311,6 +312,9 @@ class Start(ABC):
                     raise
                 log.info("%s: waiting for the store: %s", self.name, error)
                 time.sleep(_PAUSE_S)
+        # The last write may have taken the run, which would count as lost when our lease ends.
+        if isinstance(step, host_runs.Write):
+            self._hand_over(me)
         return Ended("the wait was cancelled")
 
     def _hand_over(self, me: host_runs.Candidate) -> None:

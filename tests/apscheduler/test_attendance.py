@@ -15,6 +15,8 @@ from jobguard.cli import main
 from jobguard.client import Client
 from jobguard.observe.facts.runs import runs
 from jobguard.observe.views.overview import status
+from jobguard.runs.host_runs import steps
+from jobguard.runs.host_runs.taking import take_first_run
 from jobguard.runs.keys import Keys
 from jobguard_webui import create_app
 from tests.apscheduler.schedulers import (
@@ -105,6 +107,35 @@ def test_only_a_process_that_would_start_the_same_call_continues_it(
     assert status(processes.client).attention == []
     with patch.object(Client, "store_time", return_value=now() + 200 * SECOND):
         assert [each.kind for each in status(processes.client).attention] == ["abandoned"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_looks")
+def test_a_standby_that_shuts_down_as_it_takes_over_loses_no_attempt(
+    processes: Processes, gate: Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def resumable() -> None:
+        held(gate)
+        jobguard.current().checkpoint(jobguard.current().last_checkpoint)
+
+    def shut_down_and_take(*arguments: Any) -> Any:
+        standby.shutdown(wait=False)
+        return take_first_run(*arguments)
+
+    processes.with_job(resumable, id="digest", next_run_time=now().replace(microsecond=0), **YEARLY)
+    eventually(lambda: DONE)
+    processes.with_job(resumable, id="digest", next_run_time=DONE[0].nominal_time, **YEARLY)
+    eventually(lambda: processes.standing_by("digest"))
+    holder, standby = processes.schedulers
+    with monkeypatch.context() as patched:
+        patched.setattr(steps, "take_first_run", shut_down_and_take)
+        holder.shutdown(wait=False)
+        gate.set()
+        assert (processes.settle(), standby.running, len(DONE)) == ([], False, 1)
+
+    processes.with_job(resumable, id="digest", **YEARLY)
+    eventually(lambda: processes.verdicts() == ["ran"])
+    assert [(run.attempts, run.lost) for run in runs(processes.client).items] == [(1, 0)]
 
 
 def test_processes_with_other_times_do_not_take_turns(processes: Processes) -> None:
