@@ -136,7 +136,7 @@ class Site:
     ) -> PipedActor:
         environment = self._environment | self.servers.variables(network) | variables
         actor = PipedActor(name, command, environment, self.folder / f"{name}.log")
-        self._stack.callback(actor.kill)
+        self._stack.callback(actor.kill_group)
         actor.ensure()
         return actor
 
@@ -172,7 +172,7 @@ class Site:
         for actors, network in networks:
             for actor in actors:
                 actor.environment |= self.servers.variables(network)
-                actor.kill()
+                actor.kill_group()
                 actor.ensure()
 
     def switch_build(self, release: str | None) -> None:

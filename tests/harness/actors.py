@@ -56,8 +56,15 @@ class Actor:
     def said(self) -> str:
         return self._log.read_text(errors="replace")
 
+    def kill_group(self) -> None:
+        """Kill the program with its process group. gunicorn's workers would outlive `kill` by seconds."""
+        if self._process is not None and self._process.poll() is None:
+            os.killpg(self.pid, signal.SIGKILL)
+        self.kill()
+
     def kill(self) -> None:
+        """Kill only the main process. A Celery worker's pool dies with it."""
         if self._process is not None:
             self.send(signal.SIGCONT, children=True)
-            self._process.kill()  # its children die with it
+            self._process.kill()
             self._process.wait(PATIENCE_S)
