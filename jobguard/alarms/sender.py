@@ -30,6 +30,7 @@ from jobguard.etcd.probe import try_to_write
 from jobguard.etcd.txn import compare_absent, put_op
 from jobguard.locking.lock_queue import Contender
 from jobguard.observe.facts.locks import contender
+from jobguard.observe.health.jobs.lateness import GRACE
 from jobguard.observe.views.overview import Overview, ProblemsOnly
 from jobguard.postgres.repeats import one_look
 from jobguard.runs.keys import Keys, cluster_name
@@ -51,6 +52,8 @@ SETTLED_S = 15.0
 """After an outage, all jobs are late until the new leader has planned them. Alarms wait this long."""
 AFTER_OUTAGE_S = 30.0
 """After a reported outage they wait this long, because a beat pauses the jobs whose writes were refused."""
+AFTER_JUMP_S = GRACE.total_seconds()
+"""When the clock jumps ahead, all jobs are late at once. The beat gets as long for them as for any run."""
 OUTAGE_S = 30.0
 """The store may be unreachable for this long without an alarm, as when its nodes are restarted."""
 STANDBY_OUTAGE_S = 300.0
@@ -96,6 +99,9 @@ class Sender:
         self._has_reported_outage = False
         self._note = OutageNote(client, channel.election)
         self._store_back_at = -math.inf
+        # This is how far the store's clock was ahead of the monotonic one in the last round.
+        self._clock_lead_s = math.inf
+        self._clock_jumped_at = -math.inf
         self._closed = False
         self._thread = BackgroundWork("sender")
         self._thread.every(ALARM_ROUND_S, lambda: self.round() if may_send() else self._resign())
@@ -173,11 +179,20 @@ class Sender:
         settled = time.monotonic() - self._term[1] >= SETTLED_S - ALARM_ROUND_S / 10
         settled &= time.monotonic() - self._store_back_at >= AFTER_OUTAGE_S
         view = self._page.look()
+        # Read the clock after the look, which may have seen a jump.
+        self._note_clock_jump()
+        settled &= time.monotonic() - self._clock_jumped_at >= AFTER_JUMP_S
         # An alarm about such a store could not be stored, so let the outage count from now.
         if view.cluster.health == "down":
             try_to_write(self._client)
         # A hold hides the problems of the beats, which must not seem to be over.
         self.channel.write_news(view, fence, settled=settled and not view.may_restart)
+
+    def _note_clock_jump(self) -> None:
+        lead_s = self._client.store_time().timestamp() - time.monotonic()
+        if lead_s - self._clock_lead_s > GRACE.total_seconds():
+            self._clock_jumped_at = time.monotonic()
+        self._clock_lead_s = lead_s
 
     def _candidates(self, election: str) -> list[Contender]:
         kvs = self._client.prefix(Keys(self._client.namespace).prefix("elections", election)).kvs
