@@ -1,7 +1,8 @@
 """`make release`: run all checks, then build the last commit's wheel, sdist and chart, and check them.
 
 The checks take hours, so they come in parts. A part that has passed leaves a note in build/release, and is
-not repeated until the product or its dependencies change. The quick checks run before each build.
+not repeated until the product or its dependencies change. The quick checks run before each build. Each call
+ends with a report of all that has failed for this version, even if it has passed since.
 
 Invariant: only committed files are packed. A checkout may also hold secrets, such as a cluster's keys.
 Invariant: the folder dist exists only if all checks have passed.
@@ -13,13 +14,13 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import tomllib
 from pathlib import Path
 
 import click
 
 from tests.bounds import SETS
 from tests.harness import helm
+from tests.release_report import recorded, report, version_of
 
 ROOT = Path(__file__).resolve().parents[1]
 DIST = ROOT / "dist"
@@ -52,7 +53,8 @@ def run_once(part: str, root: Path) -> None:
     if passed_with.exists() and passed_with.read_bytes() == product:
         print(f"The part {part} has already passed. To repeat it, delete {passed_with}.", flush=True)
         return
-    make(*PARTS[part])
+    with recorded(part, root):
+        make(*PARTS[part])
     passed_with.parent.mkdir(parents=True, exist_ok=True)
     passed_with.write_bytes(product)
 
@@ -65,7 +67,7 @@ def measured_version(root: Path) -> str:
 
 def refuse_old_figures(root: Path) -> None:
     """Exit unless the published benchmarks have measured this minor version."""
-    version = tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"]
+    version = version_of(root)
     measured = measured_version(root)
     if measured.split(".")[:2] != version.split(".")[:2]:
         sys.exit(
@@ -98,19 +100,23 @@ def main(parts: tuple[str, ...]) -> None:
     shutil.rmtree(DIST, ignore_errors=True)
     if subprocess.check_output(["git", "status", "--porcelain", "--untracked-files=no"], cwd=ROOT):
         sys.exit("Commit your changes first, because the release is built from the last commit.")
-    if parts:
-        for part in parts:
-            run_once(part, ROOT)
-    else:
-        release()
+    try:
+        if parts:
+            for part in parts:
+                run_once(part, ROOT)
+        else:
+            release()
+    finally:
+        print(report(ROOT), flush=True)
 
 
 def release() -> None:
     refuse_old_figures(ROOT)
-    make("check", "test", "docs")
+    with recorded("quick checks", ROOT):
+        make("check", "test", "docs")
     for part in PARTS:
         run_once(part, ROOT)
-    with tempfile.TemporaryDirectory() as workplace:
+    with recorded("packages", ROOT), tempfile.TemporaryDirectory() as workplace:
         out = Path(workplace, "dist")
         build(Path(workplace, "source"), out)
         check(out)

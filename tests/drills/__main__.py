@@ -16,6 +16,7 @@ from tests.drills.report import passes
 from tests.drills.site import Build
 from tests.drills.table import DRILLS
 from tests.harness import folders, redis_program
+from tests.harness.failures import note_failures
 
 # The days come first, because they take longest.
 _NAMES = [*DAYS, *DRILLS]
@@ -57,6 +58,7 @@ def main(
         pool.close()
         pool.join()
     failed = [name for name, has_passed in zip(names, results, strict=True) if not has_passed]
+    note_failures(failed)
     minutes = (time.monotonic() - began) / 60
     click.echo(f"{len(names) - len(failed)} of {len(names)} drills have passed, in {minutes:.0f} minutes.")
     if failed:

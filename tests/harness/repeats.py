@@ -11,6 +11,7 @@ from collections.abc import Generator
 
 import pytest
 
+from tests.harness.failures import note_failures
 from tests.harness.patience import OutOfTime
 
 _OUT_OF_TIME = ("out of time", True)
@@ -38,13 +39,17 @@ def pytest_runtest_makereport(
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    if report.failed:
-        _failures.append(report)
+    _note_if_failed(report)
 
 
 def pytest_collectreport(report: pytest.CollectReport) -> None:
+    _note_if_failed(report)
+
+
+def _note_if_failed(report: pytest.TestReport | pytest.CollectReport) -> None:
     if report.failed:
         _failures.append(report)
+        note_failures([report.nodeid])
 
 
 @pytest.hookimpl(wrapper=True)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness import failures
 from tests.harness.forked import ROOT
 from tests.harness.patience import PATIENCE_S
 
@@ -130,3 +131,14 @@ def test_only_a_timeout_outside_the_first_tier_is_repeated(
     ran = pytest_on(tmp_path, FAILS_ONCE.format(marker=marker, error=error), f"--tier={tier}")
     is_named = "passed only when they were repeated:\n  test_it.py::test_once" in ran.stdout
     assert (ran.returncode, is_named) == (0 if is_repeated else 1, is_repeated), ran.stdout + ran.stderr
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_release_learns_of_a_test_that_passes_when_it_is_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, workers: int
+) -> None:
+    named = tmp_path / "failures"
+    monkeypatch.setenv(failures.VARIABLE, str(named))
+    source = FAILS_ONCE.format(marker="slow", error="OutOfTime")
+    ran = pytest_on(tmp_path, source, "--tier=slow", f"--numprocesses={workers}")
+    assert (ran.returncode, named.read_text()) == (0, "test_it.py::test_once\n"), ran.stdout + ran.stderr

@@ -19,6 +19,7 @@ from tests.celery.setups.day import Day
 from tests.celery.setups.table import SETUPS, Setup, packages_of
 from tests.harness import postgres, rabbitmq, redis_broker, sqs
 from tests.harness.beats import beats
+from tests.harness.failures import note_failures
 from tests.harness.stores import Node, make
 from tests.harness.workers import Bench
 
@@ -87,6 +88,7 @@ def main(at_once: int, values: tuple[str, ...]) -> None:
             brokers["sqs"] = stack.enter_context(sqs.running()).url
         with ThreadPoolExecutor(at_once) as threads:
             held = list(threads.map(partial(play, brokers), chosen, folders, stores))
+    note_failures(str(setup) for setup, has_passed in zip(chosen, held, strict=True) if not has_passed)
     print(f"{sum(held)} of {len(held)} set-ups passed")
     if not all(held):
         sys.exit(f"Their logs are in {root}")
