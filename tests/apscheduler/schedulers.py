@@ -14,6 +14,7 @@ from jobguard.apscheduler import OnceExecutor
 from jobguard.client import Client
 from jobguard.observe.facts.runs import runs
 from jobguard.runs.keys import Keys
+from tests.harness.patience import in_time
 from tests.harness.stores import Cluster, Kind, eventually
 
 EXECUTED, ERROR, MISSED = events.EVENT_JOB_EXECUTED, events.EVENT_JOB_ERROR, events.EVENT_JOB_MISSED
@@ -109,7 +110,7 @@ def gate(processes: Processes) -> Iterator[Event]:
 
 def held(gate: Event) -> None:
     work()
-    assert gate.wait(60)
+    in_time(gate.wait(60))
 
 
 def fails() -> None:

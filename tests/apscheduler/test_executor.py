@@ -53,6 +53,7 @@ from tests.apscheduler.schedulers import (
     shut_down,
     work,
 )
+from tests.harness.patience import in_time
 from tests.harness.ports import REFUSING
 from tests.harness.proxy import proxied
 from tests.harness.stores import eventually
@@ -317,7 +318,7 @@ def test_a_process_that_ends_waits_for_its_job_and_starts_no_other(processes: Pr
     (scheduler,), (executor,) = processes.schedulers, processes.executors
     ending = Thread(target=executor._wait_at_exit)
     ending.start()
-    assert executor._stopping.wait(60)
+    in_time(executor._stopping.wait(60))
     scheduler.add_job(work)
     eventually(lambda: processes.events)
     assert ending.is_alive()

@@ -34,6 +34,7 @@ from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.records.encoding import encode
 from tests.apscheduler.schedulers import DONE, MISSED, SECOND, Processes, now, shut_down, work
 from tests.apscheduler.schedulers import processes as processes
+from tests.harness.patience import in_time
 from tests.harness.stores import eventually
 
 MINUTE = timedelta(minutes=1)
@@ -339,7 +340,7 @@ def blocks_on(gate: Event) -> Any:
         run = jobguard.current()
         work()
         if run.nominal_time.minute % 2 == 0:
-            assert gate.wait(60)
+            in_time(gate.wait(60))
 
     return sync
 
@@ -382,7 +383,7 @@ def test_orderly_deploys_under_a_run_that_progresses_are_no_crashes(
         run = jobguard.current()
         run.checkpoint((run.last_checkpoint or 0) + 1)
         work()
-        assert gate.wait(60)
+        in_time(gate.wait(60))
 
     server = Server(processes, start, DAY, sync)
     blocked_run(processes, server, start)
@@ -400,7 +401,7 @@ def test_processes_get_time_to_continue_a_run_after_a_pause(
     def sync() -> None:
         jobguard.current().checkpoint(jobguard.current().last_checkpoint)
         work()
-        assert gate.wait(60)
+        in_time(gate.wait(60))
 
     server = Server(processes, start, DAY, sync)
     blocked_run(processes, server, start)

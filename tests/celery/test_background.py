@@ -8,6 +8,7 @@ import pytest
 
 from jobguard.errors import Unavailable
 from jobguard.system.threads import BackgroundWork
+from tests.harness.patience import in_time
 from tests.harness.workers import PATIENCE_S
 
 
@@ -26,7 +27,7 @@ def test_periodic_work_outlives_a_store_that_is_down_and_may_choose_its_pause(
 
     thread = BackgroundWork().every(0.001, work)
     thread.start()
-    assert done.wait(PATIENCE_S)
+    in_time(done.wait(PATIENCE_S))
     thread.stop(PATIENCE_S)
     assert not caplog.records
 

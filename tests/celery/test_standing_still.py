@@ -20,6 +20,7 @@ from jobguard.etcd.wire import TxnRequest, encode
 from jobguard.settings import Settings
 from tests.celery.stage import Stage
 from tests.harness.beats import campaigning
+from tests.harness.patience import in_time
 from tests.harness.workers import until
 
 
@@ -98,7 +99,7 @@ def test_a_beat_that_is_closed_just_before_its_campaign_does_not_stand_for_elect
 
     monkeypatch.setattr(BeatElection, "_ttl", ttl)
     campaign = campaigning(Settings(endpoints=stage.client.urls, namespace=stage.keys.namespace))
-    assert asks.wait(20)
+    in_time(asks.wait(20))
     campaign.close()
     closed.set()
     until(lambda: not campaign._campaigning.is_open(), "its campaign has ended")

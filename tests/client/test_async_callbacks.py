@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from jobguard import Client, Config
-from tests.harness.patience import PATIENCE_S
+from tests.harness.patience import PATIENCE_S, in_time
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ def test_without_its_loop_a_callback_gets_a_new_one(client: Client, loop: str) -
     else:
         limit.on_change(changed)
     limit.update(most=1)
-    assert heard.wait(PATIENCE_S)
+    in_time(heard.wait(PATIENCE_S))
 
 
 async def test_a_loss_reaches_the_loop(client: Client) -> None:

@@ -21,6 +21,7 @@ from jobguard.locking.lock_queue import Place
 from jobguard.session import Session, spare_sessions
 from jobguard.watch import Batch, Watch
 from tests.harness.compaction import compact
+from tests.harness.patience import in_time
 from tests.harness.ports import REFUSING
 from tests.harness.stores import eventually
 
@@ -78,7 +79,7 @@ def test_a_candidate_does_not_wait_for_the_block_that_it_is_in(client: Client, o
         lost = threading.Event()
         leader.session.on_lost(lost.set)
         other.revoke(leader.session.lease_id)
-        assert lost.wait(30)
+        in_time(lost.wait(30))
         assert leader.campaign()  # on a new lease
 
 
@@ -89,7 +90,7 @@ def test_leadership_ends_with_its_lease(client: Client, other: Client) -> None:
     lost = threading.Event()
     leader.session.on_lost(lost.set)
     other.revoke(leader.session.lease_id)
-    assert lost.wait(30)
+    in_time(lost.wait(30))
     assert not leader.is_leader()
     with pytest.raises(NotHolder):
         leader.check()

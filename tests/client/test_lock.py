@@ -18,6 +18,7 @@ from jobguard.session import spare_sessions
 from jobguard.system.clock import boottime
 from jobguard.watch import Watch
 from tests.client.conftest import also_over_tls
+from tests.harness.patience import in_time
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
 
@@ -157,7 +158,7 @@ def test_a_waiter_that_leaves_lets_no_other_past_the_holder(client: Client, othe
     assert waiters(client) == 1
     assert not inside.wait(0.2)
     holder.release()
-    assert inside.wait(30)
+    in_time(inside.wait(30))
     patient.join()
 
 
@@ -363,7 +364,7 @@ def test_an_exception_while_waiting_leaves_the_queue(
         with pytest.raises(SoftTimeLimit):
             lock.acquire(timeout=60)
         eventually(lambda: waiters(client) == 0)
-    assert lock.acquire(timeout=30)
+    in_time(lock.acquire(timeout=30))
     lock.release()
 
 
@@ -504,7 +505,7 @@ def test_a_waiter_survives_the_stores_restart(own_store: Cluster) -> None:
         assert not inside.is_set()
         holder.check()
         holder.release()
-        assert inside.wait(30)
+        in_time(inside.wait(30))
         waiting.join()
         heir.release()  # else its lease is renewed on, when the store is gone, into others' tests
 

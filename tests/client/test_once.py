@@ -33,6 +33,7 @@ from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import Control
 from jobguard.schedules import Actor, Definition, add, pause
+from tests.harness.patience import in_time
 from tests.harness.stores import eventually
 
 # The next run is at least ten hours away, so all starts in a test belong to the same run.
@@ -65,7 +66,7 @@ def in_threads(*calls: Callable[[], object]) -> list[Thread]:
 def join(threads: list[Thread]) -> None:
     for thread in threads:
         thread.join(60)
-        assert not thread.is_alive()
+        in_time(not thread.is_alive())
 
 
 def test_one_of_ten_hosts_runs_it(client: Client) -> None:

@@ -17,6 +17,7 @@ from jobguard.errors import ConfigurationError, LockLost, NotAcquired, NotHolder
 from jobguard.lock import holders
 from jobguard.semaphore import Semaphore
 from tests.harness.child_process import in_child
+from tests.harness.patience import in_time
 from tests.harness.stores import eventually
 
 
@@ -141,7 +142,7 @@ def test_a_lost_place_is_reported_and_a_child_has_none(client: Client, other: Cl
     other.revoke(place.session.lease_id)
     place.session._next_renewal = 0
     place.session._wake.set()
-    assert lost.wait(30)
+    in_time(lost.wait(30))
     assert not semaphore.is_valid()
     with pytest.raises(LockLost):
         semaphore.check()

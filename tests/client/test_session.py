@@ -9,6 +9,7 @@ from jobguard.client import Client
 from jobguard.errors import LeaseExpired
 from jobguard.session import Session, State
 from jobguard.system.clock import boottime
+from tests.harness.patience import in_time
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
 
@@ -51,7 +52,7 @@ def test_a_revoked_lease_is_noticed_at_the_next_renewal(
     with client.session(4) as session:
         session.on_lost(lost.set)
         other.revoke(session.lease_id)
-        assert lost.wait(30)
+        in_time(lost.wait(30))
         assert session.state is State.LOST
         assert f"lease {session.lease_id:x} is lost: the store says it has ended" in caplog.text
 
@@ -70,7 +71,7 @@ def test_a_silent_store_makes_a_session_suspect_and_then_lost_before_the_lease_e
         seen: list[State] = []
         session = far.session(4)
         near.put("suspect", "mine", session.lease_id)
-        assert watch.poll(30) is not None
+        in_time(watch.poll(30))
         session.on_suspect(lambda: seen.append(State.SUSPECT))
         session.on_lost(lambda: seen.append(State.LOST))
         wire.freeze()
@@ -148,7 +149,7 @@ def test_callbacks_registered_after_the_loss_are_called(client: Client, other: C
     eventually(lambda: session.state is State.LOST)
     lost = threading.Event()
     session.on_lost(lost.set)
-    assert lost.wait(30)
+    in_time(lost.wait(30))
 
 
 def test_a_deliberate_close_is_no_loss(client: Client) -> None:

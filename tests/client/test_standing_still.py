@@ -22,6 +22,7 @@ from jobguard.locking.lock_queue import Kind, Place, root
 from jobguard.session import Session, State
 from jobguard.system.clock import boottime
 from tests.etcd.scripted_server import answering
+from tests.harness.patience import in_time
 from tests.harness.stores import eventually
 
 PATIENCE_S = 20
@@ -63,7 +64,7 @@ def test_a_callback_added_during_the_callbacks_for_a_loss_is_called(
     monkeypatch.setattr(Session, "_start_callbacks", register_another)
     ours.on_lost(lost[0].set)
     other.revoke(ours.lease_id)
-    assert all(each.wait(PATIENCE_S) for each in lost)
+    in_time(all(each.wait(PATIENCE_S) for each in lost))
 
 
 def test_a_lease_that_was_seen_as_lost_is_never_held_again(

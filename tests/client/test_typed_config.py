@@ -15,6 +15,7 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
 from jobguard.typed_config import TypedConfig
 from tests.harness.child_process import in_child
+from tests.harness.patience import in_time
 from tests.harness.stores import Cluster, eventually
 
 
@@ -89,7 +90,7 @@ def test_fields_that_change_together_replace_the_object_once(client: Client, oth
 
     for number in range(1, 51):
         writer.update(host=f"db{number}", port=number)
-    assert last.wait(30)
+    in_time(last.wait(30))
     assert all(value.host == f"db{value.port}" for value in seen)
     ports = [value.port for value in seen]
     assert ports == sorted(set(ports))

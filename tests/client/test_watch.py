@@ -19,7 +19,7 @@ from jobguard.watch import PulsedWatch
 from tests.client.conftest import also_over_tls
 from tests.harness.clocks import HOUR_S
 from tests.harness.compaction import compact
-from tests.harness.patience import ANSWER_S
+from tests.harness.patience import ANSWER_S, in_time
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, Kind, eventually
 
@@ -79,7 +79,7 @@ def test_closing_from_another_thread_ends_it_at_once(client: Client, monkeypatch
     thread.start()
     eventually(lambda: watch._stream is not None)
     watch.close()
-    assert ended.wait(30)  # and not at the end of its poll, nor of a silence
+    assert ended.wait(30), "the reader waits until the end of its poll, or of a silence"
     thread.join()
     assert watch.poll(30) is None
 
@@ -105,7 +105,7 @@ def test_a_watch_goes_on_after_a_cut_without_a_gap_or_a_repetition(store: Cluste
 def test_a_watch_goes_on_after_a_restart_of_the_store(own_store: Cluster) -> None:
     with Client(own_store.endpoints, timeout=30) as client, client.watch("k") as watch:
         client.put("k", "1")
-        assert watch.poll(30) is not None
+        in_time(watch.poll(30))
         client.put("k", "2")  # not read before the node dies
         own_store.crash()
         own_store.nodes[0].start()
@@ -134,7 +134,7 @@ def test_a_watch_leaves_a_node_that_fell_silent(
         far.watch(key) as watch,
     ):
         client.put(key, "1")
-        assert watch.poll(30) is not None
+        in_time(watch.poll(30))
         silent.freeze()
         client.put(key, "2")
         batch = watch.poll(30)
@@ -236,7 +236,7 @@ def test_a_slow_node_gets_one_reconnection_and_no_reads(
 def test_only_our_own_store_promises_a_pulse(store: Cluster, client: Client) -> None:
     with PulsedWatch(client, client.key("k")) as watch:
         client.put(client.key("k"), "1")
-        assert watch.poll(30) is not None
+        in_time(watch.poll(30))
         assert watch._has_pulse == (store.kind == "jobguard")
 
 
@@ -299,7 +299,7 @@ def test_a_callback_that_fails_stops_neither_the_mirror_nor_the_next_callback(
     mirror.on_change(lambda key, kv: 1 / 0)  # type: ignore[arg-type, return-value]
     mirror.on_change(lambda key, kv: told.set())
     client.put(client.key("m", "a"), "1")
-    assert told.wait(30)
+    in_time(told.wait(30))
     assert "division by zero" in caplog.text
     mirror.close()
 
@@ -372,7 +372,7 @@ def test_once_the_store_has_answered_the_next_inherited_copy_waits_for_it_again(
     with closing(first), closing(second):
         monkeypatch.setattr(follower, "CATCH_UP_S", 0.0)
         first.start()
-        assert first._has_loaded.wait(ANSWER_S)
+        in_time(first._has_loaded.wait(ANSWER_S))
         monkeypatch.setattr(follower, "CATCH_UP_S", ANSWER_S)
         second.start()
         assert [kv.value for kv in second.items.values()] == [b"new"]

@@ -13,6 +13,7 @@ from jobguard.errors import OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd.http import HttpAnswer, NotConnected
 from jobguard.etcd.wire import ErrorBody, encode
 from tests.harness.clocks import HOUR_S, VirtualTime
+from tests.harness.patience import in_time
 from tests.harness.ports import free_ports
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, Kind, eventually, leader_of, running
@@ -199,7 +200,7 @@ def test_two_dead_nodes_of_three_are_unavailable_and_one_that_returns_is_enough(
 def test_a_watch_moves_to_another_node_when_its_own_dies(three_nodes: Cluster) -> None:
     with Client(three_nodes.endpoints, timeout=10) as client, client.watch("moving") as watch:
         client.txn_until_known((), [put_op("moving", "1")])
-        assert watch.poll(30) is not None
+        in_time(watch.poll(30))
         assert watch._stream is not None
         url = watch._stream.node.endpoint.url
         next(node for node in three_nodes.nodes if node.url == url).kill()

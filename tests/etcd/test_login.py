@@ -23,6 +23,7 @@ from jobguard.settings import Settings
 from tests.harness.accounts import PASSWORD, ROOT_PASSWORD, add_user, as_, enable, token
 from tests.harness.child_process import in_child
 from tests.harness.gateway import Gateway
+from tests.harness.patience import in_time
 from tests.harness.stores import Cluster, Kind, running
 
 pytestmark = pytest.mark.of_nodes
@@ -215,7 +216,7 @@ def test_a_watch_whose_right_is_lost_ends(guarded: Guarded, namespace: str, kind
         client.watch(client.key("w")) as watch,
     ):
         client.put(client.key("w"), "v")
-        assert watch.poll(30.0) is not None
+        in_time(watch.poll(30.0))
         guarded.change("user/revoke", {"name": "lost", "role": "app"})
         with guarded.client(namespace) as other:
             other.put(client.key("w"), "v")
@@ -268,7 +269,7 @@ def test_a_store_without_authentication_accepts_a_user(
         last = mine.put(mine.key("k"), "v").revision
         with mine.watch(mine.key("k"), start_revision=last) as watch:
             forgotten(mine)
-            assert watch.poll(30.0) is not None
+            in_time(watch.poll(30.0))
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from jobguard.etcd.client import revisions_of
 from jobguard.etcd.http import HttpAnswer
 from jobguard.etcd.txn import get_op, put_op
 from jobguard.etcd.wire import RangeRequest, RequestOp
+from tests.harness.patience import in_time
 from tests.harness.stores import KINDS, Kind, eventually, running
 from tests.processes.snapshots import roll_back, take_snapshot
 
@@ -133,7 +134,7 @@ def test_three_busy_nodes_are_never_suspected(kind: Kind, tmp_path: Path) -> Non
                 for _ in range(50):
                     with client.watch(f"k{number}") as watch:
                         client.put(f"k{number}", "v")
-                        assert watch.poll(30)
+                        in_time(watch.poll(30))
                     client.get("k0", serializable=True)
                     client.get("k0")
 
@@ -165,7 +166,7 @@ def test_a_watch_alone_notices_a_rollback_but_not_a_restart(kind: Kind, tmp_path
                 watch.poll(30)
         with client.watch("k") as later:
             client.put("k", "after")
-            assert later.poll(30)
+            in_time(later.poll(30))
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from amqp.exceptions import NotFound
 from kombu import Connection, pools
 
 from tests.harness import debian
+from tests.harness.patience import OutOfTime
 from tests.harness.ports import free_ports
 
 _START_S = 200.0
@@ -185,9 +186,7 @@ def _wait_until_it_answers(url: str, log: Path) -> None:
                 connection.connect()
         except OSError as error:
             if time.monotonic() > deadline:
-                raise AssertionError(
-                    f"RabbitMQ does not answer: {error}\n{log.read_text()[-2000:]}"
-                ) from error
+                raise OutOfTime(f"RabbitMQ does not answer: {error}\n{log.read_text()[-2000:]}") from error
             time.sleep(0.1)
         else:
             return

@@ -23,6 +23,7 @@ from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.summary import trimming
 from jobguard.runs.summary.job_summary import Day, JobDays, JobSummary, Pace, Summarised
 from tests.harness.leftovers import threads_ended
+from tests.harness.patience import in_time
 from tests.harness.stores import eventually
 
 START = datetime(2025, 3, 1, 2, tzinfo=UTC)
@@ -107,7 +108,7 @@ def test_in_a_burst_the_beat_waits_with_counting_and_readers_miss_nothing(
         for minute in range(2):  # the second verdict comes through the watch
             wait_for(client, before := end(client, ("a", minute)))
         end(client, *(("b", minute) for minute in range(5)))
-        assert is_waiting.wait(30)
+        in_time(is_waiting.wait(30))
         last = end(client, ("b", 5))
         assert (written(client), counted(client)) == (before, {"a": 2, "b": 6})
         may_continue.set()

@@ -20,6 +20,7 @@ from jobguard.observe.facts.runs import runs
 from jobguard.once import Once, Turn
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.session import Session, borrow
+from tests.harness.patience import in_time
 from tests.harness.stores import eventually
 
 pytestmark = pytest.mark.parametrize("kind", ["jobguard"], scope="session")
@@ -187,13 +188,13 @@ def test_a_thread_that_lost_its_run_does_not_end_the_block_of_another(client: Cl
     def take_over() -> None:
         with job:
             entered.set()
-            assert may_leave.wait(60)
+            in_time(may_leave.wait(60))
 
     second = Thread(target=take_over, daemon=True)
     with suppress(LockLost), job as turn:
         turn.session.close()
         second.start()
-        assert entered.wait(60)
+        in_time(entered.wait(60))
     assert verdicts(client) == ["running"]
     may_leave.set()
     second.join(60)
@@ -239,7 +240,7 @@ def test_a_body_that_outlives_an_outage_keeps_its_run_from_the_standbys(
         monkeypatch.setattr(client, "keepalive", renew)
         turn.session._lose("no renewal succeeded in time")
         turn.session._wake.set()
-        assert renewed.wait(30)
+        in_time(renewed.wait(30))
         assert not turn.is_valid(), "the body cannot know that its claim has lasted"
     assert verdicts(client) == ["ran"]
 
@@ -265,5 +266,5 @@ def test_a_lost_lease_is_renewed_for_as_long_as_its_body_runs(client: Client) ->
     with client.once("report", **YEARLY) as turn:
         turn.session.on_lost(is_lost.set)
         turn.session._lose("no renewal succeeded in time")
-        assert is_lost.wait(60)
+        in_time(is_lost.wait(60))
         eventually(lambda: turn.session._renewals_end_at == math.inf)

@@ -15,6 +15,7 @@ from jobguard.errors import LeaseExpired, LockLost, NotAcquired, NotHolder, Outc
 from jobguard.lock import Lock, holders
 from jobguard.locking.blocks import Block
 from jobguard.locking.lock_queue import Place
+from tests.harness.patience import in_time
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
 from tests.locking.queues import lose, waiting
@@ -249,7 +250,7 @@ def test_of_threads_that_share_it_only_the_released_one_has_lost_its_place(
 
     @shared
     def work(name: str) -> None:
-        assert go_on[name].wait(60)
+        in_time(go_on[name].wait(60))
         if name == "stuck":
             with pytest.raises(LockLost, match="an operator has released it"):
                 shared.check()
@@ -263,7 +264,7 @@ def test_of_threads_that_share_it_only_the_released_one_has_lost_its_place(
         eventually(lambda: held(other) + waiting(other) == 2, what="both are listed")
         lose(shared, 0, other)
         eventually(lambda: len(shared._holds) == 2)
-        assert lost.wait(30)
+        in_time(lost.wait(30))
         # This thread has no place, and may work for either.
         assert not shared.is_valid()
         go_on["stuck"].set()
@@ -301,7 +302,7 @@ def test_a_new_holders_callback_is_not_called_for_the_loss_of_a_stuck_thread(
         with lock:
             lock.on_lost(stop.set)
             stuck.submit(lock.on_lost, heard.set).result(30)
-            assert heard.wait(30)
+            in_time(heard.wait(30))
             assert not stop.is_set()
         assert isinstance(stuck.submit(lock.release).exception(30), LockLost)
 

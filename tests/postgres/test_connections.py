@@ -17,6 +17,7 @@ from jobguard.postgres.link import Link
 from jobguard.postgres.schema import WRITE_LOCK
 from tests.harness.child_process import in_child
 from tests.harness.clocks import HOUR_S
+from tests.harness.patience import in_time
 from tests.harness.postgres import Postgres, pgbouncer
 from tests.harness.proxy import proxied
 from tests.harness.stores import eventually
@@ -44,7 +45,7 @@ def test_all_clients_watches_and_threads_of_a_process_share_one_connection(
     with ExitStack() as stack, ThreadPoolExecutor(6) as threads:
         watches = [stack.enter_context(client.watch("count")) for _ in range(5)]
         list(threads.map(count_up, [stack.enter_context(Client(url, timeout=60)) for _ in range(12)]))
-        assert all(watch.poll(60) for watch in watches)
+        in_time(all(watch.poll(60) for watch in watches))
         eventually(lambda: connections(admin) == 1, what="one connection")
     client.close()
     eventually(lambda: connections(admin) == 0, what="no connection")

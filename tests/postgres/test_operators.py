@@ -18,6 +18,7 @@ from jobguard.system.beat_pulse import Beat
 from jobguard.system.clock import boottime
 from jobguard_webui import create_app
 from tests.harness.certificates import Tls
+from tests.harness.patience import in_time
 from tests.harness.ports import free_ports
 from tests.harness.postgres import PASSWORD, Postgres
 from tests.harness.stores import Kind, eventually, running
@@ -106,7 +107,7 @@ def test_a_watch_that_loses_the_database_logs_nothing_of_nodes(
 ) -> None:
     with Client(own_server.url, timeout=60) as client, client.watch("k") as watch:
         client.put("k", "v")
-        assert watch.poll(60)
+        in_time(watch.poll(60))
         own_server.kill()
         eventually(lambda: not watch.poll(0.1) and "watch: " in caplog.text, 60, "a line about the watch")
     assert not OF_NODES.search(caplog.text)

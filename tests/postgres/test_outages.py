@@ -12,6 +12,7 @@ from jobguard import Client, observe
 from jobguard.errors import Compacted, Unavailable
 from jobguard.hosts.start import Start
 from jobguard.observe.problems import STORE, Kind
+from tests.harness.patience import in_time
 from tests.harness.postgres import Postgres, pgbouncer
 from tests.harness.stores import eventually
 from tests.postgres.commands import OF_NODES, run
@@ -58,7 +59,7 @@ def test_a_restart_keeps_the_cluster_its_leases_and_its_watches(own_server: Post
             assert client.time_to_live(client.range("k").kvs[0].lease).TTL > 0
             after = client.put("k", "w")
             assert after.cluster_id == before.cluster_id
-            assert (batch := watch.poll(60))
+            batch = in_time(watch.poll(60))
             assert batch.revision == after.revision > before.revision
 
 
@@ -106,12 +107,12 @@ def test_a_promoted_synchronous_standby_keeps_the_cluster_its_leases_and_its_wat
 ) -> None:
     with Client(own_server.url, timeout=60) as client, client.watch("k") as watch:
         before = client.put("k", "v", client.grant(3600).id)
-        assert watch.poll(60)
+        in_time(watch.poll(60))
         own_server.promote(own_server.crash_with_synchronous_standby())
         assert client.keepalive(client.range("k").kvs[0].lease)
         after = client.put("k", "w")
         assert after.cluster_id == before.cluster_id
-        assert (batch := watch.poll(60))
+        batch = in_time(watch.poll(60))
         assert batch.revision == after.revision > before.revision
     assert run(own_server.url, "cluster status").output.count("\n") == 1
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from tests.harness.gateway import Gateway
 from tests.harness.links import Links
-from tests.harness.patience import PATIENCE_S
+from tests.harness.patience import PATIENCE_S, OutOfTime
 from tests.harness.ports import REFUSING
 from tests.harness.stores import Cluster, Node, eventually
 
@@ -189,12 +189,13 @@ class Operator:
         while time.monotonic() < deadline:
             yield ask
             time.sleep(PAUSE_S)
-        raise AssertionError(f"{what} was not done within {PATIENCE_S} s")
+        raise OutOfTime(f"{what} was not done within {PATIENCE_S} s")
 
     def _listed(self) -> list[Member]:
         deadline = time.monotonic() + PATIENCE_S
         while (members := self.members(self._someone())) is None:
-            assert time.monotonic() < deadline, "nobody listed the members"
+            if time.monotonic() >= deadline:
+                raise OutOfTime("no node listed the members")
             time.sleep(PAUSE_S)
         return members
 

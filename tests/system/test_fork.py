@@ -29,6 +29,7 @@ from jobguard.system.uwsgi import is_loading_site
 from tests.client.conftest import also_over_tls
 from tests.harness.child_process import in_child
 from tests.harness.clocks import HOUR_S
+from tests.harness.patience import in_time
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
 
@@ -215,7 +216,7 @@ def test_a_lock_held_by_the_parent_is_not_held_by_the_child(client: Client) -> N
         lock.check()
 
     def after() -> None:
-        assert lock.acquire(timeout=30)
+        in_time(lock.acquire(timeout=30))
         assert lock.fencing_token > token
         lock.release()
 
@@ -258,7 +259,7 @@ def test_a_watch_goes_on_in_the_child_by_itself(client: Client) -> None:
     key = client.key("w")
     with client.watch(key) as watch:
         client.put(key, "1")
-        assert watch.poll(30) is not None
+        in_time(watch.poll(30))
 
         def work() -> None:
             client.put(key, "2")
@@ -496,7 +497,7 @@ def test_a_fork_waits_for_the_look_ups_of_other_threads(
     with client.at(client.urls) as other:  # it has no connection yet
         thread = threading.Thread(target=other.get, args=("k",))
         thread.start()
-        assert begun.wait(30)
+        in_time(begun.wait(30))
 
         def work() -> None:
             assert ended.is_set()
@@ -523,7 +524,7 @@ def test_a_fork_waits_for_the_log_lines_of_other_threads(monkeypatch: pytest.Mon
     log.addHandler(Slow())
     thread = threading.Thread(target=log.warning, args=("a line",))
     thread.start()
-    assert begun.wait(30)
+    in_time(begun.wait(30))
 
     def work() -> None:
         assert ended.is_set()
@@ -545,7 +546,7 @@ def test_a_fork_does_not_wait_for_long() -> None:
 
     thread = threading.Thread(target=shake_hands)
     thread.start()
-    assert begun.wait(30)
+    in_time(begun.wait(30))
 
     def work() -> None:
         assert not over.is_set()

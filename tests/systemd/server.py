@@ -13,6 +13,7 @@ from pathlib import Path
 
 from tests.harness import releases
 from tests.harness.pages import blocks, shows, steps
+from tests.harness.patience import OutOfTime
 from tests.harness.releases import ROOT
 from tests.manual.example_site import EXAMPLE
 from tests.systemd.container import PATIENCE_S, Container
@@ -169,7 +170,8 @@ class Server(Container):
     def wait_until(self, condition: Callable[[], object], what: str) -> None:
         deadline = time.monotonic() + PATIENCE_S / 2
         while not condition():
-            assert time.monotonic() < deadline, f"it never happened that {what}"
+            if time.monotonic() >= deadline:
+                raise OutOfTime(f"it never happened that {what}")
             time.sleep(3)
 
     def ledger(self) -> list[list[str]]:

@@ -21,7 +21,7 @@ from jobguard import Client, Config, observe, schedules
 from jobguard.settings import Settings
 from jobguard.testing import fake_run, isolated
 from tests.harness.child_process import in_child
-from tests.harness.patience import PATIENCE_S
+from tests.harness.patience import PATIENCE_S, in_time
 from tests.harness.sample_records import ANN
 from tests.harness.stores import Cluster, Kind
 
@@ -145,7 +145,7 @@ def test_a_lock_is_lost_without_a_wait_for_its_ttl() -> None:
         lock.acquire()
         isolation.lose_lock("order-1")
         assert (lock.is_valid(), unrelated.is_valid()) == (False, True)
-        assert has_heard.wait(30)
+        in_time(has_heard.wait(30))
         with pytest.raises(jobguard.LockLost):
             lock.release()
 
@@ -315,7 +315,7 @@ def test_a_callback_that_the_end_of_an_isolation_starts_cannot_reach_the_real_st
         election.campaign()
         election.on_lost(note_loss)
     has_ended.set()
-    assert has_written.wait(PATIENCE_S)
+    in_time(has_written.wait(PATIENCE_S))
     assert keys_of(staging) == []
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from jobguard.observe.views.overview import CachedReading
 from jobguard_webui.reading import SharedReading
+from tests.harness.patience import in_time
 from tests.harness.stores import eventually
 
 
@@ -21,7 +22,7 @@ class Looks:
     def __call__(self, *, stale: bool) -> tuple[int, bool]:
         self.count += 1
         number = self.count
-        assert self.go_on.wait(30)
+        in_time(self.go_on.wait(30))
         return number, stale
 
 

@@ -20,6 +20,7 @@ from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 from tests.harness.beats import Campaign, Owner, campaigning
 from tests.harness.clocks import HOUR_S
+from tests.harness.patience import in_time
 from tests.harness.ports import refusing_port
 from tests.harness.workers import PATIENCE_S, Bench, until
 
@@ -87,7 +88,7 @@ def test_a_beat_that_is_closed_before_its_election_does_not_campaign(bench: Benc
         wait_for_lead(first)
         settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=TTL_S)
         second = campaigning(settings, Owner(objection))
-        assert asked.wait(PATIENCE_S)
+        in_time(asked.wait(PATIENCE_S))
         second.close()
         told.set()
         second.thread.join(PATIENCE_S)
@@ -219,7 +220,7 @@ def test_closing_does_not_wait_for_a_call_that_hangs(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(Client, "ping", ping)
     campaign = campaigning(Settings(endpoints=(f"http://127.0.0.1:{refusing_port()}",), timeout=0.2))
-    assert hangs.wait(PATIENCE_S)
+    in_time(hangs.wait(PATIENCE_S))
     campaign.close()
     assert not returned.is_set()
     released.set()
@@ -239,7 +240,7 @@ def test_the_socket_timeout_that_beat_sets_does_not_affect_us(bench: Bench) -> N
             fence = wait_for_lead(campaign)
             assert watch.poll(0.5) is None
             client.put("quiet", "no more")
-            assert watch.poll(PATIENCE_S) is not None
+            in_time(watch.poll(PATIENCE_S))
             assert campaign.fence() == fence
     finally:
         socket.setdefaulttimeout(before)

@@ -47,6 +47,7 @@ from jobguard.settings import Settings
 from jobguard.system.clock import boottime
 from jobguard.system.threads import BackgroundWork
 from tests.celery.worker.pool_reports import TASK, claim, delivery, report, request_of
+from tests.harness.patience import in_time
 from tests.harness.ports import refusing_port
 from tests.harness.workers import Bench, until
 
@@ -446,7 +447,7 @@ def test_background_work_with_a_bug_is_not_dropped(monkeypatch: pytest.MonkeyPat
     background.add(work)
     background.start()
     try:
-        assert done.wait(30)
+        in_time(done.wait(30))
         assert "a bug" in caplog.text
     finally:
         background.stop(30)

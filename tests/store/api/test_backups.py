@@ -21,7 +21,7 @@ from jobguard_store.errors import StartupError
 from jobguard_store.storage.database import Database
 from jobguard_store.storage.snapshot import Cut
 from tests.harness.gateway import Gateway
-from tests.harness.patience import ANSWER_S
+from tests.harness.patience import ANSWER_S, in_time
 from tests.harness.stores import eventually
 from tests.store.api.conftest import Inside
 from tests.store.api.raw_connections import connected, request
@@ -74,7 +74,7 @@ def test_a_backup_cancelled_at_its_start_does_not_break_the_next(
     def slowly(self: Database, target: Path) -> Cut:
         under_way.append(target)
         crowd.append(len(under_way))
-        assert go_on.wait(ANSWER_S)
+        in_time(go_on.wait(ANSWER_S))
         cuts.append(real(self, target))
         under_way.pop()
         return cuts[-1]

@@ -19,7 +19,7 @@ from jobguard_store.node.node import Node
 from jobguard_store.serving.watches import QUEUE_WEIGHT_MAX
 from tests.harness.api_requests import KEEPALIVE, PROGRESS, PUT, RANGE, WATCH, create, put, range_
 from tests.harness.gateway import Gateway, Stream
-from tests.harness.patience import ANSWER_S
+from tests.harness.patience import ANSWER_S, in_time
 from tests.harness.stores import eventually
 from tests.store.api.conftest import Inside
 from tests.store.api.raw_connections import connected, link_to, open_connections, request
@@ -177,8 +177,8 @@ def test_a_call_ends_with_its_client(inside: Inside, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(inside.node._replica, "propose", never)
     with connected(inside) as (link, _):
         link.sendall(request(PUT, put("k", "v")))
-        assert under_way.wait(ANSWER_S)
-    assert ended.wait(ANSWER_S)
+        in_time(under_way.wait(ANSWER_S))
+    in_time(ended.wait(ANSWER_S))
 
 
 def test_invalid_unicode_is_a_bad_request(gateway: Gateway) -> None:

@@ -11,7 +11,7 @@ from jobguard_store.errors import StartupError
 from tests.harness.api_requests import KEEPALIVE, PUT, WATCH, create, put
 from tests.harness.clocks import HOUR_S
 from tests.harness.gateway import Gateway
-from tests.harness.patience import ANSWER_S
+from tests.harness.patience import ANSWER_S, in_time
 from tests.harness.stores import eventually
 from tests.store.api.conftest import Inside
 
@@ -73,7 +73,7 @@ def test_a_write_cut_short_by_the_nodes_stop_has_an_unknown_outcome(
     with Gateway(inside.url) as gateway:
         writer = threading.Thread(target=lambda: answers.append(gateway.post(PUT, put("k", "v")).error))
         writer.start()
-        assert under_way.wait(ANSWER_S)
+        in_time(under_way.wait(ANSWER_S))
         inside.stop()
         writer.join(ANSWER_S)
     assert answers == [(503, 14, "etcdserver: request timed out")]

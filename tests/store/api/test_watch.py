@@ -26,7 +26,7 @@ from tests.harness.api_requests import (
     txn,
 )
 from tests.harness.gateway import Gateway, Stream, b64
-from tests.harness.patience import ANSWER_S
+from tests.harness.patience import ANSWER_S, in_time
 from tests.harness.stores import eventually
 from tests.store.api.conftest import Inside
 
@@ -209,7 +209,7 @@ def test_a_pulse_comes_only_on_request_and_while_the_node_reaches_a_quorum(
     with gateway.stream(WATCH, create("quiet"), create("k", pulse=True, watch_id=3)) as stream:
         assert "pulse" not in stream.result()
         assert stream.result()["pulse"] is True
-        assert refused.wait(ANSWER_S)
+        in_time(refused.wait(ANSWER_S))
         assert stream.silent_for(0.05)
         is_cut_off.clear()
         for _ in range(3):

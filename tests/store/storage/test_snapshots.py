@@ -35,6 +35,7 @@ from jobguard_store.storage.meta import Life
 from jobguard_store.storage.snapshot import Cut, Unfit, stage
 from jobguard_store.storage.tables import driver
 from jobguard_store.storage.write_batch import Batch
+from tests.harness.patience import in_time
 from tests.store.machine.commands import histories
 from tests.store.machine.digest import digest_of
 from tests.store.storage.member import TERM, Member, member_on_a_new_file, sql
@@ -192,7 +193,7 @@ def test_a_cut_ends_soon_though_an_interrupt_comes_between_two_statements(
 
     def copy(self: Cut, name: Snapshot) -> None:
         copying.set()
-        assert interrupted.wait(10)
+        in_time(interrupted.wait(10))
         numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000000)"
         driver(self._source).execute(f"{numbers} SELECT count(*) FROM n").fetchall()
         whole.append(name)

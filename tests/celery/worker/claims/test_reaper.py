@@ -30,6 +30,7 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.settings import Settings
 from tests.celery.worker.pool_reports import SOME_RUN, claim, deaths, delivery, report
+from tests.harness.patience import in_time
 from tests.harness.workers import Bench, until
 
 __all__ = ["report"]
@@ -129,7 +130,7 @@ def test_the_caller_of_a_process_that_died_hears_of_it_though_the_worker_stops_w
 
     monkeypatch.setattr(main.reaper, "_clean_up_after", fail)
     main.reaper.process_ended(pid, None, Verdict.LOST, "killed", told.append)
-    assert tried.wait(30)
+    in_time(tried.wait(30))
     main.stop()
     assert told == [None]
 
@@ -191,7 +192,7 @@ def test_the_last_report_of_a_process_stays_until_it_is_reaped(
     monkeypatch.setattr(reaper, "free_claim", free)
     os.kill(pid, signal.SIGKILL)
     main.reaper.process_ended(pid, delivery(SOME_RUN), Verdict.LOST, "killed")
-    assert failed.wait(30)
+    in_time(failed.wait(30))
     for _ in range(3):
         main._audit()
     until(lambda: freed == [last.incarnation], "its claim is freed by its name")
