@@ -2,13 +2,13 @@
 
 The kernel may choose a port that another test has chosen for a server that is still starting, or that will be
 started again. So these ports lie below the kernel's range. Each test process has a span of its own, and holds
-the first port of it.
+the first port of it. A closed connection blocks its port for a minute, so a fast process needs further spans.
 """
 
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import cycle, islice
 from pathlib import Path
 
 _SPANS = range(11_000, 31_000, 200)
@@ -20,12 +20,15 @@ def free_ports(count: int) -> list[int]:
 
     They are consecutive, because `cluster init` gives a node the port after its client port, too.
     """
-    ports: list[int] = []
-    for port in islice(_ports, 2 * _SPANS.step):
-        ports = [*ports, port] if port - 1 in ports else [port]
-        if len(ports) == count:
-            return ports
-    raise OSError(f"this process has no {count} consecutive ports left")
+    for _ in _SPANS:
+        ports: list[int] = []
+        for port in islice(_spans[-1], 2 * _SPANS.step):
+            if port not in _refusing and _is_free(port):
+                ports = [*ports, port] if port - 1 in ports else [port]
+            if len(ports) == count:
+                return ports
+        _spans.append(_new_span())
+    raise OSError(f"no span has {count} consecutive ports left")
 
 
 def refusing_port() -> int:
@@ -48,12 +51,12 @@ def own_ports() -> set[int]:
     return {int(line[1].rpartition(":")[2], 16) for line in table if f"socket:[{line[9]}]" in held}
 
 
-def _in_turn() -> Iterator[int]:
-    span = next(span for span in _SPANS if _taken(span))
-    while True:
-        for port in range(span + 1, span + _SPANS.step):
-            if port not in _refusing and _is_free(port):
-                yield port
+def _new_span() -> Iterator[int]:
+    """Take a span for this process, and return its ports in an endless cycle."""
+    for first in _SPANS:
+        if _taken(first):
+            return cycle(range(first + 1, first + _SPANS.step))
+    raise OSError("other processes have all spans of ports")
 
 
 def _taken(port: int) -> bool:
@@ -74,6 +77,6 @@ def _is_free(port: int) -> bool:
     return False
 
 
-_ports = _in_turn()
+_spans = [_new_span()]
 REFUSING = f"127.0.0.1:{refusing_port()}"
 """An address for tests that need a server which cannot be reached."""
