@@ -18,23 +18,22 @@ ROOT = Path(__file__).parents[1]
 BETWEEN = {f"celery-{release}": f"celery=={release}.*" for release in ("5.4", "5.5", "5.6")}
 SETS = ("lowest", *BETWEEN, "newest")
 WITH_THE_LOWEST_CELERY = ("kombu==5.3.4", "billiard==4.2.0", "redis==5.0.1")  # as at its release
+USERS_EXTRAS = ("store", "ui", "django", "postgres", "grpc", "certificates", "notify", "testing")
 # No extra for users names these, because an application brings its own.
 LOWEST_OF_APPLICATIONS = ("django==4.2.*", "apscheduler==3.11.0")
-CELERY_TESTS = ("tests/celery",)
-TESTS = (
-    "tests/released/test_surface.py",
-    "tests/client",
-    "tests/store/api",
-    "tests/cli",
-    "tests/webui",
-    "tests/django",
-    "tests/apscheduler",
-    "tests/locking",
-    "tests/body",
-    "tests/testing",
-    *CELERY_TESTS,
-)
-"""These parts lean on dependencies, and several use their private names."""
+CELERY_TESTS = ("tests/celery", "tests/doctor", "tests/jobs")
+LEFT_OUT = {
+    "benchmarks": "They test the benchmarks' own code.",
+    "drills": "They test the drills' judges.",
+    "harness": "They test the rigs.",
+    "manual": "The manual shows the output of the pinned versions.",
+    "parity": "They compare our store's answers with etcd's, and tests/store has the code that sends them.",
+    "processes": "They take long, and cause faults in code that the other folders reach.",
+    "released": "An earlier release need not work with these versions.",
+    "simulation": "Its seeds replay only with the pinned versions.",
+    "systemd": "They need root, and install their own versions.",
+}
+"""These folders are not run with other versions. All others are, so a new one cannot be forgotten."""
 PYTEST = ("pytest", "--tier=all", "--timeout=900", "-p", "no:cacheprovider")
 SIDE_BY_SIDE = ("--numprocesses=6", "--dist=loadfile", "--no-loadscope-reorder")
 CHAOS = ("tests.celery.ledger", "--seconds=120")
@@ -44,11 +43,20 @@ def lowest() -> Iterator[str]:
     """The lower bound of all that users install; what only tests need is as new as it gets."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    for each in (*project["dependencies"], *extras["store"], *extras["ui"], *extras["grpc"]):
-        name, bound = re.fullmatch(r"([\w-]+)>=([\w.]+).*", each).groups()  # type: ignore[union-attr]
+    of_extras = [requirement for extra in USERS_EXTRAS for requirement in extras[extra]]
+    for each in dict.fromkeys([*project["dependencies"], *of_extras]):
+        name, bound = re.fullmatch(r"([\w-]+)(?:\[\w+\])?>=([\w.]+).*", each).groups()  # type: ignore[union-attr]
         yield f"{name}=={bound}"
     yield from WITH_THE_LOWEST_CELERY
     yield from LOWEST_OF_APPLICATIONS
+
+
+def usual_tests(versions: str) -> tuple[str, ...]:
+    if versions in BETWEEN:
+        return CELERY_TESTS
+    folders = {file.relative_to(ROOT).parts[1] for file in ROOT.glob("tests/*/**/test_*.py")}
+    chosen = [f"tests/{folder}" for folder in sorted(folders - LEFT_OUT.keys())]
+    return ("tests/released/test_surface.py", *chosen)
 
 
 def environment(called: str) -> Path:
@@ -70,8 +78,7 @@ def environment(called: str) -> Path:
 def passes(versions: str, options: tuple[str, ...], tests: tuple[str, ...]) -> bool:
     click.echo(f"Installing the {versions} versions")
     python = environment(versions)
-    usual_tests = CELERY_TESTS if versions in BETWEEN else TESTS
-    commands = [(*PYTEST, *SIDE_BY_SIDE, *options, *(tests or usual_tests))]
+    commands = [(*PYTEST, *SIDE_BY_SIDE, *options, *(tests or usual_tests(versions)))]
     if versions == "lowest" and not tests:
         commands.append(CHAOS)
     codes = [subprocess.call([python, "-m", *command], cwd=ROOT) for command in commands]

@@ -30,7 +30,9 @@ def set_up(database: str) -> None:
         default["OPTIONS"] = {"isolation_level": "repeatable read"}
     second = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
     settings.configure(
-        INSTALLED_APPS=["jobguard.fencing.django"], DATABASES={"default": default, "second": second}
+        INSTALLED_APPS=["jobguard.fencing.django"],
+        DATABASES={"default": default, "second": second},
+        USE_TZ=True,
     )
     django.setup()
     call_command("check", databases=["default"], fail_level="WARNING")

@@ -10,6 +10,9 @@ from jobguard.jobs.preview import cron_surprises, in_words
 from jobguard.jobs.time_zones import zone_called
 from jobguard.jobs.times import cron
 from jobguard.schedules import Definition
+from tests.harness.celery_version import needs_celery
+
+MONTH_NAMES = needs_celery(5, 5, "month names in a crontab")
 
 
 @pytest.mark.parametrize(
@@ -17,9 +20,9 @@ from jobguard.schedules import Definition
     [
         "0 22-2 * * Monday",
         "50-10/7 22-4/2 28-3 * SAT-SUN",
-        "0 6 * November-February fri-mon",
+        pytest.param("0 6 * November-February fri-mon", marks=MONTH_NAMES),
         "0 6 * 11-2/2 tues,Thursday-1/2",
-        "0 6 * Sept 6-0",
+        pytest.param("0 6 * Sept 6-0", marks=MONTH_NAMES),
     ],
 )
 def test_names_and_ranges_that_wrap_mean_what_they_mean_in_celery(line: str) -> None:
