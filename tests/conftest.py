@@ -89,11 +89,16 @@ def _fits_in_memory(item: pytest.Item) -> bool:
     return is_of_client and not is_marked and "own_store" not in getattr(item, "fixturenames", ())
 
 
+def _is_needless_repetition(item: pytest.Item) -> bool:
+    return bool(item.get_closest_marker("one_store") and kinds_of(item) & OTHER_STORES)
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Drop the cases that need nodes on PostgreSQL. Sort the longest files first, since xdist may not."""
+    """Drop the cases that do not apply to their store. Sort the longest files first, since xdist may not."""
     items[:] = [item for item in items if not (_uses_postgres(item) and item.get_closest_marker("of_nodes"))]
     items[:] = [item for item in items if "in-memory" not in kinds_of(item) or _fits_in_memory(item)]
+    items[:] = [item for item in items if not _is_needless_repetition(item)]
     if IN_PLACE_OF_OURS:
         items[:] = filter(_uses_postgres, items)
     rank = {path: place for place, path in enumerate(longest_first(config.getoption("--tier") or "first"))}

@@ -27,8 +27,18 @@ RAISED: dict[str, type[BaseException]] = {
     "exit": SystemExit,
     "cancelled": asyncio.CancelledError,
 }
+
+
+def marks_of(form: str, by: str, state: str) -> list[pytest.MarkDecorator]:
+    marks = [pytest.mark.slow] if state == "down" else []
+    # A store cannot tell the other forms from a block in a thread.
+    if (form, by) != ("block", "thread"):
+        marks.append(pytest.mark.one_store)
+    return marks
+
+
 ROWS = [
-    pytest.param(what, form, by, ending, state, marks=pytest.mark.slow if state == "down" else ())
+    pytest.param(what, form, by, ending, state, marks=marks_of(form, by, state))
     for what, form, by, ending, state in product(
         HELD, ("block", "decorator", "call"), ("thread", "task"), ("return", "lost", *RAISED), ("up", "down")
     )
