@@ -30,7 +30,7 @@ from jobguard.etcd.probe import try_to_write
 from jobguard.etcd.txn import compare_absent, put_op
 from jobguard.locking.lock_queue import Contender
 from jobguard.observe.facts.locks import contender
-from jobguard.observe.health.jobs.lateness import GRACE
+from jobguard.observe.health.jobs.lateness import GRACE, LATE
 from jobguard.observe.views.overview import Overview, ProblemsOnly
 from jobguard.postgres.repeats import one_look
 from jobguard.runs.keys import Keys, cluster_name
@@ -181,7 +181,8 @@ class Sender:
         view = self._page.look()
         # Read the clock after the look, which may have seen a jump.
         self._note_clock_jump()
-        settled &= time.monotonic() - self._clock_jumped_at >= AFTER_JUMP_S
+        if time.monotonic() - self._clock_jumped_at < AFTER_JUMP_S:
+            settled &= not any(job.state in LATE for job in view.health)
         # An alarm about such a store could not be stored, so let the outage count from now.
         if view.cluster.health == "down":
             try_to_write(self._client)

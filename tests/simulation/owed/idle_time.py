@@ -8,6 +8,7 @@ import threading
 import time
 from unittest import mock
 
+from jobguard.alarms import sender
 from jobguard.etcd import clocks
 from tests.simulation.fleet import standard_library
 from tests.simulation.owed.ledger import now
@@ -23,6 +24,8 @@ class IdleTime:
         self._sleepers: dict[threading.Event, float] = {}
         # A client would compare its clock with the store's last answer.
         mock.patch.object(clocks.Clock, "ahead_of", lambda *_: 0.0).start()  # noqa: PT008 - a mock is slow
+        # A sender would take the skipped time for a jump of the clock, and hold back alarms about late jobs.
+        mock.patch.object(sender, "AFTER_JUMP_S", 0.0).start()
 
     def sleep(self, seconds: float) -> None:
         """Sleep by the calendar, in a simulated process."""
