@@ -8,6 +8,9 @@ No beat does that by itself. A clock may also jump back wrongly, and the beat wo
 The beat has recorded the times in between as missed or skipped. `rewind` deletes those that are yet to come,
 unless the run may have been sent.
 
+A beat that started at 12:00 would also outrank every deploy until then. So `rewind` lets the leading beat
+register its schedule again.
+
 Invariant: no other record of a run is changed. So a planned time that has started does not run again.
 """
 
@@ -18,12 +21,12 @@ from msgspec.structs import replace
 
 from jobguard.client import Client
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, keys_read, prefix_end, put_op
-from jobguard.observe.health.jobs.lateness import is_ahead
+from jobguard.observe.health.jobs.lateness import GRACE, is_ahead
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.run import Done, Ground, Verdict
-from jobguard.runs.records.schedule import Cursor, StoredSchedule
+from jobguard.runs.records.schedule import BEFORE_ALL_BEATS, Cursor, Deploy, StoredSchedule
 from jobguard.runs.transaction_parts import only_if, see
 
 _LEFT_OUT = (Verdict.MISSED, Verdict.SKIPPED)
@@ -33,12 +36,24 @@ def rewind(client: Client, *, actor: Actor) -> list[str]:
     """Let the beat plan from now on each job that it has planned into the future. Return their names."""
     keys = Keys(client.namespace)
     now = store_time(client)
+    _reopen_deploy(client, now, actor)
     cursors = {
         keys.parts(kv.key)[1]: first_readable([kv], Cursor)
         for kv in client.prefix(keys.prefix("cursors")).kvs
     }
     ahead = [job for job, cursor in cursors.items() if cursor and is_ahead(cursor, now)]
     return [job for job in ahead if _rewind_job(client, job, now, actor)]
+
+
+def _reopen_deploy(client: Client, now: datetime, actor: Actor) -> None:
+    key = Keys(client.namespace).deploy()
+    # If the deploy has a version, that decides, and not its time.
+    while (deploy := see(client.get(key), Deploy)) and not deploy.record.version:
+        if deploy.record.registered - now <= GRACE:
+            return
+        audit = actor.audit("rewind", "schedule", before=stamp(deploy.record.registered), after=stamp(now))
+        reopened = put_op(key, encode(replace(deploy.record, registered=BEFORE_ALL_BEATS)))
+        commit(client, audit, [compare_mod(key, deploy.mod_revision)], [reopened])
 
 
 def _rewind_job(client: Client, job: str, now: datetime, actor: Actor) -> bool:

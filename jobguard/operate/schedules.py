@@ -6,7 +6,7 @@ keeps its name, too, because they would stop running it.
 """
 
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime
+from datetime import datetime
 from shlex import quote
 from typing import Any
 
@@ -35,6 +35,7 @@ from jobguard.runs.records.encoding import decode, decode_if_readable, encode, f
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import (
+    BEFORE_ALL_BEATS,
     CODE,
     MESSAGE_BYTES_MAX,
     MESSAGE_FIELDS,
@@ -49,7 +50,6 @@ from jobguard.runs.records.schedule import (
 from jobguard.runs.restore import is_from_backup
 from jobguard.runs.transaction_parts import Seen, see
 
-_BEFORE_ALL = datetime(1970, 1, 1, tzinfo=UTC)
 _CHANGES = ("change", "remove", "install", "withdraw")
 # This is the store's limit of 1.5 MiB, less some room for keys.
 _REQUEST_BYTES_MAX = 1_570_000
@@ -445,7 +445,7 @@ def install(
             raise OlderSchedule(
                 f"version {active.version} is active; use --force to replace it with version {version}"
             )
-        new = Deploy(version=version, registered=_BEFORE_ALL, by=actor.by, over=newest)
+        new = Deploy(version=version, registered=BEFORE_ALL_BEATS, by=actor.by, over=newest)
         audit = actor.audit(
             "roll back", "schedule", before=f"version {active.version}", after=f"version {version}"
         )

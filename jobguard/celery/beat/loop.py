@@ -45,6 +45,7 @@ from jobguard.celery.beat.term import Lasting, Term
 from jobguard.client import Client
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable, WrongCluster
 from jobguard.etcd.probe import probe_store, try_to_write
+from jobguard.observe.health.jobs.lateness import GRACE
 from jobguard.operate.audited import store_time
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.schedule import CODE, Deploy
@@ -260,6 +261,10 @@ class Loop:
 
         Returns None while the workers replay their claims after a failover.
         """
+        if any(at - datetime.now(UTC) > GRACE for at in self._registered.values()):
+            # The clocks were ahead. With that time, this beat would outrank the next deploy.
+            self._registered = {}
+            self.end_term()
         if self.term and (self.term.store.fence, self.term.loaded_at) == (fence, self.source.loaded_at):
             return self.term
         self.end_term()

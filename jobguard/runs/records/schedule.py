@@ -8,7 +8,7 @@ pauses it, it also has a `Control`. Any beat that takes over continues from thes
 import hashlib
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import Any
 
@@ -350,6 +350,10 @@ class Outages(Record, frozen=True, kw_only=True):
     def including(self, outage: Outage) -> "Outages":
         others = (other for other in self.latest if other.since != outage.since)
         return Outages(latest=[outage, *others][:_OUTAGES_MAX])
+
+
+BEFORE_ALL_BEATS = datetime(1970, 1, 1, tzinfo=UTC)
+"""A deploy that is `registered` at this time gives way to any beat of its version."""
 
 
 class Deploy(Record, frozen=True, kw_only=True):

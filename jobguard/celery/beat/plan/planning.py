@@ -165,13 +165,17 @@ def _started(facts: PlanFacts, nominal: datetime, due: Due, backlog: Backlog) ->
     run = job.opened(nominal, now, several=several, planner=facts.intent, starves=starves)
     if objection := _why_not_started(facts, run):
         verdict, ground, reason = objection
-        return run.ended(verdict, reason=reason, ground=ground, finished=now, nonce=facts.nonce)
+        return _never_opened(facts, run, verdict, ground, reason)
     if admitted := backlog.admit(run, now, job.timing.expiry(now), is_patient=_is_patient(job, nominal)):
         return admitted
     reason = _QUEUED if run.takes_turns else _BEHIND
-    return run.ended(
-        Verdict.SKIPPED, reason=reason, ground=Ground.IN_THE_WAY, finished=now, nonce=facts.nonce
-    )
+    return _never_opened(facts, run, Verdict.SKIPPED, Ground.IN_THE_WAY, reason)
+
+
+def _never_opened(facts: PlanFacts, run: Open, verdict: Verdict, ground: Ground, reason: str) -> Done:
+    """Return the verdict of a run that has had no attempt, so that no message of it can be out."""
+    done = run.ended(verdict, reason=reason, ground=ground, finished=facts.now, nonce=facts.nonce)
+    return replace(done, n=0)
 
 
 def _why_not_started(facts: PlanFacts, run: Open) -> tuple[Verdict, Ground, str] | None:

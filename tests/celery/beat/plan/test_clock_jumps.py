@@ -92,6 +92,33 @@ def test_a_job_that_was_paused_during_the_jump_resumes_too(stage: Stage) -> None
     assert [run.nominal for run in stage.open()] == [stage.now]
 
 
+@pytest.mark.parametrize("why", ["it was paused", "its deadline had passed"])
+def test_the_latest_time_of_the_jump_runs_if_the_beat_had_left_it_out(stage: Stage, why: str) -> None:
+    leader = stage.term(job(every_s=3600, start_deadline=30))
+    if "paused" in why:
+        pause(stage)
+        leader.reload_jobs("work")
+    stage.at(3600 + (0 if "paused" in why else 600))
+    leader.plan_due()
+    assert ([done.nominal for done in stage.done()], stage.sent) == ([START + timedelta(hours=1)], [])
+    stage.at(700)
+    stage.client.delete(stage.keys.control("work"))
+    rewind(stage)
+    leader.reload_jobs("work")
+    stage.at(3600)
+    leader.plan_due()
+    assert stage.sent == [("03:00:00", 1, 0)]
+
+
+def test_the_next_deploy_takes_effect_although_the_last_beat_started_during_the_jump(stage: Stage) -> None:
+    stage.at(TWO_HOURS_S)
+    stage.term(job("old"), registered=stage.now)
+    stage.at(700)
+    rewind(stage)
+    stage.term(job("new"), registered=stage.now)
+    assert (stage.schedule("old"), bool(stage.schedule("new"))) == (None, True)
+
+
 def test_a_time_that_was_sent_and_then_skipped_keeps_its_verdict(stage: Stage) -> None:
     leader = stage.term(job(every_s=3600))
     stage.at(TWO_HOURS_S)
