@@ -17,8 +17,9 @@ from celery import Celery
 
 from jobguard.celery.ask_workers import WorkerNode
 from jobguard.celery.beat.probe import Probe
-from jobguard.celery.beat.recover.message_search import UNANSWERED_MAX_S, Findings, MessageSearch, Routes
+from jobguard.celery.beat.recover.message_search import UNANSWERED_MAX_S, Findings, MessageSearch
 from jobguard.celery.beat.schedule.job import ScheduledJob
+from jobguard.celery.beat.send.routes import Routes
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Open
