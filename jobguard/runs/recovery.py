@@ -173,6 +173,8 @@ class RunFacts:
     pause: Control | None = None
     # The job has another task by now, and no worker knows this run's.
     is_task_gone: bool = False
+    # The job has another queue by now, and no worker reads the one in which the message waits.
+    is_queue_left: bool = False
 
 
 def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
@@ -424,14 +426,16 @@ def _after_search(state: RunState, record: Open, facts: RunFacts, sent: datetime
     """Decide by where the message is, when it is time to send it again."""
     workers = facts.workers
     is_held_too_long = workers is Workers.PERHAPS and facts.now >= sent + facts.pace.perhaps_held
-    is_lost = workers is Workers.GUARDED or is_held_too_long
+    # A retry that has chosen its own queue stays there.
+    follows_job = facts.is_queue_left and record.queue == record.routed_to
+    is_lost = workers is Workers.GUARDED or is_held_too_long or follows_job
     has_expired = record.expires is not None and facts.now >= record.expires
     if has_expired and (is_lost or workers is Workers.QUEUED):
         # A worker would drop this message and the next one, and an open run may block its job for a day.
         return End(Verdict.EXPIRED, with_send_error("its message expired before a worker started it", record))
     if is_lost and not record.own_call:
         return Publish(first=False)
-    if (is_lost or workers is Workers.VANISHED) and state.begun:
+    if (is_lost or facts.is_queue_left or workers is Workers.VANISHED) and state.begun:
         return GiveWay()
     if workers is Workers.VANISHED and not record.claimed:
         return NoteUnguarded()

@@ -58,6 +58,7 @@ class Fleet:
         self.jobs_asked_about: list[ScheduledJob | None] = []
         self.a_worker_stops = self.are_busy = False
         self.joined_at: datetime | None = None
+        self.queue = ""
 
     def begin_term(self, fence: Fence) -> None:
         pass
@@ -67,6 +68,9 @@ class Fleet:
 
     def is_held_up(self, record: Open) -> bool:
         return self.are_busy
+
+    def new_queue(self, record: Open, job: ScheduledJob) -> str:
+        return "" if self.queue == record.routed_to else self.queue
 
     def who_may_have_run(self, record: Open, job: ScheduledJob | None) -> tuple[str, ...]:
         return self.unguarded
@@ -165,7 +169,7 @@ class Stage:
         self.tried.append(record.job)
         if self.broker not in (Sent.NO, Sent.REJECTED):
             self.sent.append((f"{record.nominal:%H:%M:%S}", record.n, record.r))
-        return SendResult(self.broker, self.error)
+        return SendResult(self.broker, self.error, self.fleet.queue, routed_to=self.fleet.queue)
 
     def term_of(self, leader: Planner) -> Term:
         return self._terms[id(leader)]

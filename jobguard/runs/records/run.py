@@ -68,6 +68,7 @@ class Open(Record, frozen=True, kw_only=True):
     - `planner` is the nonce of the leading beat that publishes attempt `n`.
     - `published` counts how often that attempt was published. It is also 0 if a beat died while publishing.
     - `published_at` is the last such time, and `queue` is where the message went, if that is known.
+    - `routed_to` was the job's own queue at that time. A retry or a router may choose another `queue`.
     - `send_error` says why the message could not be built or sent. Secrets are masked.
     - `task_id` is set if the project's own scheduler chose the id.
     - `own_call`: the task or its arguments differ from the plan, and are only in the message. So only a
@@ -114,6 +115,7 @@ class Open(Record, frozen=True, kw_only=True):
     killed: bool = False
     gave_way: bool = False
     period_s: int = 0
+    routed_to: str = ""
 
     @property
     def occurrence(self) -> Occurrence:

@@ -111,6 +111,12 @@ class LostMessages:
         look = trail.last if (trail := self._collect().trail_of(record)) else None
         return bool(look and (look.held or look.busy or (look.length and any(look.taken.values()))))
 
+    def new_queue(self, record: Open, job: ScheduledJob) -> str:
+        """Return the job's queue if it has changed since the run was sent, and all workers can be seen."""
+        trail = self._collect().trail_of(record)
+        queue = self._routes.of_job(job).queue
+        return queue if trail and trail.last.sees_all and queue and queue != record.routed_to else ""
+
     def who_may_have_run(self, record: Open, job: ScheduledJob | None) -> tuple[str, ...]:
         """Return the names of unguarded workers that know the run's task and take messages from its queue."""
         return self._may_run(self._collect().unguarded, record, job)

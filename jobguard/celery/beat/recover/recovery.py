@@ -223,11 +223,18 @@ class Recovery:
             hold=self.definitions.hold,
             pause=control.record if is_in_backlog and control and control.record.pauses(now) else None,
             is_task_gone=workers is Workers.GUARDED and job is not None and self._is_task_gone(job),
+            is_queue_left=workers is Workers.QUEUED and job is not None and self._is_queue_left(record, job),
         )
 
     def _is_task_gone(self, original: ScheduledJob) -> bool:
         is_renamed = self.definitions.jobs.get(original.name, original).task != original.task
         return is_renamed and route(original.task, "", self._listed_workers()).problem == "unknown task"
+
+    def _is_queue_left(self, record: Open, job: ScheduledJob) -> bool:
+        if not (record.routed_to and (new_queue := self.lost_messages.new_queue(record, job))):
+            return False
+        old, new = (route(job.task, queue, self._listed_workers()) for queue in (record.queue, new_queue))
+        return old.problem == "no consumer" and new.is_served
 
     def _listed_workers(self) -> list[Worker]:
         if self._listed is None:

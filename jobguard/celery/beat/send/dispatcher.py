@@ -170,12 +170,13 @@ class Dispatcher:
         if time.monotonic() - began >= _SLOW_S:
             self.waited_at = datetime.now(UTC)
         self._remember(_message_key(record), result)
+        record = msgspec.structs.replace(record, routed_to=result.routed_to)
         match result.sent:
             case Sent.YES if result.task_id:
                 record = msgspec.structs.replace(record, own_call=True, task_id=result.task_id)
                 return replace(planned, record=record), result.queue
             case Sent.YES:
-                return planned, result.queue
+                return replace(planned, record=record), result.queue
             case Sent.UNCLAIMABLE:
                 self._end(planned, Verdict.UNCLAIMED, reason=result.why, ground=result.ground)
             case Sent.FORBIDDEN | Sent.UNSENDABLE:

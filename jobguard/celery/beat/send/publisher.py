@@ -18,9 +18,9 @@ import copy
 import hmac
 import secrets
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 from inspect import getattr_static
 from typing import Any
 
@@ -37,6 +37,7 @@ from jobguard.celery.beat.schedule.entries import stored_entry
 from jobguard.celery.beat.schedule.job import ScheduledJob
 from jobguard.celery.beat.send.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.send.outgoing import Departure, Outgoing
+from jobguard.celery.beat.send.routes import Routes
 from jobguard.celery.beat.send.sending import RunToSend, SendResult, Sent
 from jobguard.celery.broker_link import causes, has_timed_out
 from jobguard.inputs.masking import error_text
@@ -92,6 +93,10 @@ class Publisher:
         # These runs have sent messages that no worker can claim. Each has the reason if it was a broadcast.
         # They are remembered here, because the store may not know of them yet.
         self._sent_unclaimable: dict[Occurrence, str] = {}
+
+    @cached_property
+    def _routes(self) -> Routes:
+        return Routes(self._scheduler.app)
 
     def broker_error(self) -> str:
         """Return why a new connection does not reach the broker, if so. Any thread may call this."""
@@ -189,7 +194,8 @@ class Publisher:
         answer = None
         with Outgoing(app, entry.task, sending.message.header, own_id) as out:
             answer = send()
-        sending.result = self.result_of(out.seen)
+        routed_to = self._routes.of_job(sending.message.job).queue or ""
+        sending.result = replace(self.result_of(out.seen), routed_to=routed_to)
         if out.seen.error:
             raise out.seen.error
         if out.seen == Departure() and _has_declined(app, entry.task, answer, own_id):

@@ -62,7 +62,8 @@ class SendResult:
     """What became of a message.
 
     `why` is the error, or the reason for the run's verdict, and `ground` is the ground of that verdict.
-    `queue` is where the message went, and is empty if only the broker knows.
+    `queue` is where the message went, and is empty if only the broker knows. `routed_to` is the job's own
+    queue.
     """
 
     sent: Sent
@@ -72,6 +73,7 @@ class SendResult:
     # that would repeat whatever else the scheduler does for a message.
     task_id: str = ""
     ground: Ground = Ground.OTHER
+    routed_to: str = ""
 
     @property
     def has_left(self) -> bool:
