@@ -18,7 +18,15 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import BY_HAND, Attempt, Done, Open, Verdict
-from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX, Cursor, Deploy, Gone, Identity, StoredSchedule
+from jobguard.runs.records.schedule import (
+    MESSAGE_BYTES_MAX,
+    Control,
+    Cursor,
+    Deploy,
+    Gone,
+    Identity,
+    StoredSchedule,
+)
 from jobguard.runs.transaction_parts import (
     Fence,
     Led,
@@ -229,6 +237,7 @@ def install(
     cursor: Cursor,
     cursor_mod: int,
     missed: Done | None = None,
+    pause: Control | None = None,
     *,
     deploy_mod: int,
     audit: Audit,
@@ -238,6 +247,7 @@ def install(
 
     `cursor` records the time up to which the job's runs are planned. If the job's times have changed, this is
     the time of the change, so that no runs are planned for the past. `missed` is the verdict of such runs.
+    `pause` is the one that the job had under its former name.
 
     The parameters that end in `_mod` are the mod_revisions that the beat read. If the schedule, the cursor or
     the deployed version has changed since, nothing is written. So a beat cannot install a version that an
@@ -257,6 +267,7 @@ def install(
             put_op(keys.audit(audit.at, nonce), encode(audit)),
             *keep_for_open_runs(keys, old),
             *([put_new_run(keys, missed)] if missed else []),
+            *([put_op(keys.control(schedule.job), encode(pause))] if pause else []),
         ],
     )
 

@@ -7,7 +7,7 @@ Invariant: a definition that newer code installed, or that an operator made at r
 """
 
 import secrets
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Container, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from enum import Enum, auto
@@ -17,11 +17,12 @@ from typing import Any, NamedTuple
 import msgspec
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.leader_store import Stale
+from jobguard.celery.beat.leader_store import LONG_AGO, Stale
 from jobguard.celery.beat.namespace import Registration, replaces_all
 from jobguard.celery.beat.schedule import former_beat
 from jobguard.celery.beat.schedule.job import ScheduledJob, stored_job
 from jobguard.celery.beat.schedule.original_jobs import OriginalJobs
+from jobguard.celery.beat.schedule.renames import former_names
 from jobguard.celery.beat.schedule.scheduler_rows import SchedulerRows
 from jobguard.errors import ServerError
 from jobguard.etcd.txn import get_op, keys_read
@@ -30,7 +31,7 @@ from jobguard.jobs.times import within
 from jobguard.operate.moved_times import left_behind, owed_by_move, unless_kept_back
 from jobguard.runs import beat_transactions
 from jobguard.runs.holds import NO_HOLD, HoldState
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import encode, first_readable, readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Ground, Open
 from jobguard.runs.records.schedule import CODE, Control, Cursor, Deploy, StoredSchedule
@@ -108,13 +109,14 @@ class Planned:
 class Installation:
     """A job's definition from this beat's code, with the transaction that writes it to the store.
 
-    `what` describes the change for the log.
+    `what` describes the change for the log. `pause` is the one that the job takes over from its former name.
     """
 
     job: ScheduledJob
     cursor: Cursor
     step: Transaction[Led]
     what: str
+    pause: Control | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +148,7 @@ class Definitions:
     revision: int = 0
     _is_code_active: bool = False
     _stored: dict[str, _StoredJob] = field(default_factory=dict)
+    _former_names: dict[str, str] = field(default_factory=dict)
     # This caches `jobs` until a job changes.
     _jobs: Mapping[str, ScheduledJob] | None = None
 
@@ -198,11 +201,21 @@ class Definitions:
                 "another project's, set jobguard_namespace in one of the two"
             )
         names = [*self.code, *sorted(schedules.keys() - self.code.keys())]
+        self._former_names = self._renamed_in_pause(schedules, controls) if self._is_code_active else {}
         self.rows.begin(kv for name, kv in schedules.items() if name in cursors)
         self._stored = {
             name: _StoredJob(schedules.get(name), cursors.get(name), controls.get(name)) for name in names
         }
         return names
+
+    def _renamed_in_pause(self, schedules: dict[str, KeyValue], controls: Container[str]) -> dict[str, str]:
+        """Return the former names of the renamed jobs, unless no removed job can have a pause."""
+        gone = schedules.keys() - self.code.keys()
+        if not any(name in controls for name in gone):
+            return {}
+        removed = readable(map(schedules.__getitem__, gone), StoredSchedule)
+        added = (self._definition(self.code[name], LONG_AGO) for name in self.code.keys() - schedules.keys())
+        return former_names((schedule for schedule in removed if schedule.source == self.source), added)
 
     def _read(self, part: str) -> dict[str, KeyValue]:
         answer = self.store.client.prefix(self.store.keys.prefix(part))
@@ -391,8 +404,19 @@ class Definitions:
             following = Cursor(nominal=start, nonce=nonce, cluster=cluster, had_until=had_until)
         new = self._definition(job, since)
         changes = f"; changed: {new.changes_from(old.record)}" if old else ""
-        step = self._install_step(new, following, old, cursor, now)
-        return Installation(job, following, step, f"task {job.task}{changes}")
+        former = None if old else self.rows.former_name(job) or self._former_names.get(job.name)
+        pause = self._pause_to_keep(job.name, former, now) if former else None
+        if pause:
+            changes = f"; it stays paused, because it is the renamed job {former}"
+        step = self._install_step(new, following, old, cursor, now, pause)
+        return Installation(job, following, step, f"task {job.task}{changes}", pause)
+
+    def _pause_to_keep(self, name: str, former: str, now: datetime) -> Control | None:
+        own = self.controls[name]
+        pause = first_readable([self.store.client.get(self.store.keys.control(former))], Control)
+        if pause is None or not pause.pauses(now) or (own and own.record.pauses(now)):
+            return None
+        return msgspec.structs.replace(pause, why=f"{pause.why} (paused as {former})".lstrip())
 
     def _definition(self, job: ScheduledJob, since: datetime) -> StoredSchedule:
         return job.definition(since, self.registration.version, self.registration.host)
@@ -444,6 +468,7 @@ class Definitions:
         old: Seen[StoredSchedule] | None,
         cursor: Seen[Cursor] | None,
         now: datetime,
+        pause: Control | None = None,
     ) -> Transaction[Led]:
         """Return the transaction that replaces `old` and `cursor` by `new` and `following`."""
         keys = self.store.keys
@@ -451,7 +476,9 @@ class Definitions:
         cursor_mod = cursor.mod_revision if cursor else 0
         audited = self._audited(new.job, now, old.record if old else None, new)
         missed = self._left_behind(new, old, cursor, now)
-        return beat_transactions.install(keys, fence, new, old, following, cursor_mod, missed, **audited)
+        return beat_transactions.install(
+            keys, fence, new, old, following, cursor_mod, missed, pause, **audited
+        )
 
     def install(self, installations: Sequence[Installation]) -> None:
         """Write up to TOGETHER definitions in one transaction. Raises Stale if the store has changed."""
@@ -466,6 +493,8 @@ class Definitions:
             if not isinstance(outcome, Written):
                 raise Stale(name)
             self._plan_by(installed.job, outcome.revision, Seen(installed.cursor, outcome.revision))
+            if installed.pause:
+                self.controls[name] = Seen(installed.pause, outcome.revision)
             self.rows.note_installed(installed.job)
             logger.info("jobguard: %s is planned %s, %s", name, installed.job.times.text, installed.what)
 

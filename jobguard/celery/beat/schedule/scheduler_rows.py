@@ -88,13 +88,17 @@ class SchedulerRows:
         open_run = max((self.store.keys.occurrence(kv.key).nominal for kv in opened), default=None)
         return RowPast(is_new=open_run is None, planned_until=cursor.record.nominal, open_run=open_run)
 
+    def former_name(self, own: ScheduledJob) -> str | None:
+        """Return the other name under which a row is still stored, if it has one."""
+        name = self._names.get(own.row.id) if own.row else None
+        return None if name == own.name else name
+
     def _renamed(self, own: ScheduledJob, now: datetime) -> ScheduledJob | None:
         """If a row is still stored under another name, return its job, which continues at that name's cursor.
 
         The planner reconciles the names in `code` first, so the former name has not been withdrawn yet.
         """
-        name = self._names.get(own.row.id) if own.row else None
-        if name is None or name == own.name:
+        if (name := self.former_name(own)) is None:
             return None
         keys = self.store.keys
         answer = self.store.client.txn(success=[get_op(keys.schedule(name)), get_op(keys.cursor(name))])
