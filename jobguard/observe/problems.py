@@ -439,6 +439,13 @@ class Kind(StrEnum):
         "different schedules", BEATS, URGENT, "The beats have different schedules",
         check="entries",
     )
+    DISPUTED_JOBS = KindRow(
+        "disputed jobs", BEATS, ADVICE, "The beats disagree about {names}",
+        text="The code on {beats} differs from the active schedule, which is the one that runs. {details}",
+        fix="if this is no canary, restart all beats with the same code. Ignore it if each process computes "
+        "these values",
+        check="entries",
+    )
     NO_WORKER = KindRow(
         "no worker", WORKERS, ADVICE, "No worker is connected",
         text="No worker with jobguard is connected. A Celery job that becomes due waits for one, unless a "

@@ -206,6 +206,11 @@ CASES = {
     Kind.DROPPED_CALLS: advice(
         lambda s: s.client.txn(success=(count_drop(s.keys, "fetch", datetime.now(UTC), 0),))
     ),
+    Kind.DISPUTED_JOBS: advice(
+        lambda s: s.put(
+            s.keys.key("own-entries", "b"), OwnEntries(beat="b", jobs=[], disputed={"digest": ["times"]})
+        )
+    ),
     Kind.LONG_NAMES: advice(lambda s: s.job("é" * 501)),
     Kind.UNREADABLE_RECORDS: Case(lambda s: s.client.put(s.keys.schedule("digest"), b'{"v":2}')),
     Kind.UNKNOWN_TIMES: advice(lambda s: s.host_job("cron 0 2 * * * Mars/Olympus once")),

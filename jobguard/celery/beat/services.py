@@ -174,7 +174,9 @@ class Services:
                 own_entries.look_as_leader(seen.entries, seen.other_code, datetime.now(UTC))
             else:
                 entries = seen.entries if seen.role.action is BeatAction.FOLLOW else {}
-                own_entries.look(entries, log.lateness.jobs.schedules.revisions, datetime.now(UTC))
+                stored = log.lateness.jobs.schedules
+                planned = {name: stored.records.get(name) for name in entries if name in stored.revisions}
+                own_entries.look(entries, planned, datetime.now(UTC))
 
         work = BackgroundWork("store").every(overdue_log.OVERDUE_CHECK_S, look_around)
         work.every(1.0, lambda: budget.keep(client))

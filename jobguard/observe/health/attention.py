@@ -281,11 +281,13 @@ def _entries(sending: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern
     if withdrawn := _withdrawn(sending.own_entries):
         yield withdrawn
     elif lacking := _only_in_standbys(sending, names):
-        beats = named(standby.beat for standby in sending.own_entries)
+        beats = named(standby.beat for standby in sending.own_entries if standby.jobs)
         own = named(lacking)
         text = f"Only the leading beat's entries run, and it lacks these entries of {beats}: {own}."
         fix = "give all beats the same beat_schedule, and restart them"
         yield system_concern(Kind.DIFFERENT_SCHEDULES, text=text, fix=fix)
+    if disputing := [report for report in sending.own_entries if report.disputed]:
+        yield _disputed(disputing)
     is_read = bool(sending.leading) and not sending.unfit
     if unsent.count:
         yield _not_sent(unsent)
@@ -297,6 +299,13 @@ def _entries(sending: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern
         yield system_concern(Kind.STALE_POLICY, name, name=_shortened(name), hint=hint)
     if len(jobs) > JOBS_MAX:
         yield system_concern(Kind.TOO_LARGE, count=len(jobs), text=f"{TOO_MANY_JOBS}.", fix=SPLIT_THE_JOBS)
+
+
+def _disputed(reports: Sequence[OwnEntries]) -> Concern:
+    by_job = {job: facts for report in reports for job, facts in report.disputed.items()}
+    details = as_lines(f"{_shortened(job)}: {', '.join(facts)}." for job, facts in by_job.items())
+    beats = named(report.beat for report in reports)
+    return system_concern(Kind.DISPUTED_JOBS, names=named(by_job), beats=beats, details=details)
 
 
 def _withdrawn(reports: Iterable[OwnEntries]) -> Concern | None:

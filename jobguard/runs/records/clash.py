@@ -17,12 +17,15 @@ class OwnEntries(Record, frozen=True, kw_only=True):
 
     With `withdrawn`, the beat is the leader, whose code has this `version`. It plans the schedule of that
     deploy, whose own beat is gone, and `jobs` are those that differ.
+
+    `disputed` has the first few other jobs that this beat's code defines differently, and says in what.
     """
 
     beat: str
     jobs: list[str]
     version: int = 0
     withdrawn: Deploy | None = None
+    disputed: dict[str, list[str]] = {}
 
 
 build_decoders(Clash, OwnEntries)

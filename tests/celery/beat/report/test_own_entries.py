@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import pytest
 
+from jobguard import observe
 from jobguard.celery.beat.candidates import BeatCandidate
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.report.clash import LeasedRecord
@@ -35,7 +36,7 @@ def own(stage: Stage) -> Iterator[Client]:
 
 
 def reported(report: OwnEntriesReport, seconds: int, *planned: str) -> list[str]:
-    report.look(OWN, ("shared", *planned), START + timedelta(seconds=seconds))
+    report.look(OWN, dict.fromkeys(("shared", *planned)), START + timedelta(seconds=seconds))
     return [
         name for each in Reader(report.stored.client).records("own-entries", OwnEntries) for name in each.jobs
     ]
@@ -57,6 +58,39 @@ def test_an_outdated_version_is_no_news(own: Client, version: int, counts: bool)
 
 def calling(name: str, *args: str, every_s: int = 86400) -> ScheduledJob:
     return replace(job(name, every_s), plain=PlainMessage(list(args)))
+
+
+@pytest.mark.parametrize(
+    ("canary", "difference"),
+    [
+        (calling("purge", "7"), "arguments"),
+        (calling("purge", "90", every_s=3600), "times"),
+        (replace(calling("purge"), plain=PlainMessage(["90"], options={"queue": "bulk"})), "options"),
+        (replace(job("purge", 86400, overlap="allow"), plain=PlainMessage(["90"])), "overlap"),
+        (calling("purge", "90"), ""),
+    ],
+    ids=lambda case: case if isinstance(case, str) else "",
+)
+@pytest.mark.parametrize("role", ["standby", "leader"])
+def test_beats_that_disagree_about_a_job_are_shown_as_advice(
+    stage: Stage, own: Client, canary: ScheduledJob, difference: str, role: str
+) -> None:
+    stage.term(calling("purge", "90"), registered=START + timedelta(seconds=1))
+    other_code = stage.term(canary).definitions.other_code
+    assert other_code
+    report = OwnEntriesReport(LeasedRecord(own, "own-entries", 3600), 0)
+    for seconds in (0, 599, 600):
+        assert concerns(stage) == []
+        now = START + timedelta(seconds=seconds)
+        if role == "leader":
+            report.look_as_leader({"purge": canary}, other_code, now)
+        else:
+            report.look({"purge": canary}, {"purge": stage.schedule("purge")}, now)
+    disputes = [concern for concern in observe.status(own).attention if concern.kind is Kind.DISPUTED_JOBS]
+    assert [concern.text.endswith(f"purge: {difference}.") for concern in disputes] == [True] * bool(
+        difference
+    )
+    assert not any(concern.needs_attention or concern.kind.row.outlet for concern in disputes)
 
 
 BLUE = [calling("shared"), calling("blue"), calling("mail", "old")]
@@ -99,18 +133,13 @@ def test_a_withdrawn_schedule_names_the_beat_to_restart(stage: Stage, own: Clien
     assert (restarted.other_code, sorted(restarted.jobs)) == (None, ["blue", "mail", "shared"])
 
 
-@pytest.mark.parametrize(
-    "standby",
-    [
-        BeatCandidate(host="green", pid=7),
-        BeatCandidate(host="green", pid=8, code=Deploy(version=42, registered=START)),
-    ],
-    ids=["of an earlier release", "restarted"],
-)
-def test_an_old_leader_may_plan_the_new_schedule_during_a_deploy(
-    stage: Stage, own: Client, standby: BeatCandidate
-) -> None:
-    assert after_green(stage, own, GREEN, 42, standby=standby) == []
+def only_advice(problems: list[Concern]) -> bool:
+    return [(problem.kind, problem.needs_attention) for problem in problems] == [(Kind.DISPUTED_JOBS, False)]
+
+
+def test_an_old_leader_may_plan_the_new_schedule_during_a_deploy(stage: Stage, own: Client) -> None:
+    standby = BeatCandidate(host="green", pid=8, code=Deploy(version=42, registered=START))
+    assert only_advice(after_green(stage, own, GREEN, 42, standby=standby))
 
 
 @pytest.mark.parametrize("version", [0, 42])
@@ -123,11 +152,11 @@ def test_a_beat_that_inherits_a_name_hides_no_withdrawn_schedule(
 
 
 def test_a_beat_of_the_same_code_may_have_drawn_other_times(stage: Stage, own: Client) -> None:
-    assert after_green(stage, own, [calling("shared", every_s=86000), *BLUE[1:]]) == []
+    assert only_advice(after_green(stage, own, [calling("shared", every_s=86000), *BLUE[1:]]))
 
 
 def test_a_beat_of_the_same_code_may_have_computed_other_arguments(stage: Stage, own: Client) -> None:
-    assert after_green(stage, own, [calling("shared", "its own host"), *BLUE[1:]]) == []
+    assert only_advice(after_green(stage, own, [calling("shared", "its own host"), *BLUE[1:]]))
 
 
 @pytest.mark.slow
