@@ -11,14 +11,12 @@ from jobguard.runs.records.schedule import Deploy
 
 
 class BeatCandidate(Contender, frozen=True, kw_only=True):
-    """A beat in the election. `code` is the deploy that it would register. Builds up to 1.2.0 omit it."""
+    """A beat in the election. `code` is the deploy that it would register."""
 
     code: Deploy | None = None
 
     def runs(self, deploy: Deploy) -> bool:
-        if self.code is None:
-            return deploy.by == f"{self.host} pid {self.pid}"
-        return deploy.is_of(self.code.version, self.code.registered)
+        return self.code is not None and deploy.is_of(self.code.version, self.code.registered)
 
 
 class Candidacy(Election):
