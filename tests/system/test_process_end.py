@@ -1,0 +1,56 @@
+"""Functions are called at each orderly end of a process, and SIGTERM still ends it."""
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.harness.patience import PATIENCE_S
+
+pytestmark = pytest.mark.slow
+
+START = """
+import ctypes, os, pickle, signal, sys, threading
+from jobguard.system.process_end import call_before_end
+
+def hook():
+    call_before_end(lambda: os.write(1, b"called "))
+"""
+IN_A_THREAD = "thread = threading.Thread(target=hook); thread.start(); thread.join()"
+TERMINATE = "os.kill(os.getpid(), signal.SIGTERM)"
+# Like a database's driver, this call does not return to Python for a signal.
+BLOCK_IN_C = """
+mutex = ctypes.create_string_buffer(256)
+ctypes.CDLL(None).pthread_mutex_lock(mutex)
+threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGTERM)).start()
+ctypes.CDLL(None).pthread_mutex_lock(mutex)
+"""
+CHILDREN = """
+for _ in range(20):
+    if not (child := os.fork()):
+        threading.Event().wait()
+    os.kill(child, signal.SIGTERM)
+    assert os.waitpid(child, 0)[1] == signal.SIGTERM
+"""
+ENDS = {
+    "the end of a script": ("hook()", 0),
+    "os._exit": ("hook(); pickle.loads(pickle.dumps(os._exit))(3)", 3),
+    "SIGTERM": (f"{IN_A_THREAD}; {TERMINATE}; threading.Event().wait()", -signal.SIGTERM),
+    "SIGTERM during a query": (f"hook(){BLOCK_IN_C}", -signal.SIGTERM),
+    "an earlier handler": (f"signal.signal(15, lambda *_: sys.exit(4)); hook(); {TERMINATE}; input()", 4),
+    "a later handler": (f"hook(); signal.signal(15, lambda *_: sys.exit(5)); {TERMINATE}; input()", 5),
+    "as uvicorn does": (
+        "signal.signal(15, print); hook(); signal.signal(15, signal.SIG_DFL); signal.raise_signal(15)",
+        -signal.SIGTERM,
+    ),
+    "a child's SIGTERM spares its parent": (f"hook(){CHILDREN}", 0),
+    "an ignored SIGTERM": (f"signal.signal(15, signal.SIG_IGN); hook(); {TERMINATE}", 0),
+}
+
+
+@pytest.mark.parametrize(("program", "exit_code"), ENDS.values(), ids=ENDS)
+def test_the_function_is_called_and_the_process_ends_as_without_it(program: str, exit_code: int) -> None:
+    command = [sys.executable, "-c", START + program]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert (ended.returncode, ended.stdout) == (exit_code, "called "), ended.stderr
