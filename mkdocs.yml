@@ -49,6 +49,7 @@ nav:
       - docs/checkpoints.md
       - docs/task-options.md
       - docs/locks.md
+      - docs/live-configuration.md
       - docs/testing.md
       - docs/run.md
       - docs/other-schedulers.md

@@ -17,7 +17,9 @@ from jobguard.etcd.txn import segment
 from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.harmful_text import TooDeep, encode_json, read_json
 from jobguard.locking.late_settings import store_choice
-from jobguard.mirror import Mirror
+from jobguard.mirror import ConfigMirror
+from jobguard.mirroring.config_reader import Interest
+from jobguard.runs.keys import Keys
 from jobguard.typed_config import explained_limits, read_value, root_key, trimmed_prefix
 
 OnChange = TypeVar("OnChange", bound=Callable[[str, Any], object])
@@ -28,7 +30,7 @@ class _Values:
     """A configuration's values in one store and namespace. Their keys begin with `root`."""
 
     root: str
-    mirror: Mirror
+    mirror: ConfigMirror
 
     def key(self, name: str) -> str:
         return self.root + "/".join(segment(part) for part in name.split("/"))
@@ -80,10 +82,15 @@ class Config(MutableMapping[str, Any]):
 
     def __delitem__(self, name: str) -> None:
         client, values = self._look_up()
-        answer = client.delete(self.key(name))
-        if not answer.deleted:
+        key = self.key(name).encode()
+        answer = client.delete(key)
+        if answer.deleted:
+            values.mirror.wait_for(answer.revision, client.timeout)
+        elif values.mirror.is_kept(key):
+            client.put(Keys(client.namespace).config_deleted(key), b"")
+            values.mirror.wait_until_deleted(key, client.timeout)
+        else:
             raise KeyError(name)
-        values.mirror.wait_for(answer.revision, client.timeout)
 
     def __iter__(self) -> Iterator[str]:
         values = self._values()
@@ -99,9 +106,10 @@ class Config(MutableMapping[str, Any]):
         runs on the event loop that added it. `on_change` can be used as a decorator.
         """
         values = self._values()
+        call = values.mirror.reported(callback)
 
-        def changed(key: bytes, kv: KeyValue | None) -> object:
-            return callback(values.name(key), None if kv is None else read_value(kv.value))
+        def changed(key: bytes, kv: KeyValue | None) -> None:
+            call(key, values.name(key), None if kv is None else read_value(kv.value))
 
         values.mirror.on_change(changed)
         return callback
@@ -130,7 +138,8 @@ class Config(MutableMapping[str, Any]):
         root = root_key(client, self.prefix)
         where = (client.urls, root)
         if where not in self._by_store_and_root:
-            self._by_store_and_root.setdefault(where, _Values(root, Mirror(client, root)))
+            mirror = ConfigMirror(client, root, Interest(self.prefix))
+            self._by_store_and_root.setdefault(where, _Values(root, mirror))
         self._by_choice[choice] = values = self._by_store_and_root[where]
         return client, values
 

@@ -38,7 +38,8 @@ from jobguard.etcd.workers_copy import WorkersCopy
 from jobguard.inputs.harmful_text import encode_json
 from jobguard.inputs.masking import kept_text
 from jobguard.locking.late_settings import refuse_if_made_too_early
-from jobguard.mirror import Mirror
+from jobguard.mirror import ConfigMirror
+from jobguard.mirroring.config_reader import Interest
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit, RefusedConfig
@@ -92,7 +93,14 @@ class TypedConfig(Generic[T]):
         self._client = client
         self._root = root_key(client, self.prefix)
         self._stored_names = _stored_names(kind)
-        self._mirror = Mirror(client, self._root)
+        interest = Interest(
+            self.prefix,
+            type=kind.__name__,
+            fields=tuple(self._stored_names.values()),
+            check=self._refusal,
+            forbids_other_keys=_forbids_other_keys(kind),
+        )
+        self._mirror = ConfigMirror(client, self._root, interest)
         self._follows = False
         # This is the last object that fitted the type.
         self._value: T | None = None
@@ -146,14 +154,14 @@ class TypedConfig(Generic[T]):
         loop that added it. `on_change` can be a decorator.
         """
         reported = self._latest()
+        call = self._mirror.reported(callback)
 
-        def changed(key: bytes, kv: KeyValue | None) -> R | None:
+        def changed(key: bytes, kv: KeyValue | None) -> None:
             nonlocal reported
             value = self._latest()
-            if value is None or value is reported:
-                return None
-            reported = value
-            return callback(value)
+            if value is not None and value is not reported:
+                reported = value
+                call(self.prefix, value)
 
         self._mirror.on_change(changed)
         return callback
@@ -178,17 +186,25 @@ class TypedConfig(Generic[T]):
             # Check each change at once, so that a refusal is reported even if the program does not read.
             self._mirror._while_followed(self._check_change)
         if self._mirror.snapshot() is not self._seen:
-            self._take()
+            self._take(self._mirror.snapshot)
         return self._value
 
     def _check_change(self, key: bytes, kv: KeyValue | None) -> None:
         self._latest()
 
-    def _take(self) -> None:
+    def _refusal(self, newest: Callable[[], Mapping[bytes, KeyValue]]) -> str:
+        """Return why the newest values do not fit the type, or nothing if they do."""
+        if self._pid != this_process():
+            self._after_fork()
+        self._take(newest)
+        with self._taking:
+            return self._refused and f"the values do not fit its type {self.kind.__name__}: {self._refused}"
+
+    def _take(self, newest: Callable[[], Mapping[bytes, KeyValue]]) -> None:
         """Replace the object if the stored values have changed and fit the type."""
         with self._taking:
             # Read under the mutex, so that an older state never replaces a newer one.
-            items = self._mirror.snapshot()
+            items = newest()
             if items is self._seen:
                 return
             before = self._refused
@@ -302,6 +318,11 @@ def _stored_names(kind: Any) -> dict[str, str]:
     if dataclasses.is_dataclass(plain):
         return {field.name: field.name for field in dataclasses.fields(plain)}
     return {field.name: field.encode_name for field in msgspec.structs.fields(kind)}
+
+
+def _forbids_other_keys(kind: Any) -> bool:
+    plain = get_origin(kind) or kind
+    return issubclass(plain, msgspec.Struct) and plain.__struct_config__.forbid_unknown_fields
 
 
 def _contents(value: Any) -> object:

@@ -7,13 +7,15 @@ from time import sleep
 import click
 
 from jobguard import observe
-from jobguard.cli.command import REASON, Invocation, by_cli, command, page_options, print_table, utc
+from jobguard.cli.command import REASON, Invocation, by_cli, command, one_line, page_options, print_table, utc
+from jobguard.cli.config_status import Wait, dismiss, status, wait_options
 from jobguard.config import typed_value
 from jobguard.errors import JobguardError
 from jobguard.etcd.wire import Event
 from jobguard.observe import ConfigEntry, Difference, to_json
 from jobguard.observe.facts.audit import shown_value
 from jobguard.observe.facts.config import config_entry, config_key
+from jobguard.observe.facts.config_readers import unknown_key
 from jobguard.operate.config import delete_config, put_config, roll_back_config
 from jobguard.postgres.channel import POLL_MAX_S
 from jobguard.runs.keys import Keys
@@ -34,6 +36,10 @@ _REFUSAL_S = 1.0
 @click.group()
 def config() -> None:
     """Read, set and watch the live configuration. Every host sees a change within seconds."""
+
+
+config.add_command(status)
+config.add_command(dismiss)
 
 
 @command(config, epilog="Example: jobguard config get digest/sender")
@@ -95,7 +101,8 @@ class _TakesNegativeNumbers(click.Command):
 @click.argument("key")
 @click.argument("value")
 @REASON
-def put(call: Invocation, key: str, value: str, reason: str) -> None:
+@wait_options
+def put(call: Invocation, key: str, value: str, reason: str, wait: Wait | None) -> None:
     """Set KEY to VALUE. If VALUE is not JSON, it is plain text.
 
     At a terminal, the command waits a moment, and warns if a running program refuses the value.
@@ -115,9 +122,16 @@ def put(call: Invocation, key: str, value: str, reason: str) -> None:
             "no comment and no comma at the end.",
             err=True,
         )
-    # A script that sets many values would wait for each of them.
-    if _stderr_is_terminal():
-        _wait_for_refusals(call, key)
+    try:
+        if unknown := unknown_key(call.client, key):
+            click.echo(one_line(f"Warning: {unknown.text}"), err=True)
+        # A script that sets many values would wait for each of them.
+        if _stderr_is_terminal() and not wait:
+            _wait_for_refusals(call, key)
+    except JobguardError as error:
+        click.echo(f"Warning: {key} was set, but it is unknown whether programs accept it: {error}", err=True)
+    if wait:
+        wait.for_change(call, {key: audit.after})
 
 
 def _stderr_is_terminal() -> bool:
@@ -125,13 +139,10 @@ def _stderr_is_terminal() -> bool:
 
 
 def _wait_for_refusals(call: Invocation, key: str) -> None:
-    """Programs report only refusals, so there is no answer to wait for if they accept the value."""
+    """Give programs a moment to refuse the value. Unlike `--wait`, this does not wait for a frozen one."""
     seen_after_s = 0.0 if call.client.endpoints.kind.has_nodes else POLL_MAX_S
     sleep(seen_after_s + _REFUSAL_S)
-    try:
-        _warn_of_refusals([observe.config_value(call.client, key)])
-    except JobguardError as error:
-        click.echo(f"Warning: {key} was set, but it is unknown whether programs accept it: {error}", err=True)
+    _warn_of_refusals([observe.config_value(call.client, key)])
 
 
 config.add_command(put, "set")
@@ -140,10 +151,13 @@ config.add_command(put, "set")
 @command(config, reads=False, epilog="Example: jobguard config delete digest/sender --reason 'not used'")
 @click.argument("key")
 @REASON
-def delete(call: Invocation, key: str, reason: str) -> None:
+@wait_options
+def delete(call: Invocation, key: str, reason: str, wait: Wait | None) -> None:
     """Delete the value of KEY. Programs that read it get their default."""
     delete_config(call.client, key, actor=by_cli(reason))
     call.answer({"key": key, "deleted": True}, f"{key} is no longer set.")
+    if wait:
+        wait.for_change(call, {key: ""})
 
 
 @command(config, epilog="Example: jobguard config history db")
@@ -184,7 +198,8 @@ def diff(call: Invocation, key: str, revision: int | None) -> None:
 @click.argument("key")
 @_REVISION
 @REASON
-def rollback(call: Invocation, key: str, revision: int | None, reason: str) -> None:
+@wait_options
+def rollback(call: Invocation, key: str, revision: int | None, reason: str, wait: Wait | None) -> None:
     """Give KEY, and all keys below it, the values that they had at REVISION.
 
     Without REVISION, undo the latest change. `jobguard config diff` previews what this undoes.
@@ -195,6 +210,10 @@ def rollback(call: Invocation, key: str, revision: int | None, reason: str) -> N
         for difference in differences
     ]
     _answer_with(call, back)
+    if wait and back:
+        wait.for_change(call, {difference.key: difference.now for difference in back})
+    elif wait:
+        wait.for_group(call, key)
 
 
 def _answer_with(call: Invocation, differences: list[Difference]) -> None:

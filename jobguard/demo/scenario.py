@@ -25,6 +25,9 @@ from jobguard.demo.processes import BEATS, WORKERS, DemoError, DemoSystem
 from jobguard.demo.report import Say, title
 from jobguard.demo.stuck_lock import release_a_stuck_lock
 from jobguard.errors import JobguardError
+from jobguard.observe.facts.config_readers import Scope
+from jobguard.operate.audited import Actor
+from jobguard.operate.config_readers import await_readers, dismiss_silent, processes
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, header
@@ -35,6 +38,8 @@ T = TypeVar("T")
 
 JOB = "digest"
 NEW_SENDER = "weekly@example.org"
+# The killed worker never confirms a change, so this wait always runs out.
+_READERS_S = 2.0
 STEP_TIMEOUT_S = 90.0
 
 
@@ -168,7 +173,13 @@ class Scenario:
             return workers if workers == set(WORKERS) else None
 
         self.until(seen, "both workers to take up the new sender")
-        self.say("        both workers have it")
+        self.say(f"        both workers have it. `jobguard config status {JOB}` lists their processes:")
+        readers = Scope.group(JOB)
+        for host, reader in await_readers(self.client, readers, timeout_s=_READERS_S).readers:
+            self.say(f"          {host} pid {reader.pid}: {reader.state.replace('-', ' ')}")
+        if dismissed := dismiss_silent(self.client, actor=Actor(by="demo", via="python", reason="killed")):
+            self.say(f"        an operator dismisses {processes(dismissed)}, which step 3 has killed")
+        self.until(lambda: observe.config_status(self.client, JOB).is_applied or None, "all readers' reports")
         self.digest_after(datetime.now(UTC))
 
     # --- what the steps wait for ---

@@ -17,11 +17,13 @@ readers need no lock.
 import logging
 import threading
 import time
+from collections.abc import Callable
 
 from jobguard.errors import Compacted, JobguardError, Unavailable
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
 from jobguard.mirroring.callbacks import ChangeCallbacks, Items, OnChange
+from jobguard.mirroring.config_reader import ConfigReader
 from jobguard.system.forks import PerProcess, this_process
 from jobguard.system.threads import is_half_green
 from jobguard.watch import Batch, PulsedWatch, Watch
@@ -52,11 +54,20 @@ _first_waits: PerProcess[dict[tuple[str, ...], tuple["Follower", float]]] = PerP
 
 
 class Follower:
-    """One process's copy of the prefix, and its thread. `parent` is the follower from before a fork."""
+    """One process's copy of the prefix, and its thread. `parent` is the follower from before a fork.
+
+    Only a follower of the live configuration has a `reader`.
+    """
 
     def __init__(
-        self, client: EtcdClient, prefix: str | bytes, callbacks: list[OnChange], parent: "Follower | None"
+        self,
+        client: EtcdClient,
+        prefix: str | bytes,
+        callbacks: list[OnChange],
+        parent: "Follower | None",
+        reader: ConfigReader | None = None,
     ) -> None:
+        self.reader = reader
         self._client = client
         self._prefix = prefix
 
@@ -144,15 +155,20 @@ class Follower:
         self._closed.set()
         if (watch := self._watch) is not None:
             watch.close()
+        if self.reader:
+            self.reader.reporter.close()
         if (thread := self._thread) is not None and thread is not threading.current_thread():
             thread.join(timeout=5.0)
 
     def wait_for(self, revision: int, timeout: float) -> bool:
+        return self.wait_until(lambda: self._revision >= revision, timeout)
+
+    def wait_until(self, is_done: Callable[[], bool], timeout: float) -> bool:
         # A callback must not wait, because its own thread applies the next change.
         if threading.current_thread() is self._thread:
-            return self._revision >= revision
+            return is_done()
         with self._changed:
-            return self._changed.wait_for(lambda: self._revision >= revision, timeout)
+            return self._changed.wait_for(is_done, timeout)
 
     def wait_for_callbacks(self, items: Items, revision: int) -> None:
         """Wait until the callbacks have dealt with the `items` of `revision`, or with newer ones."""
@@ -172,8 +188,12 @@ class Follower:
             # This is a real thread, which cannot use the sockets of the program's greenlets.
             self._client = self._client.at(self._client.urls)
         if not self._has_loaded.is_set():
+            # A forked child is listed while its callbacks catch up.
+            self._announce()
             self._reload()
         while self._is_wanted:
+            self._note_progress()
+            self._announce()
             with PulsedWatch(self._client, self._prefix, start_revision=self._revision + 1) as watch:
                 self._watch = watch
                 try:
@@ -185,11 +205,25 @@ class Follower:
                     log.warning("mirror of %r: %s", self._prefix, error)
                     self._closed.wait(RETRY_S)
             self._reload()
+        if self.reader and self.abandoned and self._pid == this_process():
+            self.reader.reporter.close()
+
+    def _announce(self) -> None:
+        if self.reader:
+            self.reader.announce(self._client)
+
+    def _note_progress(self) -> None:
+        if self.reader and self._is_wanted:
+            self.reader.note_progress(self._revision, lambda: self.items)
 
     def _read(self, watch: Watch) -> None:
         while self._is_wanted:
-            if (batch := watch.poll(_ABANDONED_S)) is not None and self._pid == this_process():
-                self._apply(batch)
+            kept = self.reader.kept if self.reader and self.reader.kept.items else None
+            batch = watch.poll(RETRY_S if kept else _ABANDONED_S)
+            if batch is not None and self._pid == this_process():
+                self._apply(_changes_of(batch), batch.revision)
+            if kept and self._is_wanted and (deleted := kept.deleted(self._client)):
+                self._apply([(key, None) for key in deleted], self._revision)
 
     def _reload(self) -> None:
         while self._is_wanted:
@@ -204,7 +238,11 @@ class Follower:
 
     def _read_all(self) -> None:
         answer = self._client.prefix(self._prefix)
-        items = {kv.key: kv for kv in answer.kvs}
+        if self.reader:
+            items = self.reader.kept.merged(self._client, answer, self.items, self._revision)
+            self.reader.reporter.doubt()
+        else:
+            items = {kv.key: kv for kv in answer.kvs}
         if not (self._revision and self._callbacks.functions):
             self._callbacks.reported = items
         self._publish(items, answer.revision)
@@ -217,22 +255,29 @@ class Follower:
     def _report_differences(self) -> None:
         self._callbacks.report_differences(self.items)
 
-    def _apply(self, batch: Batch) -> None:
+    def _apply(self, changes: list[tuple[bytes, KeyValue | None]], revision: int) -> None:
         items = dict(self.items)
-        changes: list[tuple[bytes, KeyValue | None]] = []
-        for event in batch.events:
-            assert event.kv is not None
-            if event.type == "DELETE":
-                items.pop(event.kv.key, None)
-                changes.append((event.kv.key, None))
+        for key, kv in changes:
+            if kv is None:
+                items.pop(key, None)
             else:
-                items[event.kv.key] = event.kv
-                changes.append((event.kv.key, event.kv))
-        self._publish(items, batch.revision)
+                items[key] = kv
+        if self.reader:
+            self.reader.kept.forget(key for key, _ in changes)
+        self._publish(items, revision)
         self._callbacks.report(changes, items)
+        self._note_progress()
 
     def _publish(self, items: Items, revision: int) -> None:
         with self._changed:
             self.items = items
             self._revision = revision
             self._changed.notify_all()
+
+
+def _changes_of(batch: Batch) -> list[tuple[bytes, KeyValue | None]]:
+    changes: list[tuple[bytes, KeyValue | None]] = []
+    for event in batch.events:
+        assert event.kv is not None
+        changes.append((event.kv.key, None if event.type == "DELETE" else event.kv))
+    return changes

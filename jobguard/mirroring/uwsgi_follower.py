@@ -18,6 +18,7 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.workers_copy import WorkersCopy
 from jobguard.mirroring import follower
 from jobguard.mirroring.callbacks import Items, OnChange
+from jobguard.mirroring.config_reader import ConfigReader
 from jobguard.mirroring.follower import Follower, answers
 from jobguard.system import uwsgi
 from jobguard.system.threads import is_half_green
@@ -32,9 +33,14 @@ class UwsgiFollower(Follower):
     """A follower that has no thread in the master, and that inherits the other workers' items."""
 
     def __init__(
-        self, client: EtcdClient, prefix: str | bytes, callbacks: list[OnChange], parent: Follower | None
+        self,
+        client: EtcdClient,
+        prefix: str | bytes,
+        callbacks: list[OnChange],
+        parent: Follower | None,
+        reader: ConfigReader | None = None,
     ) -> None:
-        super().__init__(client, prefix, callbacks, parent)
+        super().__init__(client, prefix, callbacks, parent, reader)
         self._workers_copy: WorkersCopy | None = (
             parent._workers_copy if isinstance(parent, UwsgiFollower) else None
         )

@@ -23,6 +23,7 @@ from jobguard.observe.facts.config import (
     config_since,
     config_value,
 )
+from jobguard.observe.facts.config_readers import ConfigStatus, config_status
 from jobguard.observe.facts.locks import Holder, Leader, Lock, leaders, lock, locks
 from jobguard.observe.facts.rejected_deliveries import Refusal, refusals
 from jobguard.observe.facts.runs import (
@@ -70,6 +71,7 @@ __all__ = [
     "Cluster",
     "Concern",
     "ConfigEntry",
+    "ConfigStatus",
     "Deploy",
     "Difference",
     "Entry",
@@ -97,6 +99,7 @@ __all__ = [
     "config",
     "config_history",
     "config_since",
+    "config_status",
     "config_value",
     "confirm",
     "deploy",

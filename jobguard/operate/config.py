@@ -8,6 +8,8 @@ from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.inputs.harmful_text import TooDeep, is_too_deep
 from jobguard.inputs.masking import UNCLEAR_MASK, is_masked, restored
 from jobguard.observe.facts.config import config_key
+from jobguard.observe.facts.config_readers import read_reports
+from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, commit, commit_all
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.operator import Audit
@@ -63,11 +65,23 @@ def delete_config(client: Client, key: str, *, actor: Actor) -> Audit:
     full = config_key(Keys(client.namespace), key)
     before = client.get(full)
     if before is None:
-        raise observe.NotFound(f"{key} is not set")
+        return _delete_kept(client, key, actor)
     audit = actor.audit("config", key, before=before.value.decode(errors="replace"))
     with explained_limits(key):
         is_deleted = commit(client, audit, [compare_mod(full, before.mod_revision)], [delete_op(full)])
     if not is_deleted:
+        raise ValueChanged(observe.config_value(client, key))
+    return audit
+
+
+def _delete_kept(client: Client, key: str, actor: Actor) -> Audit:
+    """Delete a value that only running programs have, because an empty store has replaced theirs."""
+    if not any(key in report.record.kept for report in read_reports(Reader(client))):
+        raise observe.NotFound(f"{key} is not set")
+    keys = Keys(client.namespace)
+    full = config_key(keys, key)
+    audit = actor.audit("config", key)
+    if not commit(client, audit, [compare_mod(full, 0)], [put_op(keys.config_deleted(full), b"")]):
         raise ValueChanged(observe.config_value(client, key))
     return audit
 

@@ -2,6 +2,7 @@
 
 Keys that belong to leases stay behind. They are locks and the like, whose holders live in the old store.
 The mark of the job summaries is a revision, which means nothing in another store, so it is set again.
+The origin of the live configuration stays behind too, because each store has its own.
 """
 
 from collections.abc import Iterator, Sequence
@@ -62,8 +63,8 @@ def compare_stores(source: Client, client: Client, prefix: str) -> Comparison:
     missing = same = leased = 0
     differ: list[str] = []
     for part in _parts(source, prefix):
-        staying = [kv for kv in part if not kv.lease]
-        leased += len(part) - len(staying)
+        staying = list(filter(_is_copied, part))
+        leased += sum(bool(kv.lease) for kv in part)
         for kv, here in zip(staying, _here(client, staying), strict=True):
             if here is None:
                 missing += 1
@@ -81,7 +82,7 @@ def copy_keys(source: Client, client: Client, prefix: str, *, overwrite: bool) -
     """
     for part in _parts(source, prefix):
         marks = {kv.key: keys for kv in part if (keys := _namespace_of_mark(kv, prefix))}
-        yield _copy(client, [kv for kv in part if not kv.lease and kv.key not in marks], overwrite)
+        yield _copy(client, [kv for kv in part if _is_copied(kv) and kv.key not in marks], overwrite)
         # The verdicts of these namespaces have been copied by now, because their keys sort before the mark.
         for keys in marks.values():
             if overwrite or client.get(keys.summarised()) is None:
@@ -89,10 +90,19 @@ def copy_keys(source: Client, client: Client, prefix: str, *, overwrite: bool) -
                 yield 1
 
 
+def _is_copied(kv: KeyValue) -> bool:
+    return not kv.lease and kv.key != _namespace_of(kv).config_origin()
+
+
+def _namespace_of(kv: KeyValue) -> Keys:
+    """Return the namespace of a key that lies directly below it."""
+    parts = kv.key.decode(errors="replace").split("/")
+    return Keys(name_of(parts[-2])) if len(parts) > 1 else Keys()
+
+
 def _namespace_of_mark(kv: KeyValue, prefix: str) -> Keys | None:
     """If this is the mark of a namespace whose verdicts are copied too, return that namespace's keys."""
-    parts = kv.key.decode(errors="replace").split("/")
-    keys = Keys(name_of(parts[-2])) if len(parts) > 1 else Keys()
+    keys = _namespace_of(kv)
     return keys if kv.key == keys.summarised() and keys.prefix("done").startswith(to_bytes(prefix)) else None
 
 

@@ -28,6 +28,7 @@ from jobguard.observe.wording import sentence
 from jobguard.operate.audited import KeyReused, changes_made
 from jobguard.operate.await_run import StillRunning
 from jobguard.operate.config import ValueChanged
+from jobguard.operate.config_readers import NotApplied, Superseded
 from jobguard.operate.copy_keys import SourceUnavailable
 from jobguard.operate.manual_runs import NotConfirmed
 from jobguard.operate.release_holders import HolderChanged
@@ -70,6 +71,7 @@ KINDS: tuple[tuple[type[JobguardError], ErrorKind], ...] = tuple(
         ScheduleChanged: ErrorKind("schedule-changed", 412, "The schedule has changed", 4, _LOOK_FIRST),
         DeployChanged: ErrorKind("schedule-changed", 412, "The schedule has changed", 4, _LOOK_FIRST),
         ValueChanged: ErrorKind("value-changed", 412, "The value has changed", 4, _LOOK_FIRST),
+        Superseded: ErrorKind("value-changed", 412, "The value has changed", 4, _LOOK_FIRST),
         ScheduleExists: ErrorKind("schedule-exists", 409, "The name is taken", 4),
         OlderSchedule: ErrorKind("older-schedule", 409, "A newer schedule is active", 4),
         NotConfirmed: ErrorKind("not-confirmed", 409, "The count differs from the confirmed one", 4),
@@ -78,6 +80,7 @@ KINDS: tuple[tuple[type[JobguardError], ErrorKind], ...] = tuple(
         ConfigurationError: ErrorKind("bad-request", 400, "Bad request", 2),
         NotAcquired: ErrorKind("timed-out", 409, "Not acquired in time", 8),
         StillRunning: ErrorKind("timed-out", 409, "Not ended in time", 8),
+        NotApplied: ErrorKind("not-applied", 409, "Not applied by all readers", 9),
         SourceUnavailable: ErrorKind(
             "unavailable",
             503,

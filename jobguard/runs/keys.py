@@ -333,6 +333,17 @@ class Keys:
     def refused_config(self, lease: int) -> bytes:
         return self.key("refused-config", f"{lease:x}")
 
+    def config_reader(self, lease: int) -> bytes:
+        return self.key("config-readers", f"{lease:x}")
+
+    def config_origin(self) -> bytes:
+        """Return the key that tells a restored store from an empty one. See mirroring/kept_values.py."""
+        return self.key("config-origin")
+
+    def config_deleted(self, value_key: bytes) -> bytes:
+        """Return the key which says that a value was deleted while only running programs had it."""
+        return self.prefix("config-deleted") + value_key.removeprefix(self.prefix("config"))
+
     def parts(self, key: bytes) -> tuple[str, ...]:
         """Return the parts of a key, such as ("open", job, stamp). Raises ValueError for other namespaces."""
         root = self.key().decode() + "/"

@@ -153,6 +153,7 @@ def test_what_the_pages_show_in_python_runs(
         "write_report": lambda tx: reports.append(tx),
         "import_next_batch": stop_with_ctrl_c,
         "users_after": lambda last: [SimpleNamespace(id=n) for n in (1, 2, 3) if n > (last or 0)],
+        "open_pool": lambda host, port: SimpleNamespace(close=lambda: None),
         "send": lambda user, news_since: None,
     }
     written: list[int] = []

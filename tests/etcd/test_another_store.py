@@ -159,4 +159,5 @@ def test_locks_of_the_old_store_are_lost_and_all_else_goes_on(tmp_path: Path) ->
             lock.release()
         with lock:
             assert lock.cluster_id == client.cluster_id()
-        eventually(lambda: "sender" not in config, what="the configuration is that of the new store")
+        config["subject"] = "new"
+        assert dict(config) == {"sender": "old", "subject": "new"}

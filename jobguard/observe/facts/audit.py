@@ -138,7 +138,7 @@ def _what(record: Audit, longest: int | None = None) -> str:
                 shown_value(record.target, value, longest) for value in (record.before, record.after)
             )
             if not after:
-                return f"deleted, was {before}"
+                return f"deleted, was {before}" if before else "deleted"
             return f"from {before} to {after}" if before else f"to {after}"
         case "release":
             then = {"rerun": ", to run again", "end": ", for good"}.get(record.after, "")

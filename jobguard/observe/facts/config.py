@@ -60,7 +60,7 @@ def config(
     reader = Reader(client, stale)
     snapshot = reader.read_parts("config", "refused-config")
     values, refused = snapshot.ranges
-    by_key = {_name(reader.keys, kv): kv for kv in values}
+    by_key = {config_name(reader.keys, kv): kv for kv in values}
     matching = sorted(key for key in by_key if (containing or "").casefold() in key.casefold())
     shown, following = cut(matching, str, limit or len(matching), cursor)
     refusals = _by_prefix(refused)
@@ -75,7 +75,7 @@ def config_value(client: Client, key: str, *, stale: bool = False) -> ConfigEntr
     stored, refused = reader.read(config_key(keys, key), reader.part("refused-config")).ranges
     if not stored:
         lower = reader.read_one(under(config_key(keys, f"{key}/"), keys_only=True))
-        below = [_name(keys, kv) for kv in lower[:3]]
+        below = [config_name(keys, kv) for kv in lower[:3]]
         others = f", but {', '.join(below)} {'are' if below[1:] else 'is'}" if below else ""
         raise NotFound(f"{key} is not set{others}")
     return config_entry(keys, stored[0], _by_prefix(refused))
@@ -91,7 +91,7 @@ def _by_prefix(refused: Iterable[KeyValue]) -> dict[str, list[ConfigRefusal]]:
 def config_entry(
     keys: Keys, kv: KeyValue, refusals: Mapping[str, list[ConfigRefusal]] | None = None
 ) -> ConfigEntry:
-    key = _name(keys, kv)
+    key = config_name(keys, kv)
     above = key.rpartition("/")[0]
     return ConfigEntry(
         key=key,
@@ -105,7 +105,12 @@ def config_key(keys: Keys, key: str) -> bytes:
     return keys.key("config", *key.split("/"))
 
 
-def _name(keys: Keys, kv: KeyValue) -> str:
+def group_key(keys: Keys, prefix: str) -> bytes:
+    """Return what the keys of all values below `prefix` begin with."""
+    return config_key(keys, f"{prefix}/") if prefix else keys.prefix("config")
+
+
+def config_name(keys: Keys, kv: KeyValue) -> str:
     return "/".join(keys.parts(kv.key)[1:])
 
 
@@ -190,7 +195,7 @@ def config_since(client: Client, key: str, revision: int | None) -> list[Differe
         if _is_change_of(key, record):
             # The oldest change says what the value was before.
             then.setdefault(record.target, record.before)
-    now = {_name(reader.keys, kv): kv for kv in values}
+    now = {config_name(reader.keys, kv): kv for kv in values}
     differences = [
         Difference(
             key=name,

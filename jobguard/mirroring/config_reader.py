@@ -1,0 +1,96 @@
+"""What the live configuration adds to a mirror: it reports how far it has followed, and it keeps lost values.
+
+    follower ── has dealt with a revision ──▶ ConfigReader ──▶ Reporter ──▶ config-readers/<lease>
+    callbacks ── have ended, or raised ──▶ Outcomes ──┘
+
+Invariant: a report names a revision only when its values are readable, and all their callbacks have ended.
+"""
+
+import os
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from msgspec.structs import replace
+
+from jobguard.etcd import isolation
+from jobguard.etcd.client import EtcdClient
+from jobguard.inputs.masking import error_text
+from jobguard.mirroring.callbacks import Items
+from jobguard.mirroring.kept_values import KeptValues
+from jobguard.mirroring.outcomes import Outcomes
+from jobguard.mirroring.reporter import Reporter
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.config_readers import ReaderReport
+
+Check = Callable[[Callable[[], Items]], str]
+"""Gets a function that returns the newest values. Returns why they do not fit the type, or nothing."""
+
+
+@dataclass(slots=True)
+class Interest:
+    """What a program follows. A typed configuration has a `type` with `fields`, and a `check`."""
+
+    prefix: str
+    type: str = ""
+    fields: tuple[str, ...] | None = None
+    check: Check | None = None
+    forbids_other_keys: bool = False
+    has_callbacks: bool = False
+
+
+class ConfigReader:
+    """The companion of one process's follower. `parent` is the reader from before a fork."""
+
+    def __init__(self, interest: Interest, keys: Keys, parent: "ConfigReader | None") -> None:
+        self._interest = interest
+        self.kept: KeptValues = KeptValues(keys, parent.kept if parent else None)
+        self.reporter = Reporter(self._describe, self.kept.note_origin)
+        self.outcomes: Outcomes = Outcomes(parent.outcomes if parent else None, self.reporter.notify)
+        # The follower has dealt with the state of `_reached`. For `_confirmed`, async callbacks have, too.
+        self._reached = self._confirmed = ReaderReport(
+            prefix=interest.prefix,
+            host=socket.gethostname(),
+            pid=os.getpid(),
+            at=datetime.now(UTC),
+            type=interest.type,
+            fields=interest.fields,
+            forbids_other_keys=interest.forbids_other_keys,
+        )
+
+    @property
+    def _is_isolated(self) -> bool:
+        return self.kept.cluster == isolation.CLUSTER_ID
+
+    def announce(self, client: EtcdClient) -> None:
+        """Have this process listed, unless it belongs to an isolated test."""
+        if not self._is_isolated:
+            self.reporter.start(client)
+
+    def note_progress(self, revision: int, items: Callable[[], Items]) -> None:
+        """Note that the values of `revision` are readable, and that their callbacks have been called."""
+        if self._is_isolated:
+            return
+        self._reached = replace(
+            self._reached,
+            cluster=self.kept.cluster,
+            revision=revision,
+            count=len(items()) - len(self.kept.items),
+            failure=self._refusal(items),
+            kept=self.kept.names,
+        )
+        self.reporter.notify()
+
+    def _refusal(self, items: Callable[[], Items]) -> str:
+        try:
+            return self._interest.check(items) if self._interest.check else ""
+        except Exception as error:  # noqa: BLE001 - a type's own check may raise anything
+            return f"the check of its type raised {error_text(error)}"
+
+    def _describe(self) -> ReaderReport:
+        # Read this first. All its callbacks have begun, so they have ended if none is running afterwards.
+        reached = self._reached
+        if not self.outcomes.is_running:
+            self._confirmed = replace(reached, failure=reached.failure or self.outcomes.failure)
+        return replace(self._confirmed, has_callbacks=self._interest.has_callbacks)

@@ -1,0 +1,199 @@
+"""Keep one reader's report in the store, from a thread of its own, so that the program never waits for it.
+
+A report is written only when it changes. Its lease lasts a day, so a frozen process stays listed, and a
+killed one goes in the end. A process that stops following, or ends in an orderly way, withdraws its report.
+
+Invariant: no report is written after its withdrawal. A report needs its lease, which the withdrawal revokes.
+"""
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+
+from msgspec.structs import replace
+
+from jobguard.errors import JobguardError, LeaseNotFound, NotPermitted
+from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.txn import put_op
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.config_readers import READER_TTL_S, WITHDRAWN, ReaderReport
+from jobguard.runs.records.encoding import encode
+from jobguard.system.clock import boottime
+from jobguard.system.forks import PerProcess, this_process
+from jobguard.system.process_end import call_before_end
+from jobguard.system.threads import has_green_sockets, write_log
+
+log = logging.getLogger("jobguard.config")
+
+RENEW_S = READER_TTL_S / 4
+BETWEEN_REPORTS_S = 0.2
+"""A burst of changes gets one report in this time."""
+WITHDRAW_S = 1.0
+"""How long an ending process waits for each answer of the store."""
+_RETRY_MIN_S = 0.5
+_RETRY_MAX_S = 30.0
+
+_active: PerProcess[set["Reporter"]] = PerProcess(set)
+
+
+class Reporter:
+    """Writes what `describe` returns. Its thread calls `prepare` before each write."""
+
+    def __init__(self, describe: Callable[[], ReaderReport], prepare: Callable[[EtcdClient], None]) -> None:
+        self._describe = describe
+        self._prepare = prepare
+        self._pid = this_process()
+        self._client: EtcdClient | None = None
+        self._thread: threading.Thread | None = None
+        self._news = threading.Event()
+        self._has_ended = False
+        self._is_outdated = False
+        # The other attributes are set only by the thread.
+        self._lease = 0
+        self._renew_at = 0.0
+        self._written: ReaderReport | None = None
+
+    def start(self, client: EtcdClient) -> None:
+        if self._thread is None and not self._has_ended:
+            self._client = client
+            _active.get().add(self)
+            call_before_end(_withdraw_all)
+            thread = threading.Thread(target=self._run, args=(client,), name="jobguard-reader", daemon=True)
+            thread.start()
+            self._thread = thread
+
+    def notify(self) -> None:
+        """Have the report written if it has changed."""
+        self._news.set()
+
+    def doubt(self) -> None:
+        """Have the next report written even if it is the same, because the store may have lost it."""
+        self._is_outdated = True
+
+    def close(self) -> None:
+        """Withdraw the report, and end the thread."""
+        self._has_ended = True
+        self._news.set()
+        self.withdraw()
+        if self._thread is not None:
+            self._thread.join(WITHDRAW_S)
+
+    def withdraw(self) -> bool:
+        """Delete the report. Returns False if the store did not answer. A signal handler may call this."""
+        self._has_ended = True
+        try:
+            if self._client is not None and (lease := self._lease):
+                with _in_this_thread(self._client) as client:
+                    _delete(client, lease)
+        except JobguardError as error:
+            write_log(log.info, "this process stays listed as a reader of the configuration: %s", error)
+            return False
+        finally:
+            self._lease = 0
+            _active.get().discard(self)
+        return True
+
+    # --- in the thread ---
+
+    @property
+    def _is_wanted(self) -> bool:
+        # Under gevent, the parent's thread is a greenlet, which survives a fork.
+        return not self._has_ended and self._pid == this_process()
+
+    def _run(self, shared: EtcdClient) -> None:
+        retry_s = _RETRY_MIN_S
+        while self._is_wanted:
+            self._news.clear()
+            try:
+                with _in_this_thread(shared) as client:
+                    self._report(client)
+            except NotPermitted as error:
+                log.info("this process is not listed as a reader of the configuration: %s", error)
+                self.withdraw()
+            except JobguardError as error:
+                log.debug("the report of a configuration's reader is postponed: %s", error)
+                self._written = None
+                self._pause(retry_s)
+                retry_s = min(2 * retry_s, _RETRY_MAX_S)
+            else:
+                retry_s = _RETRY_MIN_S
+                self._pause(self._renew_at - boottime())
+
+    def _pause(self, longest_s: float) -> None:
+        """Wait for news, but for `BETWEEN_REPORTS_S` at least."""
+        earliest = time.monotonic() + BETWEEN_REPORTS_S
+        if self._is_wanted:
+            self._news.wait(longest_s)
+        while self._is_wanted and (left_s := earliest - time.monotonic()) > 0:
+            self._news.clear()
+            if self._is_wanted:
+                self._news.wait(left_s)
+
+    def _report(self, client: EtcdClient) -> None:
+        if self._is_outdated:
+            self._is_outdated = False
+            self._written = None
+        if self._lease and boottime() >= self._renew_at:
+            if not client.keepalive(self._lease):
+                self._lease = 0
+            elif not _is_listed(client, self._lease):
+                self._written = None
+            self._renew_at = boottime() + RENEW_S
+        if self._lease and self._describe() == self._written:
+            return
+        self._prepare(client)
+        try:
+            self._write(client)
+        except LeaseNotFound:
+            # The lease has expired, or belongs to a former store.
+            self._lease = 0
+            self._write(client)
+
+    def _write(self, client: EtcdClient) -> None:
+        if not self._lease and self._is_wanted:
+            self._lease = client.grant(READER_TTL_S).id
+            self._renew_at = boottime() + RENEW_S
+        lease = self._lease
+        # `withdraw` sets its flag and then reads the lease, so one of the two threads sees the other.
+        if lease and self._is_wanted:
+            report = self._describe()
+            stored = encode(replace(report, at=datetime.now(UTC)))
+            client.put(Keys(client.namespace).config_reader(lease), stored, lease)
+            self._written = report
+        elif lease and self._pid == this_process():
+            client.revoke(lease)
+
+
+def _is_listed(client: EtcdClient, lease: int) -> bool:
+    """An operator may have dismissed a process that is still running."""
+    stored = client.get(Keys(client.namespace).config_reader(lease))
+    return stored is not None and stored.value != WITHDRAWN
+
+
+def _delete(client: EtcdClient, lease: int) -> None:
+    key = Keys(client.namespace).config_reader(lease)
+    # Without its lease or the permission, the process has no report.
+    with suppress(LeaseNotFound, NotPermitted):
+        client.txn((), [put_op(key, WITHDRAWN, lease)], timeout=WITHDRAW_S)
+    client.revoke(lease, timeout=WITHDRAW_S)
+
+
+@contextmanager
+def _in_this_thread(client: EtcdClient) -> Iterator[EtcdClient]:
+    """Under gevent, a socket works only in the real thread that has opened it."""
+    if has_green_sockets():
+        with client.at(client.urls) as own:
+            yield own
+    else:
+        yield client
+
+
+def _withdraw_all() -> None:
+    silent_stores = set()
+    for reporter in list(_active.get()):
+        assert reporter._client is not None
+        if reporter._client.urls not in silent_stores and not reporter.withdraw():
+            silent_stores.add(reporter._client.urls)
