@@ -619,6 +619,14 @@ RUNS_COMPARED = 100
 """This many of a job's newest runs are compared. A job with more in one period is never owed a run."""
 
 
+def due_between(times: Times | None, after: datetime, until: datetime) -> list[datetime]:
+    return (
+        list(islice(takewhile(lambda nominal: nominal <= until, times.after(after)), COUNTED))
+        if times
+        else []
+    )
+
+
 def owed_run(
     old: Cron, new: Cron, planned: Collection[datetime], *, since: datetime, cursor: datetime, now: datetime
 ) -> datetime | None:

@@ -2,12 +2,11 @@
 
 import secrets
 from datetime import datetime, timedelta
-from itertools import islice, takewhile
 
 from msgspec.structs import replace
 
 from jobguard.client import Client
-from jobguard.jobs.times import COUNTED, RUNS_COMPARED, Cron, Times, owed_run, start_of_period
+from jobguard.jobs.times import COUNTED, RUNS_COMPARED, Cron, Times, due_between, owed_run, start_of_period
 from jobguard.observe.reader import Reader, under
 from jobguard.runs.holds import HoldState
 from jobguard.runs.keys import Keys
@@ -60,14 +59,6 @@ def unless_kept_back(missed: Done, delay: timedelta, pause: Control, hold: HoldS
     else:
         return missed
     return replace(missed, verdict=Verdict.SKIPPED, reason=reason, ground=ground, detail=None)
-
-
-def due_between(times: Times | None, after: datetime, until: datetime) -> list[datetime]:
-    return (
-        list(islice(takewhile(lambda nominal: nominal <= until, times.after(after)), COUNTED))
-        if times
-        else []
-    )
 
 
 def missed(job: StoredSchedule, due: list[datetime], reason: str, now: datetime) -> Done | None:

@@ -85,6 +85,16 @@ def work_of(done: Done) -> Work:
     return Work.GIVEN_UP if done.is_fine else Work.OWED
 
 
+def is_overlapped(done: Done) -> bool:
+    """Whether a run was skipped behind another run of its job, which does the work in its place."""
+    return done.verdict is Verdict.SKIPPED and done.read_reason()[0] in (Ground.IN_THE_WAY, Ground.LOCKED)
+
+
+def is_undone(done: Done) -> bool:
+    """Whether a run has left its work undone, be it owed or given up. `status` and the pages list these."""
+    return work_of(done) is not Work.DONE and not is_overlapped(done)
+
+
 def present_after(done: Done, present: datetime | None) -> datetime | None:
     """Return the job's present period after a verdict. Runs that an operator starts begin none."""
     if kind_of(done) in (RunKind.TRIGGERED, RunKind.REPEAT):

@@ -311,7 +311,10 @@ def test_runs_again_says_that_its_repeat_must_wait(scene: Scene) -> None:
     scene.ends(Verdict.FAILED)
     scene.runs(5)
     told = scene.paste(f"jobguard runs again digest {occurrence('digest', 60).stamp}")
-    assert (told.exit_code, told.stderr.startswith("The repeat waits until the run due at ")) == (0, True)
+    assert (told.exit_code, told.stderr.startswith("Warning: The repeat waits until the run due at ")) == (
+        0,
+        True,
+    )
 
 
 def test_a_dropped_run_has_its_cause_first_and_once(scene: Scene) -> None:

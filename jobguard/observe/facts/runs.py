@@ -27,6 +27,7 @@ from jobguard.observe.reader import KeyOrRange, KeyValues, Reader, last_keys, un
 from jobguard.observe.wording import clock, why_ended, why_open
 from jobguard.runs.host_runs import HOSTS_GRACE, OnceHolder, OnceJob, OnceRun, holder_key
 from jobguard.runs.keys import Keys, Occurrence, cluster_name
+from jobguard.runs.periods import is_undone
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import (
     FINE,
@@ -46,8 +47,10 @@ UNENDED = tuple(str(phase) for phase in Phase)
 VERDICTS = (*UNENDED, *(str(verdict) for verdict in Verdict))
 WENT_WRONG = tuple(str(verdict) for verdict in Verdict if verdict not in FINE)
 SUBTASKS_FAILED = "subtasks failed"
-# Lists can be filtered by these. SUBTASKS_FAILED finds runs whose own verdict is "ran".
-FILTERS = (*VERDICTS, SUBTASKS_FAILED)
+UNDONE = "undone"
+# Lists can be filtered by these. SUBTASKS_FAILED finds runs whose own verdict is "ran". UNDONE finds all that
+# have not done their work, also those that an operator has stopped or paused.
+FILTERS = (*VERDICTS, SUBTASKS_FAILED, UNDONE)
 REJECTED = NOT_STARTED - {Verdict.UNCLAIMED}
 _DAY = timedelta(days=1)
 # To find a run's neighbours, this many verdicts are read on each side of it.
@@ -298,6 +301,8 @@ def runs(
     failed = with_failed_subtasks(reader, job, start) if SUBTASKS_FAILED in verdicts else ()
 
     def is_wanted(done: Done) -> bool:
+        if UNDONE in verdicts and is_undone(done):
+            return True
         return done.verdict in verdicts or (done.verdict is Verdict.RAN and done.occurrence in failed)
 
     history: ByEnd | ByPlannedTime = ByEnd(reader, job)

@@ -5,20 +5,24 @@ skipped, and how to start them.
 
 The verdicts say which runs those are. If no beat has led meanwhile, some have no verdict yet, and follow from
 the job's times.
+
+Invariant: no run is offered whose work a repeat or a backfill has done, or is about to do.
 """
 
 from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime, timedelta
 from heapq import nlargest
-from itertools import islice, takewhile
+from itertools import dropwhile, islice, takewhile
 from typing import NamedTuple
 
 import msgspec
 
 from jobguard.client import Client
+from jobguard.jobs.times import due_between
 from jobguard.observe.ids import run_id
 from jobguard.observe.reader import KeyValues, Reader, last_keys, readable_by_name
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.keys import Keys, Occurrence, period_of
+from jobguard.runs.periods import is_repeat, is_undone
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import BY_HAND, Done, Ground
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
@@ -89,15 +93,23 @@ def _skipped(reader: Reader, job: str, control: Control) -> SkippedRuns | None:
     now = reader.client.store_time()
     until = now if control.pauses(now) else control.until or now
     done = keys.prefix("done", job)
-    during = last_keys(done, RUNS_READ, end=keys.done(Occurrence(job, until + timedelta(seconds=1))))
-    # Read two keys of each part, because a run's key sorts after the keys of its repeats.
-    latest = (last_keys(keys.prefix(part, job), 2) for part in ("done", "open"))
-    planned, cursors, verdicts, *newest = reader.read(
-        keys.schedule(job), keys.cursor(job), during, *latest
+    # A run's key sorts after the keys of its repeats, so the one more key shows if the oldest run has one.
+    during = last_keys(done, RUNS_READ + 1, end=keys.done(Occurrence(job, until + timedelta(seconds=1))))
+    planned, cursors, stored, newest, opened = reader.read(
+        keys.schedule(job),
+        keys.cursor(job),
+        during,
+        last_keys(done, 2),
+        reader.part("open", job, keys_only=True),
     ).ranges
-    recorded = list(_recorded(list(readable(verdicts, Done)), control))
+    verdicts = list(readable(stored, Done))
+    recorded = list(_recorded(verdicts[:RUNS_READ], control))
     unplanned = _unplanned(planned, cursors, control, until)
     spans = [*recorded, *(_Span(nominal, nominal, 1) for nominal in unplanned)]
+    started = [keys.occurrence(kv.key).nominal for kv in opened]
+    started += [verdict.nominal for verdict in verdicts if not is_undone(verdict)]
+    if repeated := {period_of(nominal) for nominal in started if is_repeat(nominal)}:
+        spans = _latest_stretch(spans, repeated, planned)
     if not spans:
         return None
     last = max(span.last for span in spans)
@@ -110,8 +122,23 @@ def _skipped(reader: Reader, job: str, control: Control) -> SkippedRuns | None:
         end=min(last + timedelta(seconds=1), until),
         run_id=run_id(Occurrence(job, last)) if any(span.first == last for span in recorded) else "",
         by_hosts=not planned,
-        is_latest=not _has_run_after(keys, newest, last),
+        is_latest=not _has_run_after(keys, (newest, opened), last),
     )
+
+
+def _latest_stretch(spans: Sequence[_Span], repeated: set[datetime], planned: KeyValues) -> list[_Span]:
+    """Return the latest skipped runs in a row that are not `repeated`, so a backfill of them doubles none."""
+    schedule = first_readable(planned, StoredSchedule)
+    times = schedule.times if schedule else None
+    pieces: list[_Span | None] = []
+    for span in sorted(spans):
+        if not any(span.first <= nominal <= span.last for nominal in repeated):
+            pieces.append(span)
+            continue
+        due = due_between(times, span.first - timedelta.resolution, span.last) if span.runs != 1 else []
+        pieces += [None if nominal in repeated else _Span(nominal, nominal, 1) for nominal in due] or [None]
+    latest_first = dropwhile(lambda piece: piece is None, reversed(pieces))
+    return [piece for piece in takewhile(bool, latest_first) if piece]
 
 
 def _recorded(newest_first: Sequence[Done], control: Control) -> Iterator[_Span]:

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from jobguard.runs.keys import period_of
+from jobguard.runs.periods import is_overlapped
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.summary.hours import Hours, has_worked
 from jobguard.runs.summary.job_summary import JobSummary
@@ -26,7 +27,6 @@ from jobguard.runs.summary.setbacks import (
     What,
     by_kind,
     hour_of,
-    is_overlapped,
     made_up,
     repeats_one_of,
     setback_of,

@@ -38,14 +38,26 @@ def undone_runs(jobs: Iterable[JobHealth], now: datetime) -> Iterator[Concern]:
     undone: list[tuple[JobHealth, list[Setback]]] = []
     finished: list[tuple[JobHealth, Setback]] = []
     for job in jobs:
-        setbacks = _not_shown(job, now) if job.setbacks and not job.disabled else []
-        if left := [setback for setback in setbacks if setback.what != What.RERUN]:
+        if not job.setbacks:
+            continue
+        if left := undone_of(job, now):
             undone.append((job, left))
-        finished += [(job, setback) for setback in setbacks if setback.what == What.RERUN]
+        finished += [(job, setback) for setback in _not_shown(job, now) if setback.what == What.RERUN]
     if undone:
         yield _advice(sorted(undone, key=lambda pair: pair[1][-1].at, reverse=True))
     if finished:
         yield _good_news(finished)
+
+
+def undone_of(job: JobHealth, now: datetime) -> list[Setback]:
+    """Return what `status` lists as a job's undone runs. The job's page shows the same."""
+    return [setback for setback in _not_shown(job, now) if setback.what != What.RERUN]
+
+
+def undone_since(jobs: Iterable[JobHealth], now: datetime) -> datetime:
+    """Return the start of a list that has the last day's undone runs. Some may have been due much earlier."""
+    recent = (setback for job in jobs for setback in job.setbacks if now - setback.at < _SHOWN_FOR)
+    return min([now - _SHOWN_FOR, *(setback.due for setback in recent if setback.what != What.RERUN)])
 
 
 def _advice(undone: Sequence[tuple[JobHealth, list[Setback]]]) -> Concern:
@@ -94,6 +106,8 @@ def _good_news(finished: Sequence[tuple[JobHealth, Setback]]) -> Concern:
 
 
 def _not_shown(job: JobHealth, now: datetime) -> list[Setback]:
+    if job.disabled:
+        return []
     # The task's own code has decided against a refused run, so only the daily report has it.
     recent = [
         setback for setback in job.setbacks if now - setback.at < _SHOWN_FOR and setback.what != What.REFUSED

@@ -14,7 +14,7 @@ from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
 from jobguard.inputs.masking import arguments_text
 from jobguard.inputs.tracebacks import last_place, parsed
-from jobguard.observe.facts.runs import WENT_WRONG, Run, ended_runs, run, unended, with_subtasks
+from jobguard.observe.facts.runs import Run, ended_runs, run, unended, with_subtasks
 from jobguard.observe.facts.subtasks import is_redone
 from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.health.jobs.hanging import may_hang
@@ -152,9 +152,9 @@ def latest_repeat(reader: Reader, run: Occurrence) -> Run | None:
 
 
 def successful_repeats(client: Client, runs: Sequence[Run], *, stale: bool = False) -> dict[str, Run]:
-    """Return the repeat that succeeded for each run that went wrong and has one, by that run's id."""
+    """Return the repeat that succeeded for each unsuccessful run that has one, by that run's id."""
     reader = Reader(client, stale)
-    wrong = [run for run in runs if run.verdict in WENT_WRONG or run.shown_as != run.verdict]
+    wrong = [run for run in runs if run.ended and run.shown_as != Verdict.RAN and not run.blocked_by]
     repeats = reader.read_each(_repeats(reader.keys, run.occurrence) for run in wrong)
     ran = {
         run.id: repeat

@@ -10,9 +10,9 @@ from datetime import timedelta
 
 import msgspec
 
-from jobguard.runs.periods import Work, work_of
+from jobguard.runs.periods import Work, is_overlapped, work_of
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.summary.setbacks import KEPT, hour_of, is_overlapped
+from jobguard.runs.summary.setbacks import KEPT, hour_of
 from jobguard.system.struct_types import build_decoders, structs_in
 
 _HOURS = KEPT // timedelta(hours=1)

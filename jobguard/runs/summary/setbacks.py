@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from jobguard.inputs.excerpts import cut
 from jobguard.runs.keys import Occurrence, period_of
-from jobguard.runs.periods import RunKind, is_repeat, kind_of
+from jobguard.runs.periods import RunKind, is_repeat, is_undone, kind_of
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.summary.same_error import error_pattern
 from jobguard.system.struct_types import build_decoders, structs_in
@@ -79,8 +79,6 @@ _BY_GROUND = {
     Ground.PAUSED: What.PAUSED,
     Ground.HELD: What.HELD,
     Ground.RESTORED: What.UNKNOWN,
-    Ground.BROADCAST: None,
-    Ground.NOT_WANTED: None,
 }
 _BY_VERDICT = {
     Verdict.FAILED: What.FAILED,
@@ -198,7 +196,7 @@ class Recent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def setback_of(done: Done) -> Setback | None:
     """Return what has gone wrong in a run, by its verdict."""
     ground, detail = done.read_reason()
-    what = None if is_overlapped(done) else _BY_GROUND.get(ground, _BY_VERDICT.get(done.verdict))
+    what = _BY_GROUND.get(ground, _BY_VERDICT.get(done.verdict)) if is_undone(done) else None
     if (what := What.RERUN if done.verdict is Verdict.RAN and done.lost else what) is None:
         return None
     error = done.error or detail if what in (What.FAILED, What.LOST) else ""
@@ -214,11 +212,6 @@ def setback_of(done: Done) -> Setback | None:
         error=error[:_ERROR_MAX],
         interrupted=what is What.STOPPED and done.started is not None,
     )
-
-
-def is_overlapped(done: Done) -> bool:
-    """Whether a run was skipped behind another run of its job. That alone is no setback."""
-    return done.verdict is Verdict.SKIPPED and done.read_reason()[0] in (Ground.IN_THE_WAY, Ground.LOCKED)
 
 
 def repeats_one_of(setbacks: Sequence[Setback], done: Done) -> bool:

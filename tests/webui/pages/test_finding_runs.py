@@ -60,8 +60,8 @@ def test_a_link_leads_to_what_went_wrong_in_the_last_24_hours(client: Client, pa
     last_night(client)
     listed = pages.get("/runs/went-wrong", follow_redirects=True)
     names = (">export<", ">now<", ">import<", ">early<")
-    assert [name in listed.text for name in names] == [True, True, False, False]
-    assert "verdict=failed&verdict=missed" in listed.request.url
+    assert [name in listed.text for name in names] == [True, True, True, False]
+    assert "verdict=undone" in listed.request.url
 
 
 def test_what_went_wrong_is_summed_up_by_cause(client: Client, pages: FlaskClient) -> None:

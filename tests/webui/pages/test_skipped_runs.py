@@ -14,7 +14,7 @@ from jobguard.runs.keys import stamp
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.schedule import Control, Cursor
 from tests.harness import stores
-from tests.harness.sample_records import NOW, done, ended
+from tests.harness.sample_records import ANN, NOW, done, ended
 from tests.observe.scene import HOUR, HOURLY, Scene
 
 
@@ -114,3 +114,38 @@ def test_rest_and_the_pages_name_the_same_runs(scene: Scene, pages: FlaskClient,
         assert f'name="run" value="{found["run_id"]}" checked' in page
         (backfill,) = re.findall(r'href="([^"]*backfill\?[^"]*)"', page)
         assert 'name="count" value="2"' in pages.get(unescape(backfill)).text
+
+
+def offered(scene: Scene) -> tuple[datetime, datetime] | None:
+    found = schedules.skipped_by_pause(scene.client, "digest")
+    return found and (found.first, found.last)
+
+
+def repeat(of: Done, verdict: Verdict) -> Done:
+    return replace(of, nominal=of.nominal + timedelta(microseconds=1), trigger="backfill", verdict=verdict)
+
+
+@pytest.mark.parametrize("in_one_record", [False, True])
+def test_backfilled_runs_are_not_offered_again(scene: Scene, pages: FlaskClient, in_one_record: bool) -> None:
+    together = replace(skipped(2), until=last_due(), count=3, finished=last_due())
+    ended(scene.client, *([together] if in_one_record else map(skipped, (2, 1, 0))))
+    page = f"/schedules/{observe.job_id('digest')}"
+    assert "Skipped by a recent pause" in pages.get(page).text
+    ended(scene.client, repeat(ran(1), Verdict.RAN), repeat(ran(0), Verdict.FAILED))
+    assert offered(scene) == (last_due(), last_due())
+    schedules.backfill(scene.client, "digest", last_due(), last_due() + HOUR / 2, count=1, actor=ANN)
+    assert offered(scene) == (last_due() - 2 * HOUR, last_due() - 2 * HOUR)
+    ended(scene.client, repeat(ran(2), Verdict.RAN))
+    assert "Skipped by a recent pause" not in pages.get(page).text
+
+
+def test_a_stopped_run_is_undone_wherever_it_is_shown(scene: Scene, pages: FlaskClient) -> None:
+    """It had hung for two days, so it was due before the day that the list covers."""
+    ended(scene.client, replace(ran(48), verdict=Verdict.RELEASED, finished=NOW))
+    scene.put(scene.keys.cursor("digest"), Cursor(nominal=NOW + HOUR, nonce="n"))
+    assert any("stopped by an operator" in each.text for each in observe.status(scene.client).attention)
+    for path in ("/", f"/schedules/{observe.job_id('digest')}"):
+        page = pages.get(path).text
+        assert "was stopped by an operator" in page
+        (link,) = re.findall(r'href="([^"]*)">See the runs', page)
+        assert "1 run of digest" in pages.get(unescape(link), follow_redirects=True).text

@@ -16,11 +16,14 @@ from jobguard.errors import ConfigurationError
 from jobguard.inputs import tracebacks
 from jobguard.inputs.variables import variable
 from jobguard.jobs.time_zones import zone_called
+from jobguard.observe.facts.runs import UNDONE
 from jobguard.observe.facts.schedules import is_attended
 from jobguard.observe.health.concern import Concern
+from jobguard.observe.health.undone import undone_since
 from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard.operate import stacks
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
+from jobguard.runs.records.run import Verdict
 from jobguard.runs.summary.same_error import error_pattern
 from jobguard_webui.auth import by_form
 from jobguard_webui.charts import steps
@@ -37,7 +40,6 @@ SUMMED_PAGES = 10
 # So many successes of a job on one page become one row. If few rows remain, `FOLDED_READ` runs are read.
 FOLDED_MIN = 4
 FOLDED_READ = 200
-DAY = timedelta(days=1)
 WRONG = (*observe.WENT_WRONG, observe.SUBTASKS_FAILED)
 
 LOG_URL = "JOBGUARD_WEB_LOG_URL"
@@ -121,8 +123,12 @@ def _by_cause(find: Callable[..., observe.Page[observe.Run]]) -> tuple[list[list
 
 @bp.get("/went-wrong")
 def went_wrong() -> ResponseReturnValue:
-    since = f"{datetime.now(UTC) - DAY:%Y-%m-%dT%H:%MZ}"
-    return redirect(url_for("runs.index", verdict=WRONG, since=since, summary=1))
+    """Lead to the last day's undone runs, of all jobs or of one."""
+    job = request.args.get("job") or None
+    jobs = (health for health in read(first_page).health if job in (None, health.job))
+    since = f"{undone_since(jobs, datetime.now(UTC)):%Y-%m-%dT%H:%MZ}"
+    verdicts = (UNDONE, observe.SUBTASKS_FAILED)
+    return redirect(url_for("runs.index", job=job, verdict=verdicts, since=since, summary=1))
 
 
 @bp.get("/<id>")
@@ -155,7 +161,7 @@ def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
     return render_template(
         "runs/show.html",
         run=run,
-        went_wrong=run.shown_as in WRONG,
+        went_wrong=run.shown_as in (*WRONG, Verdict.RELEASED),
         concern=_problem_of(run),
         traceback=_grouped_frames(stored, run.failed_in or run.task),
         grouped_frames=_grouped_frames,

@@ -23,8 +23,8 @@ from celery.utils.log import get_logger
 from celery.utils.time import maybe_make_aware
 
 from jobguard.celery.scheduler_tables import RedbeatKeys
-from jobguard.jobs.times import DAY, Every
-from jobguard.operate.moved_times import due_between, missed
+from jobguard.jobs.times import DAY, Every, due_between
+from jobguard.operate.moved_times import missed
 from jobguard.runs.records.run import Done
 from jobguard.runs.records.schedule import StoredSchedule
 
