@@ -54,7 +54,8 @@ def without_silenced(alarms: Iterable[Alarm], jobs: Jobs) -> Iterator[AlarmChang
     """Take silenced jobs out of the alarms. None of these changes sends a message to people.
 
     An alarm that waited for a silenced job would hold back the all-clear of its other jobs. And without an
-    open alarm, a problem that outlasts the silence is new, so it is reported at once.
+    open alarm, a problem that outlasts the silence is new, so it is reported at once, unless it is still
+    acknowledged.
     """
     for alarm in alarms:
         rest = {
@@ -63,7 +64,11 @@ def without_silenced(alarms: Iterable[Alarm], jobs: Jobs) -> Iterator[AlarmChang
             if not (name in jobs and jobs[name].silenced_until)
         }
         if len(rest) < len(alarm.jobs):
-            yield AlarmChange(keep=replace(alarm, jobs=rest)) if rest else AlarmChange(close=[alarm.cause])
+            yield (
+                AlarmChange(keep=replace(alarm, jobs=rest))
+                if rest
+                else AlarmChange(close=[alarm.cause], lasts=True)
+            )
 
 
 def _is_hidden(alarm: Alarm, system: Sequence[Concern], settled: bool) -> bool:

@@ -124,7 +124,7 @@ def status(call: Invocation) -> None:
     callback=read_end,
     help="Silence the job until then, even if it is healthy: 2h, 3d, or a time such as 2026-12-01T06:00Z.",
 )
-@click.option("--undo", is_flag=True, help="End the silence, or take the acknowledgement back.")
+@click.option("--undo", is_flag=True, help="End the silence, or else withdraw the acknowledgement.")
 @click.option("--close", is_flag=True, help="End a problem of failed, lost or unreported subtasks.")
 @REASON
 def acknowledge(
@@ -144,7 +144,7 @@ def acknowledge(
         concern = operations.acknowledge(call.client, problem, actor=by_cli(reason), until=until)
         call.answer(concern, f"{one_line(concern.headline)} until {utc(until)}.")
         return
-    change = operations.unacknowledge if undo else operations.close if close else operations.acknowledge
+    change = operations.undo if undo else operations.close if close else operations.acknowledge
     concern = change(call.client, problem, actor=by_cli(reason))
     if undo and concern.kind is Kind.SILENCED:
         call.answer(concern, f"Not silenced any more: {one_line(named(concern.jobs))}.")

@@ -67,7 +67,7 @@ def acknowledge(
     if concern.kind is Kind.SUBTASKS_NOT_REPORTED:
         return _close(client, concern, problem, actor)
     jobs = concern.jobs[:JOBS_KEPT] if concern.is_about_jobs else []
-    record = Acknowledgement(by=actor.by, at=now, note=actor.reason, jobs=jobs)
+    record = Acknowledgement(by=actor.by, at=now, note=actor.reason, jobs=jobs, kind=concern.kind)
     writes = [put_op(keys.acknowledged(concern.cause), encode(record)), *_sweep(client, concerns, now)]
     # Note the time, so that the problem of a later run leaves these runs out.
     if concern.kind is Kind.ENDED_WITHOUT_JOB:
@@ -135,26 +135,33 @@ def _silence(
 def unacknowledge(
     client: Client, problem: str, *, actor: Actor, revision: str | None = None
 ) -> observe.Concern:
-    """End the silence of a job, or of a cause's jobs. If none is silenced, take back an acknowledgement.
+    """Withdraw a problem's acknowledgement, if it has one. The silences of its jobs stay.
 
     Raises NotFound if there is no such problem now, and ProblemChanged if it has another acknowledgement than
     that of `revision`.
     """
     unchanged = _unchanged(client, problem, revision)
-    view = observe.overview(client)
-    causes = (concern for concern in view.attention if concern.cause == problem and not concern.acknowledged)
-    names = {problem, *(job for concern in causes if concern.is_about_jobs for job in concern.jobs)}
-    if silent := [health for health in view.health if health.job in names and health.silenced_until]:
-        for silenced_job in silent:
-            end_silence(client, silenced_job, actor=actor)
-        return silenced(silent)
-    concern = _find(view.attention, problem)
+    concern = _find(observe.overview(client).attention, problem)
     if concern.acknowledged:
-        forget = delete_op(Keys(client.namespace).acknowledged(concern.cause))
         _require(revision, acknowledgement_revision(concern))
+        forget = delete_op(Keys(client.namespace).acknowledged(concern.cause))
         if not commit(client, actor.audit("unacknowledge", concern.headline), unchanged, [forget]):
             raise ProblemChanged(_CHANGED)
     return replace(concern, acknowledged=None)
+
+
+def undo(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
+    """End the silence of a job, or of a cause's jobs. If none is silenced, withdraw an acknowledgement.
+
+    This is `acknowledge --undo`, because that command does both. Raises NotFound if there is no such problem.
+    """
+    view = observe.overview(client)
+    causes = (concern for concern in view.attention if concern.cause == problem and not concern.acknowledged)
+    names = {problem, *(job for concern in causes if concern.is_about_jobs for job in concern.jobs)}
+    silent = [health for health in view.health if health.job in names and health.silenced_until]
+    for job in silent:
+        end_silence(client, job, actor=actor)
+    return silenced(silent) if silent else unacknowledge(client, problem, actor=actor)
 
 
 def _unchanged(client: Client, cause: str, revision: str | None) -> list[Compare]:

@@ -7,7 +7,7 @@ import pytest
 from jobguard import observe
 from jobguard.errors import ConfigurationError
 from jobguard.history.notes import forget_old_notes
-from jobguard.operate.acknowledge import acknowledge, unacknowledge
+from jobguard.operate.acknowledge import acknowledge, undo
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Verdict
 from tests.alarms.desk import ANN, Desk, chat_texts, chat_url, titles, work
@@ -63,7 +63,7 @@ def test_an_open_alarm_gets_no_all_clear_and_comes_again_only_if_its_problem_is_
             desk.succeed("poll")
         work(beat, beat)
         assert (titles(service), outside.states("pagerduty")) == (["poll failed"], ["resolved"])
-        unacknowledge(desk.client, "poll", actor=ANN)
+        undo(desk.client, "poll", actor=ANN)
         work(beat, beat)
     assert titles(service) == ["poll failed"] * (1 if recovers else 2)
     assert [each.action for each in observe.audit(desk.client, about="poll").items][:2] == [
@@ -105,7 +105,7 @@ def test_a_cause_silences_all_its_jobs_and_only_jobs_can_be_silenced(desk: Desk)
     desk.fail("poll", "digest")
     failed, *advice = observe.status(desk.client).attention
     assert silence(desk, failed.cause).jobs == ["digest", "poll"]
-    assert unacknowledge(desk.client, failed.cause, actor=ANN).jobs == ["digest", "poll"]
+    assert undo(desk.client, failed.cause, actor=ANN).jobs == ["digest", "poll"]
     with pytest.raises(ConfigurationError, match="only jobs can be silenced"):
         silence(desk, advice[0].cause)
     with pytest.raises(observe.NotFound, match="did you mean 'poll'"):

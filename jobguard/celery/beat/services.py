@@ -23,6 +23,7 @@ from jobguard.celery.beat.recover.callers import CALLERS_S, CallerNotifier
 from jobguard.celery.beat.recover.promises import Promises
 from jobguard.celery.beat.recover.subtask_watch import SubtaskWatch
 from jobguard.celery.beat.report import heartbeat, overdue_log
+from jobguard.celery.beat.report.acknowledgements import EndedAcknowledgements
 from jobguard.celery.beat.report.clash import ClashReport, LeasedRecord
 from jobguard.celery.beat.report.further_messages import FurtherMessages
 from jobguard.celery.beat.report.leftovers import Leftovers
@@ -181,6 +182,7 @@ class Services:
         work = BackgroundWork("store").every(overdue_log.OVERDUE_CHECK_S, look_around)
         work.every(1.0, lambda: budget.keep(client))
         work.every(1.0, self._as_leader(lambda store: trimmer.round(store.fence, status().job_count)))
+        work.every(1.0, self._as_leader(EndedAcknowledgements(client).round))
         work.every(1.0, lambda: clash.look(status().clash))
         return work
 

@@ -5,8 +5,8 @@ failed with an OperationalError" is one, and so is "No beat leads". An operator 
 the others that it is being worked on.
 
 Invariant: an acknowledgement ends with its problem. If the same cause comes back, it does not apply any more,
-even if no process was there to delete it. A concern without jobs cannot tell that it has come back, so its
-acknowledgement simply lasts a day.
+even if no process was there to delete it. A concern without jobs cannot tell that it has come back. So the
+sender of alarms or the leading beat deletes its acknowledgement, which also lasts for only a day.
 """
 
 from collections.abc import Mapping, Sequence

@@ -109,12 +109,16 @@ class Receipt(Record, frozen=True, kw_only=True):
 
 
 class Acknowledgement(Record, frozen=True, kw_only=True):
-    """An operator is working on a problem, stored under acknowledged/<cause>."""
+    """An operator is working on a problem, stored under acknowledged/<cause>.
+
+    `jobs` is empty unless the problem is its jobs' own. `kind` names the problem, and may be empty.
+    """
 
     by: str
     at: datetime
     note: str = ""
     jobs: list[str] = []
+    kind: str = ""
 
 
 class LastReports(Record, frozen=True, kw_only=True):

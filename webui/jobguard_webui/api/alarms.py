@@ -50,7 +50,7 @@ def close(id: Cause, why: Reason) -> observe.Concern:
 @bp.post("/problems/<id>/unacknowledge")
 @operation()
 def unacknowledge(id: Cause, why: Reason) -> observe.Concern:
-    """Withdraw the acknowledgement of a problem."""
+    """Withdraw the acknowledgement of a problem, if it has one. The silences of its jobs stay."""
     return operations.unacknowledge(store().client, id, actor=by_api(why.reason))
 
 
