@@ -1,14 +1,19 @@
 // Updates the parts of a page that have the attribute data-live. Pages also work without this module.
 //
 // The page is fetched again every 2 s while it is in use, more slowly when it is idle, and never in a hidden tab.
-// A part is left as it is while it has the focus, a checked box, an open <details> or selected text, so that it does
-// not change under the user's hands. Then "As of" keeps its old time too, and the button says that it is paused.
+// A part is left as it is while it has a field in use, an open <details> or selected text, so that it does not change
+// under the user's hands. Then "As of" keeps its old time too, and the button says that it is paused. A link or button
+// keeps the focus long after its use, so that holds its part only for a moment, and then moves to the new part.
+//
+// A list's links to further pages are inside its part, or they would continue after rows that are no longer shown.
 //
 // While the store is unreachable, the page says so and greys out what it showed. It recovers when the store does.
 
 const FAST_MS = 2000;
 const SLOW_MS = 15000;
 const RETRY_MS = 5000;
+const AFTER_CLICK_MS = 1000;
+const AFTER_KEY_MS = 15000;
 const IDLE_AFTER_MS = 120000;
 // Each request may renew the session of a site that signs idle users out.
 const AWAY_AFTER_MS = "inSite" in document.body.dataset ? 600000 : Infinity;
@@ -92,13 +97,21 @@ function swap(fresh) {
   if (left.size) left.add(document.getElementById("asof"));
   for (const part of parts) {
     const next = fresh.getElementById(part.id);
-    if (next && next.outerHTML !== part.outerHTML && !left.has(part)) part.replaceWith(document.adoptNode(next));
+    if (next && next.outerHTML !== part.outerHTML && !left.has(part)) replace(part, document.adoptNode(next));
   }
   // Forms keep what was typed in them. They only learn whether the store can take them now.
   for (const fields of document.querySelectorAll("fieldset[id]")) {
     const next = fresh.getElementById(fields.id);
     if (next) fields.disabled = next.disabled && !fields.matches(":focus-within");
   }
+}
+
+function replace(part, next) {
+  const focused = part.contains(document.activeElement) ? document.activeElement : null;
+  part.replaceWith(next);
+  if (!focused) return;
+  const name = (each) => each.getAttribute("href") ?? each.getAttribute("aria-label") ?? each.textContent;
+  [...next.querySelectorAll(focused.localName)].find((each) => name(each) === name(focused))?.focus({ preventScroll: true });
 }
 
 // A reload would lose this text. The answer to its form says how to send it.
@@ -108,8 +121,10 @@ function typed() {
 
 function inUse(part) {
   const selection = getSelection();
-  return part.matches(":focus-within")
-    || part.querySelector("details[open], dialog[open], input:checked") !== null
+  const heldFor = part.querySelector(":focus-visible") ? AFTER_KEY_MS : AFTER_CLICK_MS;
+  return (part.matches(":focus-within") && Date.now() - activeAt < heldFor)
+    || part.querySelector("details[open], dialog[open], :is(input, textarea, select):focus") !== null
+    || [...part.querySelectorAll("input")].some((box) => box.checked !== box.defaultChecked)
     || (selection !== null && !selection.isCollapsed && selection.intersectsNode(part));
 }
 
