@@ -170,7 +170,7 @@ class Registration:
         if owner and self.project.would_replace(owner.record, job_names, schedules):
             raise NamespaceTaken(f"the namespace belongs to the app {owner.record.app!r}")
         self.owner = owner.record if owner else None
-        if deploy and deploy.record.is_of(self.version, self.registered):
+        if deploy and deploy.record.has_led and deploy.record.is_of(self.version, self.registered):
             self.look_for_newer_code()
             self._identify(owner)
             return True

@@ -359,7 +359,7 @@ def find_deploy(client: Client, *, stale: bool = False) -> Deploy | None:
     return Deploy(
         version=record.version,
         by=record.by,
-        registered_at=record.registered if record.registered.timestamp() > 0 else None,
+        registered_at=record.registered if record.has_led else None,
         rolled_back_from=record.over or None,
         revision=int(stored[0].mod_revision),
     )

@@ -377,6 +377,11 @@ class Deploy(Record, frozen=True, kw_only=True):
         """The deploy that says which versions are admitted: the restored one, while this one stands in."""
         return self.restored or self
 
+    @property
+    def has_led(self) -> bool:
+        """Whether a beat of this version has led. Until then, a roll-back has `registered` in 1970."""
+        return self.registered.timestamp() > 0
+
     def is_of(self, version: int, registered: datetime) -> bool:
         """Whether a beat runs this deploy's code. Without a version, the beat's start time decides."""
         return version == self.version and (version > 0 or registered == self.registered)

@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 from celery.schedules import crontab
 
-from jobguard import schedules
+from jobguard import observe, schedules
 from jobguard.celery.beat.leader_store import Stale
 from jobguard.celery.beat.schedule.job import PlainMessage
 from jobguard.celery.beat.scheduler import Scheduler
@@ -385,6 +385,7 @@ def test_a_deploy_is_rolled_back_and_stays_so(stage: Stage) -> None:
         assert text_in_force(stage) == "every 30 s"  # the newer beat installs nothing, and removes nothing
         stage.term(job("work", every_s=10), version=5)
         assert text_in_force(stage) == "every 10 s"
+        assert observe.deploy(operator).registered_at
         stage.term(job("work", every_s=30), version=6)
         assert text_in_force(stage) == "every 10 s"
         stage.term(job("work", every_s=70), version=7)
