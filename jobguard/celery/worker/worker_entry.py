@@ -17,6 +17,7 @@ from celery.worker import state as worker_state
 
 from jobguard.celery.ask_workers import can_be_asked
 from jobguard.celery.task.pool.pool_process import HOST
+from jobguard.celery.task.pool.shared_files import Activity
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.claims.unclaimed_runs import UnclaimedRuns
 from jobguard.celery.worker.shared import Shared
@@ -83,6 +84,7 @@ class WorkerEntry:
             escaping=self._unclaimed_runs.tasks,
             shutting_down=self._stops,
             full=self._is_full(),
+            unstopped=self._unstopped(),
             deliveries=self._latest_deliveries(),
         )
         if self._written == (lease, entry):
@@ -94,6 +96,7 @@ class WorkerEntry:
             last_queues=entry.last_queues,
             full=entry.full,
             stall=entry.stall,
+            unstopped=entry.unstopped,
         )
         if (lease, entry) == (self._written[0], stopped):
             self._note_no_queues(lease, entry)
@@ -108,6 +111,12 @@ class WorkerEntry:
         self._put(self._shared.client.txn_until_known, lease, entry, *writes)
         self._read_identity()
         self._written = lease, entry
+
+    def _unstopped(self) -> tuple[str, ...]:
+        running = (
+            report.nonce for report in self._shared.reports() if report.activity is Activity.UNSTOPPABLE
+        )
+        return tuple(sorted(nonce for nonce in running if self._shared.directory.is_asked_to_stop(nonce)))
 
     def _note_no_queues(self, lease: int, entry: Worker) -> None:
         """Write an entry without queues. Try once and briefly, because the worker may be stopping.

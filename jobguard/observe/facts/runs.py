@@ -135,6 +135,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     Only a single run has the fields from `history` on. Their secrets are masked, and long texts are cut.
 
     - `hanging` says why the run counts as hanging, if it does.
+    - `still_running`: an attempt was stopped, but its worker cannot interrupt its task, which keeps running.
     - `arguments` are those that it was sent with, like JSON. If they were not recorded, they are the job's,
       or null if that has changed since. `arguments_note` then says so.
     - `started_by` and `started_because` come from the audit log.
@@ -185,6 +186,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     history: list[RunAttempt] | msgspec.UnsetType = msgspec.UNSET
     refusals: list[Refusal] | msgspec.UnsetType = msgspec.UNSET
     hanging: str | msgspec.UnsetType = msgspec.UNSET
+    still_running: bool | msgspec.UnsetType = msgspec.UNSET
     arguments: str | msgspec.UnsetType | None = msgspec.UNSET
     arguments_note: str | msgspec.UnsetType = msgspec.UNSET
     started_by: str | msgspec.UnsetType = msgspec.UNSET

@@ -34,6 +34,7 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
     - `full`: its pool has had no room for ten seconds. The tasks that fill it may be unguarded, and then are
       not in `holds`.
     - `stall` says why it starts no run although it is not busy, and is empty otherwise.
+    - `stopped_but_running` counts the runs that were stopped, but whose tasks its pool cannot interrupt.
     """
 
     worker: str
@@ -49,6 +50,7 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
     shutting_down: bool = False
     full: bool = False
     stall: str = ""
+    stopped_but_running: int = 0
 
 
 def workers(client: Client, *, arguments: bool = True, stale: bool = False) -> Page[WorkerAtWork]:
@@ -62,10 +64,14 @@ def workers(client: Client, *, arguments: bool = True, stale: bool = False) -> P
     held: dict[str, list[Lock]] = {}
     for lock in as_shown(held_locks(reader.keys, contended, active), arguments=arguments):
         held.setdefault(lock.worker, []).append(lock)
-    listed = (
-        msgspec.convert(entry, WorkerAtWork, from_attributes=True) for entry in readable(entries, Worker)
-    )
-    items = [msgspec.structs.replace(worker, holds=held.get(worker.worker, [])) for worker in listed]
+    items = [
+        msgspec.structs.replace(
+            msgspec.convert(entry, WorkerAtWork, from_attributes=True),
+            holds=held.get(entry.worker, []),
+            stopped_but_running=len(entry.unstopped),
+        )
+        for entry in readable(entries, Worker)
+    ]
     return reader.page(items, snapshot.revision)
 
 

@@ -16,6 +16,7 @@ from jobguard.inputs.masking import arguments_text
 from jobguard.inputs.tracebacks import last_place, parsed
 from jobguard.observe.facts.runs import Run, ended_runs, run, unended, with_subtasks
 from jobguard.observe.facts.subtasks import is_redone
+from jobguard.observe.facts.workers import route
 from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.health.jobs.hanging import may_hang
 from jobguard.observe.health.jobs.job_health import JobHealth
@@ -27,8 +28,10 @@ from jobguard.runs.keys import REPEATS, Keys, Occurrence, moment, stamp
 from jobguard.runs.periods import is_of_same_backfill
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import BY_HAND, Attempt, Verdict
+from jobguard.runs.records.run import BY_HAND, Attempt, Outcome, Verdict
 from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.worker import Worker
+from jobguard.runs.state import Phase
 
 # The search reads many pages, because a program may have changed thousands of schedules at that time.
 _AUDITS_PAGE = 500
@@ -75,7 +78,7 @@ def run_in_full(
     # If the verdict has no `failed_in`, the traceback names the line.
     traceback = attempts[-1].traceback if attempts else ""
     return msgspec.structs.replace(
-        full,
+        _with_workers(reader, full, attempts),
         failed_in=shown.failed_in or last_place(parsed(traceback, shown.task)),
         repeated=repeated,
         arguments=arguments,
@@ -85,6 +88,23 @@ def run_in_full(
         result=last.returned if last else None,
         log=last.log if last else None,
     )
+
+
+def _with_workers(reader: Reader, shown: Run, attempts: Sequence[Attempt]) -> Run:
+    """Add what only the workers know: that a stopped task keeps running, or why none can start the run."""
+    stopped = [attempt for attempt in attempts if attempt.outcome == Outcome.RELEASED]
+    is_queued = shown.verdict == Phase.WAITING and shown.sent_at is not None
+    workers = reader.records("workers", Worker) if stopped or is_queued else []
+    sentences = [shown.why]
+    if is_queued and (way := route(shown.task, shown.queue, workers)).problem:
+        sentences.append(way.text)
+    unstopped = {nonce for worker in workers for nonce in worker.unstopped}
+    running = [attempt for attempt in stopped if attempt.nonce in unstopped]
+    sentences += [
+        f"The task of attempt {attempt.n} is still running, because {attempt.worker} cannot interrupt it."
+        for attempt in running
+    ]
+    return msgspec.structs.replace(shown, why=" ".join(sentences), still_running=bool(running))
 
 
 def _hanging(reader: Reader, shown: Run, health: Callable[..., Page[JobHealth]]) -> str:

@@ -45,6 +45,7 @@ class Worker(Record, frozen=True, kw_only=True):
     - `last_queues` are its former queues in that case, or if its event loop hangs.
     - `full`: its pool has had no room for some seconds, whether its tasks are guarded or not.
     - `stall` says why it starts no run although it is not busy.
+    - `unstopped` has the nonces of the claims that were taken from bodies that it cannot interrupt.
     - `remaps_sigterm`: it does not wait for its tasks when it is stopped.
     - `deliveries` is stored only if the worker cannot be asked for them by remote control.
     """
@@ -69,6 +70,7 @@ class Worker(Record, frozen=True, kw_only=True):
     last_queues: tuple[str, ...] = ()
     full: bool = False
     stall: str = ""
+    unstopped: tuple[str, ...] = ()
     remaps_sigterm: bool = False
     deliveries: Deliveries | None = None
 

@@ -22,7 +22,7 @@ NAME = "celery@app1"
 
 
 def listed(client: Client, *queues: str) -> tuple[WorkerEntry, int]:
-    shared: Any = SimpleNamespace(client=client, keys=Keys(client.namespace))
+    shared: Any = SimpleNamespace(client=client, keys=Keys(client.namespace), reports=list)
     unclaimed: Any = SimpleNamespace(tasks=())
     worker = replace(advertisement(NAME, "prefork", 1), queues=queues, tasks=task_digests(["t"]))
     entry, lease = WorkerEntry(shared, worker, unclaimed), client.grant(600).id
