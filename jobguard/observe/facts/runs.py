@@ -8,6 +8,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 
 import msgspec
 from msgspec.structs import replace
@@ -19,7 +20,7 @@ from jobguard.inputs.harmful_text import TooDeep, read_json
 from jobguard.inputs.masking import masked
 from jobguard.observe.facts.locks import lock_id
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
-from jobguard.observe.facts.subtasks import RunSubtasks, subtasks_of, with_failed_subtasks
+from jobguard.observe.facts.subtasks import RunSubtasks, failures_with, subtasks_of, with_failed_subtasks
 from jobguard.observe.facts.verdicts import EARLIEST, ByEnd, ByPlannedTime, in_reach, names_in_history
 from jobguard.observe.ids import NotFound, occurrence_of, run_id
 from jobguard.observe.paging import Page
@@ -323,6 +324,14 @@ def runs_with_error(
     history = ByEnd(reader, None)
     ended, following = history.page(limit, cursor, lambda done: text.casefold() in done.error.casefold())
     return reader.page([*map(_ended_run, ended)], history.revision, following)
+
+
+def runs_with_failed_subtask(client: Client, text: str, *, limit: int, stale: bool = False) -> list[Run]:
+    """Return ended runs with a subtask that has this id or error. Each gets that subtask's `error`."""
+    reader = Reader(client, stale)
+    failures = dict(islice(failures_with(reader, text).items(), limit))
+    found = [run for kvs in reader.read_each(map(reader.keys.done, failures)) for run in ended_runs(kvs)]
+    return [replace(run, error=failures[run.occurrence].error) for run in with_subtasks(reader, found)]
 
 
 def _has_state(run: Run, verdicts: frozenset[str]) -> bool:

@@ -11,13 +11,15 @@ import msgspec
 from msgspec.structs import replace
 
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.reader import Reader, readable_by_name
+from jobguard.observe.reader import Reader, last_written, readable_by_name
 from jobguard.observe.wording import retries_text
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Retries
 from jobguard.runs.records.subtasks import Cause, SubtaskError, SubtaskSummary, Tally, Undone
 from jobguard.runs.subtasks import counting, patience, problems
+
+_TALLIES_SEARCHED = 500
 
 
 class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,6 +110,19 @@ def with_failed_subtasks(reader: Reader, job: str | None, since: datetime) -> se
         for name in jobs
     ]
     return {run for run, tally in _tallies(reader, asked) if counting.has_too_many_failed(tally)}
+
+
+def failures_with(reader: Reader, text: str) -> dict[Occurrence, SubtaskError]:
+    """Return the latest runs with a failed subtask that has this task id, or `text` in its error."""
+    wanted = text.casefold()
+    stored = reader.read_one(last_written(reader.keys.prefix("subtasks"), _TALLIES_SEARCHED))
+    return {
+        reader.keys.occurrence(kv.key): error
+        for kv in stored
+        for tally in readable([kv], Tally)
+        for error in counting.reasons(tally)
+        if wanted in error.task_ids or wanted in error.error.casefold()
+    }
 
 
 def _tallies(reader: Reader, asked: list[RangeRequest]) -> Iterator[tuple[Occurrence, Tally]]:

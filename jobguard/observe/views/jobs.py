@@ -17,6 +17,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.jobs.preview import Fire
 from jobguard.observe.facts.runs import Run, ended_runs, open_ranges, open_runs, unended, with_subtasks
 from jobguard.observe.facts.schedules import Schedule, schedule, schedules, upcoming_fires
+from jobguard.observe.facts.subtasks import failures_with
 from jobguard.observe.health.jobs.lesser_problems import is_slower
 from jobguard.observe.ids import run_id
 from jobguard.observe.paging import Page
@@ -221,7 +222,10 @@ def jobs_with_task(client: Client, text: str, *, stale: bool = False) -> dict[st
 
 
 def run_with_task_id(client: Client, text: str, *, stale: bool = False) -> str | None:
-    """Return the id of the run with this task id, if it is open or among the latest attempts."""
+    """Return the id of the run with this task id, if it is open or among the latest attempts.
+
+    The id may also be that of a failed subtask.
+    """
     reader = Reader(client, stale)
     wanted = text.lower()
     if not _UUID.fullmatch(wanted):
@@ -232,4 +236,5 @@ def run_with_task_id(client: Client, text: str, *, stale: bool = False) -> str |
         if wanted == (record.task_id or task_id(client.namespace, record.occurrence, record.n)):
             return run_id(record.occurrence)
     field = f'"task_id":"{wanted}"'.encode()
-    return next((run_id(reader.keys.occurrence(kv.key)) for kv in attempts if field in kv.value), None)
+    runs = [reader.keys.occurrence(kv.key) for kv in attempts if field in kv.value]
+    return next(map(run_id, runs or failures_with(reader, wanted)), None)

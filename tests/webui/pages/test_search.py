@@ -6,15 +6,16 @@ import re
 import pytest
 from flask.testing import FlaskClient
 
-from jobguard import Client
+from jobguard import Client, observe
 from jobguard.etcd.txn import put_op
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.subtasks import SubtaskError, Tally
 from jobguard_webui import reading
 from tests.harness.clocks import HOUR_S
-from tests.harness.sample_records import NOW, done, ended, queue, run_of
+from tests.harness.sample_records import NOW, done, ended, put, queue, run_of
 from tests.harness.stores import Kind
 from tests.webui.stored_jobs import fail, path_of, planned_by_hand
 
@@ -101,3 +102,16 @@ def test_five_thousand_jobs_are_searched_at_once(
     with cProfile.Profile() as profile:
         assert "job4999" in pages.get("/search/?q=job499").text
     assert sum(each.callcount for each in profile.getstats()) < 60 * 5000, "it takes 30 calls for each job"
+
+
+def test_a_run_is_found_by_the_id_or_the_error_of_a_failed_subtask(
+    client: Client, pages: FlaskClient
+) -> None:
+    run = done("digest", 60)
+    ended(client, run)
+    task_id = "0b0e0f10-1111-4222-8333-444455556666"
+    error = SubtaskError(task="mail", error="KeyError: no such mailbox", count=1, task_ids=[task_id])
+    put(client, Keys(client.namespace).subtasks(run.occurrence), Tally(sent=1, failed=1, errors=[error]))
+    address = f"/runs/{observe.run_id(run.occurrence)}"
+    assert pages.get(f"/search/?q={task_id}").location == address
+    assert address in pages.get("/search/?q=Mailbox").text

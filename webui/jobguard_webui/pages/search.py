@@ -8,7 +8,7 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe
 from jobguard.observe.facts.locks import as_shown
-from jobguard.observe.facts.runs import runs_with_error
+from jobguard.observe.facts.runs import runs_with_error, runs_with_failed_subtask
 from jobguard.observe.views.jobs import jobs_with_task, run_with_task_id
 from jobguard_webui.reading import first_page, read
 
@@ -38,7 +38,9 @@ def show() -> ResponseReturnValue:
     elections = _matches(text, view.leaders, lambda leader: (leader.election,))
     keys = read(observe.config, containing=text).items
     ended = read(runs_with_error, text, limit=SHOWN, cursor=request.args.get("cursor"))
-    is_one_job = len(jobs) == 1 and all(run.job == jobs[0].job for run in ended.items)
+    by_subtasks = [] if "cursor" in request.args else read(runs_with_failed_subtask, text, limit=SHOWN)
+    failed = list({run.id: run for run in (*by_subtasks, *ended.items)}.values())
+    is_one_job = len(jobs) == 1 and all(run.job == jobs[0].job for run in failed)
     if is_one_job and not (runs or locks or elections or keys or "cursor" in request.args):
         return redirect(url_for("schedules.show", id=observe.job_id(jobs[0].job)))
     results = {
@@ -47,7 +49,7 @@ def show() -> ResponseReturnValue:
         "locks": locks,
         "elections": elections,
         "keys": keys,
-        "ended": ended.items,
+        "ended": failed,
     }
     return render_template(
         "search.html",
