@@ -12,11 +12,9 @@ import hmac
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
-from threading import Lock
 from typing import Literal
 from urllib.parse import urlencode, urlsplit
 
@@ -26,13 +24,13 @@ from flask.typing import ResponseReturnValue
 from werkzeug.datastructures import WWWAuthenticate
 from werkzeug.exceptions import Forbidden, TooManyRequests, Unauthorized
 
-from jobguard.errors import ConfigurationError, OutcomeUnknown, Unavailable
+from jobguard.errors import ConfigurationError, Unavailable
 from jobguard.inputs.variables import variable
-from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor
 from jobguard.operate.people import digest
 from jobguard.runs.records.operator import Person, Role
 from jobguard_webui.outages import Store
+from jobguard_webui.recent import KEPT_S, RecentReading
 
 OPEN = frozenset(
     {"static", "session.sign_in", "session.open_session", "monitoring.livez", "monitoring.readyz"}
@@ -53,7 +51,6 @@ SESSION_SECONDS = 12 * 3600
 WRONG_TOKENS_PER_MINUTE = 20
 # A token of this many characters cannot be guessed, however often a caller tries.
 LONG_TOKEN = 20
-KEPT_S = 30.0
 NEW_S = 0.2
 """For an unknown name or token, the store is asked again after this time. It may just have been added."""
 
@@ -135,7 +132,6 @@ class TokenCheck:
         return False
 
 
-@dataclass
 class People:
     """The people and programs that have a role of their own.
 
@@ -143,17 +139,17 @@ class People:
     minute. While the store does not answer, the last reading counts.
     """
 
-    store: Store
-    _known: dict[str, Person] | None = None
-    _read_at: float = float("-inf")
-    _reading: Lock = field(default_factory=Lock)
+    def __init__(self, store: Store) -> None:
+        self._known = RecentReading(
+            store, lambda reader: {person.name: person for person in reader.records("people", Person)}
+        )
 
     def named(self, name: str) -> Person | None:
         return self._look(KEPT_S).get(name) or self._look(NEW_S).get(name)
 
     def check_known(self) -> None:
         """Raise Unavailable if the store has not answered since this server's start, so no user is known."""
-        if self._known is None:
+        if self._known.last is None:
             raise Unavailable("the list of users has not been loaded yet")
 
     def with_token(self, token: str) -> Person | None:
@@ -166,19 +162,7 @@ class People:
 
     def _look(self, age: float) -> dict[str, Person]:
         """Return the people as they were at most `age` seconds ago, if the store answers."""
-        never = self._read_at == float("-inf")
-        if time.monotonic() - self._read_at > age and self._reading.acquire(blocking=never):
-            try:
-                with suppress(Unavailable, OutcomeUnknown):
-                    self._known = self._read()
-            finally:
-                self._read_at = time.monotonic()
-                self._reading.release()
-        return self._known or {}
-
-    def _read(self) -> dict[str, Person]:
-        people = self.store.read(lambda client, stale=False: Reader(client, stale).records("people", Person))
-        return {person.name: person for person in people}
+        return self._known.get(age) or {}
 
 
 @dataclass(frozen=True, slots=True)
