@@ -23,7 +23,7 @@ from jobguard.jobs.time_zones import zone_name
 from jobguard.postgres.installing import create_only_for_writes
 from jobguard.settings import Settings
 from jobguard_webui import api, auth, charts, errors, formats, monitoring
-from jobguard_webui.auth import People, SiteLogin, Visitor
+from jobguard_webui.auth import SiteLogin, Visitor
 from jobguard_webui.outages import Store
 from jobguard_webui.pages import (
     again,
@@ -94,7 +94,7 @@ def build(
             app.wsgi_app, x_for=proxies, x_proto=proxies, x_host=proxies, x_prefix=proxies
         )
     token = token or _token_from_environment(is_needed=not site)
-    auth.install(app, token, People(known), site, secret=secret or token)
+    auth.install(app, token, known, site, secret=secret or token)
     if not site:
         app.register_blueprint(login.bp)
     errors.install(app)

@@ -9,6 +9,7 @@ Invariant: only the paths in OPEN need no token, and the cookie does not open th
 """
 
 import hmac
+import secrets
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
@@ -29,6 +30,7 @@ from jobguard.inputs.variables import variable
 from jobguard.operate.audited import Actor
 from jobguard.operate.people import digest
 from jobguard.runs.records.operator import Person, Role
+from jobguard_webui.ended_sessions import SESSION_SECONDS, EndedSessions
 from jobguard_webui.outages import Store
 from jobguard_webui.recent import KEPT_S, RecentReading
 
@@ -37,7 +39,7 @@ OPEN = frozenset(
 )
 SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
 FOR_VIEWERS = frozenset({"session.close", "time_zone.choose"})
-"""Forms that change nothing but the viewer's own browser."""
+"""Forms that change nothing but the viewer's own browser or session."""
 
 NOT_FOR_VIEWERS = frozenset({"runs.stack", "api.runs.stack"})
 """These endpoints change nothing, and yet only operators and admins may see them."""
@@ -47,7 +49,6 @@ ADMINS_ONLY = frozenset({"api.deploy.install", "deploy.roll_back"})
 
 _RANKS: tuple[Role, ...] = ("viewer", "operator", "admin")
 
-SESSION_SECONDS = 12 * 3600
 WRONG_TOKENS_PER_MINUTE = 20
 # A token of this many characters cannot be guessed, however often a caller tries.
 LONG_TOKEN = 20
@@ -242,7 +243,7 @@ class Sessions(SecureCookieSessionInterface):
 # --- admit a request ------------------------------------------------------------------------------
 
 
-def install(app: Flask, token: str, people: People, login: SiteLogin | None, *, secret: str) -> None:
+def install(app: Flask, token: str, store: Store, login: SiteLogin | None, *, secret: str) -> None:
     """Require a token on every path of `app` that is not in OPEN. With `login`, only that opens the pages."""
     # This key signs the cookies, so a new secret ends all sessions.
     app.secret_key = hmac.digest(secret.encode(), b"jobguard web session", sha256)
@@ -257,7 +258,8 @@ def install(app: Flask, token: str, people: People, login: SiteLogin | None, *, 
         SESSION_REFRESH_EACH_REQUEST=False,
     )
     app.extensions["jobguard_token"] = TokenCheck(token)
-    app.extensions["jobguard_people"] = people
+    app.extensions["jobguard_people"] = People(store)
+    app.extensions["jobguard_ended_sessions"] = EndedSessions(store)
     app.extensions["jobguard_site_login"] = login
     app.extensions["jobguard_sign_on"] = None if login else ProxySignOn.from_environment()
     app.before_request(_admit)
@@ -350,6 +352,9 @@ def _by_proxy() -> Visitor | None:
 def _by_session() -> Visitor | None:
     if not session.get("signed_in"):
         return None
+    if "id" not in session or session["id"] in _ended_sessions():
+        session.clear()
+        return None
     name = str(session.get("name") or "")
     if mark := session.get("token"):
         person = _people().named(name)
@@ -372,10 +377,24 @@ def sign_in(token: str, name: str) -> bool:
     session.clear()
     session.permanent = True
     session["signed_in"] = True
+    session["id"] = secrets.token_hex(16)
     session["name"] = person.name if person else name.strip()[:80]
     if person:
         session["token"] = _mark(person)
     return True
+
+
+def sign_out() -> None:
+    """End the session. Raises JobguardError if that has worked only for this browser's cookie."""
+    id = session.get("id")
+    session.clear()
+    if id:
+        _ended_sessions().add(id)
+
+
+def _ended_sessions() -> EndedSessions:
+    ended: EndedSessions = current_app.extensions["jobguard_ended_sessions"]
+    return ended
 
 
 def _mark(person: Person) -> str:

@@ -25,7 +25,7 @@ TOO_LARGE = "nothing was changed, because a request may have 64 KiB at most"
 LONG_TEXTS = ("value", "args", "kwargs", "options", "reason")
 """These fields take long to type. The page of an unsent form shows them, so people can copy them."""
 
-_WITHOUT_STORE = frozenset({None, *OPEN, *FOR_VIEWERS, "time_zone.show", "api.document.show"})
+_WITHOUT_STORE = frozenset({None, *OPEN, *FOR_VIEWERS, "time_zone.show", "session.ask", "api.document.show"})
 
 
 def install(app: Flask) -> None:

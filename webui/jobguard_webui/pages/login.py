@@ -1,14 +1,19 @@
 """The page on which people sign in with the server's token, and the button to sign out."""
 
-from flask import Blueprint, redirect, render_template, request, session, url_for
+from flask import Blueprint, current_app, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
-from jobguard.errors import OutcomeUnknown, Unavailable
+from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
 from jobguard_webui import auth
 from jobguard_webui.auth import safe_target
 from jobguard_webui.errors import STORE_IS_DOWN
 
 bp = Blueprint("session", __name__)
+
+ONLY_HERE = (
+    "You are signed out in this browser. But the store could not be written, so any copy of this session's "
+    "cookie remains valid."
+)
 
 
 @bp.get("/sign-in")
@@ -34,7 +39,16 @@ def _refuse(why: str) -> str:
     )
 
 
+@bp.get("/sign-out")
+def ask() -> ResponseReturnValue:
+    return render_template("session/sign_out.html")
+
+
 @bp.post("/sign-out")
 def close() -> ResponseReturnValue:
-    session.clear()
+    try:
+        auth.sign_out()
+    except JobguardError as error:
+        current_app.logger.warning("a session was ended only in its browser: %s", error)
+        flash(ONLY_HERE, "warn")
     return redirect(url_for("session.sign_in"), code=303)
