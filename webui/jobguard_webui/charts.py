@@ -44,8 +44,8 @@ def tick(seconds: float) -> str:
 
 
 def day(begins: date) -> str:
-    """Format a day of a job's history, which is a day in UTC, as Thu 24 Dec."""
-    return f"{begins:%a} {begins.day} {begins:%b}"
+    """Format a day of a job's history, which is a day in UTC, as Thu 2026-12-24."""
+    return f"{begins:%a %Y-%m-%d}"
 
 
 def days_shown(history: LastDays) -> int:

@@ -1,4 +1,7 @@
-"""Format times, durations and sizes for the pages. Times are in the viewer's time zone."""
+"""Format times, durations and sizes for the pages. Times are in the viewer's time zone.
+
+Invariant: a date is written as 2026-12-21, also in sentences that the library has worded for terminals.
+"""
 
 import re
 from collections.abc import Iterable
@@ -27,12 +30,14 @@ from jobguard.observe.wording import duration as long_duration
 from jobguard.observe.wording import in_zone as text_in_zone
 from jobguard.operate.acknowledge import acknowledgement_revision, jobs_revision
 from jobguard.operate.silence import silences_revision
+from jobguard.runs.records.run import Verdict
 from jobguard_webui.durations import has_more_to_do, seconds_taken, usual_seconds
 from jobguard_webui.hidden_fields import form_key, sent_to
 from jobguard_webui.reading import sentence
 
 COOKIE = "jobguard_zone"
 YEAR_S = 365 * 24 * 3600
+_STAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,6})?Z")
 _MARKUP = re.compile(r"(<textarea.*?</textarea>|<[^>]*>)", re.DOTALL)
 
 
@@ -43,6 +48,7 @@ def install(app: Flask) -> None:
         clock,
         with_local_time,
         local,
+        local_stamps,
         own_zone,
         policy,
         by_the_clock,
@@ -151,8 +157,24 @@ def with_local_time(sentence: str, moment: datetime | None) -> str:
 
 
 def local(text: str, error: str = "", written_in: Iterable[str] = ()) -> str:
-    """Put all times of a sentence into the viewer's zone. A task's `error` stays as it is."""
-    return text_in_zone(text, zone_name(viewer_zone()), written_in, keep=error)
+    """Put all times of a sentence into the viewer's zone and format. A task's `error` stays as it is."""
+    return text_in_zone(text, "UTC", written_in, keep=error, write=_in_a_sentence)
+
+
+def local_stamps(text: str) -> str:
+    """Do the same for stamps such as 2026-12-21T02:30:00Z, in a text that has no command to copy."""
+
+    def reworded(stamp: re.Match[str]) -> str:
+        try:
+            return _in_a_sentence(datetime.fromisoformat(stamp[0]))
+        except ValueError:
+            return stamp[0]
+
+    return _STAMP.sub(reworded, text)
+
+
+def _in_a_sentence(moment: datetime) -> str:
+    return clock(moment) if moment.second else shortly(moment)
 
 
 def in_viewer_zone(view: Overview) -> Overview:
@@ -188,16 +210,14 @@ def wall(moment: datetime) -> str:
 
 
 def shortly(moment: datetime) -> str:
-    """Format a time as people say it: 02:30, or Mon 21 Dec, 02:30."""
+    """Format a time as `clock` does, but without its seconds: 02:30, or 2026-12-21 02:30."""
     local = here(moment)
-    today = local.date() == here(now()).date()
-    return f"{local:%H:%M}" if today else f"{local:%a} {local.day} {local:%b, %H:%M}"
+    return local.strftime("%H:%M" if local.date() == here(now()).date() else "%Y-%m-%d %H:%M")
 
 
 def soon(moment: datetime) -> str:
-    """Format a time for a narrow column: 02:30 within the next 24 hours, and else 21 Dec."""
-    local = here(moment)
-    return f"{local:%H:%M}" if moment - now() < timedelta(days=1) else f"{local.day} {local:%b}"
+    """Format a time for a narrow column: 02:30 within the next 24 hours, and else 2026-12-21."""
+    return here(moment).strftime("%H:%M" if moment - now() < timedelta(days=1) else "%Y-%m-%d")
 
 
 def since(moment: datetime) -> str:
@@ -233,6 +253,8 @@ def countdown(seconds: float) -> str:
 
 def state_name(state: str) -> str:
     """Return the word that the pages use for a state. A card's text says why a run is late."""
+    if state == Verdict.RELEASED:
+        return "stopped"
     return "late" if state in LATE and word_for(state) == state else word_for(state)
 
 

@@ -37,4 +37,4 @@ def test_the_page_says_that_a_job_has_become_slower(client: Client, pages: Flask
     put(client, Keys(client.namespace).days("digest"), JobDays(days=days))
     shown = pages.get(url).text
     assert "A run takes 16 min this week. In the month before, it took 8 min." in shown
-    assert "Runs went wrong on 1 day" in shown
+    assert "Runs were unsuccessful on 1 day" in shown

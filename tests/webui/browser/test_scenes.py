@@ -170,7 +170,7 @@ def pause_for_two_hours(operator: Operator, client: Client) -> int:
 
 
 def see_what_failed_last_night(operator: Operator, client: Client) -> int:
-    operator.press(operator.link("What went wrong in the last 24 h"))
+    operator.press(operator.link("Unsuccessful runs of the last 24 h"))
     expect(operator.tab.get_by_role("heading", name="Runs")).to_be_visible()
     return 1
 
@@ -219,7 +219,7 @@ def move_a_job_by_two_hours_and_take_it_back(operator: Operator, client: Client)
     operator.press(operator.button("Change it"))
     operator.sees("digest is changed")
     assert schedules.get(client, "digest").cron == "30 4 * * *"
-    operator.press(operator.link("Take it back"))
+    operator.press(operator.link("Revert"))
     operator.sees("digest will run at 02:30")
     operator.press(operator.button("Change it"))
     operator.sees("digest is changed")

@@ -39,4 +39,4 @@ def test_a_pause_ends_at_a_time_in_the_viewers_zone(client: Client, pages: Flask
     (paused,) = (each for each in observe.status(client).attention if each.kind == "paused")
     for path in ("/", f"/problems/{paused.cause}"):
         text = pages.get(path).text
-        assert (f"{until.year}-01-06 08:30 JST" in text, "23:30 UTC" in text) == (True, False), path
+        assert (f"until {until.year}-01-06 08:30 (" in text, "23:30 UTC" in text) == (True, False), path
