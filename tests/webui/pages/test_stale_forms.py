@@ -65,6 +65,17 @@ def test_a_typing_error_does_not_hide_a_new_pause(client: Client, pages: FlaskCl
     assert form_of(refused, "/resume").fields["reason"] == ""
 
 
+def test_a_change_of_a_pause_does_not_undo_its_end(client: Client, pages: FlaskClient) -> None:
+    planned_by_hand(client, "nightly")
+    schedules.pause(client, "nightly", actor=BOB)
+    form = form_of(pages.get(path_of("nightly")), "/pause")
+    schedules.resume(client, "nightly", actor=BOB)
+    refused = send(pages, form, reason="a little longer", end="2h")
+    assert "The job is not paused now" in change_shown(refused)
+    assert not observe.schedule(client, "nightly").paused
+    assert send(pages, form_of(refused, "/pause"), end="2h").status_code == 303
+
+
 def test_a_typing_error_does_not_hide_a_new_value(client: Client, pages: FlaskClient) -> None:
     put_config(client, "mail", {"host": "mx"}, actor=BOB)
     form = form_of(pages.get("/config/value?key=mail"), "/config/")
