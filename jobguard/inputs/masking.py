@@ -12,7 +12,7 @@ Nothing that can fail follows a nested repetition.
 import json
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import islice
@@ -33,6 +33,21 @@ _SHOWN_AS_TEXT = (date, datetime, time, timedelta, Decimal, UUID)
 _NAME = re.compile(r"api|token|key|secret|pass|signature|database|credential|authorization", re.IGNORECASE)
 # Despite its name, this option of Celery's messages is no secret.
 _NO_SECRETS = frozenset(("routing_key",))
+
+# In the live configuration, "api" and "database" name whole groups of harmless values. The other words of
+# `_NAME` still count in any part of a name, as in secrets/stripe or accesskey, but not within these.
+_HARMLESS_WORDS = re.compile(
+    r"(?<![a-z])(?:(?:mon|don|tur|hoc|joc|whis|hot)key|key(?:board|word|cloak)|routing_key|(?:by|com)pass"
+    r"|pass(?:enger|ive)|tokeni[sz]er|secretary)s?(?![a-z])"
+)
+_SETTING = re.compile(
+    r"token|key|secret|pass|pwd|signature|credential|authorization"
+    r"|(?<![a-z])(?:pw|pin|auth|salt|bearer|jwt|hmac|private)[\W\d_]*\Z|.api\Z"
+)
+_CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
+
+NameRule = Callable[[str], bool]
+"""Says whether the value of this name is a secret."""
 
 _USERINFO = re.compile(r"(://[^\s/:@]*:)[^\s/]+@")
 # In libpq's `host=… password=…` only a space ends the password, and in a database's URL a space or an &.
@@ -115,14 +130,25 @@ def is_secret(name: str) -> bool:
     return name not in _NO_SECRETS and _NAME.search(name) is not None
 
 
-def masked(value: Any) -> Any:
+def is_secret_setting(name: str) -> bool:
+    """Whether a value of the live configuration, or a field within it, is displayed as a secret."""
+    words = _HARMLESS_WORDS.sub("", _CAMEL_CASE.sub("_", name).lower())
+    return _SETTING.search(words) is not None
+
+
+def masked_setting(key: str, value: Any) -> Any:
+    """Return a value of the live configuration as it is displayed."""
+    return _masked_item(key, value, is_secret_setting)
+
+
+def masked(value: Any, rule: NameRule = is_secret) -> Any:
     match value:
         case str():
             return _masked_text(value)
         case dict():
-            return {name: _masked_item(name, item) for name, item in value.items()}
+            return {name: _masked_item(name, item, rule) for name, item in value.items()}
         case list():
-            return [masked(item) for item in value]
+            return [masked(item, rule) for item in value]
     return value
 
 
@@ -177,24 +203,24 @@ def masked_command(command: str) -> str:
     return _masked_text(_SHELL_WORD.sub(mask, command), _IN_COMMAND)
 
 
-def restored(edited: Any, stored: Any) -> Any:
+def restored(edited: Any, stored: Any, rule: NameRule = is_secret) -> Any:
     """Return `edited` with each mask replaced by the secret that it stands for in `stored`.
 
     A secret stays with its item, also if the items of a list were reordered or deleted. If it is not clear
     which secret a mask stands for, the mask stays, and the caller must refuse the value.
     """
-    if edited == masked(stored):
+    if edited == masked(stored, rule):
         return stored
     match edited, stored:
         case dict(), dict():
-            return _restored_fields(edited, stored)
+            return _restored_fields(edited, stored, rule)
         case list(), list():
-            return _restored_items(edited, stored)
+            return _restored_items(edited, stored, rule)
     return edited
 
 
-def _restored_fields(edited: dict[str, Any], stored: dict[str, Any]) -> dict[str, Any]:
-    shown = masked(stored)
+def _restored_fields(edited: dict[str, Any], stored: dict[str, Any], rule: NameRule) -> dict[str, Any]:
+    shown = masked(stored, rule)
     looks = set(map(_look, shown.values()))
     fields = dict(edited)
     for name in edited.keys() & stored.keys():
@@ -202,13 +228,13 @@ def _restored_fields(edited: dict[str, Any], stored: dict[str, Any]) -> dict[str
             fields[name] = stored[name]
         # A value that now looks like that of another name may have been moved here, or edited in place.
         elif _look(edited[name]) not in looks:
-            fields[name] = restored(edited[name], stored[name])
+            fields[name] = restored(edited[name], stored[name], rule)
     return fields
 
 
-def _restored_items(edited: list[Any], stored: list[Any]) -> list[Any]:
+def _restored_items(edited: list[Any], stored: list[Any], rule: NameRule) -> list[Any]:
     """Recognise each item by what was shown of it. One item may also have been edited in its place."""
-    before = _masked_positions(masked(stored))
+    before = _masked_positions(masked(stored, rule))
     after = _masked_positions(edited)
     items = list(edited)
     for look in before.keys() & after.keys():
@@ -221,7 +247,7 @@ def _restored_items(edited: list[Any], stored: list[Any]) -> list[Any]:
     gone = [position for look in before.keys() - after.keys() for position in before[look]]
     new = [position for look in after.keys() - before.keys() for position in after[look]]
     if len(new) == 1 and new == gone:
-        items[new[0]] = restored(edited[new[0]], stored[new[0]])
+        items[new[0]] = restored(edited[new[0]], stored[new[0]], rule)
     return items
 
 
@@ -277,20 +303,20 @@ def arguments_text(args: Any, kwargs: Any) -> str:
     )
 
 
-def value_text(value: object, longest: int) -> str:
+def value_text(value: object, longest: int, rule: NameRule = is_secret) -> str:
     """Return any value like JSON, with secrets masked, and cut to `longest` characters.
 
     An object shows only as its class. None of its code is called, which might raise or query a database.
     """
     text = ""
-    for piece in _pieces(value, longest, _DEPTH_MAX):
+    for piece in _pieces(value, longest, _DEPTH_MAX, rule):
         text += piece
         if len(text) > longest:
             break
     return cut(text, longest)
 
 
-def _pieces(value: Any, longest: int, depth: int) -> Iterator[str]:
+def _pieces(value: Any, longest: int, depth: int, rule: NameRule) -> Iterator[str]:
     # `isinstance` would evaluate a lazy object.
     kind = type(value)
     container: Any = next((base for base in (dict, list, tuple, set) if issubclass(kind, base)), None)
@@ -299,16 +325,16 @@ def _pieces(value: Any, longest: int, depth: int) -> Iterator[str]:
     elif container is dict:
         yield "{"
         for at, (key, item) in enumerate(list(islice(dict.items(value), longest))):
-            name = next(_pieces(key, longest, 0))
+            name = next(_pieces(key, longest, 0, rule))
             yield f"{',' if at else ''}{name}:"
-            secret = item is not None and is_secret(name.strip('"'))
-            yield from _pieces(MASK if secret else item, longest, depth - 1)
+            secret = item is not None and rule(name.strip('"'))
+            yield from _pieces(MASK if secret else item, longest, depth - 1, rule)
         yield "}"
     elif container:
         yield "["
         for at, item in enumerate(list(islice(container.__iter__(value), longest))):
             yield "," if at else ""
-            yield from _pieces(item, longest, depth - 1)
+            yield from _pieces(item, longest, depth - 1, rule)
         yield "]"
     elif issubclass(kind, str):
         yield json.dumps(kept_text(str.__str__(value), longest), ensure_ascii=False)
@@ -323,5 +349,5 @@ def _storable(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-def _masked_item(name: str, value: Any) -> Any:
-    return MASK if value is not None and is_secret(name) else masked(value)
+def _masked_item(name: str, value: Any, rule: NameRule) -> Any:
+    return MASK if value is not None and rule(name) else masked(value, rule)

@@ -6,7 +6,7 @@ from jobguard.config import operators_value, write_value
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.inputs.harmful_text import TooDeep, is_too_deep
-from jobguard.inputs.masking import UNCLEAR_MASK, is_masked, restored
+from jobguard.inputs.masking import UNCLEAR_MASK, is_masked, is_secret_setting, restored
 from jobguard.observe.facts.config import config_key
 from jobguard.observe.facts.config_readers import read_reports
 from jobguard.observe.reader import Reader
@@ -47,7 +47,7 @@ def put_config(
     if revision not in (None, before.mod_revision if before else 0):
         raise ValueChanged(observe.config_value(client, key))
     if revision and before:
-        value = restored({key: value}, {key: operators_value(before.value)})[key]
+        value = restored({key: value}, {key: operators_value(before.value)}, is_secret_setting)[key]
     if is_masked(value):
         raise ConfigurationError(UNCLEAR_MASK)
     replaced = before.value.decode(errors="replace") if before else ""

@@ -12,7 +12,7 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.config import editable_text, operators_value
-from jobguard.inputs.masking import is_secret, masked, value_text
+from jobguard.inputs.masking import is_secret_setting, masked_setting, value_text
 from jobguard.jobs.preview import by_the_clock
 from jobguard.observe.differences import described, differences
 from jobguard.observe.ids import opaque
@@ -173,9 +173,9 @@ def shown_value(key: str, stored: str, longest: int | None = None) -> str:
     """Return a stored configuration value with its secrets masked, or nothing if there was no value."""
     if not stored:
         return ""
-    if longest and len(stored) > longest and not is_secret(key):
-        return value_text(read_value(stored.encode()), longest)
-    return editable_text(masked({key: operators_value(stored.encode())})[key])
+    if longest and len(stored) > longest and not is_secret_setting(key):
+        return value_text(read_value(stored.encode()), longest, is_secret_setting)
+    return editable_text(masked_setting(key, operators_value(stored.encode())))
 
 
 # --- what deploys and operators have changed in the schedule --------------------------------------

@@ -182,3 +182,41 @@ def test_a_form_without_a_key_or_a_revision_is_refused(pages: FlaskClient) -> No
     assert pages.get("/config/value").status_code == 400
     assert pages.post("/config/value", data={"key": "a", "value": "1"}, headers=OURS).status_code == 400
     assert save(pages, "", "1", 0).status_code == 400
+
+
+def test_harmless_values_are_shown_and_secrets_are_not(client: Client, pages: FlaskClient) -> None:
+    harmless = [
+        "database/host",
+        "api/timeout",
+        "monkey/count",
+        "cache/bypass",
+        "auth/backend",
+        "mq/routing_key",
+    ]
+    secrets = [
+        "apiKey",
+        "db_password",
+        "secrets/stripe",
+        "aws/accesskey",
+        "database/pw",
+        "api/auth",
+        "MONKEY_KEY",
+    ]
+    for key in harmless:
+        put(client, key, f"shown-{key}")
+    for key in secrets:
+        put(client, key, "hunter2")
+    put(client, "database/url", "postgresql://shop:hunter2@db2/shop")
+    for path in ("/config/", "/audit/"):
+        text = pages.get(path).text
+        assert [key for key in harmless if f"shown-{key}" not in text] == []
+        assert f"shop:{MASK}@db2" in text
+        assert "hunter2" not in text
+
+
+def test_a_secret_within_a_shown_group_survives_an_edit(client: Client, pages: FlaskClient) -> None:
+    revision = put(client, "api", {"database": [{"host": "db1", "pw": "hunter2"}]})
+    shown = field(pages.get("/config/value?key=api").text)
+    assert ("db1" in shown, "hunter2" in shown) == (True, False)
+    assert save(pages, "api", shown.replace("db1", "db2"), revision).status_code == 303
+    assert observe.config_value(client, "api").value == {"database": [{"host": "db2", "pw": "hunter2"}]}
