@@ -15,7 +15,7 @@ from werkzeug.wrappers import Response
 from jobguard.config import editable_text
 from jobguard.inputs.excerpts import first_line
 from jobguard.inputs.harmful_text import escaped, without_controls
-from jobguard.inputs.masking import MASK, masked_setting
+from jobguard.inputs.masking import MASK
 from jobguard.jobs.policy import ABOUT
 from jobguard.jobs.preview import by_the_clock
 from jobguard.jobs.time_zones import zone_called, zone_name
@@ -302,4 +302,4 @@ def exactly(name: str) -> str:
 
 
 def unless_secret(entry: ConfigEntry) -> str:
-    return editable_text(masked_setting(entry.key, entry.value))
+    return editable_text(entry.without_secrets().value)

@@ -14,6 +14,7 @@ import msgspec
 from jobguard.client import Client
 from jobguard.config import operators_value
 from jobguard.etcd.wire import KeyValue
+from jobguard.inputs.masking import masked_setting
 from jobguard.observe.facts.audit import latest_entries, shown_value
 from jobguard.observe.ids import NotFound
 from jobguard.observe.paging import Page, cut
@@ -36,12 +37,20 @@ class ConfigRefusal(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConfigEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """A value of the live configuration, with the revision that set it, and who rejects it."""
+    """A value of the live configuration, with the revision that set it, and who rejects it.
+
+    `masked` says that dots stand in `value` for secrets, which the caller may not see.
+    """
 
     key: str
     value: Any
     revision: int
     refused_by: list[ConfigRefusal] = []
+    masked: bool = False
+
+    def without_secrets(self) -> "ConfigEntry":
+        shown = masked_setting(self.key, self.value)
+        return msgspec.structs.replace(self, value=shown, masked=shown != self.value)
 
     @property
     def text(self) -> str:

@@ -3,7 +3,7 @@
 from typing import Annotated, Any
 
 import msgspec
-from flask import Blueprint
+from flask import Blueprint, g
 from werkzeug.routing import PathConverter
 
 from jobguard import observe
@@ -38,15 +38,20 @@ class NewValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 @bp.get("")
 @operation()
 def index() -> observe.Page[observe.ConfigEntry]:
-    """List all values of the live configuration."""
-    return read(observe.config)
+    """List all values of the live configuration. A viewer gets them with their secrets `masked`."""
+    page = read(observe.config)
+    return msgspec.structs.replace(page, items=list(map(_for_caller, page.items)))
 
 
 @bp.get("/<key:key>")
 @operation(etag=True)
 def show(key: Key) -> observe.ConfigEntry:
-    """Get one value of the live configuration."""
-    return read(observe.config_value, key)
+    """Get one value of the live configuration. A viewer gets it with its secrets `masked`."""
+    return _for_caller(read(observe.config_value, key))
+
+
+def _for_caller(entry: observe.ConfigEntry) -> observe.ConfigEntry:
+    return entry if g.visitor.may_change else entry.without_secrets()
 
 
 @bp.put("/<key:key>")
