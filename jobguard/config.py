@@ -4,6 +4,7 @@ Values are stored as JSON. Anything else, such as bare text written with `etcdct
 may be a path such as "db/host".
 """
 
+import re
 from collections.abc import Callable, Hashable, Iterator, MutableMapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -23,6 +24,15 @@ from jobguard.runs.keys import Keys
 from jobguard.typed_config import explained_limits, read_value, root_key, trimmed_prefix
 
 OnChange = TypeVar("OnChange", bound=Callable[[str, Any], object])
+
+_JSON_FOR_PYTHON = {"True": "true", "False": "false", "None": "null"}
+# This finds a code fence, an open quote, an object or a list, or a value with a comma or a comment after it.
+# It leaves texts such as "[shop] Your order", "[::1]:80" and "{name} has paid" alone.
+_MEANT_AS_JSON = re.compile(
+    r"""```|\{\s*(["'/#]|\w+:\s)|\[\s*(["'/#{\[]|(-?[\d.]+|true|false|null|none)\s*([,\]]|$))"""
+    r"""|("[^"]*"|-?[\d.]+|true|false|null|\[]|\{})(\s*[,;]$|,?\s+(//|/\*|#))|"[^"]*$""",
+    re.IGNORECASE,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,22 +165,43 @@ def write_value(value: Any) -> bytes:
 def editable_text(value: Any) -> str:
     """Return a value as text that a person can edit, and that `read_value` turns back into the same value.
 
-    A string has quotes only if it would otherwise be read as another value, as "5" or " a " would.
+    A string has quotes only if it would otherwise be read as another value, as "5" or " a " would, or
+    be refused, as "False" would.
     """
     text = value.strip().replace("\r", "") if isinstance(value, str) else ""
-    if text and text == value == read_value(text.encode()):
+    if text and text == value == read_value(text.encode()) and not _mistake(text):
         return text
     return msgspec.json.format(write_value(value), indent=2).decode()
 
 
 def typed_value(text: str) -> Any:
-    """Read a value that an operator has typed. What is not JSON is text. Raises ConfigurationError."""
+    """Read a value that an operator has typed. What is not JSON is text.
+
+    Raises ConfigurationError for a text that was probably meant as another value.
+    """
     try:
         return read_json(text.encode())
     except UnicodeEncodeError:
         raise ConfigurationError("the value must be valid UTF-8: check your terminal's encoding") from None
     except msgspec.DecodeError:
+        if mistake := _mistake(text.strip()):
+            raise ConfigurationError(mistake) from None
         return text
+
+
+def _mistake(text: str) -> str:
+    """Say what is wrong with a text that is not JSON, or nothing if it is ordinary text."""
+    if json_word := _JSON_FOR_PYTHON.get(text):
+        return (
+            f"{text} would be stored as text, which counts as true in Python. For the value {text}, write "
+            f'{json_word}. For the text, write "{text}" with the double quotes, or \'"{text}"\' in a shell'
+        )
+    if _MEANT_AS_JSON.match(text):
+        return (
+            "the value is not valid JSON, which needs double quotes, and allows no comment and no comma at "
+            'the end. To store it as text, put it in double quotes, and write \\" for each one within'
+        )
+    return ""
 
 
 def operators_value(stored: bytes) -> Any:

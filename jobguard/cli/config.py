@@ -20,15 +20,7 @@ from jobguard.operate.config import delete_config, put_config, roll_back_config
 from jobguard.postgres.channel import POLL_MAX_S
 from jobguard.runs.keys import Keys
 
-_JSON_FOR_PYTHON = {"True": "true", "False": "false", "None": "null"}
 _NEGATIVE_NUMBER = re.compile(r"-\d[\d.eE+-]*")
-# This finds a code fence, an open quote, an object or a list, or a value with a comma or a comment after it.
-# It leaves texts such as "[shop] Your order", "[::1]:80" and "{name} has paid" alone.
-_MEANT_AS_JSON = re.compile(
-    r"""```|\{\s*(["'/#]|\w+:\s)|\[\s*(["'/#{\[]|(-?[\d.]+|true|false|null)\s*([,\]]|$))"""
-    r"""|("[^"]*"|-?[\d.]+|true|false|null|\[]|\{})(\s*[,;]$|,?\s+(//|/\*|#))|"[^"]*$""",
-    re.IGNORECASE,
-)
 _REFUSAL_S = 1.0
 """How long a program may take to report that it refuses a value, once it has seen the value."""
 
@@ -105,23 +97,14 @@ class _TakesNegativeNumbers(click.Command):
 def put(call: Invocation, key: str, value: str, reason: str, wait: Wait | None) -> None:
     """Set KEY to VALUE. If VALUE is not JSON, it is plain text.
 
+    Broken JSON and Python's True, False and None are refused. To store such text, write it as a JSON string,
+    as in '"False"'.
+
     At a terminal, the command waits a moment, and warns if a running program refuses the value.
     """
     stored = typed_value(value)
     audit = put_config(call.client, key, stored, actor=by_cli(reason))
     call.answer(lambda: observe.config_value(call.client, key), f"{key} = {audit.after}")
-    if json_word := _JSON_FOR_PYTHON.get(value):
-        click.echo(
-            f'Warning: this is the text "{value}", which counts as true in Python. For the value {value}, '
-            f"write {json_word}.",
-            err=True,
-        )
-    elif stored == value and _MEANT_AS_JSON.match(value.strip()):
-        click.echo(
-            "Warning: this is not valid JSON, so it is stored as text. JSON needs double quotes, and allows "
-            "no comment and no comma at the end.",
-            err=True,
-        )
     try:
         if unknown := unknown_key(call.client, key):
             click.echo(one_line(f"Warning: {unknown.text}"), err=True)

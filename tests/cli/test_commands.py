@@ -241,12 +241,15 @@ def test_config_is_put_with_its_audit_entry_and_read_back(client: Client, run: R
 
 
 @pytest.mark.parametrize(("typed", "json_word"), [("True", "true"), ("False", "false"), ("None", "null")])
-def test_config_set_warns_of_a_python_word(run: Run, typed: str, json_word: str) -> None:
-    stored = run("config", "set", "flag", typed)
-    assert (stored.exit_code, stored.stdout) == (0, f'flag = "{typed}"\n')
-    assert f"write {json_word}" in stored.stderr
-    assert run("config", "set", "flag", json_word).stderr == ""
-    assert run("config", "set", "flag", f'"{typed}"').stderr == ""
+def test_config_set_refuses_a_python_word(run: Run, typed: str, json_word: str) -> None:
+    refused = run("config", "set", "flag", typed)
+    assert (refused.exit_code, refused.stdout) == (2, "")
+    assert f"For the value {typed}, write {json_word}." in refused.stderr
+    assert (
+        run("config", "set", "flag", json_word).stderr
+        == run("config", "set", "flag", f'"{typed}"').stderr
+        == ""
+    )
 
 
 def test_config_has_a_history_and_changes_are_undone_together(client: Client, run: Run) -> None:

@@ -1,5 +1,6 @@
-"""`config set` stores what it is given, and warns if that is unlikely to be what the operator wants."""
+"""`config set` refuses a value, or warns, if it is unlikely to be what the operator wants."""
 
+import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from importlib import import_module
@@ -60,12 +61,18 @@ def test_an_outage_after_the_change_is_no_failure(run: Run, monkeypatch: pytest.
     assert "a was set, but it is unknown" in answer.stderr
 
 
-def test_it_warns_of_broken_json_but_not_of_ordinary_text(client: Client, run: Run) -> None:
+def test_it_refuses_broken_json_but_not_ordinary_text(client: Client, run: Run) -> None:
     broken = ['{"a": 1,}', "[1, 2,]", "{'a': 1}", "{a: 1}", "5 // five", "true,", "```json\n1\n```", '"open']
     texts = ["[shop] Your order", "[::1]:80", "{name} has paid", '"Ann" <ann@example.org>', "10.0.0.1"]
-    for value in (*broken, *texts):
-        answer = run("config", "set", "a", value)
-        assert (answer.exit_code, "not valid JSON" in answer.stderr) == (0, value in broken), value
+    for value in (*broken, "False", "True", " None"):
+        refused = run("config", "set", "a", value)
+        assert (refused.exit_code, "double quotes" in refused.stderr) == (2, True), value
+        assert not observe.config(client).items
+        assert run("config", "set", "a", json.dumps(value)).exit_code == 0
+        assert observe.config_value(client, "a").value == value
+        run("config", "delete", "a")
+    for value in (*texts, "db2"):
+        assert run("config", "set", "a", value).stderr == ""
         assert observe.config_value(client, "a").value == value
 
 

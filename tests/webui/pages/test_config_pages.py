@@ -63,7 +63,23 @@ def test_a_long_list_comes_in_pages(client: Client, pages: FlaskClient) -> None:
 
 @pytest.mark.parametrize(
     "value",
-    ["text", "250", 250, "true", True, None, "", " a ", "a\r\nb", "a\nb", {"a": [1, "1"]}, [], 'say "x"'],
+    [
+        "text",
+        "250",
+        250,
+        "true",
+        True,
+        None,
+        "",
+        " a ",
+        "a\r\nb",
+        "a\nb",
+        {"a": [1, "1"]},
+        [],
+        'say "x"',
+        "False",
+        "{'a': 1}",
+    ],
 )
 def test_saving_a_value_as_it_was_shown_does_not_change_it(
     client: Client, pages: FlaskClient, value: Any
@@ -220,3 +236,11 @@ def test_a_secret_within_a_shown_group_survives_an_edit(client: Client, pages: F
     assert ("db1" in shown, "hunter2" in shown) == (True, False)
     assert save(pages, "api", shown.replace("db1", "db2"), revision).status_code == 303
     assert observe.config_value(client, "api").value == {"database": [{"host": "db2", "pw": "hunter2"}]}
+
+
+@pytest.mark.parametrize("text", ["False", "{'a': 1,}"])
+def test_a_value_in_pythons_spelling_is_refused(client: Client, pages: FlaskClient, text: str) -> None:
+    refused = save(pages, "new", text, 0)
+    assert (refused.status_code, field(refused.text)) == (422, text)
+    assert "double quotes" in refused.text
+    assert not observe.config(client).items
