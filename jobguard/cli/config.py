@@ -12,9 +12,8 @@ from jobguard.cli.config_status import Wait, dismiss, status, wait_options
 from jobguard.config import typed_value
 from jobguard.errors import JobguardError
 from jobguard.etcd.wire import Event
-from jobguard.observe import ConfigEntry, Difference, to_json
-from jobguard.observe.facts.audit import shown_value
-from jobguard.observe.facts.config import config_entry, config_key
+from jobguard.observe import ConfigEntry, to_json
+from jobguard.observe.facts.config import ShownDifference, config_entry, config_key
 from jobguard.observe.facts.config_readers import unknown_key
 from jobguard.operate.config import delete_config, put_config, roll_back_config
 from jobguard.postgres.channel import POLL_MAX_S
@@ -174,7 +173,8 @@ def diff(call: Invocation, key: str, revision: int | None) -> None:
 
     Without REVISION, show what the latest change did.
     """
-    _answer_with(call, observe.config_since(call.client, key, revision))
+    differences = observe.config_since(call.client, key, revision)
+    _answer_with(call, [ShownDifference.of(change.key, change.then, change.now) for change in differences])
 
 
 @command(config, reads=False, epilog="Example: jobguard config rollback db 4711 --reason 'wrong host'")
@@ -185,40 +185,29 @@ def diff(call: Invocation, key: str, revision: int | None) -> None:
 def rollback(call: Invocation, key: str, revision: int | None, reason: str, wait: Wait | None) -> None:
     """Give KEY, and all keys below it, the values that they had at REVISION.
 
-    Without REVISION, undo the latest change. `jobguard config diff` previews what this undoes.
+    Without REVISION, undo the latest change, unless that was a rollback. `jobguard config diff` previews what
+    this undoes.
     """
-    differences = roll_back_config(call.client, key, actor=by_cli(reason), revision=revision)
-    back = [
-        Difference(key=difference.key, then=difference.now, now=difference.then, revision=0)
-        for difference in differences
-    ]
-    _answer_with(call, back)
-    if wait and back:
-        wait.for_change(call, {difference.key: difference.now for difference in back})
+    done = roll_back_config(call.client, key, actor=by_cli(reason), revision=revision)
+    _answer_with(call, done.changes, done.note)
+    if wait and done.undone:
+        wait.for_change(call, {change.key: change.then for change in done.undone})
     elif wait:
         wait.for_group(call, key)
 
 
-def _answer_with(call: Invocation, differences: list[Difference]) -> None:
-    """Print what differs, with secrets masked, as a diff of the lines that `config get` could print."""
-    changes = [
-        {
-            "key": difference.key,
-            "before": shown_value(difference.key, difference.then),
-            "after": shown_value(difference.key, difference.now),
-        }
-        for difference in differences
-    ]
+def _answer_with(call: Invocation, changes: list[ShownDifference], note: str = "") -> None:
+    """Print what differs, as a diff of the lines that `config get` could print."""
 
     def print_text() -> None:
         for change in changes:
-            for sign, value in (("-", change["before"]), ("+", change["after"])):
+            for sign, value in (("-", change.before), ("+", change.after)):
                 if value:
-                    click.echo(f"{sign} {change['key']} = {value}")
+                    click.echo(f"{sign} {change.key} = {value}")
         if not changes:
-            click.echo("Nothing differs.", err=True)
+            click.echo(note or "Nothing differs.", err=True)
 
-    call.answer({"changes": changes}, print_text)
+    call.answer({"changes": changes, "note": note} if note else {"changes": changes}, print_text)
 
 
 @command(config, reads=False, epilog="Example: jobguard config watch digest")

@@ -1,5 +1,9 @@
 """Set, delete and roll back configuration values. Every host that watches them sees a change at once."""
 
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
 from jobguard import observe
 from jobguard.client import Client
 from jobguard.config import operators_value, write_value
@@ -7,7 +11,7 @@ from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.inputs.harmful_text import TooDeep, is_too_deep
 from jobguard.inputs.masking import UNCLEAR_MASK, is_masked, is_secret_setting, restored
-from jobguard.observe.facts.config import config_key
+from jobguard.observe.facts.config import ShownDifference, config_key, latest_change
 from jobguard.observe.facts.config_readers import read_reports
 from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, commit, commit_all
@@ -86,28 +90,60 @@ def _delete_kept(client: Client, key: str, actor: Actor) -> Audit:
     return audit
 
 
-def roll_back_config(
-    client: Client, key: str, *, actor: Actor, revision: int | None = None
-) -> list[observe.Difference]:
+@dataclass(frozen=True, slots=True)
+class Rollback:
+    """What a rollback has undone. If it has changed nothing on purpose, the `note` says why."""
+
+    undone: list[observe.Difference]
+    note: str = ""
+
+    @property
+    def changes(self) -> list[ShownDifference]:
+        return [ShownDifference.of(change.key, change.now, change.then) for change in self.undone]
+
+
+def roll_back_config(client: Client, key: str, *, actor: Actor, revision: int | None = None) -> Rollback:
     """Give `key` and all values below it what they had at `revision`, in one transaction.
 
-    Without a revision, this undoes the latest change, with all values that it changed together. Returns what
-    differed. Raises NotFound if no change is recorded, and ValueChanged if a value has just changed.
+    Without a revision, this undoes the latest change, with all values that it changed together. If that was a
+    rollback, it changes nothing, so a repeated call never brings the bad value back.
+
+    Raises NotFound if no change is recorded, and ValueChanged if a value has just changed.
     """
-    keys = Keys(client.namespace)
+    if revision is None:
+        latest = latest_change(client, key)
+        if latest.rolled_back_to is not None:
+            note = (
+                f"Nothing was changed, because the latest change was already a rollback, at revision "
+                f"{latest.revision}, to the values of revision {latest.rolled_back_to}. To undo it, name the "
+                f"revision {latest.revision - 1}. To go further back, name a revision from the history."
+            )
+            return Rollback([], note)
+        revision = latest.revision - 1
     differences = observe.config_since(client, key, revision)
-    if differences:
-        audits = [
-            actor.audit("config", change.key, before=change.now, after=change.then) for change in differences
-        ]
-        seen = [compare_mod(config_key(keys, change.key), change.revision) for change in differences]
-        earlier = {config_key(keys, change.key): change.then for change in differences}
-        writes = [put_op(full, value) if value else delete_op(full) for full, value in earlier.items()]
-        with explained_limits(key or "the configuration"):
-            is_rolled_back = commit_all(client, audits, seen, writes)
-        if not is_rolled_back:
-            raise _first_changed(client, differences)
-    return differences
+    _undo(client, key, differences, actor, revision)
+    return Rollback(differences)
+
+
+def _undo(
+    client: Client, key: str, differences: list[observe.Difference], actor: Actor, revision: int
+) -> None:
+    if not differences:
+        return
+    keys = Keys(client.namespace)
+    audits = [
+        replace(
+            actor.audit("config", change.key, before=change.now, after=change.then), rolled_back_to=revision
+        )
+        for change in differences
+    ]
+    seen = [compare_mod(config_key(keys, change.key), change.revision) for change in differences]
+    earlier = {config_key(keys, change.key): change.then for change in differences}
+    writes = [put_op(full, value) if value else delete_op(full) for full, value in earlier.items()]
+    with explained_limits(key or "the configuration"):
+        is_rolled_back = commit_all(client, audits, seen, writes)
+    if not is_rolled_back:
+        raise _first_changed(client, differences)
 
 
 def _first_changed(client: Client, seen: list[observe.Difference]) -> JobguardError:

@@ -267,7 +267,7 @@ def test_config_has_a_history_and_changes_are_undone_together(client: Client, ru
     assert undone.splitlines() == ["- db/host = db2", "+ db/host = db1", "- db/password = ••••••"]
     assert run("config", "get", "db/host").stdout == "db1\n"
     assert run("config", "get", "db/password").exit_code == 3
-    run("config", "rollback", "db")  # which undoes the rollback
+    run("config", "rollback", "db", str(observe.config_history(client, "db").items[0].revision - 1))
     assert run("config", "get", "db/password").stdout == "hunter2\n"
     assert run("config", "diff", "db", str(revision)).stdout == did
     run("config", "rollback", "db", str(revision))

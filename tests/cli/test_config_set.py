@@ -82,3 +82,17 @@ def test_a_negative_number_is_a_value_but_a_misspelt_option_is_not(run: Run) -> 
     assert run("config", "set", "a", "--", "-x").stdout == 'a = "-x"\n'
     for wrong in (["a", "--resaon"], ["a", "-1", "--resaon", "x"], ["--resaon", "-1"]):
         assert run("config", "set", *wrong).exit_code == 2
+
+
+def test_a_repeated_rollback_does_not_bring_the_bad_value_back(client: Client, run: Run) -> None:
+    run("config", "set", "db/host", "good")
+    run("config", "set", "db/host", "bad")
+    bad = observe.config_value(client, "db/host").revision
+    run("config", "rollback", "db")
+    undone = observe.config_value(client, "db/host")
+    again = run("config", "rollback", "db")
+    assert (again.exit_code, again.stdout) == (0, "")
+    assert f"at revision {undone.revision}, to the values of revision {bad - 1}" in again.stderr
+    assert observe.config_value(client, "db/host") == undone
+    run("config", "rollback", "db", again.stderr.partition("name the revision ")[2].partition(".")[0])
+    assert observe.config_value(client, "db/host").value == "bad"

@@ -7,7 +7,7 @@ a roll-back would undo.
 
 from collections.abc import Iterable, Mapping
 from datetime import datetime
-from typing import Any
+from typing import Any, Self
 
 import msgspec
 
@@ -127,7 +127,10 @@ def config_name(keys: Keys, kv: KeyValue) -> str:
 
 
 class ConfigChange(msgspec.Struct, frozen=True, kw_only=True):
-    """A recorded change of a value, with secrets masked. An empty `before` or `after` stands for no value."""
+    """A recorded change of a value, with secrets masked. An empty `before` or `after` stands for no value.
+
+    If the change was a rollback, `rolled_back_to` is the revision whose value it has restored.
+    """
 
     key: str
     revision: int
@@ -137,6 +140,7 @@ class ConfigChange(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     before: str
     after: str
+    rolled_back_to: int | None = None
 
 
 def config_history(
@@ -166,6 +170,7 @@ def config_history(
             reason=record.reason,
             before=shown_value(record.target, record.before, longest),
             after=shown_value(record.target, record.after, longest),
+            rolled_back_to=record.rolled_back_to,
         )
 
     return latest_entries(Reader(client, stale), wanted, limit, cursor)
@@ -185,6 +190,26 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
 
 
+class ShownDifference(msgspec.Struct, frozen=True, kw_only=True):
+    """A value that differs, with secrets masked. An empty `before` or `after` stands for no value."""
+
+    key: str
+    before: str
+    after: str
+
+    @classmethod
+    def of(cls, key: str, before: str, after: str) -> Self:
+        return cls(key=key, before=shown_value(key, before), after=shown_value(key, after))
+
+
+def latest_change(client: Client, key: str) -> ConfigChange:
+    """Return the latest recorded change of `key` or a value below it. Raises NotFound."""
+    newest = config_history(client, key, limit=1).items
+    if not newest:
+        raise NotFound(f"no change of {key} is recorded")
+    return newest[0]
+
+
 def config_since(client: Client, key: str, revision: int | None) -> list[Difference]:
     """Return how `key` and the values below it have changed after `revision`.
 
@@ -192,10 +217,7 @@ def config_since(client: Client, key: str, revision: int | None) -> list[Differe
     """
     reader = Reader(client)
     if revision is None:
-        newest = config_history(client, key, limit=1).items
-        if not newest:
-            raise NotFound(f"no change of {key} is recorded")
-        revision = newest[0].revision - 1
+        revision = latest_change(client, key).revision - 1
     changes = reader.part("audit", min_mod_revision=revision + 1)
     changed, values = reader.read(changes, reader.part("config")).ranges
     then: dict[str, str] = {}

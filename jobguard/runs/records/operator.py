@@ -46,6 +46,8 @@ class Audit(Record, frozen=True, kw_only=True):
     via: str = ""
     before: str = ""
     after: str = ""
+    # A rollback of the live configuration names the revision whose values it has restored.
+    rolled_back_to: int | None = None
 
 
 class RefusedConfig(Record, frozen=True, kw_only=True):
