@@ -36,20 +36,33 @@ config.add_command(dismiss)
 @command(config, epilog="Example: jobguard config get digest/sender")
 @click.argument("key", required=False)
 def get(call: Invocation, key: str | None) -> None:
-    """Print the value of KEY. Without KEY, print all keys with their values.
+    """Print the value of KEY. For a group of keys such as db, or without KEY, list keys with their values.
 
     A warning names each program that keeps older values, because the new ones do not fit its type.
     """
-    if key is None:
-        page = observe.config(call.client, stale=call.stale)
-        entries = page.items
-        call.answer(page, lambda: _print_entries(entries))
-    else:
-        entries = [observe.config_value(call.client, key, stale=call.stale)]
+    found = _value_or_group(call, key)
+    if isinstance(found, ConfigEntry):
+        entries = [found]
         # A script gets the value as bytes, because those are not escaped.
-        text = entries[0].text
-        call.answer(entries[0], lambda: click.echo(text if sys.stdout.isatty() else text.encode()))
+        text = found.text
+        call.answer(found, lambda: click.echo(text if sys.stdout.isatty() else text.encode()))
+    else:
+        entries = found.items
+        call.answer(found, lambda: _print_entries(entries))
     _warn_of_refusals(entries)
+
+
+def _value_or_group(call: Invocation, key: str | None) -> ConfigEntry | observe.Page[ConfigEntry]:
+    if key is None:
+        return observe.config(call.client, stale=call.stale)
+    try:
+        return observe.config_value(call.client, key, stale=call.stale)
+    except observe.NotFound:
+        # An empty variable in a script must not print all values.
+        prefix = key.removesuffix("/")
+        if prefix and (group := observe.config(call.client, below=prefix, stale=call.stale)).items:
+            return group
+        raise
 
 
 def _warn_of_refusals(entries: list[ConfigEntry]) -> None:

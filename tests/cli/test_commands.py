@@ -343,7 +343,8 @@ def test_help_explains_and_needs_no_store(command: tuple[str, ...], run: Run) ->
         assert "JOBGUARD_ENDPOINTS" in answer.stdout
 
 
-def test_a_key_that_only_has_keys_below_it_names_them(run: Run) -> None:
+def test_a_key_that_only_has_keys_below_it_names_them(client: Client, run: Run) -> None:
     run("config", "set", "db/host", "db1")
     run("config", "set", "db/port", "5432")
-    assert run("config", "get", "db").stderr == "Error: db is not set, but db/host, db/port are.\n"
+    with pytest.raises(observe.NotFound, match="db is not set, but db/host, db/port are"):
+        observe.config_value(client, "db")

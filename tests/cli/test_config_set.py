@@ -96,3 +96,12 @@ def test_a_repeated_rollback_does_not_bring_the_bad_value_back(client: Client, r
     assert observe.config_value(client, "db/host") == undone
     run("config", "rollback", "db", again.stderr.partition("name the revision ")[2].partition(".")[0])
     assert observe.config_value(client, "db/host").value == "bad"
+
+
+def test_get_shows_a_group_of_keys(run: Run) -> None:
+    for key in ("db/host", "db/replica/host", "dbx"):
+        run("config", "set", key, "1")
+    for group in ("db", "db/"):
+        rows = run("config", "get", group).stdout.splitlines()
+        assert [row.split()[0] for row in rows] == ["KEY", "db/host", "db/replica/host"]
+    assert run("config", "get", "d").exit_code == run("config", "get", "").exit_code == 3

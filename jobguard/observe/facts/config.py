@@ -60,14 +60,15 @@ class ConfigEntry(msgspec.Struct, frozen=True, kw_only=True):
 def config(
     client: Client,
     *,
+    below: str = "",
     containing: str | None = None,
     limit: int | None = None,
     cursor: str | None = None,
     stale: bool = False,
 ) -> Page[ConfigEntry]:
-    """Return a page of configuration values, sorted by key. Without a `limit`, it has all."""
+    """Return a page of the values `below` a prefix, sorted by key. Without a `limit`, it has all."""
     reader = Reader(client, stale)
-    snapshot = reader.read_parts("config", "refused-config")
+    snapshot = reader.read(under(group_key(reader.keys, below)), reader.part("refused-config"))
     values, refused = snapshot.ranges
     by_key = {config_name(reader.keys, kv): kv for kv in values}
     matching = sorted(key for key in by_key if (containing or "").casefold() in key.casefold())
