@@ -9,6 +9,7 @@ from jobguard.client import Client
 from jobguard.config import operators_value, write_value
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
+from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.harmful_text import TooDeep, is_too_deep
 from jobguard.inputs.masking import UNCLEAR_MASK, is_masked, is_secret_setting, restored
 from jobguard.observe.facts.config import ShownDifference, config_key, latest_change
@@ -45,11 +46,9 @@ def put_config(
     if is_too_deep(value):
         raise TooDeep
     full = config_key(Keys(client.namespace), key)
-    before = client.get(full)
+    before = _as_seen(client, key, revision)
     if before is None and len(key.encode()) > NAME_BYTES_MAX:
         raise ConfigurationError(f"a key may have {NAME_BYTES_MAX} bytes at most")
-    if revision not in (None, before.mod_revision if before else 0):
-        raise ValueChanged(observe.config_value(client, key))
     if revision and before:
         value = restored({key: value}, {key: operators_value(before.value)}, is_secret_setting)[key]
     if is_masked(value):
@@ -64,10 +63,21 @@ def put_config(
     return audit
 
 
-def delete_config(client: Client, key: str, *, actor: Actor) -> Audit:
-    """Delete a configuration value. Raises NotFound if it is not set, and ValueChanged if it just changed."""
+def _as_seen(client: Client, key: str, revision: int | None) -> KeyValue | None:
+    """Read a value. Raises ValueChanged or NotFound if it is no longer at the `revision` that was seen."""
+    now = client.get(config_key(Keys(client.namespace), key))
+    if revision not in (None, now.mod_revision if now else 0):
+        raise ValueChanged(observe.config_value(client, key))
+    return now
+
+
+def delete_config(client: Client, key: str, *, actor: Actor, revision: int | None = None) -> Audit:
+    """Delete a configuration value. With `revision`, it must still be at that revision.
+
+    Raises NotFound if it is not set, and ValueChanged if it has changed.
+    """
     full = config_key(Keys(client.namespace), key)
-    before = client.get(full)
+    before = _as_seen(client, key, revision)
     if before is None:
         return _delete_kept(client, key, actor)
     audit = actor.audit("config", key, before=before.value.decode(errors="replace"))
@@ -122,6 +132,15 @@ def roll_back_config(client: Client, key: str, *, actor: Actor, revision: int | 
         revision = latest.revision - 1
     differences = observe.config_since(client, key, revision)
     _undo(client, key, differences, actor, revision)
+    return Rollback(differences)
+
+
+def roll_back_value(client: Client, key: str, *, actor: Actor, to: int, revision: int) -> Rollback:
+    """Give only `key` the value that it had at the revision `to`, if it is still at `revision`."""
+    differences = [change for change in observe.config_since(client, key, to) if change.key == key]
+    # This comes second, so that `differences` is not newer than what the operator has seen.
+    _as_seen(client, key, revision)
+    _undo(client, key, differences, actor, to)
     return Rollback(differences)
 
 

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
@@ -22,8 +21,7 @@ from jobguard.mirroring import reporter
 from jobguard.observe.facts.config_readers import ReaderStatus, Scope
 from jobguard.operate import config_readers
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.config_readers import READER_TTL_S, ReaderReport
-from jobguard.runs.records.encoding import encode
+from tests.harness.config_readers import silent_reader
 from tests.harness.patience import PATIENCE_S
 from tests.harness.stores import eventually
 
@@ -73,23 +71,6 @@ def readers(client: Client) -> list[ReaderStatus]:
 
 def await_states(client: Client, *states: str) -> None:
     eventually(lambda: sorted(reader.state for reader in readers(client)) == sorted(states), what=str(states))
-
-
-def silent_reader(client: Client, host: str, prefix: str = "db") -> int:
-    """Write the report of a process that has the present values, and then says no more. Returns its lease."""
-    values = client.prefix(Config(prefix, client).key(""))
-    report = ReaderReport(
-        prefix=prefix,
-        host=host,
-        pid=7,
-        at=datetime(2027, 1, 5, 9, 30, tzinfo=UTC),
-        cluster=values.cluster_id,
-        revision=values.revision,
-        count=len(values.kvs),
-    )
-    lease = client.grant(READER_TTL_S).id
-    client.put(Keys(client.namespace).config_reader(lease), encode(report), lease)
-    return lease
 
 
 def test_set_delete_and_rollback_wait_for_the_callbacks(plain: Config, run: Run) -> None:

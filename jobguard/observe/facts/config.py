@@ -7,6 +7,7 @@ a roll-back would undo.
 
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from types import NoneType
 from typing import Any, Self
 
 import msgspec
@@ -23,6 +24,16 @@ from jobguard.observe.wording import to_json
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit, RefusedConfig
+
+_JSON_TYPES = {
+    str: "string",
+    int: "integer",
+    float: "number",
+    bool: "boolean",
+    list: "array",
+    dict: "object",
+    NoneType: "null",
+}
 
 
 class ConfigRefusal(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,6 +62,11 @@ class ConfigEntry(msgspec.Struct, frozen=True, kw_only=True):
     def without_secrets(self) -> "ConfigEntry":
         shown = masked_setting(self.key, self.value)
         return msgspec.structs.replace(self, value=shown, masked=shown != self.value)
+
+    @property
+    def type(self) -> str:
+        """The value's type, as JSON calls it."""
+        return _JSON_TYPES[type(self.value)]
 
     @property
     def text(self) -> str:

@@ -7,6 +7,7 @@ from jobguard.inputs.masking import MASK
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
 from jobguard.operate.config import put_config
+from tests.harness.config_readers import silent_reader
 
 ANN = Actor(by="ann", via="test")
 
@@ -20,3 +21,41 @@ def test_only_a_viewer_gets_masked_values(client: Client, api: FlaskClient) -> N
     assert api.get("/api/v1/config/db/password", headers=viewer).json == listed[1]
     clear = api.get("/api/v1/config/db/password").json
     assert (clear["value"], clear["masked"]) == (observe.config_value(client, "db/password").value, False)
+
+
+def test_a_value_is_deleted_as_it_was_seen_and_rolled_back_from_its_history(
+    client: Client, api: FlaskClient
+) -> None:
+    path = "/api/v1/config/db/password"
+    put_config(client, "db/password", "hunter1", actor=ANN)
+    first = {"If-Match": api.get(path).headers["ETag"]}
+    put_config(client, "db/password", "hunter2", actor=ANN)
+    assert api.delete(path).status_code == 428
+    assert api.delete(path, headers=first).status_code == 412
+    assert api.delete(path, headers={"If-Match": api.get(path).headers["ETag"]}).json["deleted"]
+    assert api.get(path).status_code == 404
+
+    undone = api.post("/api/v1/config-rollbacks", json={"key": "db"}).json
+    assert undone == {"changes": [{"key": "db/password", "before": "", "after": MASK}], "note": ""}
+    assert "already a rollback" in api.post("/api/v1/config-rollbacks", json={"key": "db"}).json["note"]
+    assert api.get(path).json["value"] == "hunter2"
+    history = api.get("/api/v1/config-history?prefix=db")
+    assert "hunter" not in history.text
+    api.post(
+        "/api/v1/config-rollbacks", json={"key": "db", "revision": history.json["items"][-1]["revision"]}
+    )
+    assert api.get(path).json["value"] == "hunter1"
+
+
+def test_the_status_lists_readers_by_host(client: Client, api: FlaskClient) -> None:
+    silent_reader(client, "web3")
+    assert api.get("/api/v1/config-status?prefix=db").json["is_applied"] is True
+    put_config(client, "db/host", "db2", actor=ANN)
+    status = api.get("/api/v1/config-status?prefix=db").json
+    (host,) = status["hosts"]
+    assert (status["is_applied"], host["host"], host["readers"][0]["state"]) == (
+        False,
+        "web3",
+        "not-confirmed",
+    )
+    assert api.get("/api/v1/config-status?prefix=mail").json["hosts"] == []

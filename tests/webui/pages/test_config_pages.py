@@ -16,6 +16,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import Audit, RefusedConfig
 from jobguard.typed_config import read_value
+from tests.harness.config_readers import silent_reader
 from tests.harness.sample_records import NOW
 from tests.webui.conftest import OURS
 
@@ -177,8 +178,8 @@ def test_each_key_of_the_list_can_be_opened_and_set(client: Client, pages: Flask
     (link,) = re.findall(r'<a class="mono" href="([^"]+)"', pages.get("/config/").text)
     page = pages.get(html.unescape(link)).text
     assert "<pre>old</pre>" in page
-    (action,) = re.findall(r'<form method="post" action="(/config/[^"]+)"', page)
-    (revision,) = re.findall(r'name="revision" value="(\d+)"', page)
+    (action,) = re.findall(r'<form method="post" action="(/config/value\?[^"]+)"', page)
+    (revision,) = set(re.findall(r'name="revision" value="(\d+)"', page))
     form = {"revision": revision, "value": "new"}
     assert pages.post(html.unescape(action), data=form, headers=OURS).status_code == 303
     assert [(each.key, each.value) for each in observe.config(client).items] == [(key, "new")]
@@ -244,3 +245,53 @@ def test_a_value_in_pythons_spelling_is_refused(client: Client, pages: FlaskClie
     assert (refused.status_code, field(refused.text)) == (422, text)
     assert "double quotes" in refused.text
     assert not observe.config(client).items
+
+
+def send(pages: FlaskClient, page: str, path: str) -> Any:
+    """Send the page's form for this path, as it was shown."""
+    found = re.search(rf'action="({path}[^"]+)".*?name="revision" value="(\d+)"', page, re.DOTALL)
+    assert found
+    return pages.post(html.unescape(found[1]), data={"revision": found[2], "reason": "mine"}, headers=OURS)
+
+
+def test_each_value_is_shown_with_its_type(client: Client, pages: FlaskClient) -> None:
+    for key, value in {"a": "5", "b": 5, "c": False, "d_password": 1.5}.items():
+        put(client, key, value)
+    types = re.findall(r'data-label="Type"[^>]*>(\w+)', pages.get("/config/").text)
+    assert types == ["string", "integer", "boolean", "number"]
+
+
+def test_a_value_is_deleted_only_as_it_was_shown(client: Client, pages: FlaskClient) -> None:
+    put(client, "batch", 250)
+    page = pages.get("/config/value?key=batch").text
+    put(client, "batch", 300)
+    refused = send(pages, page, "/config/value/delete")
+    assert (refused.status_code, "<pre>300</pre>" in refused.text) == (412, True)
+    assert 'value="mine"' in refused.text
+    assert send(pages, refused.text, "/config/value/delete").status_code == 303
+    assert not observe.config(client).items
+    assert send(pages, refused.text, "/config/value/delete").status_code == 412
+
+
+def test_one_value_is_rolled_back_from_its_history(client: Client, pages: FlaskClient) -> None:
+    put(client, "token", "hunter1")
+    put(client, "token", "hunter2")
+    put(client, "token/other", 1)
+    latest, _ = re.findall(r'href="([^"]+)">Roll back…', pages.get("/config/value?key=token").text)
+    page = pages.get(html.unescape(latest)).text
+    assert "hunter" not in page
+    put(client, "token", "hunter3")
+    refused = send(pages, page, "/config/value/roll-back")
+    assert (refused.status_code, observe.config_value(client, "token").value) == (412, "hunter3")
+    assert send(pages, refused.text, "/config/value/roll-back").status_code == 303
+    assert [entry.value for entry in observe.config(client).items] == ["hunter1", 1]
+
+
+def test_the_pages_show_who_lacks_a_value(client: Client, pages: FlaskClient) -> None:
+    silent_reader(client, "web3")
+    put(client, "db/host", "db2")
+    silent_reader(client, "web4")
+    for path in ("/config/status", "/config/status?prefix=db", "/config/value?key=db/host"):
+        states = re.findall(r"(web\d) pid 7.*?</svg>([\w ]+)", pages.get(path).text, re.DOTALL)
+        assert states == [("web3", "not confirmed"), ("web4", "applied")]
+    assert "No process is known" in pages.get("/config/status?prefix=mail").text

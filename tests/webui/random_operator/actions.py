@@ -208,6 +208,15 @@ def set_a_value(operator: Operator) -> None:
     world.values[key] = value
 
 
+@action("config.delete", "config.roll_back")
+def delete_a_value_and_roll_it_back(operator: Operator) -> None:
+    client = operator.world.client
+    operator.submit("/config/value?key=batch", "config.delete")
+    deletion = observe.config_history(client, "batch", below=False).items[0]
+    assert not deletion.after
+    operator.submit(f"/config/value?key=batch&before={deletion.revision}", "config.roll_back")
+
+
 @action("session.close", "session.open_session")
 def sign_out_and_in(operator: Operator) -> None:
     sign_in = operator.submit("/", "session.close")
@@ -329,3 +338,10 @@ def set_a_value_over_rest(operator: Operator) -> None:
     key, value = operator.world.text(), {"to": [operator.world.text()]}
     operator.call("PUT", f"/config/{quote(key)}", {"If-None-Match": "*"}, value=value)
     operator.world.values[key] = value
+
+
+@action("api.config.delete", "api.config.roll_back")
+def delete_a_value_and_roll_it_back_over_rest(operator: Operator) -> None:
+    revision = observe.config_value(operator.world.client, "batch").revision
+    operator.call("DELETE", "/config/batch", {"If-Match": f'"{revision}"'})
+    operator.call("POST", "/config-rollbacks", key="batch")

@@ -1,4 +1,4 @@
-"""`/config`: the live configuration."""
+"""`/config`: the live configuration. A key may have any name, so its other routes begin with `/config-`."""
 
 from typing import Annotated, Any
 
@@ -7,12 +7,16 @@ from flask import Blueprint, g
 from werkzeug.routing import PathConverter
 
 from jobguard import observe
-from jobguard.operate.config import ValueChanged, put_config
-from jobguard_webui.api.endpoint import IfMatch, operation
+from jobguard.observe.facts.config import ConfigChange, ShownDifference
+from jobguard.operate.config import ValueChanged, delete_config, put_config, roll_back_config
+from jobguard_webui.api.endpoint import Cursor, IfMatch, Limit, operation
 from jobguard_webui.auth import by_api
 from jobguard_webui.reading import read, store
 
-bp = Blueprint("config", __name__, url_prefix="/config")
+bp = Blueprint(
+    "config",
+    __name__,
+)
 
 
 class KeyConverter(PathConverter):
@@ -26,6 +30,7 @@ class KeyConverter(PathConverter):
 bp.record(lambda state: state.app.url_map.converters.update(key=KeyConverter))
 
 Key = Annotated[str, msgspec.Meta(description="A name, which may have slashes.")]
+Prefix = Annotated[str, msgspec.Meta(description="Only this key, and the keys below it.")]
 
 
 class NewValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -35,7 +40,35 @@ class NewValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reason: str = ""
 
 
-@bp.get("")
+class Deletion(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The reason for a deletion."""
+
+    reason: str = ""
+
+
+class DeletedValue(msgspec.Struct, frozen=True):
+    """The key that is no longer set."""
+
+    key: str
+    deleted: bool = True
+
+
+class WantedRollback(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The key or group of keys, and the revision whose values it should have again."""
+
+    key: Annotated[str, msgspec.Meta(min_length=1)]
+    revision: Annotated[int, msgspec.Meta(ge=1, lt=10**18)] | None = None
+    reason: str = ""
+
+
+class RolledBackValues(msgspec.Struct, frozen=True):
+    """The values that a rollback has changed. If it has changed none on purpose, the `note` says why."""
+
+    changes: list[ShownDifference]
+    note: str
+
+
+@bp.get("/config")
 @operation()
 def index() -> observe.Page[observe.ConfigEntry]:
     """List all values of the live configuration. A viewer gets them with their secrets `masked`."""
@@ -43,7 +76,7 @@ def index() -> observe.Page[observe.ConfigEntry]:
     return msgspec.structs.replace(page, items=list(map(_for_caller, page.items)))
 
 
-@bp.get("/<key:key>")
+@bp.get("/config/<key:key>")
 @operation(etag=True)
 def show(key: Key) -> observe.ConfigEntry:
     """Get one value of the live configuration. A viewer gets it with its secrets `masked`."""
@@ -54,7 +87,7 @@ def _for_caller(entry: observe.ConfigEntry) -> observe.ConfigEntry:
     return entry if g.visitor.may_change else entry.without_secrets()
 
 
-@bp.put("/<key:key>")
+@bp.put("/config/<key:key>")
 @operation(etag=True, raises=(ValueChanged,))
 def put(
     key: Key, revision: Annotated[int, IfMatch("value", or_new=True)], new: NewValue
@@ -65,3 +98,38 @@ def put(
     """
     put_config(store().client, key, new.value, actor=by_api(new.reason), revision=revision)
     return observe.config_value(store().client, key)
+
+
+@bp.delete("/config/<key:key>")
+@operation(raises=(ValueChanged,))
+def delete(key: Key, revision: Annotated[int, IfMatch("value")], asked: Deletion) -> DeletedValue:
+    """Delete a value, so that programs get their default. `If-Match` names the revision that you saw."""
+    delete_config(store().client, key, actor=by_api(asked.reason), revision=revision)
+    return DeletedValue(key)
+
+
+@bp.get("/config-history")
+@operation()
+def history(
+    prefix: Prefix = "", limit: Limit = 50, cursor: Cursor | None = None
+) -> observe.Page[ConfigChange]:
+    """List the recorded changes of the live configuration, the latest first, with secrets masked."""
+    return read(observe.config_history, prefix, limit=limit, cursor=cursor)
+
+
+@bp.post("/config-rollbacks")
+@operation(raises=(ValueChanged,))
+def roll_back(asked: WantedRollback) -> RolledBackValues:
+    """Give a key, and all keys below it, the values that they had at `revision`.
+
+    Without a revision, undo the latest change, unless that was a rollback.
+    """
+    done = roll_back_config(store().client, asked.key, actor=by_api(asked.reason), revision=asked.revision)
+    return RolledBackValues(done.changes, done.note)
+
+
+@bp.get("/config-status")
+@operation()
+def status(prefix: Prefix = "") -> observe.ConfigStatus:
+    """List the processes that follow the live configuration by host, and whether they have applied it."""
+    return read(observe.config_status, prefix)

@@ -7,7 +7,7 @@ from werkzeug.exceptions import BadRequest
 from jobguard import observe
 from jobguard.config import typed_value
 from jobguard.errors import ConfigurationError
-from jobguard.operate.config import ValueChanged, put_config
+from jobguard.operate.config import ValueChanged, delete_config, put_config, roll_back_value
 from jobguard_webui.auth import by_form
 from jobguard_webui.hidden_fields import hidden_number
 from jobguard_webui.reading import read, sentence, store
@@ -25,6 +25,12 @@ def index() -> ResponseReturnValue:
     cursor = request.args.get("cursor")
     page = read(observe.config, containing=name or None, limit=PAGE, cursor=cursor)
     return render_template("config/index.html", page=page, name=name, cursor=cursor)
+
+
+@bp.get("/status")
+def status() -> ResponseReturnValue:
+    prefix = request.args.get("prefix", "").strip()
+    return render_template("config/status.html", status=read(observe.config_status, prefix), prefix=prefix)
 
 
 # The key is in the query, because it may have any character.
@@ -53,7 +59,35 @@ def put() -> ResponseReturnValue:
         return _page(key), 412
     except ConfigurationError as wrong:
         return _page(key, refused=sentence(f"Nothing was set: {wrong}")), 422
-    flash(f"{key} is set. Every host sees it at once.", "good")
+    flash(f"{key} is set.", "good")
+    return redirect(url_for("config.show", key=key), code=303)
+
+
+@bp.post("/value/delete")
+def delete() -> ResponseReturnValue:
+    key = request.args["key"]
+    try:
+        delete_config(store().client, key, actor=by_form(), revision=hidden_number(request.form, "revision"))
+    except (ValueChanged, observe.NotFound):
+        return _page(key, refused="Nothing was deleted, because someone else has changed the value."), 412
+    flash(f"{key} is no longer set. Programs that read it get their default.", "good")
+    return redirect(url_for("config.show", key=key), code=303)
+
+
+@bp.post("/value/roll-back")
+def roll_back() -> ResponseReturnValue:
+    """Give the value what it had `before` the change of that revision."""
+    key = request.args["key"]
+    to = hidden_number(request.args, "before") - 1
+    revision = hidden_number(request.form, "revision")
+    try:
+        done = roll_back_value(store().client, key, actor=by_form(), to=to, revision=revision)
+    except (ValueChanged, observe.NotFound):
+        return _page(key, refused="Nothing was rolled back, because someone else has changed the value."), 412
+    if done.undone:
+        flash(f"{key} is rolled back.", "good")
+    else:
+        flash(f"Nothing was changed, because {key} already has that value.", "warn")
     return redirect(url_for("config.show", key=key), code=303)
 
 
@@ -73,4 +107,13 @@ def _page(key: str, *, refused: str = "") -> str:
             raise BadRequest("a value needs a key, such as digest/sender") from None
         entry = None
     history = read(observe.config_history, key, below=False, longest=VALUE_MAX, limit=HISTORY).items
-    return render_template("config/show.html", key=key, entry=entry, history=history, refused=refused)
+    before = request.args.get("before", type=int)
+    return render_template(
+        "config/show.html",
+        key=key,
+        entry=entry,
+        history=history,
+        undone=next((change for change in history if change.revision == before), None),
+        status=read(observe.config_status, key),
+        refused=refused,
+    )
