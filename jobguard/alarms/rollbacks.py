@@ -1,6 +1,7 @@
 """Record in the store that it was rolled back, so that `status` and the alarms report it.
 
-The store cannot know that itself. Only a process that used it before can notice (see `etcd.revisions`).
+The store cannot know that itself. Only a process that used it before can notice (see `etcd.revisions`),
+or a beat that has its latest plan on disk.
 """
 
 from datetime import timedelta
@@ -30,10 +31,11 @@ class RollbackReport:
     def check(self) -> None:
         """Write the record if a rollback is pending. Raises JobguardError."""
         if rollback := self.pending():
-            self._write(rollback)
+            self.write(rollback)
             self._reported = rollback
 
-    def _write(self, rollback: Rollback) -> None:
+    def write(self, rollback: Rollback) -> None:
+        """Write the record, unless another process has just done so. Raises JobguardError."""
         now = self._client.store_time()
         cluster = cluster_name(rollback.cluster_id)
         kvs = self._client.range(self._key).kvs

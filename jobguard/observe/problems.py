@@ -689,8 +689,8 @@ ROLLED_BACK = replace(
     Kind.LOST_WRITES.row,
     headline="The store has lost its last writes",
     text="On {at:%Y-%m-%d %H:%M} UTC it was found at revision {found}, after it had reached {seen}, as when "
-    "a volume returns to a snapshot. Runs may repeat, fencing tokens have fallen, and the last changes to "
-    "schedules, pauses and config values are gone.",
+    "a volume returns to a snapshot. Runs may repeat, fencing tokens may have fallen, and the last changes "
+    "to schedules, pauses and config values are gone.",
     fix="{fix}",
 )
 """The sentences of `lost writes` for our own store and for etcd, which do not become a new cluster alone."""

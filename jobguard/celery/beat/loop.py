@@ -23,6 +23,7 @@ from jobguard.celery.beat import role
 from jobguard.celery.beat.election import BeatElection, beat_name
 from jobguard.celery.beat.full_store import log_failure
 from jobguard.celery.beat.handover import Handover
+from jobguard.celery.beat.latest_plan import PlanMemory
 from jobguard.celery.beat.leader_store import (
     AwaitsStandbys,
     LeadershipEnded,
@@ -67,7 +68,14 @@ class Loop:
 
     pace = PACE
 
-    def __init__(self, app: Celery, settings: Settings, source: JobSource, publisher: Publisher) -> None:
+    def __init__(
+        self,
+        app: Celery,
+        settings: Settings,
+        source: JobSource,
+        publisher: Publisher,
+        schedule_filename: str | None = None,
+    ) -> None:
         self.source = source
         self.publisher = publisher
         self.status = BeatStatus()
@@ -83,6 +91,7 @@ class Loop:
         self._roll_call = RollCall(client)
         lost_messages = LostMessages(app, client, self._keys, all_guarded=settings.all_workers_guarded)
         publish = partial(publisher.publish, self._send)
+        memory = PlanMemory(client, schedule_filename)
         self._lasting = Lasting(
             source,
             publish,
@@ -91,6 +100,7 @@ class Loop:
             self.pace,
             self.show_progress,
             self._election.has_resigned,
+            memory,
         )
         # This maps the source's `loaded_at`, by this host's clock, to that moment by the store's clock.
         self._registered: dict[float, datetime] = {}
@@ -109,6 +119,7 @@ class Loop:
             election=self._election,
             store_answers=self._store_answers,
             further_messages=publisher.further_messages,
+            memory=memory,
             plans_from_code=source.name == CODE,
         )
 

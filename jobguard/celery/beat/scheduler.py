@@ -59,8 +59,10 @@ class Scheduler(compat.ConnectsByLink, celery.beat.Scheduler):  # type: ignore[m
         compat.check()
         _check_settings(app.conf)
         self._settings = settings = Settings.from_app(app)
-        source = job_source or BeatSchedule(self, settings, kwargs.get("schedule_filename"))
-        self._loop = Loop(app, settings, source, Publisher(self, settings, lambda: source.reading.jobs))
+        filename = kwargs.get("schedule_filename")
+        source = job_source or BeatSchedule(self, settings, filename)
+        publisher = Publisher(self, settings, lambda: source.reading.jobs)
+        self._loop = Loop(app, settings, source, publisher, filename)
         self._greenlet = _greenlet()
         self._closed_at: float | None = None
         self._tick_ended = threading.Event()

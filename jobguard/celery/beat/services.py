@@ -18,6 +18,7 @@ from celery.utils.log import get_logger
 from jobguard.alarms.sender import BEAT, Sender, senders
 from jobguard.celery.beat.broker_watch import BROKER_TEST_S, BrokerWatch
 from jobguard.celery.beat.election import BeatElection
+from jobguard.celery.beat.latest_plan import PlanMemory
 from jobguard.celery.beat.leader_store import LeadershipEnded, LeaderStore
 from jobguard.celery.beat.recover.callers import CALLERS_S, CallerNotifier
 from jobguard.celery.beat.recover.promises import Promises
@@ -98,6 +99,7 @@ class Services:
         election: BeatElection,
         store_answers: Callable[[float], bool],
         further_messages: FurtherMessages,
+        memory: PlanMemory,
         plans_from_code: bool,
     ) -> None:
         self._status = status
@@ -121,7 +123,8 @@ class Services:
             BackgroundWork("keep-alive").every(10.0, self.promises.stay_ready, first_s=0.0),
             BackgroundWork("messages").every(1.0, report_unsent),
             BackgroundWork("broker").every(BROKER_TEST_S, self.broker.test),
-            self._store_work(settings, client, alarms),
+            self._store_work(settings, client, alarms, memory),
+            BackgroundWork("disk").every(1.0, memory.save),
             BackgroundWork("callers").every(CALLERS_S, self._as_leader(callers.round)),
             BackgroundWork("subtasks").every(1.0, self._as_leader(subtasks.round)),
             *alarms,
@@ -129,6 +132,7 @@ class Services:
             _scout(app),
             self._leftover_work() if has_leftovers else None,
             _AtClose(self.pulse.close),
+            _AtClose(memory.save),
             _AtClose(self.redbeat.close) if self.redbeat else None,
         ]
         self._all = [service for service in services if service is not None]
@@ -153,7 +157,9 @@ class Services:
 
         return if_leading
 
-    def _store_work(self, settings: Settings, client: Client, alarms: Sequence[Sender]) -> BackgroundWork:
+    def _store_work(
+        self, settings: Settings, client: Client, alarms: Sequence[Sender], memory: PlanMemory
+    ) -> BackgroundWork:
         """Return the thread that all work shares which waits only for the store."""
         status = self._status
         budget = Budget()
@@ -171,6 +177,8 @@ class Services:
                 log.look_for_other_beats()
             elif seen.role.action is BeatAction.FOLLOW:
                 log.look_for_late_jobs()
+                cursors = log.lateness.jobs.cursors
+                memory.note_as_standby(cursors.records, cursors.revisions)
             if seen.other_code:
                 own_entries.look_as_leader(seen.entries, seen.other_code, datetime.now(UTC))
             else:

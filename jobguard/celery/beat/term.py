@@ -9,6 +9,7 @@ from functools import partial
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.changes import Changes
+from jobguard.celery.beat.latest_plan import PlanMemory
 from jobguard.celery.beat.leader_store import isolated
 from jobguard.celery.beat.namespace import Registration
 from jobguard.celery.beat.plan.offline import OfflineSender
@@ -57,6 +58,7 @@ class Lasting:
     pace: ResendPace = PACE
     on_progress: Callable[[], None] = lambda: None
     has_resigned: Callable[[Fence], bool] = lambda _: False
+    memory: PlanMemory | None = None
     outage: OutageReport = field(default_factory=OutageReport)
     # This has, by job, the planned times of the runs that were sent while the store was unreachable.
     sent_offline: dict[str, set[datetime]] = field(default_factory=dict)
@@ -107,6 +109,9 @@ class Term:
         if not self.begun:
             self._begin()
         upcoming = self.planner.plan_due(after_outage=after_outage)
+        if self._beat.memory and (latest := self.definitions.take_latest_plan()):
+            name, cursor = latest
+            self._beat.memory.note(name, cursor.record, cursor.mod_revision)
         if time.monotonic() >= self._recovery_at:
             self.recover(after_outage=after_outage or just_joined)
             self._recovery_at = time.monotonic() + _recovery_pause_s(len(self.recovery.open_runs))
@@ -160,6 +165,8 @@ class Term:
         definitions = self.definitions
         keys = self.store.keys
         self._stop_watching()
+        if self._beat.memory:
+            self._beat.memory.look_for_loss(self.store, self._beat.on_progress)
         self.planner.begin()
         watched = (
             keys.prefix("schedules"),

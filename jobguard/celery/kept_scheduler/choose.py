@@ -70,5 +70,6 @@ def guarded_scheduler(service: celery.beat.Service, create: Callable[[], Any], *
     service.scheduler_cls, started_at = with_all_rows(kind), datetime.now(UTC)
     scheduler = create()
     main = MainThread(DjangoRows(scheduler) if has_django_rows(kind) else AnyScheduler(scheduler, started_at))
-    main.take_charge(Scheduler(service.app, job_source=KeptJobs(main)))
+    ours = Scheduler(service.app, job_source=KeptJobs(main), schedule_filename=service.schedule_filename)
+    main.take_charge(ours)
     return scheduler

@@ -51,6 +51,10 @@ _AFTER_A_ROLLBACK_OF_ETCD = (
     "make it a new cluster: save a snapshot of etcd, and restore that with a new --initial-cluster-token. "
     'Then see "After a restore" in docs/day-two.md'
 )
+_AFTER_A_ROLLBACK_OF_DATABASE = (
+    'see "After a restore" in docs/day-two.md, and make it a new cluster, as jobguard\'s database role:\n'
+    '  psql "$DATABASE_URL" -c "SELECT jobguard.start_new_cluster()"'
+)
 
 Health = Literal["well", "degraded", "down"]
 
@@ -383,10 +387,11 @@ def emptied(kvs: Iterable[KeyValue], cluster_id: int, now: datetime) -> Iterator
 
 
 def rolled_back(
-    kvs: Iterable[KeyValue], cluster_id: int, now: datetime, *, is_etcd: bool
+    kvs: Iterable[KeyValue], cluster_id: int, now: datetime, *, is_etcd: bool, has_nodes: bool
 ) -> Iterator[Notice]:
     """Warn that the store has gone back, for a day or until it is a new cluster."""
-    fix = _AFTER_A_ROLLBACK_OF_ETCD if is_etcd else _AFTER_A_ROLLBACK
+    of_nodes = _AFTER_A_ROLLBACK_OF_ETCD if is_etcd else _AFTER_A_ROLLBACK
+    fix = of_nodes if has_nodes else _AFTER_A_ROLLBACK_OF_DATABASE
     for record in readable(kvs, RolledBack):
         if record.cluster == cluster_name(cluster_id) and now - record.at < EMPTIED_FOR:
             facts = {"at": record.at, "seen": record.seen, "found": record.found, "fix": fix}

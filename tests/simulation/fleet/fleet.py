@@ -230,6 +230,8 @@ def start_beat(
     def main() -> None:
         app = make()
         app.set_current()
+        # A simulated host has no disk, and a real file would carry one history into the next.
+        app.conf.beat_schedule_filename = None
         service = GuardedService(app, scheduler_cls=scheduler)
 
         def stop(_signum: int, _frame: object) -> None:

@@ -149,6 +149,7 @@ class Definitions:
     _is_code_active: bool = False
     _stored: dict[str, _StoredJob] = field(default_factory=dict)
     _former_names: dict[str, str] = field(default_factory=dict)
+    _latest_plan: tuple[str, Seen[Cursor]] | None = None
     # This caches `jobs` until a job changes.
     _jobs: Mapping[str, ScheduledJob] | None = None
 
@@ -247,7 +248,15 @@ class Definitions:
 
     def note_cursor(self, name: str, cursor: Seen[Cursor]) -> None:
         """Take over the cursor that the planner has written."""
+        if cursor.record.nominal > self.planned[name].cursor.record.nominal:
+            self._latest_plan = name, cursor
         self.planned[name] = replace(self.planned[name], cursor=cursor)
+
+    def take_latest_plan(self) -> tuple[str, Seen[Cursor]] | None:
+        """Return the job whose cursor has advanced last, if any has since the last call."""
+        latest = self._latest_plan
+        self._latest_plan = None
+        return latest
 
     def replace_code(
         self, code: Mapping[str, ScheduledJob], disabled: Set[str], *, is_current: bool
