@@ -39,7 +39,7 @@ from jobguard.jobs.preview import Fire, by_the_clock
 from jobguard.jobs.time_zones import zone_name
 from jobguard.observe.facts.schedules import resumed_schedule
 from jobguard.observe.wording import named
-from jobguard.operate import warnings
+from jobguard.operate import sent_by_celery, warnings
 from jobguard.operate.audited import Actor
 from jobguard.operate.definition import Definition
 from jobguard.operate.edits import EditedSchedule, carry_out
@@ -301,6 +301,24 @@ def rewind(call: Invocation, reason: str) -> None:
     names = rewind_jobs(call.client, actor=by_cli(reason))
     text = f"Planned from now on: {named(names, 10)}." if names else "No job is planned into the future."
     call.answer({"rewound": names}, text)
+
+
+@command(schedules, name="mark-sent", reads=False, epilog="Example: jobguard schedules mark-sent")
+@REASON
+def mark_sent(call: Invocation, reason: str) -> None:
+    """Record that Celery's own beat has sent all runs of beat_schedule until now.
+
+    Run it when you switch jobguard on again: after you have stopped that beat, and before you start
+    jobguard's.
+    """
+    marked = sent_by_celery.mark_sent(call.client, actor=by_cli(reason))
+    count = len(marked.jobs)
+    until = stamp(marked.until.replace(microsecond=0))
+    text = f"The runs of {count:,} job{'s' * (count != 1)} count as sent until {until}."
+    if marked.in_doubt:
+        names = named(marked.in_doubt, 10)
+        text += f" Due within the last minute, perhaps after Celery's beat had stopped: {names}."
+    call.answer(marked, text)
 
 
 def _about_skipped(runs: operations.SkippedRuns) -> Iterator[str]:

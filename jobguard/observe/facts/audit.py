@@ -26,7 +26,7 @@ from jobguard.typed_config import read_value
 # The audit entries of these actions contain a schedule.
 _DEFINING = frozenset(("install", "withdraw", "add", "change", "remove"))
 _OPERATING = frozenset(
-    ("roll back", "pause", "resume", "trigger", "run again", "backfill", "forget", "rewind")
+    ("roll back", "pause", "resume", "trigger", "run again", "backfill", "forget", "rewind", "mark sent")
 )
 # One page reads the audit log at most `_STEPS_MAX` times, and up to `_STEP` entries each time.
 _STEP = 200
@@ -155,6 +155,8 @@ def _what(record: Audit, longest: int | None = None) -> str:
             return f"the run of {record.after}"
         case "backfill":
             return record.after
+        case "mark sent":
+            return f"the runs until {record.after}"
     return by_the_clock(_difference(record)) if record.action in _DEFINING else ""
 
 
