@@ -71,7 +71,7 @@ def test_dropped_subtasks_are_a_problem_that_skipped_ones_do_not_end(
     dropped = run(200, DROPPED, cause=Cause.DROPPED)
     (concern,) = observe.status(scene.client).attention
     assert concern.headline == "digest: 2 of 2 subtasks were dropped"
-    assert 'set or raise "wait"' in concern.text
+    assert 'remove "wait" and "on_skip"' in concern.text
     assert "2 dropped</strong>" in pages.get(f"/runs/{observe.run_id(dropped)}").text
     run(100, is_skipped=True)
     assert standing(scene) == FAILED
