@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 def test_a_stopped_task_in_a_thread_is_reported_until_it_ends(bench: Bench) -> None:
     bench.worker("-P", "threads", "-c", "2")
     run = bench.plan("export", "run_once")
-    bench.send(run, "run_once", str(bench.gate("export")))
+    bench.send(run, "run_once", 1, str(bench.gate("export")))
     bench.started(run)
     with Client(bench.client.urls, namespace=bench.namespace, timeout=30) as client:
 
