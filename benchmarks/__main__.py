@@ -34,6 +34,7 @@ MODULES = {
     "isolated-tests": "isolated_tests",
     "isolation": "isolation",
     "lock-crowd": "lock_crowd",
+    "pages": "pages",
     "remote-control": "remote_control",
     "rejoin": "rejoin",
     "rows": "rows",

@@ -123,11 +123,13 @@ def done(job: str, nominal: datetime, verdict: Verdict) -> Done:
 
 
 @contextmanager
-def served(endpoints: list[str]) -> Iterator[str]:
-    """Serve the web UI as docs/web-ui.md says."""
+def served(endpoints: list[str], **variables: str) -> Iterator[str]:
+    """Serve the web UI as docs/web-ui.md says, with further environment `variables`."""
     (port,) = free_ports(1)
     command = [sys.executable, "-m", "gunicorn", "--threads", "8", "--bind", f"127.0.0.1:{port}"]
-    settings = {"JOBGUARD_ENDPOINTS": ",".join(endpoints), "JOBGUARD_WEB_TOKEN": TOKEN}
+    settings = {"JOBGUARD_ENDPOINTS": ",".join(endpoints), "JOBGUARD_WEB_TOKEN": TOKEN, **variables}
+    # gunicorn imports from its current folder first, which would be this checkout.
+    command += ["--chdir", sys.prefix, "--log-level", "warning"]
     process = subprocess.Popen([*command, "jobguard_webui:create_app()"], env={**os.environ, **settings})
     try:
         eventually(lambda: answers(port), what="the web UI")
@@ -166,8 +168,10 @@ class Tab:
         connection.request(method, path, body, headers)
         answer = connection.getresponse()
         answer.read()
-        assert answer.status in (200, 303, 304), answer.status
         connection.close()
+        if answer.status == 302:
+            return self._ask(method, answer.headers["Location"], body, headers)
+        assert answer.status in (200, 303, 304), answer.status
         return dict(answer.getheaders())
 
 
