@@ -17,6 +17,7 @@ from jobguard.runs.records.subtasks import Failing
 from tests.harness.sample_records import NOW, put
 from tests.webui.conftest import OURS
 from tests.webui.random_operator.forms import Document, Form
+from tests.webui.stale_forms import asking, release_after_the_holder_has_changed
 from tests.webui.stored_jobs import audits, fail, path_of, planned_by_hand
 
 BOB = Actor(by="bob", via="test", reason="the database moves")
@@ -41,17 +42,7 @@ def problem_of(client: Client, job: str) -> observe.Concern:
 
 
 def test_a_typing_error_does_not_hide_a_new_holder(client: Client, pages: FlaskClient) -> None:
-    lease = client.grant(3600).id
-    places = [Keys(client.namespace).turn("reports", lease, host) for host in ("first", "second")]
-    for place, host in zip(places, ("first", "second"), strict=True):
-        client.put(place, f'{{"host":"{host}","pid":1,"since":"2026-11-24T02:00:00Z"}}', lease)
-    form = form_of(pages.get(f"/locks/{observe.locks(client).items[0].id}"), "/locks/")
-    client.delete(places[0])
-    refused = send(pages, form, reason="it is stuck", confirmation="reprots")
-    assert refused.status_code == 412
-    assert "now held by second" in change_shown(refused)
-    assert form_of(refused, "/locks/").fields["reason"] == "it is stuck"
-    assert not audits(client)
+    release_after_the_holder_has_changed(client, asking(pages, {}), by="ada (shared token)")
 
 
 def test_a_typing_error_does_not_hide_a_new_pause(client: Client, pages: FlaskClient) -> None:

@@ -7,49 +7,92 @@ from werkzeug.datastructures import MultiDict
 
 
 @dataclass
+class Control:
+    """A field or a button. `kind` is the type of an input, or else the tag. A select has `options`."""
+
+    name: str
+    kind: str
+    attributes: dict[str, str]
+    label: str = ""
+    options: list[str] = field(default_factory=list)
+
+    @property
+    def value(self) -> str:
+        return self.attributes.get("value", "")
+
+
+@dataclass
 class Form:
-    """What a form would send if nothing were typed. `named` has all its fields and buttons."""
+    """What a form would send if nothing were typed.
+
+    If it `is_restored`, the Back button puts the typed text into a fresh copy of the form.
+    """
 
     action: str
+    is_restored: bool = True
     fields: MultiDict[str, str] = field(default_factory=MultiDict)
-    named: set[str] = field(default_factory=set)
+    controls: list[Control] = field(default_factory=list)
+
+    @property
+    def named(self) -> set[str]:
+        return {control.name for control in self.controls}
 
 
 class Document(HTMLParser):
-    """The links of a page, and its forms with the method POST."""
+    """The links of a page with their texts, the ids of its elements, and its forms with the method POST."""
 
-    def __init__(self, address: str, html: str) -> None:
+    def __init__(self, address: str, html: str, status: int = 200) -> None:
         super().__init__()
         self.address = address
+        self.html = html
+        self.status = status
         self.forms: list[Form] = []
-        self.links: list[str] = []
+        self.anchors: list[tuple[str, str]] = []
+        self.ids: set[str] = set()
         self._form: Form | None = None
-        self._open = ""  # the name of the select or textarea that is being read
-        self._in_text = False
+        self._href = ""
+        # This is the text since the latest link or label began.
+        self._text = ""
+        self._in_textarea = False
         self.feed(html)
+
+    @property
+    def links(self) -> list[str]:
+        return [href.partition("#")[0] for href, _ in self.anchors]
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         has = {name: value or "" for name, value in attrs}
-        if tag == "a" and has.get("href", "").startswith("/"):
-            self.links.append(has["href"].partition("#")[0])
+        self.ids.add(has.get("id", ""))
+        if tag in ("a", "label"):
+            self._href = has.get("href", "")
+            self._text = ""
         elif tag == "form" and has.get("method") == "post":
-            self._form = Form(has.get("action", self.address))
+            self._form = Form(has.get("action", self.address), has.get("autocomplete") != "off")
             self.forms.append(self._form)
-        elif self._form is None:
-            return
-        elif tag == "option" and ("selected" in has or self._open not in self._form.fields):
-            self._form.fields[self._open] = has.get("value", "")
+        elif self._form:
+            self._add(self._form, tag, has)
+
+    def _add(self, form: Form, tag: str, has: dict[str, str]) -> None:
+        if tag == "option":
+            select = form.controls[-1]
+            if "selected" in has or not select.options:
+                form.fields[select.name] = has.get("value", "")
+            select.options.append(has.get("value", ""))
         elif name := has.get("name"):
-            self._form.named.add(name)
-            self._open, self._in_text = name, tag == "textarea"
-            if tag == "input" and (has.get("type") not in ("checkbox", "radio") or "checked" in has):
-                self._form.fields.add(name, has.get("value", ""))
+            kind = has.get("type", "text") if tag == "input" else tag
+            form.controls.append(Control(name, kind, has, self._text.strip()))
+            self._in_textarea = tag == "textarea"
+            if tag == "input" and (kind not in ("checkbox", "radio") or "checked" in has):
+                form.fields.add(name, has.get("value", ""))
 
     def handle_data(self, data: str) -> None:
-        if self._form and self._in_text:
-            self._form.fields[self._open] = data.removeprefix("\n")
+        self._text += data
+        if self._form and self._in_textarea:
+            self._form.fields[self._form.controls[-1].name] = data.removeprefix("\n")
 
     def handle_endtag(self, tag: str) -> None:
-        self._in_text = False
+        self._in_textarea = False
         if tag == "form":
             self._form = None
+        elif tag == "a" and self._href.startswith("/"):
+            self.anchors.append((self._href, " ".join(self._text.split())))
