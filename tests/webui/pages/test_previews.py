@@ -18,6 +18,7 @@ from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import Cursor
 from tests.harness.sample_records import ANN, NOW, put
 from tests.webui.conftest import OURS
+from tests.webui.random_operator.bad_night import zone_at_noon
 from tests.webui.random_operator.forms import Document
 from tests.webui.stored_jobs import audits, path_of
 
@@ -45,11 +46,6 @@ def preview(pages: FlaskClient, **typed: str) -> str:
 def dry_run(api: FlaskClient, **definition: Any) -> Any:
     seen = {"If-Match": api.get(REST).headers["ETag"]}
     return api.put(f"{REST}?dry_run=true", json={"task": "t", **definition}, headers=seen).json
-
-
-def zone_at_noon(hours_east: int = 0) -> str:
-    """Return a zone in which it is between 12:00 and 13:00 now, or so many hours later."""
-    return f"UTC{12 - datetime.now(UTC).hour + hours_east:+03}:00"
 
 
 def has_run(client: Client, cron: str, *, hours_ago: int) -> None:
