@@ -665,10 +665,19 @@ def in_new_zone(old: Cron, new: Cron, reached: datetime) -> datetime | None:
     """Return up to when the `new` times repeat local times that the `old` ones had `reached` in their zone.
 
     A change of the zone is like a change of the clocks: a crontab with a fixed minute and hour runs once at
-    each local time. Returns None for other crontabs, and if the fields have changed, too.
+    each local time. If its one time of day changes with the zone, as from 13:00 UTC to 09:00 in New York, it
+    does not run again on a day that has had its run in either zone. Returns None for other changes.
     """
-    is_same = old.fields == new.fields and not new.wildcard
-    return _same_local_time(reached, old.zone, new.zone) if is_same else None
+    if old.fields == new.fields:
+        return None if new.wildcard else _same_local_time(reached, old.zone, new.zone)
+    is_once_a_day = all(len(times.minutes) == len(times.hours) == 1 for times in (old, new))
+    if not is_once_a_day or old.fields[2:] != new.fields[2:] or zone_name(old.zone) == zone_name(new.zone):
+        return None
+    following = next(new.after(reached), None)
+    is_same_day = following and any(
+        following.astimezone(zone).date() == reached.astimezone(zone).date() for zone in (old.zone, new.zone)
+    )
+    return following if is_same_day else None
 
 
 def _same_local_time(moment: datetime, here: tzinfo, there: tzinfo) -> datetime:

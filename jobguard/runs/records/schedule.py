@@ -160,7 +160,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         return since if delayed_run and delayed_run <= now else now
 
     def had_until(self, new: Times | None, cursor: "Cursor") -> datetime | None:
-        """Return up to when the `new` times have had their runs, because only the zone has changed."""
+        """Return up to when the `new` times have had their runs, because the zone has changed."""
         old = self.times
         if self.disabled or not isinstance(old, Cron) or not isinstance(new, Cron):
             return None

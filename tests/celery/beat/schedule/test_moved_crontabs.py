@@ -67,6 +67,28 @@ def test_a_quarterly_job_does_not_run_again_in_its_new_zone(
     assert problems_of_jobs(stage) == []
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "zone", "expected"),
+    [
+        ("0 13 * * *", "0 9 * * *", "America/New_York", ["24 13", "25 14"]),
+        ("0 23 * * *", "0 1 * * *", "Europe/Berlin", ["24 23", "26 00"]),
+        ("0 3 * * *", "0 22 * * *", "America/New_York", ["24 03", "25 03"]),
+        ("0 20 * * *", "0 6 * * *", "Europe/Berlin", ["24 20", "25 05"]),
+    ],
+    ids=["later that day", "the same day only in the new zone", "the same moment", "the next morning"],
+)
+def test_a_day_gets_one_run_if_the_time_changes_with_the_zone(
+    stage: Stage, old: str, new: str, zone: str, expected: list[str]
+) -> None:
+    ran_at = int(old.split()[1])
+    deploy(stage, old, 2, until=ran_at)
+    work(stage)
+    for hour in range(ran_at + 1, ran_at + 26):
+        deploy(stage, new, hour - 0.5, until=hour, zone=zone)
+        work(stage)
+    assert [f"{each.nominal:%d %H}" for each in stage.done() if each.verdict == Verdict.RAN] == expected
+
+
 def test_a_new_time_that_is_still_ahead_runs(stage: Stage) -> None:
     """People try a job out by moving it to the next minute."""
     deploy(stage, "0 3 * * *", 2, until=3)
