@@ -47,6 +47,11 @@ class BrokerNodes:
         """Return whether workers would use this node if it works. This is for lack of remote control."""
         return url == self.home or url not in self._left_by_workers
 
+    @property
+    def data_at(self) -> str:
+        """Where this process's messages lie: at the home node, or at no particular one."""
+        return "" if self._share_data else self.home
+
     def note_failure(self, url: str, *, has_stalled: bool) -> None:
         self._failed_at[url] = time.monotonic()
         if has_stalled:

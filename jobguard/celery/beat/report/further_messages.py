@@ -24,6 +24,9 @@ from jobguard.runs.subtasks.counting import SubtaskEnd, SubtaskReport
 logger = get_logger("jobguard.beat")
 
 _WAITING_MAX = 10_000
+_LEFT_BEHIND = (
+    "it went to another server of the broker, from which no worker had taken the run's first message"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +55,19 @@ class FurtherMessages:
     def __init__(self, namespace: str) -> None:
         self._keys = Keys(namespace)
         self._waiting: deque[_Noted] = deque(maxlen=_WAITING_MAX)
+        # By job, this has its latest run with further messages, their number, and the server that has them.
+        self._latest: dict[str, tuple[Occurrence, int, str]] = {}
+
+    def note_sent(self, run: Occurrence, job: ScheduledJob, messages: SentMessages, server: str) -> None:
+        self._latest[run.job] = run, messages.count, server
+        self.note(run, job, messages)
+
+    def note_sent_again(self, run: Occurrence, job: ScheduledJob, server: str) -> None:
+        """Note that no worker has taken the run's own message. If it moves, the others stay behind."""
+        latest, count, former = self._latest.get(run.job, (None, 0, server))
+        if latest == run and former != server:
+            del self._latest[run.job]
+            self.note(run, job, SentMessages(count, count - 1, _LEFT_BEHIND))
 
     def note(self, run: Occurrence, job: ScheduledJob, messages: SentMessages) -> None:
         if messages.count < 2:

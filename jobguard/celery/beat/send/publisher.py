@@ -156,8 +156,11 @@ class Publisher:
         finally:
             self._sending = None
         result = sending.result
+        server = scheduler.broker_link.nodes.data_at
         if sending.further.count:
-            self.further_messages.note(record.occurrence, job, sending.further.plus())
+            self.further_messages.note_sent(record.occurrence, job, sending.further.plus(), server)
+        elif result.sent is Sent.YES and (record.n, record.r) == (1, 0) and not record.claimed:
+            self.further_messages.note_sent_again(record.occurrence, job, server)
         if result.sent is Sent.UNCLAIMABLE or sending.further.count:
             self._sent_unclaimable[record.occurrence] = result.why if result.has_left else ""
             if len(self._sent_unclaimable) > _REMEMBERED_MAX:

@@ -15,6 +15,7 @@ from kombu.common import Broadcast
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send.outgoing import why_broadcast
 from jobguard.celery.beat.send.sending import RunToSend, Sent
+from jobguard.celery.broker_nodes import BrokerNodes
 from jobguard.celery.kept_scheduler.kept_jobs import _apply_entry
 from jobguard.runs.records.header import HEADER, read_header
 from tests.celery.beat.messages import NOWHERE, PerTenant, record
@@ -67,6 +68,22 @@ def test_so_does_a_beat_that_could_not_record_the_first_sending(app: Celery, sen
     publish(scheduler, record())
     publish(scheduler, record())
     assert tenants(sent) == ALL + ALL[:1]
+
+
+@pytest.mark.parametrize(
+    ("server", "again", "is_reported"), [("b", {}, True), ("a", {}, False), ("b", {"n": 2}, False)]
+)
+def test_messages_that_stay_on_a_server_without_workers_are_reported(
+    app: Celery, caplog: pytest.LogCaptureFixture, server: str, again: Any, is_reported: bool
+) -> None:
+    scheduler = PerTenant(app)
+    scheduler.broker_link.open()
+    nodes = scheduler.broker_link.nodes = BrokerNodes(["a", "b"], share_data=False)
+    publish(scheduler, record())
+    nodes.home = server
+    for published in (1, 2):
+        publish(scheduler, record(published=published, **again))
+    assert caplog.text.count("2 of 3 messages were not sent: it went to another server") == is_reported
 
 
 def test_if_the_first_message_fails_the_others_wait_for_it(app: Celery, sent: Any) -> None:
