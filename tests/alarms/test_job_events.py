@@ -3,10 +3,13 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import pytest
+
 from jobguard.alarms.outbox import JobEvent
 from jobguard.alarms.webhook import news
 from jobguard.observe import run_id
-from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.observe.health.jobs.job_health import BadEnd, JobHealth
+from jobguard.observe.problems import Kind
 from jobguard.runs.keys import Occurrence
 from tests.harness.sample_records import health
 
@@ -63,6 +66,15 @@ def test_a_job_that_fails_again_and_again_is_told_once_an_hour() -> None:
     receiver = Receiver()
     told = [minute for minute in range(180) if receiver.hears(digest("failed", str(minute)), minute=minute)]
     assert told == [0, 60, 120]
+
+
+@pytest.mark.parametrize("jobs", [[], [digest("disabled", disabled=True)]], ids=["removed", "disabled"])
+def test_a_run_that_fails_after_its_job_has_gone_is_told_once(jobs: list[JobHealth]) -> None:
+    receiver = Receiver()
+    retired = [BadEnd("digest", planned(0), planned(5), "OSError.", Kind.FAILED)]
+    assert receiver.hears(*jobs, minute=5, retired=retired) == [("digest", "failed")]
+    assert receiver.hears(*jobs, minute=600, retired=retired) == []
+    assert receiver.hears(*jobs, minute=601) == [("digest", "recovered")]
 
 
 def test_a_job_that_is_only_slower_has_recovered() -> None:

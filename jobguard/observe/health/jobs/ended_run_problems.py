@@ -109,6 +109,10 @@ def _is_blocked(job: JobHealth, skips: Blocked, runs: Sequence[Run]) -> bool:
     return skips.count >= SKIPS and skips.last.finished - skips.since >= SKIPS_FOR
 
 
+def _kind_of(bad: Done) -> Kind:
+    return _BY_GROUND.get(bad.read_reason()[0], KINDS[bad.verdict])
+
+
 def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindRoute) -> JobHealth:
     ground, detail = last.read_reason()
     printed = last.output.strip().rpartition("\n")[2][:_PRINTED_MAX] if last.verdict is Verdict.FAILED else ""
@@ -119,7 +123,7 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
     # What the workers do now says nothing about this run, unless they still could not start it.
     obstacle = route.text if route and route.problem else ""
     return job.having(
-        _BY_GROUND.get(ground, KINDS[last.verdict]),
+        _kind_of(last),
         why_dropped(last, obstacle, job.zone) if route else why_ended(last, job.zone),
         last.occurrence,
         since=since,
@@ -174,8 +178,11 @@ def _subtasks_undone(job: JobHealth, failing: Failing) -> JobHealth:
 def bad_end(job: str, last: Done | None, failing: Failing | None) -> BadEnd | None:
     """Return what went wrong last: the job's latest run, or the subtasks of a run."""
     if last and not last.is_fine and not (failing and failing.at > last.finished):
-        return BadEnd(job, last.nominal, last.finished, why_ended(last))
+        return BadEnd(job, last.nominal, last.finished, why_ended(last), _kind_of(last))
     if failing:
-        why = f"{counts_of(foremost(runs_of(failing)))}: {first_line(failing.error)}"
-        return BadEnd(job, failing.nominal, failing.at, why)
+        run = foremost(runs_of(failing))
+        kind = Kind.SUBTASKS_LOST if run.is_loss else Kind.SUBTASKS_FAILED
+        return BadEnd(
+            job, failing.nominal, failing.at, f"{counts_of(run)}: {first_line(failing.error)}", kind
+        )
     return None

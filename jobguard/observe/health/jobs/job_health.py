@@ -185,6 +185,7 @@ class BadEnd(msgspec.Struct, frozen=True):
     nominal: datetime
     finished: datetime
     why: str
+    kind: Kind
 
 
 @dataclass(frozen=True, slots=True)
