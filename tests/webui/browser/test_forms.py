@@ -1,5 +1,6 @@
 """The forms that change jobs and locks, in a real browser: how many clicks they need, and what they tell."""
 
+import re
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from zoneinfo import ZoneInfo
@@ -57,7 +58,7 @@ def test_until_eight_means_eight_where_the_viewer_is(client: Client, app: Flask,
         tab.get_by_role("rowheader").get_by_role("link", name="digest").click()
         tab.get_by_label("Reason to pause").fill("mail server moves")
         tab.get_by_role("button", name="Until 08:00").click()
-        expect(tab.get_by_text("08:00. A run that has started continues")).to_be_visible()
+        expect(tab.get_by_text(re.compile(r"digest is paused until .* 08:00\."))).to_be_visible()
     until = observe.schedule(client, "digest").paused_until
     assert until is not None
     assert f"{until.astimezone(AUCKLAND):%H:%M}" == "08:00"

@@ -1,11 +1,12 @@
 """The pages of the runs in a real browser: what fits on the screen, and what works by keyboard."""
 
 import pytest
+from msgspec.structs import replace
 from playwright.sync_api import Page, expect
 
 from jobguard import Client, observe
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.run import Open, Verdict
+from jobguard.runs.records.run import Ground, Open, Verdict
 from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 
@@ -40,9 +41,8 @@ def test_only_a_phone_folds_the_filter(tab: Page) -> None:
 
 
 def test_what_went_wrong_is_one_key_away(client: Client, tab: Page) -> None:
-    ended(
-        client, done("export", 3600, Verdict.FAILED), done("digest", 3600, Verdict.SKIPPED), done("a", 90_000)
-    )
+    overlapped = replace(done("digest", 3600, Verdict.SKIPPED), ground=Ground.IN_THE_WAY)
+    ended(client, done("export", 3600, Verdict.FAILED), overlapped, done("a", 90_000))
     tab.get_by_role("link", name="Unsuccessful runs of the last 24 h").press("Enter")  # on the first page
     rows = tab.locator("tbody th")
     expect(rows).to_have_text(["export"])

@@ -216,12 +216,12 @@ def move_a_job_by_two_hours_and_take_it_back(operator: Operator, client: Client)
     operator.press(operator.button("See what changes"))
     operator.sees("digest will run at 04:30")
     operator.finds_no_fault()
-    operator.press(operator.button("Change it"))
+    operator.press(operator.button("Save"))
     operator.sees("digest is changed")
     assert schedules.get(client, "digest").cron == "30 4 * * *"
     operator.press(operator.link("Revert"))
     operator.sees("digest will run at 02:30")
-    operator.press(operator.button("Change it"))
+    operator.press(operator.button("Save"))
     operator.sees("digest is changed")
     assert schedules.get(client, "digest") == before
     return 6

@@ -35,4 +35,4 @@ def test_an_operator_stops_the_waiting_for_subtasks(
         assert (overflow(tab), violations(tab)) == ([], [])
     tab.get_by_label("Reason").fill("the mail server is gone")
     tab.get_by_role("button", name="Stop this run").click()
-    expect(tab.locator("#run .badge")).to_have_text("released")
+    expect(tab.locator("#run .badge")).to_have_text("stopped")
