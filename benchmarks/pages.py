@@ -89,16 +89,16 @@ def furnished_pages(client: Client) -> dict[str, str]:
 
 
 def compare(tabs: tuple[Tab, Tab], rounds: int) -> tuple[list[float], list[float]]:
-    """Return how many milliseconds each tab's requests took. They take turns at being first."""
+    """Return how many milliseconds each tab's requests took. Strict turns give their caches equal ages."""
     times: tuple[list[float], list[float]] = ([], [])
     for tab in tabs:
         tab.refresh()
     until = time.monotonic() + PAGE_S
     while len(times[0]) < rounds or time.monotonic() < until:
-        for side in (0, 1) if len(times[0]) % 2 else (1, 0):
+        for tab, taken in zip(tabs, times, strict=True):
             began = time.perf_counter()
-            tabs[side].refresh()
-            times[side].append(1000 * (time.perf_counter() - began))
+            tab.refresh()
+            taken.append(1000 * (time.perf_counter() - began))
     return times
 
 
