@@ -42,7 +42,7 @@ from jobguard.observe.wording import named
 from jobguard.operate import sent_by_celery, warnings
 from jobguard.operate.audited import Actor
 from jobguard.operate.definition import Definition
-from jobguard.operate.edits import EditedSchedule, carry_out
+from jobguard.operate.edits import carry_out
 from jobguard.operate.holds import hold_state, waits_for_caller
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.rewind import rewind as rewind_jobs
@@ -167,7 +167,7 @@ def _carry_out(call: Invocation, draft: Draft, actor: Actor, *, dry_run: bool) -
         click.echo("Nothing was changed, because this is a dry run.", err=True)
 
 
-def _about_edit(edited: EditedSchedule, *, dry_run: bool) -> Iterator[str]:
+def _about_edit(edited: observe.Schedule, *, dry_run: bool) -> Iterator[str]:
     if edited.ended:
         ends = "would end" if dry_run else "has ended"
         yield f"{edited.job} {ends}: no run is due before its end date {utc(edited.until)}."
@@ -180,7 +180,7 @@ def _about_edit(edited: EditedSchedule, *, dry_run: bool) -> Iterator[str]:
     if edited.missed:
         yield f"The run due at {utc(edited.missed)} is missed, because it is too late to catch up."
     if dry_run:
-        yield from (f"  {one_line(change.text)}" for change in edited.changes)
+        yield from (f"  {one_line(change.text)}" for change in edited.changes or ())
 
 
 def _next_time(due: datetime | None) -> str:

@@ -11,33 +11,18 @@ from jobguard import observe
 from jobguard.client import Client
 from jobguard.jobs.policy import from_stored
 from jobguard.jobs.times import due
-from jobguard.observe.differences import FieldChange, differences
+from jobguard.observe.differences import differences
 from jobguard.observe.facts.schedules import schedule_with
 from jobguard.operate.audited import Actor
 from jobguard.operate.schedules import Draft, save
 
 
-class EditedSchedule(observe.Schedule, frozen=True, kw_only=True):
-    """A schedule after an edit, or as it would be after a dry run.
-
-    - `changes` has the fields that differ. It is empty for a new job.
-    - `catch_up` is the planned time of a run that starts at once, before `due_next`. A crontab that is moved
-      to a time that has passed would otherwise lose that run.
-    - `missed` is the planned time of such a run if the job's policies do not let it start so late.
-    """
-
-    changes: list[FieldChange] = []
-    catch_up: datetime | None = None
-    missed: datetime | None = None
-    warnings: list[str] = []
-
-
-def carry_out(client: Client, draft: Draft, *, actor: Actor, dry_run: bool = False) -> EditedSchedule:
+def carry_out(client: Client, draft: Draft, *, actor: Actor, dry_run: bool = False) -> observe.Schedule:
     """Save a draft, unless this is a dry run, and return its outcome. The caller adds the warnings."""
     schedule = schedule_with(client, draft.after) if dry_run else save(client, draft, actor=actor)
     catch_up, missed = (None, None) if schedule.paused else _owed(draft)
-    return EditedSchedule(
-        **msgspec.structs.asdict(schedule),
+    return msgspec.structs.replace(
+        schedule,
         changes=differences(draft.before, draft.after, arguments=True) if draft.before else [],
         catch_up=catch_up,
         missed=missed,

@@ -22,6 +22,7 @@ from jobguard.jobs.policy import ABOUT, NOTHING, AboutField
 from jobguard.jobs.preview import Fire, in_words, preview
 from jobguard.jobs.times import Cron, Every, times_of
 from jobguard.jobs.window import ALWAYS, split_window
+from jobguard.observe.differences import FieldChange
 from jobguard.observe.facts.audit import latest_entries
 from jobguard.observe.facts.skipped_runs import SkippedRuns, skipped_by_pause
 from jobguard.observe.ids import NotFound, job_id
@@ -56,6 +57,14 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     - `pause_revision` is that of the latest pause or its end, and 0 if there was none.
     - `skipped` has the runs that the job's latest pause has skipped, if any. Only the answer to a resume has
       it.
+
+    Only the answer to an edit or its dry run has the following. That to a pause has `warnings`.
+
+    - `changes` has the fields that differ. It is empty for a new job.
+    - `catch_up` is the planned time of a run that starts at once, before `due_next`. A crontab that is moved
+      to a time that has passed would otherwise lose that run.
+    - `missed` is the planned time of such a run if the job's policies do not let it start so late.
+    - `warnings` are those that the command prints.
     """
 
     id: str
@@ -96,6 +105,10 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     pause_revision: int = 0
     skipped: SkippedRuns | None = None
+    changes: list[FieldChange] | msgspec.UnsetType = msgspec.UNSET
+    catch_up: datetime | msgspec.UnsetType | None = msgspec.UNSET
+    missed: datetime | msgspec.UnsetType | None = msgspec.UNSET
+    warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def etag(self) -> int:

@@ -14,7 +14,7 @@ from jobguard.observe.facts.schedules import resumed_schedule
 from jobguard.operate import warnings
 from jobguard.operate.audited import Actor, KeyReused
 from jobguard.operate.definition import Definition
-from jobguard.operate.edits import EditedSchedule, carry_out
+from jobguard.operate.edits import carry_out
 from jobguard.operate.schedules import (
     Draft,
     definition_of,
@@ -76,12 +76,6 @@ class Removed(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
 
 
-class PausedSchedule(observe.Schedule, frozen=True, kw_only=True):
-    """A schedule that was just paused. `warnings` mention a replaced pause, and runs that still start."""
-
-    warnings: list[str] = []
-
-
 class Pause(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The reason for a pause, and when it ends. Without `until`, it lasts until the job is resumed."""
 
@@ -140,7 +134,7 @@ def index(limit: Limit = 50, cursor: Cursor | None = None) -> observe.Page[obser
     location=lambda made: url_for(".show", id=made.id),
     raises=(schedules.ScheduleExists,),
 )
-def add(new: NewSchedule) -> EditedSchedule:
+def add(new: NewSchedule) -> observe.Schedule:
     """Create a schedule. The leading beat plans it within a second, and no deploy removes it."""
     actor = by_api(new.reason)
     return _carry_out(preview_add(store().client, new.job, new.definition(), actor=actor), actor)
@@ -155,7 +149,7 @@ def show(id: Id) -> observe.Schedule:
 
 @bp.put("/schedules/<id>")
 @operation(etag=True, raises=(schedules.ScheduleChanged,))
-def change(id: Id, revision: Revision, wanted: ChangedSchedule, dry_run: DryRun = False) -> EditedSchedule:
+def change(id: Id, revision: Revision, wanted: ChangedSchedule, dry_run: DryRun = False) -> observe.Schedule:
     """Replace a schedule that was created at run time. `If-Match` names the revision that you saw.
 
     Secrets are masked when you read them. A mask that you send back leaves the secret as it is. A whole
@@ -169,7 +163,7 @@ def change(id: Id, revision: Revision, wanted: ChangedSchedule, dry_run: DryRun 
     return _carry_out(draft, actor, dry_run=dry_run)
 
 
-def _carry_out(draft: Draft, actor: Actor, *, dry_run: bool = False) -> EditedSchedule:
+def _carry_out(draft: Draft, actor: Actor, *, dry_run: bool = False) -> observe.Schedule:
     client = store().client
     edited = carry_out(client, draft, actor=actor, dry_run=dry_run)
     found = warnings.of_definition(client, edited.job, definition_of(draft.after))
@@ -220,7 +214,7 @@ def fires(id: Id, count: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 5) -> Fir
 
 @bp.post("/schedules/<id>/pause")
 @operation(etag=True, raises=(schedules.PauseChanged,))
-def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> PausedSchedule:
+def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> observe.Schedule:
     """Pause a job. Runs that are due meanwhile are skipped, and not caught up.
 
     This replaces another pause. With `If-Match`, it does not replace a pause that is newer than the schedule
@@ -231,8 +225,8 @@ def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> PausedSchedule
     client = store().client
     before = observe.schedule(client, job)
     schedules.pause(client, job, actor=by_api(asked.reason), until=until, revision=revision)
-    paused = msgspec.structs.asdict(observe.schedule(client, job))
-    return PausedSchedule(**paused, warnings=texts(warnings.of_pause(client, before)))
+    found = warnings.of_pause(client, before)
+    return msgspec.structs.replace(observe.schedule(client, job), warnings=texts(found))
 
 
 @bp.post("/schedules/<id>/resume")
