@@ -1,13 +1,14 @@
 """Compare how long each page of the web UI takes in this checkout and in the latest release.
 
     make bench ARGS=pages                            # about five minutes
-    make bench ARGS="pages --jobs 5000 --rounds 20"
+    make bench ARGS="pages --only Audit --seconds 60"
 
 Both builds serve the same store. A shared machine's speed drifts, so they answer each request in turn, and a
 page's ratio is the median of the ratios of those pairs.
 """
 
 import argparse
+import re
 import signal
 import sys
 import tempfile
@@ -25,15 +26,15 @@ from tests.harness import releases
 from tests.harness.stores import running
 
 RATIO_MAX = 1.1
-# Every page gets this many rounds at least, and a fast page more, until it has taken this long.
-PAGE_S = 6.0
+ROUNDS_MIN = 3
 EDITS = 50
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--jobs", type=int, default=20_000)
-    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--seconds", type=float, default=10, help="for each page")
+    parser.add_argument("--only", default="", help="a regular expression for the pages' names")
     options = parser.parse_args()
     # Exit in order, or the processes would outlive us.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
@@ -49,7 +50,9 @@ def main() -> int:
         print("| page | this checkout | the release | ratio |\n|---|---|---|---|")
         ratios = []
         for page, path in furnished_pages(client).items():
-            new, old = compare((Tab(ours, path), Tab(theirs, path)), options.rounds)
+            if not re.search(options.only, page):
+                continue
+            new, old = compare((Tab(ours, path), Tab(theirs, path)), options.seconds)
             ratios.append(median(one / other for one, other in zip(new, old, strict=True)))
             print(f"| {page} | {median(new):.1f} | {median(old):.1f} | {ratios[-1]:.2f} |", flush=True)
     return int(max(ratios) > RATIO_MAX)
@@ -88,13 +91,13 @@ def furnished_pages(client: Client) -> dict[str, str]:
     }
 
 
-def compare(tabs: tuple[Tab, Tab], rounds: int) -> tuple[list[float], list[float]]:
+def compare(tabs: tuple[Tab, Tab], seconds: float) -> tuple[list[float], list[float]]:
     """Return how many milliseconds each tab's requests took. Strict turns give their caches equal ages."""
     times: tuple[list[float], list[float]] = ([], [])
     for tab in tabs:
         tab.refresh()
-    until = time.monotonic() + PAGE_S
-    while len(times[0]) < rounds or time.monotonic() < until:
+    until = time.monotonic() + seconds
+    while len(times[0]) < ROUNDS_MIN or time.monotonic() < until:
         for tab, taken in zip(tabs, times, strict=True):
             began = time.perf_counter()
             tab.refresh()

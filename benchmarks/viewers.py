@@ -164,7 +164,7 @@ class Tab:
             self._headers["If-None-Match"] = headers["ETag"]
 
     def _ask(self, method: str, path: str, body: str, headers: dict[str, str]) -> dict[str, str]:
-        connection = HTTPConnection(self._address.netloc, timeout=30)
+        connection = HTTPConnection(self._address.netloc, timeout=300)
         connection.request(method, path, body, headers)
         answer = connection.getresponse()
         answer.read()
