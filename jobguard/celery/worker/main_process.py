@@ -97,6 +97,7 @@ class MainProcess:
             self._prepare_for_outage(lease)
             self._regained_on = lease
             self.shared.events.append(Regained(lease))
+            self.outbox.send_left()
         return LOOK_S
 
     def _audit(self) -> float:
@@ -106,6 +107,7 @@ class MainProcess:
             self._prepare_for_outage(lease)
             if self.replay:
                 self.replay.keep_up()
+            self.outbox.send_left()
         return self.shared.settings.session_ttl / 3
 
     def _prepare_for_outage(self, lease: int) -> None:
@@ -127,7 +129,7 @@ class MainProcess:
             return
         # A supervisor may kill a worker that takes long to stop. So most calls to the store get little time,
         # and without a store the lease expires by itself. Only outcomes that pool processes could not send
-        # get the full time, because they are recorded nowhere else.
+        # get the full time, because this host may get no further worker that could send them.
         self.keeper.stopping.set()
         self._stack_requests.stop()
         self.broker_calls.close()
@@ -138,7 +140,11 @@ class MainProcess:
         try:
             self.outbox.send_unsent()
         except JobguardError as error:
-            logger.error("jobguard: outcomes of this worker could not be recorded: %s", error)
+            logger.error(
+                "jobguard: outcomes of this worker could not be recorded, and are left to the next worker on "
+                "this host: %s",
+                error,
+            )
         self.subtasks.finish(_STOP_TIMEOUT_S)
         if self.replay:
             self.replay.close()

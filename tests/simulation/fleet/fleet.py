@@ -4,9 +4,11 @@ import os
 import signal
 import socket
 import sys
+import tempfile
 from collections.abc import Callable, Mapping
 from copy import copy
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 from weakref import WeakSet
 
@@ -25,7 +27,7 @@ from kombu.asynchronous import hub
 import jobguard
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.service import GuardedService
-from jobguard.celery.worker import remote_control
+from jobguard.celery.worker import left_outcomes, remote_control
 from jobguard.etcd import client, endpoints
 from tests.simulation.fleet import addresses, broker, shortcuts, steps, store
 from tests.simulation.fleet.kernel import Host
@@ -70,6 +72,7 @@ def install() -> None:
     kombu.transport.TRANSPORT_ALIASES[SCHEME] = f"{broker.__name__}:Transport"
     celery.worker.components._Hub = Hub
     addresses.install()
+    left_outcomes.folder = _memory_of_host
     nodenames.gethostname = socket.gethostname  # which Celery asks once
     steps.install()
     shortcuts.install()
@@ -98,6 +101,12 @@ def install() -> None:
             for name in _NO_POOLS
         ),
     ]
+
+
+def _memory_of_host() -> Path:
+    folder = Path(tempfile.gettempdir(), f"shm-{socket.gethostname()}")
+    folder.mkdir(exist_ok=True)
+    return folder
 
 
 class _Contents:
