@@ -14,7 +14,7 @@ import msgspec
 
 from jobguard.inputs.excerpts import MARK, first_line
 from jobguard.jobs.time_zones import zone_or_utc
-from jobguard.runs.records.run import Active, Done, Ground, Open, Retries, Verdict
+from jobguard.runs.records.run import Active, Done, Ground, Open, PresumedLost, Retries, Verdict
 from jobguard.runs.records.schedule import Outage
 from jobguard.runs.recovery import with_send_error
 from jobguard.runs.state import Phase
@@ -163,6 +163,11 @@ def why_open(record: Open, phase: Phase, holder: Active | None) -> str:
     again = f" after {record.lost} lost" if record.lost else ""
     next_step = "the leading beat publishes it, and keeps trying until the run is late"
     return f"Planned as {attempt}{again}; {with_send_error(next_step, record)}."
+
+
+def why_presumed_lost(presumed: PresumedLost, zone: str = "UTC") -> str:
+    until = clock(presumed.until, zone)
+    return f"{why_ended(presumed.done, zone)} If its worker returns by {until}, the outcome still counts."
 
 
 def retries_text(retries: Retries) -> str:

@@ -38,11 +38,12 @@ from jobguard.observe.reader import Reader
 from jobguard.observe.views.run_in_full import latest_repeat
 from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
 from jobguard.operate.schedules import record_at
-from jobguard.runs import host_runs
+from jobguard.runs import claim_endings, host_runs
 from jobguard.runs.keys import Keys, Occurrence, cluster_name, stamp
 from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.run import Checkpoint, Done, Open, Verdict
 from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.state import reads, state_of
 from jobguard.runs.transaction_parts import Seen
 
 AT_ONCE = 200
@@ -141,11 +142,16 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
 
     A resumable run continues at its last checkpoint, unless it is to `start_over`. Return None if the run was
     started again before, or is not known any more. Raises NotFound if the job is gone, and CannotResume.
+
+    A run that is presumed lost gets that verdict first.
     """
     keys = Keys(client.namespace)
     before = occurrence_of(run_id)
     if is_attended(client, before.job):
         return _offer_to_hosts(client, before, actor, start_over=start_over)
+    state = state_of(client.txn(success=reads(keys, before, n=1, r=0)))
+    if state.presumed_lost and not claim_endings.confirm_loss(keys, state).send(client):
+        return None
     while True:
         schedule = defined(client, before.job)
         now = store_time(client)

@@ -163,7 +163,7 @@ def backlog_of(keys: Keys, job: str) -> Transaction[Backlog]:
         runs = (
             (state.open.record, state.running.record.since if state.running else None)
             for state in states
-            if state.open and not state.gave_way
+            if state.open and not (state.gave_way or state.presumed_lost)
         )
         return Backlog(
             runs=sorted(runs, key=lambda pair: (pair[1] is None, pair[0].nominal)),

@@ -45,6 +45,7 @@ from jobguard.runs.records.run import (
     Waiting,
 )
 from jobguard.runs.records.subtasks import OpenAccount
+from jobguard.runs.state import RunState
 from jobguard.runs.transaction_parts import (
     Ops,
     Seen,
@@ -303,6 +304,27 @@ def abandon(keys: Keys, occurrence: Occurrence, *, token: int, attempt: Attempt)
         success=(delete_op(active), *lost),
         failure=(_without_lease(keys, occurrence, attempt.as_active().as_attempt(), lost),),
         read=lambda answer: answer.succeeded,
+    )
+
+
+def confirm_loss(keys: Keys, state: RunState) -> Transaction[bool]:
+    """Give a run that is presumed lost its verdict now, because an operator repeats it.
+
+    Returns False if its outcome has arrived since `state` was read, or its worker has claimed it again.
+    """
+    presumed = state.presumed_lost
+    assert presumed, "only such a run has its verdict ready"
+    assert state.open
+    assert state.running
+    done = presumed.done
+    run = done.occurrence
+    claim = state.running.record
+    lost = claim.as_attempt(outcome=Outcome.LOST, ended=done.finished, error=done.read_reason()[1])
+    return only_if(
+        (compare_mod(keys.running(run), presumed.claim), *_undecided(keys, run, claim.as_attempt())),
+        *put_verdict(keys, run, done),
+        *put_attempt(keys, run, lost),
+        *notify_callers(keys, state.open.record, f"{done.verdict}: {done.reason}", done.finished),
     )
 
 

@@ -11,6 +11,9 @@ An attempt is lost in these cases, and `_lost` decides what follows:
     no process of its worker runs it             `_free_abandoned` in celery/worker/claims/claim_audit.py
     its worker's lease expires                   `phase` in state.py
 
+In the last case, the worker may only be cut off. So if no rerun follows, the step is `PresumeLost`, and `End`
+comes some minutes later, or as soon as another run of the job needs to start.
+
 A rerun or retry is also lost if, for a day, no worker starts it or has its message (`_unstarted_for_long`).
 
 If no worker claims a run, whereabouts.py decides where its message is. It is sent again only if it is lost.
@@ -24,13 +27,23 @@ does not know what the old workers ran.
 Invariant: a decision reads no clock and no store, and guesses nothing about the broker.
 """
 
+import dataclasses
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
 from jobguard.runs.holds import NO_HOLD, HoldState, is_parked
-from jobguard.runs.records.run import RERUN_WAIT_MAX, Attempt, Checkpoint, Ground, Open, Verdict, Waiting
+from jobguard.runs.records.run import (
+    RERUN_WAIT_MAX,
+    Attempt,
+    Checkpoint,
+    Ground,
+    Open,
+    PresumedLost,
+    Verdict,
+    Waiting,
+)
 from jobguard.runs.records.schedule import Control
 from jobguard.runs.records.subtasks import Series, Tally, WorkflowEnd
 from jobguard.runs.restore import RESTORED
@@ -42,6 +55,8 @@ from jobguard.runs.whereabouts import Workers
 RETRY_GRACE = timedelta(seconds=30)
 # A claim that is made at the last moment gets this long to reach the store.
 DEADLINE_GRACE = timedelta(seconds=2)
+# A run that is presumed lost stays open for this long, in case its worker returns with the outcome.
+OUTCOME_WAIT = timedelta(minutes=5)
 LEASE_EXPIRED = "its lease expired, so its worker died or was cut off, in which case it may still be running"
 NO_WORKER = "no worker started it before its start_deadline"
 NOT_PUBLISHED = "it could not be published"
@@ -133,7 +148,15 @@ class End:
     doubt: str = ""
 
 
-RecoveryStep = DoNothing | AskWorkers | NoteUnguarded | GiveWay | Publish | Rerun | End
+@dataclass(frozen=True, slots=True)
+class PresumeLost:
+    """Report the run as lost now, but put off its `end` until its outcome can no longer be expected."""
+
+    end: End
+    until: datetime
+
+
+RecoveryStep = DoNothing | AskWorkers | NoteUnguarded | GiveWay | Publish | Rerun | PresumeLost | End
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -150,6 +173,7 @@ class RunFacts:
     - `may_still_run`: the body's lease has expired, but its worker may have let it continue.
     - `after_outage`: the store has just come back, so workers are about to report.
     - `behind_lapsed`: the run would be skipped for another run, which may be dead.
+    - `is_in_the_way`: another open run of the job cannot start before this one has ended.
     - `fail_chosen`: the user has set `on_lost` to "fail", which also applies to a resumable run.
     - `pause` is the job's pause, if the run waits in a backlog.
     """
@@ -165,6 +189,7 @@ class RunFacts:
     may_still_run: bool = False
     after_outage: bool = False
     behind_lapsed: bool = False
+    is_in_the_way: bool = False
     fail_chosen: bool = False
     checkpoint: Checkpoint | None = None
     tally: Tally | None = None
@@ -194,7 +219,10 @@ def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
     # sent the retry before. If the process dies in between, the attempt counts as lost.
     if state.phase is Phase.LAPSED and state.attempt:
         checkpoint = None if facts.fail_chosen else facts.checkpoint
-        return _lost(record, state.attempt.record, checkpoint, facts.now)
+        step = _lost(record, state.attempt.record, checkpoint, facts.now)
+        if isinstance(step, End):
+            return _end_or_await_outcome(step, state.attempt.record, state.presumed_lost, facts)
+        return step
     if record.waiting:
         return _after_waiting(record, record.waiting, facts.tally or Tally(), facts.now)
     return _out_of_time(record, facts) or _kept_back(record, facts) or _for_message(state, record, facts)
@@ -202,6 +230,9 @@ def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
 
 def _may_be_at_work(state: RunState, record: Open, facts: RunFacts) -> bool:
     """Whether the run's body is running, or a worker may be about to say how it has ended."""
+    # The worker of such a run has had its time, so the next run does not wait for it again.
+    if state.presumed_lost and facts.is_in_the_way:
+        return False
     lacks_outcome = bool(record.waiting or (state.attempt and not state.attempt.record.outcome))
     return state.phase is Phase.RUNNING or facts.may_still_run or (facts.after_outage and lacks_outcome)
 
@@ -330,6 +361,19 @@ def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: da
         again = f" after {record.lost} rerun{'s' * (record.lost > 1)}" if record.lost else ""
         return End(Verdict.LOST, f"{lost}{again}: {why}", detail=why)
     return Rerun(now + _pause(_RERUN_S, stalled), f"{lost}: {why}")
+
+
+def _end_or_await_outcome(
+    end: End, attempt: Attempt, presumed: PresumedLost | None, facts: RunFacts
+) -> RecoveryStep:
+    """Decide when a run whose last attempt was lost gets that verdict."""
+    # Only a spared body outlives its lease. An attempt has an outcome if its worker has seen it die.
+    is_worth_waiting = attempt.spared_s > 0 and not attempt.outcome and not facts.is_in_the_way
+    if presumed is None:
+        return PresumeLost(end, facts.now + OUTCOME_WAIT) if is_worth_waiting else end
+    if is_worth_waiting and facts.now < presumed.until:
+        return DoNothing(presumed.until)
+    return dataclasses.replace(end, at=presumed.done.finished)
 
 
 def is_last(record: Open, checkpoint: Checkpoint | None) -> bool:

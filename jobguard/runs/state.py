@@ -22,7 +22,7 @@ import msgspec
 from jobguard.etcd.txn import get_op, keys_read
 from jobguard.etcd.wire import KeyValue, RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.run import Active, Attempt, Done, Open
+from jobguard.runs.records.run import Active, Attempt, Done, Open, PresumedLost
 from jobguard.runs.transaction_parts import Seen, see
 
 
@@ -83,6 +83,12 @@ class RunState:
     def gave_way(self) -> bool:
         """Whether other runs of the job may start, because the message of its retry or rerun is gone."""
         return bool(self.open and self.open.record.gave_way and not self.begun)
+
+    @property
+    def presumed_lost(self) -> PresumedLost | None:
+        """The mark of a run that counts as lost, and is open only because its outcome may still arrive."""
+        mark = self.open.record.presumed_lost if self.open and self.was_claimed else None
+        return mark if mark and self.running and self.running.mod_revision == mark.claim else None
 
     @property
     def phase(self) -> Phase:

@@ -30,7 +30,7 @@ from jobguard.celery.beat.send.overtaken import is_overtaken
 from jobguard.celery.beat.send.sending import SendResult
 from jobguard.history.summarise import Summariser
 from jobguard.runs.keys import HOLD
-from jobguard.runs.records.run import Open
+from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import CLEAN_UP, CODE, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 from jobguard.runs.recovery import PACE, ResendPace
 from jobguard.runs.transaction_parts import Fence
@@ -85,7 +85,7 @@ class Term:
         self.definitions = definitions = Definitions(registration, beat.source.reading.jobs)
         self.dispatcher = Dispatcher(store, definitions, self._publish)
         self.planner = Planner(
-            store, definitions, self.dispatcher, beat.sent_offline, beat.outage.note_planned, beat.on_progress
+            store, definitions, self.dispatcher, beat.sent_offline, self._on_planned, beat.on_progress
         )
         self.recovery = Recovery(store, definitions, self.dispatcher, beat.lost_messages, beat.pace, cut_off)
         self._unsent = UnsentReport(store)
@@ -141,6 +141,10 @@ class Term:
     def end(self) -> None:
         self._beat.source.end_term()
         self._stop_watching()
+
+    def _on_planned(self, opens: list[Open], dones: list[Done], at: datetime) -> None:
+        self._beat.outage.note_planned(opens, dones, at)
+        self.recovery.make_way(opens)
 
     def _publish(self, record: Open, job: ScheduledJob) -> SendResult:
         identity = self.definitions.registration.identity

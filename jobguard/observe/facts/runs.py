@@ -25,7 +25,7 @@ from jobguard.observe.facts.verdicts import EARLIEST, ByEnd, ByPlannedTime, in_r
 from jobguard.observe.ids import NotFound, occurrence_of, run_id
 from jobguard.observe.paging import Page
 from jobguard.observe.reader import KeyOrRange, KeyValues, Reader, last_keys, under
-from jobguard.observe.wording import clock, why_ended, why_open
+from jobguard.observe.wording import clock, why_ended, why_open, why_presumed_lost
 from jobguard.runs.host_runs import HOSTS_GRACE, OnceHolder, OnceJob, OnceRun, holder_key
 from jobguard.runs.keys import Keys, Occurrence, cluster_name
 from jobguard.runs.periods import is_undone
@@ -178,7 +178,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     retry_at: datetime | None = None
     # This is set from the run's first retry until the run ends, also while a retry is running.
     retrying: Retries | None = None
-    # A run is abandoned if its host is gone, so that only the job's next start will end it.
+    # A run is abandoned if it has no verdict yet, but its host or worker is gone, so it can be repeated.
     abandoned: bool = False
     progress: RunProgress | None = None
     subtasks: RunSubtasks | None = None
@@ -447,13 +447,15 @@ def _open_run(keys: Keys, state: RunState, record: Open) -> Run:
             duration_seconds=None,
             waits_for=what,
         )
+    presumed = state.presumed_lost
     return Run(
         id=run_id(record.occurrence),
         job=record.job,
         nominal_time=record.nominal,
         verdict=str(state.phase),
         ended=False,
-        why=why_open(record, state.phase, holder),
+        why=why_presumed_lost(presumed) if presumed else why_open(record, state.phase, holder),
+        abandoned=presumed is not None,
         task=record.task,
         trigger=record.trigger,
         attempts=record.n,

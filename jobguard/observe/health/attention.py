@@ -412,7 +412,7 @@ def _in_the_way(route: Route) -> tuple[str, ...]:
 def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     """Return the concern of jobs with one cause. The first of them stands for all."""
     # Prefer a job whose run is still open.
-    first = min(jobs, key=lambda job: has_trait(job.kind, Trait.VERDICT))
+    first = min(jobs, key=lambda job: (has_trait(job.kind, Trait.VERDICT), not job.outcome_expected_until))
     assert first.kind
     alone = len(jobs) == 1
     text = f"For example {first.job}: {first.why}" if _differ(first, jobs) else first.why
@@ -556,6 +556,12 @@ class _Steps:
         """Say all that it takes to get the work done: what to look at or to fix, and then the repeat."""
         job = self.job
         details = f"see the {'run' if self.alone else 'run of each job'}:\n  {self.show()}"
+        if job.outcome_expected_until:
+            return (
+                f"check whether the worker is dead, or only cut off; {details}\ndo not repeat the run yet, "
+                "because its work may be done. If this problem is still there after "
+                f"{clock(job.outcome_expected_until, job.zone)}, see what to do:\n  jobguard status"
+            )
         if job.dead_queue:
             start = f"start a worker with -Q {shell_word(job.dead_queue)}"
             return f"{start}; waiting subtasks then run, unless they have expired"

@@ -82,6 +82,7 @@ class Open(Record, frozen=True, kw_only=True):
     - `unguarded` names workers without jobguard that may have run this attempt or retry.
     - `waiting` is set when the task has ended, but the work that it sent has not.
     - `gave_way`: a retry or rerun has let other runs start (see `RunState.gave_way`).
+    - `presumed_lost` is set when its worker is silent, but may still report (see `RunState.presumed_lost`).
     """
 
     # `n` and `r` stay the first fields, because a claim compares only the bytes of `v`, `n` and `r`. So a
@@ -116,6 +117,7 @@ class Open(Record, frozen=True, kw_only=True):
     gave_way: bool = False
     period_s: int = 0
     routed_to: str = ""
+    presumed_lost: "PresumedLost | None" = None
 
     @property
     def occurrence(self) -> Occurrence:
@@ -507,6 +509,20 @@ class Waiting(Record, frozen=True, kw_only=True):
     subtasks: bool = False
     sent: dict[str, int] = {}
     timeout_s: float
+
+
+class PresumedLost(Struct, frozen=True, kw_only=True):
+    """Marks an open run that is reported as lost, although its worker may only be cut off.
+
+    - `done` is the verdict that the run gets unless its outcome arrives.
+    - `until` is when the leading beat stops waiting for that outcome.
+    - `claim` is the mod_revision of the run's key under running/. A worker that returns with a running body
+      writes that key again, which voids this mark.
+    """
+
+    done: Done
+    until: datetime
+    claim: int
 
 
 build_decoders(*structs_in(globals()))

@@ -57,6 +57,14 @@ class OpenRuns:
         waiting = (state.open.record for state in self.states.values() if state.open and not state.begun)
         return Counter(record.job for record in waiting if is_lined_up(record))
 
+    @cached_property
+    def _exclusive_count(self) -> Counter[str]:
+        return Counter(run.job for run, opened in self.opened.items() if opened.record.overlap != "allow")
+
+    def is_in_the_way(self, record: Open) -> bool:
+        """Return whether the job has another open run that may not start alongside this one."""
+        return self._exclusive_count[record.job] > (record.overlap != "allow")
+
     def is_behind_lapsed(self, record: Open) -> bool:
         """Return whether a worker would skip this run because of another run whose lease has expired."""
         return record.overlap == "skip" and record.job in self._lapsed and not record.claimed

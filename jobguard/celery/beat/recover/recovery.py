@@ -11,7 +11,7 @@ have changed them meanwhile.
 import secrets
 import time
 from bisect import bisect_left
-from collections.abc import Collection, Set
+from collections.abc import Collection, Iterable, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
@@ -34,7 +34,7 @@ from jobguard.runs.backlog import is_lined_up
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.late_workers import what_workers_did
 from jobguard.runs.records.encoding import readable
-from jobguard.runs.records.run import Attempt, Checkpoint, Open, Outcome, Verdict
+from jobguard.runs.records.run import Attempt, Checkpoint, Done, Open, Outcome, PresumedLost, Verdict
 from jobguard.runs.records.subtasks import Tally
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.recovery import (
@@ -45,6 +45,7 @@ from jobguard.runs.recovery import (
     End,
     GiveWay,
     NoteUnguarded,
+    PresumeLost,
     Publish,
     RecoveryStep,
     Rerun,
@@ -74,8 +75,9 @@ class Recovery:
     `open_runs` and the jobs that are `starving` or `lined_up` are those of the last round. If that round ran
     out of time, the next one resumes at `_resume_from`. A run is `_set_aside` for a while after an error.
     `_received_at` says when a worker last had a run's message. Within one round, `_unclear` collects the runs
-    to ask the workers about, and `_reran` says that a rerun is due at once. `_listed` has the workers in the
-    store, which are read only if a run is late.
+    to ask the workers about, and `_reran` says that a rerun or another run is due at once. `_listed` has the
+    workers in the store, which are read only if a run is late. The jobs in `_presumed` have a run that is
+    presumed lost.
     """
 
     store: LeaderStore
@@ -92,6 +94,7 @@ class Recovery:
     _set_aside: dict[Occurrence, datetime] = field(default_factory=dict)
     _received_at: dict[Occurrence, datetime] = field(default_factory=dict)
     _unclear: list[Seen[Open]] = field(default_factory=list)
+    _presumed: set[str] = field(default_factory=set)
     _reran: bool = False
     _after_outage: bool = False
     _listed: list[Worker] | None = None
@@ -120,6 +123,15 @@ class Recovery:
             self.cut_off.ask(runs.stops)
             self.cut_off.free_locks(runs.lock_leases)
 
+    def make_way(self, planned: Iterable[Open]) -> None:
+        """End the runs that are presumed lost and would hold up these new runs, before those are sent."""
+        if jobs := self._presumed.intersection(record.job for record in planned):
+            runs = self._read()
+            for run, state in runs.states.items():
+                if run.job in jobs and state.presumed_lost:
+                    with isolated(occurrence_text(run)):
+                        self._advance(run, runs)
+
     def _advance_all(self, runs: OpenRuns, until: float) -> None:
         now = self.store.clock()
         self.open_runs = runs.opened.keys()
@@ -127,6 +139,7 @@ class Recovery:
         self.dispatcher.forget_closed(runs.opened.values())
         self.starving = runs.starving(self.lost_messages.is_held_up, now)
         self.lined_up = {*runs.lined_up}
+        self._presumed = {run.job for run, state in runs.states.items() if state.presumed_lost}
         self._set_aside = {run: until for run, until in self._set_aside.items() if until > now}
         self._received_at = {run: at for run, at in self._received_at.items() if run in runs.opened}
         for position, occurrence in enumerate(self._in_order(runs)):
@@ -170,7 +183,7 @@ class Recovery:
                 opened.record, facts.workers, self._listed_workers(), runs.jobs_by_worker
             )
             step = replace(step, workers=doing)
-        self._carry_out(step, opened, lost)
+        self._carry_out(step, state, opened, lost)
 
     # --- the facts ---
 
@@ -216,6 +229,7 @@ class Recovery:
             ),
             after_outage=self._after_outage,
             behind_lapsed=runs.is_behind_lapsed(record),
+            is_in_the_way=runs.is_in_the_way(record),
             fail_chosen=job is not None and job.policy.on_lost == 0,
             checkpoint=checkpoint,
             tally=tally.record if tally else None,
@@ -269,7 +283,9 @@ class Recovery:
 
     # --- the steps ---
 
-    def _carry_out(self, step: RecoveryStep, opened: Seen[Open], attempt: Attempt | None) -> None:
+    def _carry_out(
+        self, step: RecoveryStep, state: RunState, opened: Seen[Open], attempt: Attempt | None
+    ) -> None:
         match step:
             case DoNothing():
                 return
@@ -286,8 +302,11 @@ class Recovery:
                 self._resend(opened)
             case Rerun(not_before, reason):
                 self._rerun(opened, attempt, not_before, reason)
+            case PresumeLost():
+                self._presume_lost(state, opened, step)
             case End():
                 self._end(opened, attempt, step)
+                self._reran = self._reran or state.presumed_lost is not None
 
     def _job(self, opened: Seen[Open]) -> ScheduledJob | None:
         return self.definitions.job_of(opened)
@@ -341,18 +360,32 @@ class Recovery:
             logger.warning("jobguard: %s: %s; attempt %d follows", name, reason, opened.record.n + 1)
             self._reran = self._reran or not_before <= store.clock()
 
+    def _presume_lost(self, state: RunState, opened: Seen[Open], step: PresumeLost) -> None:
+        assert state.running, "only a run that was claimed can be lost"
+        store = self.store
+        done = self._verdict(opened, step.end)
+        mark = PresumedLost(done=done, until=step.until, claim=int(state.running.mod_revision))
+        noted = msgspec.structs.replace(opened.record, presumed_lost=mark)
+        if isinstance(store.send(beat_transactions.note(store.keys, store.fence, opened, noted)), Written):
+            self._presumed.add(done.job)
+            name = occurrence_text(done.occurrence)
+            logger.warning("jobguard: %s: presumed lost, %s", name, done.reason)
+
+    def _verdict(self, opened: Seen[Open], end: End) -> Done:
+        reason = end.reason
+        if end.verdict is Verdict.UNCLAIMED:
+            reason += f" ({self._unguarded_workers(opened)})"
+        at = end.at or self.store.clock()
+        nonce = secrets.token_hex(8)
+        how = {"reason": reason, "error": end.error, "workers": end.workers}
+        return opened.record.ended(
+            end.verdict, finished=at, nonce=nonce, ground=end.ground, detail=end.detail, **how
+        )
+
     def _end(self, opened: Seen[Open], lost: Attempt | None, end: End) -> None:
         store = self.store
         verdict = end.verdict
-        reason = end.reason
-        if verdict is Verdict.UNCLAIMED:
-            reason += f" ({self._unguarded_workers(opened)})"
-        at = end.at or store.clock()
-        nonce = secrets.token_hex(8)
-        how = {"reason": reason, "error": end.error, "workers": end.workers}
-        done = opened.record.ended(
-            verdict, finished=at, nonce=nonce, ground=end.ground, detail=end.detail, **how
-        )
+        done = self._verdict(opened, end)
         step = beat_transactions.close(store.keys, store.fence, opened, done, lost)
         if not isinstance(store.send(step), Written):
             return
@@ -361,4 +394,4 @@ class Recovery:
             logger.warning("jobguard: %s: it is unknown whether all its subtasks ran: %s", name, end.doubt)
         else:
             log = logger.info if verdict is Verdict.RAN else logger.warning
-            log("jobguard: %s: %s, %s", name, verdict, reason or end.error or "its subtasks have ended")
+            log("jobguard: %s: %s, %s", name, verdict, done.reason or end.error or "its subtasks have ended")

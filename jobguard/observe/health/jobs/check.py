@@ -33,15 +33,16 @@ from jobguard.observe.problems import Kind
 from jobguard.observe.reader import ConsistentRead, KeyValues, Reader
 from jobguard.observe.records_by_job import JobSummaries, RecordsByJob, RecordsByRun, read_again
 from jobguard.runs.holds import NO_HOLD, HoldState
-from jobguard.runs.keys import HOLD, Keys
+from jobguard.runs.keys import HOLD, Keys, Occurrence
 from jobguard.runs.records.alarm import Acknowledgement, Silence
 from jobguard.runs.records.encoding import first_readable
-from jobguard.runs.records.run import Open
+from jobguard.runs.records.run import Open, PresumedLost
 from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, Gone, StoredSchedule
 from jobguard.runs.records.subtasks import Failing, OpenAccount, SubtaskSummary
 from jobguard.runs.records.worker import Worker
+from jobguard.runs.state import states_of
 from jobguard.runs.subtasks.problems import RETIRED_FOR
-from jobguard.runs.summary.job_summary import JobSummary
+from jobguard.runs.summary.job_summary import JobSummary, add
 
 # This many changes are read from the audit log.
 _CHANGES_READ = 2000
@@ -94,6 +95,7 @@ class _Reading:
     late: Mapping[str, list[Late]]
     accounts: Mapping[str, list[OpenAccount]]
     hold: HoldState
+    presumed_lost: Mapping[str, PresumedLost]
 
 
 class HealthCheck:
@@ -127,9 +129,17 @@ class HealthCheck:
         hold = HoldState.of(reader.keys, held)
         behind = late_runs(reader.keys, self.jobs, opened, running, elections, now=now, hold=hold)
         late = _by_job(behind.late)
-        summaries = self._summaries.found(mark)
+        presumed = _presumed_lost(reader.keys, opened, running) if any(run.abandoned for run in runs) else {}
+        summaries = _with_losses(self._summaries.found(mark), presumed.values())
         find = self._route_finder(reader)
-        reading = _Reading(summaries, _by_job(runs), late, _by_job(self._accounts.records.values()), hold)
+        reading = _Reading(
+            summaries=summaries,
+            runs=_by_job(run for run in runs if not (presumed and run.occurrence in presumed)),
+            late=late,
+            accounts=_by_job(self._accounts.records.values()),
+            hold=hold,
+            presumed_lost={run.job: loss for run, loss in presumed.items()},
+        )
         items = list(self._judge_all(reading, find, now))
         items.sort(key=lambda job: (not job.urgent, not job.troubled, job.job))
         gone = (late.keys() | summaries.keys() | self._failing.records.keys()) - {job.job for job in items}
@@ -209,7 +219,8 @@ class HealthCheck:
         with_subtasks = {*self._failing.records, *self._unreported.records, *self._closed.records}
         with_subtasks.update(reading.accounts)
         with_subtasks.update(job for job, days in self._days.records.items() if days.recent)
-        return {*reading.runs, *reading.late, *self.jobs.controls.revisions, *with_subtasks}
+        with_runs = {*reading.runs, *reading.late, *reading.presumed_lost}
+        return {*with_runs, *self.jobs.controls.revisions, *with_subtasks}
 
     def _facts(self, job: str, basis: _Basis, reading: _Reading) -> JobFacts:
         jobs = self.jobs
@@ -239,6 +250,7 @@ class HealthCheck:
             sent_by_other=cursor.sent_by_other if cursor else None,
             totals=days.totals if days else None,
             all_skipped=days.all_skipped if days else None,
+            presumed_lost=reading.presumed_lost.get(job),
         )
 
     def _bad_ends(
@@ -286,6 +298,20 @@ class HealthCheck:
         by_hosts = self.jobs.of_hosts.records
         jobs = {job for job in (*planned, *by_hosts) if len(job.encode()) > NAME_BYTES_MAX}
         return sorted(jobs.union(job for job in planned if len(planned[job].task.encode()) > NAME_BYTES_MAX))
+
+
+def _presumed_lost(keys: Keys, opened: KeyValues, running: KeyValues) -> dict[Occurrence, PresumedLost]:
+    states = states_of(keys, opened, running, unreadable=lambda *_: None)
+    return {run: state.presumed_lost for run, state in states.items() if state.presumed_lost}
+
+
+def _with_losses(summaries: dict[str, JobSummary], presumed: Iterable[PresumedLost]) -> dict[str, JobSummary]:
+    """Add the verdicts of the runs that are presumed lost, so that they raise their alarms at once."""
+    for loss in presumed:
+        before = summaries.get(loss.done.job, _NO_SUMMARY)
+        # The metrics export `ended` as counters, which must not fall if the outcome arrives.
+        summaries[loss.done.job] = replace(add(before, loss.done), ended=before.ended)
+    return summaries
 
 
 def _changes_with_time(summary: JobSummary) -> bool:

@@ -16,7 +16,14 @@ from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.health.jobs.job_health import BadEnd, FindRoute, JobFacts, JobHealth
 from jobguard.observe.health.jobs.open_run_problems import is_due_soon, newer_run_follows
 from jobguard.observe.problems import KINDS, Kind
-from jobguard.observe.wording import clock, last_attempt, quoted_error, why_dropped, why_ended
+from jobguard.observe.wording import (
+    clock,
+    last_attempt,
+    quoted_error,
+    why_dropped,
+    why_ended,
+    why_presumed_lost,
+)
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.periods import Work, work_of
 from jobguard.runs.records.run import Done, Ground, Verdict
@@ -40,6 +47,7 @@ def problems_of_ended_runs(
     last = facts.summary.last
     if last and work_of(last) is Work.OWED:
         problem = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
+        problem = _with_late_outcome(problem, last, facts)
         is_replaced = _is_replaced(problem, last, facts, now)
         yield (
             replace(problem.having(Kind.REPLACED, problem.why), state=problem.state)
@@ -136,6 +144,14 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
         subtasks=detail if ground is Ground.SUBTASKS else "",
         route=route,
     )
+
+
+def _with_late_outcome(job: JobHealth, last: Done, facts: JobFacts) -> JobHealth:
+    """Add to the problem of a lost run that its outcome may still arrive."""
+    presumed = facts.presumed_lost
+    if presumed and presumed.done.nonce == last.nonce:
+        return replace(job, why=why_presumed_lost(presumed, job.zone), outcome_expected_until=presumed.until)
+    return job
 
 
 def _with_subtasks(job: JobHealth, failing: Failing | None) -> JobHealth:

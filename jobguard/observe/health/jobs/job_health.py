@@ -23,6 +23,7 @@ from jobguard.observe.problems import URGENT, Kind, Trait, has_trait
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.keys import Occurrence, period_of
 from jobguard.runs.records.alarm import Acknowledgement
+from jobguard.runs.records.run import PresumedLost
 from jobguard.runs.records.schedule import Control, StoredSchedule
 from jobguard.runs.records.subtasks import AllSkipped, Failing, OpenAccount
 from jobguard.runs.summary.job_summary import JobSummary, Totals
@@ -92,6 +93,8 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     subtasks: str = ""
     repeat_warning: str = ""
     dead_queue: str = ""
+    # The run is only presumed lost, and its outcome may arrive until this time.
+    outcome_expected_until: datetime | None = None
     # After a loss of subtasks, no later run ends the problem before this time.
     stays_until: datetime | None = None
     # This is when an operator last closed a problem of the job's subtasks.
@@ -195,6 +198,7 @@ class JobFacts:
     - `definition` is None if it cannot be read.
     - `left_by_hosts` is the planned time of a run that no host had started when a beat took the job over.
     - `runs` are the job's open runs.
+    - `presumed_lost` marks the latest run that is presumed lost. Such runs count in `summary`, not in `runs`.
     - `late` has its late runs, those furthest behind first.
     - `attended`: the job's hosts keep looking for runs to take up, as an APScheduler process does.
     - `usual_zone` is the zone that most jobs have.
@@ -232,6 +236,7 @@ class JobFacts:
     totals: Totals | None = None
     sent_by_other: datetime | None = None
     all_skipped: AllSkipped | None = None
+    presumed_lost: PresumedLost | None = None
 
     @property
     def total_durations(self) -> list[float]:

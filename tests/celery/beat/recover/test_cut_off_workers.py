@@ -138,7 +138,7 @@ def test_an_answer_cannot_write_keys_outside_its_run(
     lapsed.rounds(SPARED_S + 2)
     assert stage.client.get(key) is None
     assert "cannot record the answer of w" in caplog.text
-    assert [each.verdict for each in stage.done()] == [Verdict.LOST]
+    assert [bool(each.presumed_lost) for each in stage.open()] == [True]
 
 
 def test_an_earlier_silence_does_not_count_after_the_worker_has_had_its_claim_again(lapsed: Lapsed) -> None:
