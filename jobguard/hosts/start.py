@@ -367,6 +367,8 @@ class Turn:
         self._start = owner
         self._me = me
         self._failed_in = ""
+        # `check` has raised, so a body that returns may have left work undone.
+        self._was_warned = False
         self.session = session
         self.fencing_token = token
         """A number larger than that of every earlier run of this job, for jobguard.fencing."""
@@ -400,6 +402,7 @@ class Turn:
     def check(self) -> None:
         """Raise LockLost if the run may be lost to another host. Does not ask the store."""
         if not self.is_valid():
+            self._was_warned = True
             raise LockLost(f"the run of {self._start.name!r} is lost: its lease ended")
 
     @contextmanager
@@ -507,6 +510,8 @@ class Turn:
                 # None means that the run is no longer ours. That is fine if we have sent this failure before,
                 # because that write may have passed the run on to other hosts.
                 if end is None and not (sent and error):
+                    if not (error or self._was_warned or self.progress.was_refused):
+                        host_runs.note_late_finish(start.keys, self._me, at).send(start.client)
                     raise LockLost(
                         f"the run of {start.name!r} was lost before it finished; another host may have run it"
                     )

@@ -505,6 +505,16 @@ class Kind(StrEnum):
         check="entries",
         traits=Trait.ENDS_IF_ACKNOWLEDGED | Trait.NEVER_RECOVERS,
     )
+    DONE_TWICE = KindRow(
+        "done twice", SCHEDULE, UNDONE, "Work of {jobs_named} was done twice",
+        text="The work of {job} that was due at {due} was done {times}: by {processes}. An attempt had been "
+        "given up, and finished after all.{others}",
+        fix="check the work for duplicates, and look for a network fault, a frozen host or code that holds "
+        "the GIL. See the run:\n  jobguard runs show {quoted} {due}\n"
+        "to end this problem now, and not after a day:\n  jobguard acknowledge {cause}",
+        told_by=REPORT,
+        traits=Trait.ENDS_IF_ACKNOWLEDGED | Trait.NEVER_RECOVERS,
+    )
     HELD_UP = KindRow(
         "held up", SCHEDULE, ADVICE, "An outage of the store has delayed or dropped runs",
         fix="nothing, if later runs do the same work. A job that looks back from the present may have missed "

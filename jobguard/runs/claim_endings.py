@@ -38,6 +38,7 @@ from jobguard.runs.records.run import (
     Attempt,
     Done,
     Ground,
+    LateFinish,
     Open,
     Outcome,
     Retries,
@@ -85,6 +86,7 @@ def finish(
     has_checkpoint: bool = False,
     with_output: Attempt | None = None,
     counts_late: bool = False,
+    is_complete: bool = False,
     kept_open: Open | None = None,
     account: OpenAccount | None = None,
 ) -> Transaction[Written | ClaimGone]:
@@ -94,6 +96,8 @@ def finish(
     again, although its task has finished. To prevent that, pass `attempt`, the record that the claim wrote.
     The run then ends as *unrecorded*, unless the attempt was already recorded as lost or released. It ends as
     `done` says if no body ran, or if the outcome `counts_late`, because the body has noticed nothing.
+
+    If the attempt was recorded as lost or released, and its work `is_complete`, a `LateFinish` says so.
 
     The attempt's record also keeps the `traceback` of the task's error. `with_output` is that record with the
     body's result or log lines, and replaces it.
@@ -122,6 +126,7 @@ def finish(
     writes += (put_op(keys.open_account(occurrence), encode(account)),) if account else ()
     late_writes = writes if counts_late else put_verdict(keys, occurrence, late_verdict)
     without_lease = (_without_lease(keys, occurrence, attempt, late_writes),) if attempt else ()
+    superseded = (_if_superseded(keys, done, attempt, attempt_record),) if attempt and is_complete else ()
     read_attempt = (get_op(keys.attempt(occurrence, done.n, done.r)),) if kept_open else ()
 
     def read(answer: TxnResponse) -> Written | ClaimGone:
@@ -139,7 +144,7 @@ def finish(
     return Transaction(
         compare=(compare_created(active, token),),
         success=(delete_op(active), *writes),
-        failure=(get_op(keys.done(occurrence)), get_op(active), *without_lease, *read_attempt),
+        failure=(get_op(keys.done(occurrence)), get_op(active), *superseded, *without_lease, *read_attempt),
         read=read,
         likely=True,
     )
@@ -167,8 +172,23 @@ def _read_without_claim(answer: TxnResponse, done: Done, *, counts: bool) -> Wri
 
 
 def _has_written_late(answer: TxnResponse) -> bool:
-    """Whether the nested transaction of `_without_lease` has succeeded."""
-    return any(part.response_txn.succeeded for part in answer.responses if part.response_txn)
+    """Whether the transaction of `_without_lease`, which is the last nested one, has succeeded."""
+    *_, late_write = (part.response_txn for part in answer.responses if part.response_txn)
+    return late_write.succeeded
+
+
+def _if_superseded(keys: Keys, done: Done, claimed: Attempt, ended: Attempt | None) -> RequestOp:
+    """Note a late finish if another process has written how the attempt ended.
+
+    The attempt's record is otherwise as it was `claimed`, or as an earlier sending has `ended` it.
+    """
+    key = keys.attempt(done.occurrence, claimed.n, claimed.r)
+    ours = filter(None, (claimed, ended))
+    differs = tuple(Compare(target="VALUE", result="NOT_EQUAL", key=key, value=encode(own)) for own in ours)
+    late = LateFinish(
+        job=done.job, nominal=done.nominal, host=claimed.host, pid=claimed.pid, finished=done.finished
+    )
+    return nested(differs, (put_op(keys.late_finish(done.occurrence, claimed.nonce), encode(late)),))
 
 
 def waiting_record(record: Open, waiting: Waiting, now: datetime) -> Open:

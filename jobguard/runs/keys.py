@@ -22,7 +22,7 @@ _TASK_IDS = bytes.fromhex("6ba6d1f56d9f5b0e9a4f0f2b5d8f4c11")
 REPEATS = timedelta(milliseconds=1)
 """A run that an operator starts again is planned a microsecond later. It is the same work, not later work."""
 
-RUN_RECORDS = ("done", "attempts", "checkpoints", "subtasks")
+RUN_RECORDS = ("done", "attempts", "checkpoints", "subtasks", "late-finishes")
 """The keys that a run leaves behind are <one of these>/<job>/<nominal>, or below that. They count against the
 history's budget, and are deleted together."""
 
@@ -191,6 +191,9 @@ class Keys:
 
     def attempt(self, occurrence: Occurrence, n: int, r: int = 0) -> bytes:
         return self.key("attempts", occurrence.job, occurrence.stamp, f"{n}.{r}" if r else str(n))
+
+    def late_finish(self, occurrence: Occurrence, nonce: str) -> bytes:
+        return self.key("late-finishes", occurrence.job, occurrence.stamp, nonce)
 
     def checkpoint(self, occurrence: Occurrence) -> bytes:
         return self.key("checkpoints", occurrence.job, occurrence.stamp)

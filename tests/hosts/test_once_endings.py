@@ -17,6 +17,7 @@ from jobguard.client import Client
 from jobguard.errors import LeaseExpired, LockLost, ServerError, Unavailable
 from jobguard.hosts.start import Start
 from jobguard.observe.facts.runs import runs
+from jobguard.observe.views.overview import status
 from jobguard.once import Once, Turn
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.session import Session, borrow
@@ -198,6 +199,25 @@ def test_a_thread_that_lost_its_run_does_not_end_the_block_of_another(client: Cl
     assert verdicts(client) == ["running"]
     may_leave.set()
     second.join(60)
+    assert verdicts(client) == ["ran"]
+
+
+@pytest.mark.parametrize("first_try", ["finishes", "fails", "is warned"])
+def test_status_says_if_a_superseded_try_has_done_the_work_too(client: Client, first_try: str) -> None:
+    first = client.once("report", **YEARLY).take()
+    assert isinstance(first, Turn)
+    first.session.close()
+    second = client.once("report", **YEARLY).take()
+    assert isinstance(second, Turn)
+    if first_try == "is warned":
+        with pytest.raises(LockLost):
+            first.check()
+    with pytest.raises(LockLost):
+        first.finish(error="it broke" if first_try == "fails" else "")
+    assert status(client).state == "well"
+    second.finish()
+    headlines = [problem.headline for problem in status(client).attention if problem.is_trouble]
+    assert headlines == (["Work of report was done twice"] if first_try == "finishes" else [])
     assert verdicts(client) == ["ran"]
 
 

@@ -184,6 +184,7 @@ CASES = {
     ),
     Kind.WITHOUT_JOB: Case(lambda s: s.waits(job="removed", overlap="wait")),
     Kind.ENDED_WITHOUT_JOB: Case(Scene.outlives, urgent=False),
+    Kind.DONE_TWICE: Case(Scene.works_twice, urgent=False, alarm=False),
     Kind.HELD_UP: advice(
         lambda s: s.put(s.keys.outages(), Outages(latest=[Outage.of(NOW, NOW, {"digest": 20}, ["digest"])]))
     ),

@@ -20,7 +20,7 @@ from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import NOTIFY, Receipt
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Active, Ground, Open, Verdict, Waiting
+from jobguard.runs.records.run import Active, Ground, LateFinish, Open, Verdict, Waiting
 from jobguard.runs.records.schedule import HOSTS, Cursor, StoredSchedule
 from jobguard.runs.records.subtasks import OpenAccount, Origin, Series, Tally
 from jobguard.runs.records.worker import Worker, task_digests
@@ -146,6 +146,12 @@ class Scene:
             origin=origin, look_at=since + HOUR, quiet_since=since, text="5 are outstanding", **fields
         )
         self.put(self.keys.open_account(run.occurrence), account)
+
+    def works_twice(self) -> None:
+        self.ends(Verdict.RAN)
+        run = occurrence("digest", 60)
+        late = LateFinish(job=run.job, nominal=run.nominal, host="web2", pid=9, finished=NOW)
+        self.put(self.keys.late_finish(run, "a"), late)
 
     def loses_a_subtask(self) -> None:
         self.ends(Verdict.RAN)

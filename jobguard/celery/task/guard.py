@@ -345,6 +345,7 @@ class ClaimedRun:
             has_checkpoint=bool(self.progress and self.progress.revision),
             with_output=kept,
             counts_late=self._counts_late,
+            is_complete=verdict is Verdict.RAN and not self._has_noticed_loss,
             kept_open=claim_endings.waiting_record(claim.opened.record, waiting, store_time())
             if waiting
             else None,
@@ -430,8 +431,12 @@ class ClaimedRun:
         It counts if the body is spared, and neither `check()` nor a checkpoint has raised, so that its work
         is done. The store still rejects the outcome if the attempt was given up meanwhile.
         """
-        has_noticed = self.claim.stoppable.warned or (self.progress and self.progress.was_refused)
-        return self.claim.attempt.spared_s > 0 and not has_noticed
+        return self.claim.attempt.spared_s > 0 and not self._has_noticed_loss
+
+    @property
+    def _has_noticed_loss(self) -> bool:
+        """Whether `check()` or a checkpoint has raised, so that the body may have left work undone."""
+        return self.claim.stoppable.warned or bool(self.progress and self.progress.was_refused)
 
     def _send(self, step: Transaction[T], *, is_given_back: bool = False) -> T | None:
         process = self.process

@@ -19,6 +19,7 @@ from jobguard.observe.facts.locks import Leader, leading_beat
 from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.concern import Concern, digest, system_concern
+from jobguard.observe.health.done_twice import concern_about
 from jobguard.observe.health.jobs.check import LooseEnds
 from jobguard.observe.health.jobs.job_health import JobHealth, need_beat
 from jobguard.observe.health.jobs.lesser_problems import failing_often
@@ -212,6 +213,8 @@ def _loose_ends(ends: LooseEnds) -> Iterator[Concern]:
         named_runs = _about_runs(last.job, last.nominal, [run.job for run in ends.retired])
         named_runs["since"] = last.finished
         yield system_concern(kind, key, why=last.why, cause=digest(kind.value, key), **named_runs)
+    if ends.done_twice:
+        yield concern_about(ends.done_twice)
     if ends.unreadable:
         yield system_concern(Kind.UNREADABLE_RECORDS, names=named(ends.unreadable))
     if ends.unknown_times:

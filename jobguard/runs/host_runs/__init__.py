@@ -25,6 +25,7 @@ from jobguard.runs.host_runs.by_operator import release as release
 from jobguard.runs.host_runs.endings import HostEnding as HostEnding
 from jobguard.runs.host_runs.endings import end as end
 from jobguard.runs.host_runs.endings import hand_over as hand_over
+from jobguard.runs.host_runs.endings import note_late_finish as note_late_finish
 from jobguard.runs.host_runs.endings import note_shutdown as note_shutdown
 from jobguard.runs.host_runs.endings import reclaim as reclaim
 from jobguard.runs.host_runs.records import HOSTS_GRACE as HOSTS_GRACE

@@ -2,7 +2,7 @@
 
 For example, the backup fails on web1 with `--tries 3`. `end` then leaves the run open for the next try. A
 success or the third failure writes a verdict. So does an earlier failure if no process is there to try again.
-If web1 has lost the run meanwhile, `end` writes nothing.
+If web1 has lost the run meanwhile, `end` writes nothing, and a success goes to `note_late_finish`.
 """
 
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ from jobguard.runs.host_runs.situation import Candidate, Situation, do_others_wa
 from jobguard.runs.host_runs.writes import change_job, job_unchanged, put_verdict, ran_on
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.records.run import Ground, Verdict
+from jobguard.runs.records.run import Ground, LateFinish, Verdict
 from jobguard.runs.transaction_parts import Transaction, only_if
 
 
@@ -73,6 +73,12 @@ def end(
     spent = () if error else (delete_op(keys.checkpoint(Occurrence(stored.job, run.nominal))),)
     changed = msgspec.structs.replace(stored, runs=rest)
     return HostEnding(change_job(keys, situation, changed, release, done, *spent), again=False)
+
+
+def note_late_finish(keys: Keys, me: Candidate, at: datetime) -> Transaction[bool]:
+    """Record that this process has done the work of a run that was no longer its own."""
+    late = LateFinish(job=me.job.job, nominal=me.nominal, host=me.holder.host, pid=me.holder.pid, finished=at)
+    return only_if((), put_op(keys.late_finish(late.occurrence, me.nonce), encode(late)))
 
 
 def reclaim(keys: Keys, situation: Situation, me: Candidate, lease: int) -> Transaction[bool]:

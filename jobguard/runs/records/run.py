@@ -237,6 +237,23 @@ class Attempt(Active, frozen=True, kw_only=True):
         return Active(**{name: getattr(self, name) for name in Active.__struct_fields__})
 
 
+class LateFinish(Record, frozen=True, kw_only=True):
+    """A body has returned after its attempt was given up, stored under late-finishes/<job>/<nominal>/<nonce>.
+
+    It changes no verdict. It shows that the work was done, perhaps for the second time.
+    """
+
+    job: str
+    nominal: datetime
+    host: str
+    pid: int
+    finished: datetime
+
+    @property
+    def occurrence(self) -> Occurrence:
+        return Occurrence(self.job, self.nominal)
+
+
 class Checkpoint(Record, frozen=True, kw_only=True):
     """How far a run has come, stored under checkpoints/<job>/<nominal>.
 

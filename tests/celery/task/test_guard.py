@@ -223,6 +223,31 @@ def test_a_body_that_returns_after_its_claim_is_gone_has_no_result(
     assert bench.verdict(occurrence).verdict is Verdict.UNRECORDED
 
 
+@pytest.mark.parametrize("case", ["returns", "raises", "is warned"])
+def test_a_superseded_body_is_noted_if_it_has_done_all_its_work(
+    bench: Bench, app: Celery, task: Any, case: str
+) -> None:
+    run = bench.plan("work", "t")
+    guard = TaskGuard(app)
+
+    def body() -> None:
+        stored = bench.client.get(bench.keys.attempt(run, 1))
+        assert stored
+        claimed = decode(stored.value, Attempt)
+        bench.client.delete(bench.keys.active(run))
+        bench.client.put(stored.key, encode(claimed.as_active().as_attempt(outcome="lost")))
+        if case == "is warned":
+            guard.own_process().directory.ask_to_stop(claimed.nonce)
+            with pytest.raises(LockLost):
+                current().check()
+        if case == "raises":
+            raise ValueError
+
+    with pytest.raises(ValueError if case == "raises" else LockLost):
+        guard.run(task, task.request, header(bench.namespace, run, 1), body)
+    assert len(bench.client.prefix(bench.keys.prefix("late-finishes")).kvs) == (case == "returns")
+
+
 @pytest.fixture
 def locked(app: Celery) -> Iterator[Any]:
     """A task that needs a key, while it is called."""

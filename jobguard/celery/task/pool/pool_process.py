@@ -154,6 +154,7 @@ class PoolProcess:
     def check(self, call: object, body: StoppableBody, lease: WorkerLease) -> None:
         """Raise LockLost if the claim or the key of a running body may be gone. The text names `call`."""
         if body.flagged or self.directory.is_asked_to_stop(body.nonce):
+            body.warned = True
             raise LockLost(f"{call}: {body.flagged or CLAIM_TAKEN}")
         instead = self.lease().for_body(lease.id, lease.ttl, body.sparing)
         if instead.id != lease.id or boottime() >= instead.expires_at:

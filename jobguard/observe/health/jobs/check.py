@@ -7,7 +7,7 @@ that have changed, and a job at rest is judged again only if its facts have chan
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache
@@ -23,6 +23,7 @@ from jobguard.observe.facts.audit import schedule_changes
 from jobguard.observe.facts.runs import Run, open_ranges, open_runs
 from jobguard.observe.facts.schedules import no_such_job
 from jobguard.observe.facts.workers import route
+from jobguard.observe.health.done_twice import DoneTwice, done_twice
 from jobguard.observe.health.jobs.ended_run_problems import bad_end
 from jobguard.observe.health.jobs.job_health import BadEnd, FindRoute, JobFacts, JobHealth
 from jobguard.observe.health.jobs.judge import judge
@@ -36,7 +37,7 @@ from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.keys import HOLD, Keys, Occurrence
 from jobguard.runs.records.alarm import Acknowledgement, Silence
 from jobguard.runs.records.encoding import first_readable
-from jobguard.runs.records.run import Open, PresumedLost
+from jobguard.runs.records.run import LateFinish, Open, PresumedLost
 from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, Gone, StoredSchedule
 from jobguard.runs.records.subtasks import Failing, OpenAccount, SubtaskSummary
 from jobguard.runs.records.worker import Worker
@@ -60,6 +61,7 @@ class LooseEnds:
     - `unguarded` has overdue runs that a worker without jobguard may have taken.
     - `without_job` has overdue runs whose job is gone.
     - `retired` has the recent bad runs of jobs that are gone or disabled.
+    - `done_twice` has the recent runs whose work was done more than once.
     - `unreadable` names the jobs whose schedule, pause or open run cannot be read.
     - `unknown_times` names the jobs of hosts whose times cannot be read here.
     - `shared_names` names the jobs of hosts whose name a beat also uses.
@@ -70,6 +72,7 @@ class LooseEnds:
     unguarded: Sequence[Open] = ()
     without_job: Sequence[Late] = ()
     retired: Sequence[BadEnd] = ()
+    done_twice: Sequence[DoneTwice] = ()
     unreadable: Sequence[str] = ()
     unknown_times: Sequence[str] = ()
     shared_names: Sequence[str] = ()
@@ -96,6 +99,7 @@ class _Reading:
     accounts: Mapping[str, list[OpenAccount]]
     hold: HoldState
     presumed_lost: Mapping[str, PresumedLost]
+    finished_late: Set[str]
 
 
 class HealthCheck:
@@ -111,6 +115,7 @@ class HealthCheck:
         self._closed = RecordsByJob(keys, "closed-subtasks", Acknowledgement)
         self._days = RecordsByJob(keys, "subtask-days", SubtaskSummary)
         self._accounts = RecordsByRun(keys, "open-accounts", OpenAccount)
+        self._late_finishes = RecordsByRun(keys, "late-finishes", LateFinish)
         self._silences = RecordsByJob(keys, "silenced", Silence)
         self._gone = RecordsByJob(keys, "gone", Gone)
         self._workers = RecordsByJob(keys, "workers", Worker)
@@ -131,6 +136,7 @@ class HealthCheck:
         late = _by_job(behind.late)
         presumed = _presumed_lost(reader.keys, opened, running) if any(run.abandoned for run in runs) else {}
         summaries = _with_losses(self._summaries.found(mark), presumed.values())
+        late_finishes = self._late_finishes.records.values()
         find = self._route_finder(reader)
         reading = _Reading(
             summaries=summaries,
@@ -139,6 +145,7 @@ class HealthCheck:
             accounts=_by_job(self._accounts.records.values()),
             hold=hold,
             presumed_lost={run.job: loss for run, loss in presumed.items()},
+            finished_late=_finished_late(late_finishes, summaries),
         )
         items = list(self._judge_all(reading, find, now))
         items.sort(key=lambda job: (not job.urgent, not job.troubled, job.job))
@@ -150,6 +157,7 @@ class HealthCheck:
             unguarded=behind.unguarded,
             without_job=[run for run in waiting if is_overdue(run, NOTHING, find)],
             retired=list(self._bad_ends(retired, summaries, now)),
+            done_twice=done_twice(reader, late_finishes, now),
             unreadable=self._unreadable(reader.keys, opened, runs),
             unknown_times=self._unknown_times(),
             shared_names=self._shared_names(),
@@ -165,7 +173,7 @@ class HealthCheck:
         """Bring all records up to date, and read the open runs, the elections and the latest verdicts."""
         others: list[RecordsByJob[Any]] = [self._summaries.written, self._accounts]
         others += self._failing, self._unreported, self._closed, self._days
-        others += self._silences, self._gone
+        others += self._silences, self._gone, self._late_finishes
         while True:
             wanted = [*open_ranges(reader), reader.part("elections"), reader.part(HOLD)]
             wanted += self._summaries.asked(reader)
@@ -219,7 +227,7 @@ class HealthCheck:
         with_subtasks = {*self._failing.records, *self._unreported.records, *self._closed.records}
         with_subtasks.update(reading.accounts)
         with_subtasks.update(job for job, days in self._days.records.items() if days.recent)
-        with_runs = {*reading.runs, *reading.late, *reading.presumed_lost}
+        with_runs = {*reading.runs, *reading.late, *reading.presumed_lost, *reading.finished_late}
         return {*with_runs, *self.jobs.controls.revisions, *with_subtasks}
 
     def _facts(self, job: str, basis: _Basis, reading: _Reading) -> JobFacts:
@@ -251,6 +259,7 @@ class HealthCheck:
             totals=days.totals if days else None,
             all_skipped=days.all_skipped if days else None,
             presumed_lost=reading.presumed_lost.get(job),
+            has_finished_late=job in reading.finished_late,
         )
 
     def _bad_ends(
@@ -312,6 +321,12 @@ def _with_losses(summaries: dict[str, JobSummary], presumed: Iterable[PresumedLo
         # The metrics export `ended` as counters, which must not fall if the outcome arrives.
         summaries[loss.done.job] = replace(add(before, loss.done), ended=before.ended)
     return summaries
+
+
+def _finished_late(finishes: Iterable[LateFinish], summaries: Mapping[str, JobSummary]) -> set[str]:
+    """Return the jobs whose `last` run has an attempt that finished after it was given up."""
+    lasts = ((late, summaries.get(late.job, _NO_SUMMARY).last) for late in finishes)
+    return {late.job for late, last in lasts if last and last.nominal == late.nominal}
 
 
 def _changes_with_time(summary: JobSummary) -> bool:

@@ -147,7 +147,10 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
 
 
 def _with_late_outcome(job: JobHealth, last: Done, facts: JobFacts) -> JobHealth:
-    """Add to the problem of a lost run that its outcome may still arrive."""
+    """Add to the problem of a lost run that its work was done after all, or that its outcome may arrive."""
+    if facts.has_finished_late and job.kind is Kind.LOST and not job.subtasks:
+        why = "The run was given up as lost, but its task has finished after all."
+        return job.having(Kind.UNRECORDED, why, error=why, detail=Kind.UNRECORDED.value)
     presumed = facts.presumed_lost
     if presumed and presumed.done.nonce == last.nonce:
         return replace(job, why=why_presumed_lost(presumed, job.zone), outcome_expected_until=presumed.until)

@@ -45,7 +45,13 @@ class Silent:
     def finish(self) -> None:
         done = self.record.ended(Verdict.RAN, finished=self.stage.now, nonce="a")
         claim_endings.finish(
-            self.stage.keys, self.run, token=self.token, done=done, attempt=self.attempt, counts_late=True
+            self.stage.keys,
+            self.run,
+            token=self.token,
+            done=done,
+            attempt=self.attempt,
+            counts_late=True,
+            is_complete=True,
         ).send(self.stage.client)
 
     def verdicts(self) -> list[Verdict]:
@@ -83,8 +89,14 @@ def test_without_an_outcome_the_same_problem_becomes_final_and_advises_a_repeat(
     after = silent.problem()
     assert (silent.verdicts(), after.cause, after.since) == ([Verdict.LOST], before.cause, before.since)
     assert "runs again" in after.fix
+
+
+def test_a_success_after_the_verdict_changes_no_verdict_but_ends_the_advice_to_repeat(silent: Silent) -> None:
+    silent.recover_at(GIVEN_UP_S + OUTCOME_WAIT.total_seconds())
     silent.finish()
-    assert silent.verdicts() == [Verdict.LOST]
+    problem = silent.problem()
+    assert (silent.verdicts(), problem.kind) == ([Verdict.LOST], Kind.UNRECORDED)
+    assert "runs again" not in problem.fix
 
 
 def test_a_known_death_is_final_at_once(silent: Silent) -> None:
