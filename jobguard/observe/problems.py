@@ -283,6 +283,14 @@ class Kind(StrEnum):
         fix=f"{{repeat}}\n{_OR_CLOSE}",
         traits=Trait.BAD_RUN | Trait.FAILURE | Trait.CLOSABLE,
     )
+    SUBTASKS_STILL_RUNNING = _job(
+        "subtasks still running", URGENT, "hanging", "Subtasks of {job} are still running",
+        several="Subtasks of {jobs} are still running",
+        fix="do not repeat the run, because its subtasks would run twice. This problem ends when they have "
+        "succeeded. If they hang, look into their worker's log. See the run:\n  {show}\n"
+        "if they normally take this long, raise the policy subtasks_timeout for later runs",
+        traits=Trait.BAD_RUN | Trait.FAILURE | Trait.CLOSABLE,
+    )
     SUBTASKS_NOT_REPORTED = _job(
         "subtasks not reported", UNDONE, "", "It is unknown whether all subtasks of {job} ran",
         several="It is unknown whether all subtasks of {jobs} ran",

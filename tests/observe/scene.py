@@ -22,9 +22,11 @@ from jobguard.runs.records.alarm import NOTIFY, Receipt
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Active, Ground, LateFinish, Open, Verdict, Waiting
 from jobguard.runs.records.schedule import HOSTS, Cursor, StoredSchedule
-from jobguard.runs.records.subtasks import OpenAccount, Origin, Series, Tally
+from jobguard.runs.records.subtasks import Holding, Lookout, OpenAccount, Origin, Series, Tally
 from jobguard.runs.records.worker import Worker, task_digests
-from jobguard.runs.subtasks.counting import packed
+from jobguard.runs.subtasks import transactions
+from jobguard.runs.subtasks.counting import SubtaskReport, packed
+from jobguard.runs.subtasks.patience import Sight
 from jobguard.runs.subtasks.problems import describe_failures, with_worse_run
 from tests.harness import stores
 from tests.harness.sample_records import NOW, done, ended, occurrence, put
@@ -162,6 +164,22 @@ class Scene:
         self.put(
             self.keys.failed_subtasks("digest"), with_worse_run(None, run, is_first=True, succeeded_at=None)
         )
+
+    def has_a_slow_subtask(self) -> None:
+        """Let the beat give up a subtask that the connected worker w9 is running."""
+        self.ends(Verdict.RAN)
+        worker = Worker(worker="w9", host="h", pid=9, since=NOW, incarnation="w9-1")
+        self.put(self.keys.worker("w9"), worker)
+        run = occurrence("digest", 60)
+        origin = Origin(ns=self.keys.namespace, job=run.job, nominal=run.stamp)
+        report = SubtaskReport(
+            sent={"a": Series(sent=1, task="export", began=NOW - 2 * HOUR)},
+            holders={worker.incarnation: Holding(worker="w9", running=(("a", 0),), task_ids=("id",))},
+        )
+        sight = Sight(Lookout(since=NOW - 3 * HOUR, at=NOW))
+        for at, news in ((NOW - 2 * HOUR, report), (NOW, SubtaskReport())):
+            seen = transactions.look(self.keys, run, at, may_fail=True).send(self.client)
+            assert transactions.store(self.keys, origin, seen, news, sight).send(self.client)
 
     def skips(self, *seconds_ago: float, reason: str = "another call of the task holds its lock") -> None:
         ended(self.client, *(done("digest", each, Verdict.SKIPPED, reason) for each in seconds_ago))

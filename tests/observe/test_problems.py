@@ -520,3 +520,19 @@ def test_the_advice_and_the_dialog_say_what_to_check_before_a_lost_run_is_repeat
     for text in (before_repeat, *(pages.get(f"/again/?{query}").text for query in queries)):
         assert "not still working on" in text
         assert "a lock of its own" in text
+
+
+def test_a_slow_subtask_is_lost_only_when_its_worker_is_gone(scene: Scene) -> None:
+    def shown() -> str:
+        return scene.paste("jobguard status").stdout + scene.paste("jobguard runs list").stdout
+
+    scene.has_a_slow_subtask()
+    said = shown()
+    assert "Subtasks of digest are still running" in said
+    assert "1 of 1 subtask is outstanding" in said
+    assert not re.search("lost|runs again", said)
+    assert "No runs to start again" in scene.paste("jobguard runs again").output
+    scene.client.delete(scene.keys.worker("w9"))
+    said = shown()
+    assert "1 of 1 subtask was lost" in said
+    assert "runs again" in said

@@ -17,6 +17,7 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Retries
 from jobguard.runs.records.subtasks import Cause, SubtaskError, SubtaskSummary, Tally, Undone
+from jobguard.runs.records.worker import Worker
 from jobguard.runs.subtasks import counting, patience, problems
 
 _TALLIES_SEARCHED = 500
@@ -85,9 +86,14 @@ def subtasks_of(
     for run in runs:
         by_job.setdefault(run.job, []).append(reader.keys.subtasks(run))
     asked = [RangeRequest(key=min(of_job), range_end=max(of_job) + b"\0") for of_job in by_job.values()]
+    tallies = dict(_tallies(reader, asked))
+    running_on = {run: counting.still_running_on(tally) for run, tally in tallies.items() if tally.lost}
+    workers = reader.records("workers", Worker) if any(running_on.values()) else ()
+    connected = {worker.incarnation for worker in workers}
+    slow = {run for run, holders in running_on.items() if connected.intersection(holders)}
     return {
-        run: _shown(tally, reader.client.store_time(), tracebacks=tracebacks)
-        for run, tally in _tallies(reader, asked)
+        run: _shown(tally, reader.client.store_time(), is_slow=run in slow, tracebacks=tracebacks)
+        for run, tally in tallies.items()
     }
 
 
@@ -158,8 +164,10 @@ def repeat_warning(run: Undone | None) -> str:
     return f"A repeat {', and '.join(phrases)}." if phrases else ""
 
 
-def _shown(tally: Tally, now: datetime, *, tracebacks: bool) -> RunSubtasks:
-    is_overdue = patience.is_overdue(tally, now)
+def _shown(tally: Tally, now: datetime, *, is_slow: bool, tracebacks: bool) -> RunSubtasks:
+    if is_slow:
+        tally = counting.with_lost_as_waiting(tally)
+    is_overdue = not is_slow and patience.is_overdue(tally, now)
     is_done = tally.succeeded == tally.sent and not tally.unsent
     longest = min(tally.retrying, key=lambda subtask: subtask.retries.since, default=None)
     return RunSubtasks(

@@ -333,6 +333,7 @@ class Undone(_Part, frozen=True, kw_only=True):
     - `failed` includes `dropped`.
     - `cause` is the `Cause` of `error`, and `failed_in` is the application's line that raised it.
     - `dead_queue` is where lost subtasks may be waiting for a worker.
+    - `running_on` names workers by `Worker.incarnation`. While one is connected, the `lost` are only slow.
     - `tasks` counts the undone subtasks by task, with "" for an unknown task.
 
     The other fields count what would go wrong in a repeat of the run:
@@ -357,6 +358,7 @@ class Undone(_Part, frozen=True, kw_only=True):
     cause: str = ""
     failed_in: str = ""
     dead_queue: str = ""
+    running_on: tuple[str, ...] = ()
     tasks: dict[str, int]
     done_twice: int | None = None
     out_of_reach: dict[str, int] = {}

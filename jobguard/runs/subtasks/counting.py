@@ -324,7 +324,7 @@ def concluded(tally: Tally, *, has_task_ended: bool, now: datetime) -> Tally:
         tally,
         sending=tally.tolerated.endswith("%") and not (is_over or is_paused),
         unsent=sorted(filter(None, tally.chords.values())) if is_over and knows_all else [],
-        holders=tally.holders if tally.waiting else {},
+        holders=tally.holders if tally.waiting or is_only_slow(tally) else {},
     )
 
 
@@ -340,6 +340,24 @@ def has_too_many_failed(tally: Tally) -> bool:
 def is_loss(tally: Tally) -> bool:
     """Whether lost subtasks are the problem, and not failed ones."""
     return tally.lost > 0 and not _is_too_many(tally, tally.failed)
+
+
+def is_only_slow(tally: Tally) -> bool:
+    """Whether all lost subtasks were given up only because a worker was still at work on their series."""
+    causes = {series.cause for series in tally.senders.values() if silent(series, series.lost)}
+    return causes == {Cause.STILL_RUNNING}
+
+
+def still_running_on(tally: Tally) -> tuple[str, ...]:
+    """Return the workers that have yet to finish the lost subtasks, if those are only slow.
+
+    No beat follows these workers any more. So the subtasks are lost after all once none of them is connected.
+    """
+    return tuple(sorted(tally.holders)) if is_only_slow(tally) else ()
+
+
+def with_lost_as_waiting(tally: Tally) -> Tally:
+    return with_series(tally, {name: replace(series, lost=b"") for name, series in tally.senders.items()})
 
 
 def _is_too_many(tally: Tally, count: int) -> bool:

@@ -7,6 +7,9 @@ have sent them in silence. Then they have only *not reported*.
 A lost subtask wakes a person. So the leading beat says "lost" only with evidence that no other worker has
 done the work: it has watched the workers since the send, and all that consumed the queue would have reported.
 
+A subtask that is only slow is given up at the same time, so that it raises an alarm and holds up no run. But
+people see it as outstanding for as long as its worker has it: see `counting.still_running_on`.
+
 A run's `Tally` has a `Series` for the subtasks that one worker has sent to one queue. Here, `name` is always
 that of a series, and `bits` has one bit for each of its subtasks. A `Holding` says which subtasks a worker
 has. The `Lookout` says which queues had workers that cannot report.

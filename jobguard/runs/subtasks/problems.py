@@ -31,6 +31,7 @@ from jobguard.runs.subtasks.counting import (
     latest,
     reasons,
     silent,
+    still_running_on,
     text,
 )
 from jobguard.runs.summary.setbacks import (
@@ -74,6 +75,7 @@ def describe_failures(nominal: datetime, tally: Tally, now: datetime) -> Undone:
         cause=cause,
         failed_in=main.failed_in,
         dead_queue=next(queues, ""),
+        running_on=still_running_on(tally) if has_lost else (),
     )
 
 
@@ -146,10 +148,12 @@ def runs_of(failing: Failing) -> list[Undone]:
     return failing.runs or [only]
 
 
-def counts_of(run: Undone) -> str:
-    """Return a run's counts as a phrase, without the subtasks that are outstanding."""
+def counts_of(run: Undone, *, is_slow: bool = False) -> str:
+    """Return a run's counts as a phrase. If it `is_slow`, its lost subtasks count as outstanding."""
     counts: dict[str, Any] = {"failed": run.failed, "lost": run.lost, "unreported": run.unreported}
     succeeded = run.sent - sum(counts.values())
+    if is_slow:
+        del counts["lost"]
     return text(Tally(sent=run.sent, succeeded=succeeded, dropped=run.dropped, cut=run.cut, **counts))
 
 

@@ -100,6 +100,7 @@ class _Reading:
     hold: HoldState
     presumed_lost: Mapping[str, PresumedLost]
     finished_late: Set[str]
+    connected: Set[str]
 
 
 class HealthCheck:
@@ -146,6 +147,7 @@ class HealthCheck:
             hold=hold,
             presumed_lost={run.job: loss for run, loss in presumed.items()},
             finished_late=_finished_late(late_finishes, summaries),
+            connected=self._connected(reader),
         )
         items = list(self._judge_all(reading, find, now))
         items.sort(key=lambda job: (not job.urgent, not job.troubled, job.job))
@@ -193,6 +195,13 @@ class HealthCheck:
             return [*self._workers.records.values(), *unknown]
 
         return cache(lambda task, queue: route(task, queue, workers()))
+
+    def _connected(self, reader: Reader) -> set[str]:
+        """Return the workers' incarnations, if they are needed to tell slow subtasks from lost ones."""
+        if not any(run.running_on for failing in self._failing.records.values() for run in failing.runs):
+            return set()
+        read_again(reader, [self._workers])
+        return {worker.incarnation for worker in self._workers.records.values()}
 
     def _judge_all(self, reading: _Reading, find: FindRoute, now: datetime) -> Iterator[JobHealth]:
         """Yield the health of each job.
@@ -260,6 +269,7 @@ class HealthCheck:
             all_skipped=days.all_skipped if days else None,
             presumed_lost=reading.presumed_lost.get(job),
             has_finished_late=job in reading.finished_late,
+            connected=reading.connected,
         )
 
     def _bad_ends(

@@ -5,7 +5,7 @@ succeeded, but three of its mails have failed, the subtasks are the problem. A s
 But a job whose runs keep being skipped, with none of them running, is *blocked*.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from datetime import datetime, timedelta
 
 from msgspec.structs import replace
@@ -46,7 +46,7 @@ def problems_of_ended_runs(
 ) -> Iterator[JobHealth]:
     last = facts.summary.last
     if last and work_of(last) is Work.OWED:
-        problem = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
+        problem = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts)
         problem = _with_late_outcome(problem, last, facts)
         is_replaced = _is_replaced(problem, last, facts, now)
         yield (
@@ -66,7 +66,7 @@ def problems_of_ended_runs(
         why = f"The last {skips.count} runs were skipped. {why_ended(skips.last, job.zone)}"
         yield job.having(Kind.BLOCKED, why, skips.last.occurrence, since=skips.since)
     if facts.failing:
-        yield _subtasks_undone(job, facts.failing)
+        yield _subtasks_undone(job, facts.failing, facts.connected)
     elif last and last.killed and last.verdict is Verdict.RAN:
         why = why_ended(last, job.zone)
         yield job.having(Kind.AFTER_KILL, why, last.occurrence, since=last.finished, last_succeeded=False)
@@ -157,8 +157,9 @@ def _with_late_outcome(job: JobHealth, last: Done, facts: JobFacts) -> JobHealth
     return job
 
 
-def _with_subtasks(job: JobHealth, failing: Failing | None) -> JobHealth:
+def _with_subtasks(job: JobHealth, facts: JobFacts) -> JobHealth:
     """Add to the problem of a bad verdict what is known of that run's subtasks."""
+    failing = facts.failing
     runs = runs_of(failing) if failing else ()
     own = next((run for run in runs if run.nominal == job.nominal_time), None)
     if failing is None or own is None:
@@ -166,23 +167,27 @@ def _with_subtasks(job: JobHealth, failing: Failing | None) -> JobHealth:
     if not job.subtasks:
         return replace(job, repeat_warning=repeat_warning(own))
     # Subtasks that expired continue an earlier loss, so show the problem as a loss.
-    if own.is_loss and job.kind is Kind.FAILED:
-        return _subtasks_undone(job, failing)
+    continues_loss = own.is_loss and job.kind is Kind.FAILED
+    if continues_loss or facts.connected & {*own.running_on}:
+        return _subtasks_undone(job, failing, facts.connected)
     return replace(
         job, repeat_warning=repeat_warning(own), dead_queue=own.dead_queue, failed_in=own.failed_in
     )
 
 
-def _subtasks_undone(job: JobHealth, failing: Failing) -> JobHealth:
+def _subtasks_undone(job: JobHealth, failing: Failing, connected: Set[str]) -> JobHealth:
     run = foremost(runs_of(failing))
+    is_slow = not connected.isdisjoint(run.running_on)
+    counts = counts_of(run, is_slow=is_slow)
+    kind = Kind.SUBTASKS_LOST if run.is_loss else Kind.SUBTASKS_FAILED
     others = " It is not the only such run." if failing.runs[1:] else ""
-    why = f"In the run due at {clock(run.nominal, job.zone)}, {counts_of(run)}: {quoted_error(run.error)}"
+    why = f"In the run due at {clock(run.nominal, job.zone)}, {counts}: {quoted_error(run.error)}"
     return job.having(
-        Kind.SUBTASKS_LOST if run.is_loss else Kind.SUBTASKS_FAILED,
+        Kind.SUBTASKS_STILL_RUNNING if is_slow else kind,
         why + others,
         Occurrence(job.job, run.nominal),
         since=failing.since,
-        subtasks=counts_of(run),
+        subtasks=counts,
         repeat_warning=repeat_warning(run),
         dead_queue=run.dead_queue,
         error=run.error,

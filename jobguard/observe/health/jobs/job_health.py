@@ -5,7 +5,7 @@ makes a `JobHealth` of them, such as "failed since 02:00, with a KeyError". Page
 alarms all read that.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
@@ -208,6 +208,7 @@ class JobFacts:
     About the job's subtasks:
 
     - `failing` has the runs whose subtasks have failed or are lost.
+    - `connected` has the workers' incarnations. They are read only if some of these subtasks may be slow.
     - `unreported` has the runs of whose subtasks it is not known whether they were done.
     - `accounts` has the runs whose subtasks have not all ended.
     - `closed` says when an operator last closed a problem of the subtasks.
@@ -239,6 +240,7 @@ class JobFacts:
     all_skipped: AllSkipped | None = None
     presumed_lost: PresumedLost | None = None
     has_finished_late: bool = False
+    connected: Set[str] = frozenset()
 
     @property
     def total_durations(self) -> list[float]:
