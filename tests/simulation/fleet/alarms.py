@@ -3,7 +3,7 @@
 The observer reads the store between two steps of the simulation, so it takes no time and no fault strikes it.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +11,7 @@ from jobguard.alarms.outbox import RECOVERED, JobEvent
 from jobguard.alarms.webhook import news
 from jobguard.etcd import wire
 from jobguard.etcd.txn import get_prefix_op
-from jobguard.observe import Cluster, run_id
+from jobguard.observe import Cluster, Concern, run_id
 from jobguard.observe.facts.locks import election_leaders
 from jobguard.observe.health.attention import attention
 from jobguard.observe.health.jobs.check import HealthCheck
@@ -82,6 +82,9 @@ class Observer:
         unended = {run.id for run in report.runs}
         for event in list(news(jobs, self._open, self._reader.store_time(), unended=unended)):
             self._check_event(event, is_planned=event.job in planned)
+        for run in report.runs:
+            if run.abandoned and run.job in planned:
+                self._check_presumed_lost(run.job, run.id, concerns)
         for job, (run, what) in problems.items():
             may_wait = (
                 what == "waiting" and run_id(run) in allowed and planned[job] not in ("well", "new", "paused")
@@ -90,6 +93,14 @@ class Observer:
                 raise Broken(f"all clear for {job}, and its run of {run.stamp} is {what}")
             if what == "hanging" != planned[job]:
                 raise Broken(f"{job} is shown as {planned[job]}, and its run of {run.stamp} is hanging")
+
+    def _check_presumed_lost(self, job: str, run: str, concerns: Sequence[Concern]) -> None:
+        """Such a run raises an alarm at once, and none that advises its repeat."""
+        own = [concern for concern in concerns if job in concern.jobs and concern.needs_attention]
+        if not own or job not in self._open:
+            raise Broken(f"all clear for {job}, and its run {run} is presumed lost")
+        if any(concern.run_id == run and "runs again" in concern.fix for concern in own):
+            raise Broken(f"a repeat of {run} is advised, and its outcome may still arrive")
 
     def _problems(self) -> Iterator[tuple[Occurrence, str]]:
         now, stored = self.world.kernel.now, self.world.store.machine.keys

@@ -21,6 +21,7 @@ from jobguard.runs.restore import RESTORED
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.results import ChangeEvent, Record
 from tests.simulation.fleet.clock_changes import CLOCKS
+from tests.simulation.fleet.late_outcomes import STAYS_OPEN_S, check_verdict
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.records import KEYS, records
 from tests.simulation.fleet.reference import (
@@ -218,6 +219,7 @@ class History:
         match kind:
             case "done":
                 run.done, run.ended = decode(event.record.value, Done), now
+                check_verdict(self.world, run, run.done)
                 run.decided = min(run.done.finished.timestamp() - EPOCH, now)
                 writer = self.world.system.running
                 if writer and writer.stopped_until > now - MOMENT:
@@ -350,6 +352,8 @@ def _latest_end(world: "World", run: PlannedRun, others: list[PlannedRun]) -> fl
     opened = run.open
     if opened is None:
         return run.planned + MOMENT
+    if _is_presumed_lost(world, opened) and opened.presumed_lost:
+        return opened.presumed_lost.done.finished.timestamp() - EPOCH + STAYS_OPEN_S + MOMENT
     if opened.waiting:  # a fault may have cost a subtask, or its report
         last = max(opened.due.timestamp() - EPOCH, world.subtasks.last_news(opened.occurrence))
         return last + SOON + (0 if run.nominal > CALM[0] else opened.waiting.timeout_s)
@@ -369,6 +373,11 @@ def _latest_end(world: "World", run: PlannedRun, others: list[PlannedRun]) -> fl
         return max(sent, retry_at, run.due) + SOON  # no message is lost any more, so this one is enough
     again = sent + PACE.again_s[min(opened.published, len(PACE.again_s)) - 1] if opened.published else 0.0
     return max(run.nominal, run.planned, retry_at, turn, again) + 60
+
+
+def _is_presumed_lost(world: "World", opened: Open) -> bool:
+    claim = world.store.machine.keys.get(KEYS.running(opened.occurrence))
+    return bool(claim and opened.presumed_lost and opened.presumed_lost.claim == claim.mod_revision)
 
 
 def _is_gone(world: "World", opened: Open) -> bool:

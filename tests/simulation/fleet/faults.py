@@ -48,6 +48,8 @@ class Faults:
             self.suspend,
             self.cut_off_from_store,
             self.cut_off_from_broker,
+            self.cut_off_host,
+            self.replace_workers_in_outage,
             self.lose_answers,
             self.lose_quorum,
             self.restart_store,
@@ -168,6 +170,23 @@ class Faults:
         host.reaches_store = False
         self.overlook_unguarded_workers()
         self._after(20, lambda: setattr(host, "reaches_store", True))
+
+    def cut_off_host(self) -> None:
+        """Take a host off the network for so long that a beat gives up the runs of its worker."""
+        host = self._some_host()
+        host.reaches_store = host.reaches_broker = False
+        self.overlook_unguarded_workers()
+
+        def reconnect() -> None:
+            host.reaches_store = host.reaches_broker = True
+
+        self._after(50, reconnect)
+
+    def replace_workers_in_outage(self) -> None:
+        self.restart_store()
+        for process in self.world.system.processes.values():
+            if process.parent is None and process.name.startswith("worker"):
+                process.signal(signal.SIGTERM)
 
     def lose_answers(self) -> None:
         network = self.world.network

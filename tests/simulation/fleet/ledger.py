@@ -63,6 +63,7 @@ class Body(Work):
     continues: bool  # when it has lost its claim, by the policy `on_suspect`
     edition: int | None = None  # of its job, by its arguments; None if the task has chosen them itself
     alone_until: float = 0.0  # by the calendar; until then, no rerun and no planned run takes its place
+    was_warned: bool = False  # `check()` has raised
 
     def may_go_on(self, now: float) -> bool:
         return self.continues or self.stood_still(now)

@@ -258,6 +258,7 @@ class Tasks:
         try:
             run.check()
         except LockLost:
+            body.was_warned = True
             return
         cluster = store.Connection.network.store
         keys, occurrence = cluster.machine.keys, Occurrence(run.job, run.nominal_time)

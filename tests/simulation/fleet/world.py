@@ -17,6 +17,7 @@ from tests.simulation.fleet.deploys import Deploys, check_schedule
 from tests.simulation.fleet.ending import History, check_ending
 from tests.simulation.fleet.faults import Faults
 from tests.simulation.fleet.kernel import Host, Kernel
+from tests.simulation.fleet.late_outcomes import check_finished_work
 from tests.simulation.fleet.ledger import Broken, Ledger
 from tests.simulation.fleet.leftovers import check_leftovers
 from tests.simulation.fleet.operators import check_acts
@@ -77,6 +78,7 @@ class World:
         self.project.tasks.calm = True
         self._run_until(TROUBLE_S + SETTLE_S)
         self.verdicts = check_ending(self)
+        check_finished_work(self)
         check_acts(self)
         check_schedule(self)
         check_clock_changes(self)

@@ -4,11 +4,13 @@
 2. If all work is done or not yet due, `status` succeeds, and no alarm comes.
 3. "Recovered" comes only after the work that failed has succeeded.
 4. One lasting cause gives one alarm.
+5. A subtask that is running is not called lost.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from math import inf
 
 from tests.simulation.truth.exceptions import EXCEPTIONS, Excuse
 from tests.simulation.truth.facts import Facts
@@ -146,9 +148,21 @@ class _Case:
             return self._facts.is_loss(piece) and not has_failed
         return any(each.end.at > now and self._is_loss(each, now) for each in piece.after)
 
+    def _is_running(self, piece: Piece, now: float) -> bool:
+        """Whether a worker that lives and reports is at work on the last delivery of a piece."""
+        starts = [start for start in piece.starts if start.at <= now]
+        if not starts or now >= piece.end.at or self._facts.is_hidden(piece):
+            return False
+        has_retried = any(starts[-1].at < send.at <= now for send in piece.sends)
+        return not has_retried and now < self._facts.ledger.kills.get(starts[-1].worker, inf)
+
     def _events(self, piece: Piece, now: float) -> set[str]:
         """Return the events that may describe a suspect piece. An expired one may count as failed."""
         events = {"lost"} if self._facts.is_loss(piece) else set()
+        if self._is_running(piece, now) and self._is_running(piece, now - _DELIVERY_S):
+            return {"hanging"}
+        if self._is_running(piece, now - _DELIVERY_S):
+            events.add("hanging")
         return events | {"failed"} if not self._is_loss(piece, now) or piece.expires <= now else events
 
     def _bad_runs_in_a_row(self, now: float) -> set[Run]:
