@@ -5,6 +5,7 @@ import signal
 import socket
 import sys
 import tempfile
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from copy import copy
 from importlib import import_module
@@ -25,6 +26,7 @@ from kombu import pools
 from kombu.asynchronous import hub
 
 import jobguard
+from jobguard.celery import log_writer
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.service import GuardedService
 from jobguard.celery.worker import left_outcomes, remote_control
@@ -73,6 +75,7 @@ def install() -> None:
     celery.worker.components._Hub = Hub
     addresses.install()
     left_outcomes.folder = _memory_of_host
+    log_writer._writer = _LogWriters()  # type: ignore[assignment]
     nodenames.gethostname = socket.gethostname  # which Celery asks once
     steps.install()
     shortcuts.install()
@@ -101,6 +104,16 @@ def install() -> None:
             for name in _NO_POOLS
         ),
     ]
+
+
+class _LogWriters:
+    """One writer for each process. `PerProcess` would take each switch of processes for a fork."""
+
+    def __init__(self) -> None:
+        self._by_pid = defaultdict[int, log_writer._Writer](log_writer._Writer)
+
+    def get(self) -> log_writer._Writer:
+        return self._by_pid[os.getpid()]
 
 
 def _memory_of_host() -> Path:

@@ -23,6 +23,7 @@ _OF_A_LEASE = (
 _STAGING = Keys(STAGING).prefix()
 THREADS_MAX = 15  # of a leading beat
 _ASKING = Counter(("jobguard-namespace-owner", "jobguard-workers"))  # one more of each, until workers answer
+_WRITERS = Counter(("jobguard-log", "jobguard-disk"))  # one of each, for writes that may block
 FILES_MAX = 4
 MESSAGES_MAX = 12
 _FILES = ("lease", "child", "guards", "postponed")  # a live worker has these; all others last for moments
@@ -51,7 +52,7 @@ def _keys(world: "World") -> Iterator[str]:
 def _threads(world: "World") -> Iterator[str]:
     for process in world.system.processes.values():
         names = Counter(each.name for each in process.strands if not each.greenlet.dead)
-        if process.alive and (names - _ASKING).total() > THREADS_MAX:
+        if process.alive and (names - _ASKING - _WRITERS).total() > THREADS_MAX:
             yield f"{process.name} has {names.total()} threads: {names}"
 
 
