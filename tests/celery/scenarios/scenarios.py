@@ -19,6 +19,7 @@ from tests.celery.scenarios.steps import (
     let_go,
     loss_is_noted,
     next_beat_leads,
+    next_run_is_due,
     outcome_is_left_to_its_worker,
     reconnect_the_worker,
     release_it,
@@ -193,6 +194,8 @@ ALONE = (
 
 # Until the loss is noted, a redelivered message is dropped as a second one.
 KILL_THE_WORKER = (kill_the_worker, loss_is_noted, start_another_worker)
+# Without a rerun, the verdict would wait for minutes, in case the worker is only cut off.
+KILL_IT_BEFORE_THE_NEXT_RUN = (kill_the_worker, next_run_is_due, loss_is_noted, start_another_worker)
 WORKER_IS_KILLED = (
     Scenario(
         "the worker is killed before the claim",
@@ -211,14 +214,14 @@ WORKER_IS_KILLED = (
         "the worker is killed in the body",
         Ending("lost", 1, 1, "TaskRevokedError"),
         held=BODY,
-        steps=KILL_THE_WORKER,
+        steps=KILL_IT_BEFORE_THE_NEXT_RUN,
     ),
     Scenario(
         "the worker is killed in the body, and had not acknowledged the message",
         Ending("lost", 1, 1, "TaskRevokedError"),
         LATE,
         held=BODY,
-        steps=KILL_THE_WORKER,
+        steps=KILL_IT_BEFORE_THE_NEXT_RUN,
         on_rabbitmq={"deliveries": 2},
     ),
     Scenario(

@@ -210,6 +210,11 @@ def start_another_run(run: Play) -> None:
     run.occurrence = schedules.trigger(run.place.client, run.job, actor=ANN)
 
 
+def next_run_is_due(run: Play) -> None:
+    """Start another run of the job. The scenario is still about the first one."""
+    schedules.trigger(run.place.client, run.job, actor=ANN)
+
+
 def wait_for_its_end(run: Play) -> None:
     eventually(run.done, PATIENCE_S, f"{run.job} ends")
 

@@ -121,11 +121,11 @@ class Day:
         export = self.start_export()
         os.killpg(self.bench.workers[-1].process.pid, signal.SIGKILL)
         self.start_worker()
-        assert self.verdict(export) == "lost"
         self.until(lambda: self.troubled() == {"export"}, "status names the export alone")
         for job in ("digest", "poll"):
             schedules.resume(self.client, job, actor=_OPERATOR)
         self.finish(self.start_export())
+        assert self.verdict(export) == "lost"
         self.all_is_well()
 
     def judge(self) -> None:

@@ -72,9 +72,9 @@ def test_a_beat_without_the_broker_waits_longer_but_not_forever(lapsed: Lapsed) 
 
     lapsed.answer = refuse
     lapsed.rounds(5 * SPARED_S)
-    assert lapsed.stage.done() == []
+    assert [bool(each.presumed_lost) for each in lapsed.stage.open()] == [False]
     lapsed.rounds(6 * SPARED_S)
-    assert [each.verdict for each in lapsed.stage.done()] == [Verdict.LOST]
+    assert [bool(each.presumed_lost) for each in lapsed.stage.open()] == [True]
 
 
 def test_a_rerun_waits_for_no_answer(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
