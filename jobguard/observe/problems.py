@@ -283,8 +283,9 @@ class Kind(StrEnum):
         fix=f"{{repeat}}\n{_OR_CLOSE}",
         traits=Trait.BAD_RUN | Trait.FAILURE | Trait.CLOSABLE,
     )
+    # It has the event of lost subtasks, so that the webhook sees one incident if their worker then dies.
     SUBTASKS_STILL_RUNNING = _job(
-        "subtasks still running", URGENT, "hanging", "Subtasks of {job} are still running",
+        "subtasks still running", URGENT, "lost", "Subtasks of {job} are still running",
         several="Subtasks of {jobs} are still running",
         fix="do not repeat the run, because its subtasks would run twice. This problem ends when they have "
         "succeeded. If they hang, look into their worker's log. See the run:\n  {show}\n"

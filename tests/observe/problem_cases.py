@@ -132,7 +132,7 @@ CASES = {
         lambda s: (s.ends(Verdict.RAN), s.put(s.keys.failed_subtasks("digest"), failing_subtasks())), "failed"
     ),
     Kind.SUBTASKS_LOST: Case(Scene.loses_a_subtask, "lost"),
-    Kind.SUBTASKS_STILL_RUNNING: Case(Scene.has_a_slow_subtask, "hanging"),
+    Kind.SUBTASKS_STILL_RUNNING: Case(Scene.has_a_slow_subtask, "lost"),
     Kind.SUBTASKS_NOT_REPORTED: Case(lambda s: s.hears_nothing(86400), urgent=False, alarm=False),
     Kind.SUBTASKS_OUTSTANDING: advice(lambda s: s.hears_nothing(120)),
     Kind.LOST: Case(lambda s: s.ends(Verdict.LOST, "attempt 1 on h pid 1 was lost: killed"), "lost"),

@@ -165,12 +165,12 @@ class Scene:
             self.keys.failed_subtasks("digest"), with_worse_run(None, run, is_first=True, succeeded_at=None)
         )
 
-    def has_a_slow_subtask(self) -> None:
+    def has_a_slow_subtask(self, seconds_ago: float = 60) -> None:
         """Let the beat give up a subtask that the connected worker w9 is running."""
-        self.ends(Verdict.RAN)
+        ended(self.client, done("digest", seconds_ago))
         worker = Worker(worker="w9", host="h", pid=9, since=NOW, incarnation="w9-1")
         self.put(self.keys.worker("w9"), worker)
-        run = occurrence("digest", 60)
+        run = occurrence("digest", seconds_ago)
         origin = Origin(ns=self.keys.namespace, job=run.job, nominal=run.stamp)
         report = SubtaskReport(
             sent={"a": Series(sent=1, task="export", began=NOW - 2 * HOUR)},

@@ -7,6 +7,7 @@
 5. A subtask that is running is not called lost.
 """
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -27,6 +28,7 @@ class Untruth(StrEnum):
     NO_ALARM = "no alarm has come for undone work"
     FALSE_ALARM = "a false alarm"
     WRONG_EVENT = "an alarm has the wrong event"
+    CALLED_LOST = "an alarm says that a running subtask was lost"
     EARLY_ALARM = "an alarm comes before alert_after runs have gone wrong"
     SECOND_ALARM = "a second alarm for one cause"
     FALSE_RECOVERY = "a recovery although the work has not succeeded"
@@ -135,6 +137,11 @@ class _Case:
             return Untruth.FALSE_ALARM
         if alarm.event and not any(alarm.event in self._events(each, alarm.at) for each in causes):
             return Untruth.WRONG_EVENT
+        are_running = all(
+            self._is_running(each, at) for each in causes for at in (alarm.at - _DELIVERY_S, alarm.at)
+        )
+        if are_running and re.search(r"(was|were) lost", alarm.text):
+            return Untruth.CALLED_LOST
         if len(self._bad_runs_in_a_row(alarm.at)) < self._job.alert_after:
             return Untruth.EARLY_ALARM
         incident = [each for each in incident if not self._is_excused_hang(each)]
@@ -159,10 +166,6 @@ class _Case:
     def _events(self, piece: Piece, now: float) -> set[str]:
         """Return the events that may describe a suspect piece. An expired one may count as failed."""
         events = {"lost"} if self._facts.is_loss(piece) else set()
-        if self._is_running(piece, now) and self._is_running(piece, now - _DELIVERY_S):
-            return {"hanging"}
-        if self._is_running(piece, now - _DELIVERY_S):
-            events.add("hanging")
         return events | {"failed"} if not self._is_loss(piece, now) or piece.expires <= now else events
 
     def _bad_runs_in_a_row(self, now: float) -> set[Run]:
