@@ -18,13 +18,14 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import cache, partial
 from types import SimpleNamespace
-from typing import Any
-from weakref import WeakKeyDictionary
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, proxy
 
 from jobguard.errors import ConfigurationError
 from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.inputs.django_tests import TEST_PREFIX, in_django_tests
+from jobguard.locking.glance import Glance
 from jobguard.settings import Settings
 
 log = logging.getLogger("jobguard.client")
@@ -34,7 +35,59 @@ _VARIABLES = ("JOBGUARD_CONFIG_DIR", "JOBGUARD_ENDPOINTS", "JOBGUARD_NAMESPACE")
 
 def store_choice() -> Hashable:
     """Return a value that changes when the program changes what selects its store and its namespace."""
-    return in_django_tests(), *map(os.environ.get, _VARIABLES), *map(_choice_of, _apps())
+    state = sys.modules.get("celery._state")
+    # Only the thread that has made an app has a current one, so threads differ in this.
+    has_app = state is not None and getattr(state._tls, "current_app", None) is not None
+    known = _choices.get(has_app)
+    if known is None or not known.sources.are_unchanged():
+        # The sources come first, so that a change by another thread is noticed at the next call.
+        sources = _sources()
+        written = *map(os.environ.get, _VARIABLES), *map(_choice_of, _apps())
+        known = _choices[has_app] = _Choice(sources, repr(written))
+    return in_django_tests(), known.text
+
+
+class _Choice(NamedTuple):
+    sources: Glance
+    text: str
+
+
+_choices: dict[bool, _Choice] = {}
+
+
+def _sources() -> Glance:
+    """Return all places on which the choice depends."""
+    sources = Glance()
+    sources.at_environment(_VARIABLES)
+    state = sources.at_item(sys.modules, "celery._state")
+    if state is None:
+        return sources
+    sources.at_attribute(sources.at_attribute(state, "_tls"), "current_app")
+    sources.at_attribute(state, "default_app")
+    sources.at_attribute(sources.at_attribute(state, "_apps"), "data")
+    # An app that the program has dropped must not live on here, because its settings would still count.
+    apps = _apps()
+    for app in map(proxy, apps):
+        sources.at_attribute(app, "_config_source")
+        namespace = sources.at_attribute(app, "namespace")
+        keys = [key for name in _VARIABLES for key in _spellings(name, namespace)]
+        for layer in _layers(app, sources):
+            sources.at_names(_behind_proxies(layer, sources), keys)
+    return sources
+
+
+def _layers(app: Any, sources: Glance) -> list[Any]:
+    if not sources.at_attribute(app, "configured"):
+        return [sources.at_attribute(app, "_preconf")]
+    sources.at_attribute(app, "_conf")
+    return list(sources.at_contents(app.conf.maps))
+
+
+def _behind_proxies(layer: Any, sources: Glance) -> Any:
+    """Return the mapping or the object that has a layer's settings."""
+    source = getattr(layer, "obj", layer)
+    lazy = getattr(sys.modules.get("django.conf"), "settings", None)
+    return sources.at_item(vars(lazy), "_wrapped") if source is lazy and lazy is not None else source
 
 
 def _apps() -> list[Any]:

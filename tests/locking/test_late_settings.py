@@ -1,7 +1,9 @@
 """A program may name its store after it has made a lock or a configuration."""
 
+import gc
 import re
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -15,6 +17,7 @@ from celery import Celery, _state
 
 import jobguard
 from jobguard import Client, Config, ConfigurationError, Settings
+from jobguard.locking.late_settings import store_choice
 from tests.harness.stores import Cluster
 
 USES: dict[str, Callable[[Client], Any]] = {
@@ -119,6 +122,31 @@ def test_reads_skip_the_settings_until_the_program_changes_them(
         changes[where]()
         assert dict(flags) == {}
     jobguard.client().close()
+
+
+@pytest.mark.usefixtures("early")
+@pytest.mark.parametrize("is_configured", [False, True])
+def test_the_choice_of_the_store_keeps_no_app_alive(is_configured: bool) -> None:
+    app = Celery("dropped")
+    if is_configured:
+        assert app.conf.timezone is None
+    Celery("current")
+    with_it = store_choice()
+    dropped = weakref.ref(app)
+    del app
+    gc.collect()
+    assert dropped() is None
+    assert store_choice() != with_it
+
+
+@pytest.mark.usefixtures("early")
+def test_a_list_of_endpoints_that_is_changed_in_place_is_noticed() -> None:
+    app = Celery("shop")
+    app.conf.update(jobguard_endpoints=(endpoints := ["http://127.0.0.1:1"]))
+    before = store_choice()
+    assert store_choice() == before
+    endpoints[0] = "http://127.0.0.1:2"
+    assert store_choice() != before
 
 
 @pytest.mark.usefixtures("early")
