@@ -27,6 +27,7 @@ PARTS = "burst", "crash", "tasks", "requests"
 MODULES = {
     "backup": "backup",
     "config-reads": "config_reads",
+    "config-wait": "config_wait",
     "database": "database",
     "failover": "failover",
     "footprint": "footprint",
