@@ -14,11 +14,12 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.config import operators_value
-from jobguard.etcd.wire import KeyValue
+from jobguard.etcd.txn import prefix_end
+from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.inputs.masking import masked_setting
 from jobguard.observe.facts.audit import latest_entries, shown_value
-from jobguard.observe.ids import NotFound
-from jobguard.observe.paging import Page, cut
+from jobguard.observe.ids import NotFound, opaque
+from jobguard.observe.paging import Page, cursor_text, cut
 from jobguard.observe.reader import Reader, under
 from jobguard.observe.wording import to_json
 from jobguard.runs.keys import Keys
@@ -84,13 +85,28 @@ def config(
 ) -> Page[ConfigEntry]:
     """Return a page of the values `below` a prefix, sorted by key. Without a `limit`, it has all."""
     reader = Reader(client, stale)
-    snapshot = reader.read(under(group_key(reader.keys, below)), reader.part("refused-config"))
+    root = group_key(reader.keys, below)
+    if limit and not containing:
+        return _next_values(reader, root, limit, cursor)
+    snapshot = reader.read(under(root), reader.part("refused-config"))
     values, refused = snapshot.ranges
     by_key = {config_name(reader.keys, kv): kv for kv in values}
     matching = sorted(key for key in by_key if (containing or "").casefold() in key.casefold())
     shown, following = cut(matching, str, limit or len(matching), cursor)
     refusals = _by_prefix(refused)
     entries = [config_entry(reader.keys, by_key[key], refusals) for key in shown]
+    return reader.page(entries, snapshot.revision, following)
+
+
+def _next_values(reader: Reader, root: bytes, limit: int, cursor: str | None) -> Page[ConfigEntry]:
+    """Read no more values than the page has, because an open page asks every two seconds."""
+    start = root + cursor_text(cursor).encode() + b"\0" if cursor else root
+    wanted = RangeRequest(key=start, range_end=prefix_end(root), limit=int64(limit + 1), uncounted=True)
+    snapshot = reader.read(wanted, reader.part("refused-config"))
+    values, refused = snapshot.ranges
+    refusals = _by_prefix(refused)
+    entries = [config_entry(reader.keys, kv, refusals) for kv in values[:limit]]
+    following = opaque(values[limit - 1].key.removeprefix(root).decode()) if values[limit:] else None
     return reader.page(entries, snapshot.revision, following)
 
 
@@ -236,14 +252,16 @@ def config_since(client: Client, key: str, revision: int | None) -> list[Differe
     if revision is None:
         revision = latest_change(client, key).revision - 1
     changes = reader.part("audit", min_mod_revision=revision + 1)
-    changed, values = reader.read(changes, reader.part("config")).ranges
+    changed, own, below = reader.read(
+        changes, config_key(reader.keys, key), under(group_key(reader.keys, key))
+    ).ranges
     then: dict[str, str] = {}
     in_order = sorted(changed, key=lambda kv: kv.mod_revision)
     for record in readable(in_order, Audit):
         if _is_change_of(key, record):
             # The oldest change says what the value was before.
             then.setdefault(record.target, record.before)
-    now = {config_name(reader.keys, kv): kv for kv in values}
+    now = {config_name(reader.keys, kv): kv for kv in (*own, *below)}
     differences = [
         Difference(
             key=name,

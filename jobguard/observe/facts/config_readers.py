@@ -168,12 +168,11 @@ def read_stored(reader: Reader, prefixes: Iterable[str]) -> dict[str, StoredValu
     """Read the state of each prefix, without its keys and values."""
     wanted = sorted(set(prefixes))
     stored = {}
-    for position in range(0, len(wanted), TOGETHER // 2):
-        part = wanted[position : position + TOGETHER // 2]
-        roots = [group_key(reader.keys, prefix) for prefix in part]
-        newest = [last_written(root, 1, keys_only=True) for root in roots]
-        answer = reader.read(*newest, *(under(root, count_only=True) for root in roots))
-        for prefix, last, count in zip(part, answer.ranges, answer.counts[len(part) :], strict=False):
+    for position in range(0, len(wanted), TOGETHER):
+        part = wanted[position : position + TOGETHER]
+        newest = (last_written(group_key(reader.keys, prefix), 1, keys_only=True) for prefix in part)
+        answer = reader.read(*(msgspec.structs.replace(request, uncounted=False) for request in newest))
+        for prefix, last, count in zip(part, answer.ranges, answer.counts, strict=True):
             written_at = int(last[0].mod_revision) if last else 0
             stored[prefix] = StoredValues(answer.cluster, answer.revision, count, written_at)
     return stored

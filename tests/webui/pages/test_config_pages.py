@@ -3,6 +3,7 @@
 import html
 import re
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from flask.testing import FlaskClient
@@ -295,3 +296,19 @@ def test_the_pages_show_who_lacks_a_value(client: Client, pages: FlaskClient) ->
         states = re.findall(r"(web\d) pid 7.*?</svg>([\w ]+)", pages.get(path).text, re.DOTALL)
         assert states == [("web3", "not confirmed"), ("web4", "applied")]
     assert "No process is known" in pages.get("/config/status?prefix=mail").text
+
+
+def test_each_value_is_on_one_page_and_a_page_reads_no_others(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys = ["a", "a b", "a/b", "b", "ü"]
+    for key in keys:
+        put(client, key, 1)
+    monkeypatch.setattr(client, "txn", txn := Mock(wraps=client.txn))
+    page = observe.config(client, limit=2)
+    listed = list(page.items)
+    while page.next_cursor:
+        page = observe.config(client, limit=2, cursor=page.next_cursor)
+        listed += page.items
+    assert sorted(entry.key for entry in listed) == keys
+    assert [call.args[1][0].request_range.limit for call in txn.call_args_list] == [3, 3, 3]
