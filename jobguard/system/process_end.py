@@ -1,12 +1,13 @@
 """Call functions just before this process ends in an orderly way.
 
-`atexit` alone misses three ordinary ends:
+`atexit` alone misses four ordinary ends:
 
 - Celery's pool, `multiprocessing` and RQ end their children with `os._exit`.
+- A Celery worker restarts itself at SIGHUP with `os.execv`.
 - uvicorn restores the default action of SIGTERM after its shutdown, and calls `signal.raise_signal`.
 - A program without a handler dies of SIGTERM at once.
 
-So we wrap the two functions, and catch SIGTERM as long as it has its default action. A handler in Python
+So we wrap these functions, and catch SIGTERM as long as it has its default action. A handler in Python
 would not do. Only the main thread can set and run one, so a program that waits for a long query would no
 longer die. `faulthandler` has a handler in C that writes to a file. We give it a pipe, at which a thread
 waits. That thread calls the functions, and then lets the signal end the process.
@@ -21,7 +22,7 @@ import signal
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from jobguard.system import uwsgi
 from jobguard.system.forks import PerProcess, after_fork
@@ -30,6 +31,7 @@ from jobguard.system.threads import start_without_signals, unpatched
 
 _functions: PerProcess[set[Callable[[], None]]] = PerProcess(set)
 _exit = os._exit
+_execv = os.execv
 _raise_signal = signal.raise_signal
 
 
@@ -57,6 +59,12 @@ def _hook_exits() -> None:
         finally:
             _exit(status)
 
+    def execv(path: Any, argv: Any, /) -> NoReturn:
+        # If the program cannot be started, this process continues.
+        if os.access(path, os.X_OK):
+            _call_all()
+        _execv(path, argv)
+
     def raise_signal(number: int, /) -> None:
         try:
             if number == signal.SIGTERM and signal.getsignal(number) is signal.SIG_DFL:
@@ -65,7 +73,8 @@ def _hook_exits() -> None:
             _raise_signal(number)
 
     atexit.register(_call_all)
-    for module, name, wrapper in ((os, "_exit", exit), (signal, "raise_signal", raise_signal)):
+    wrappers = (os, "_exit", exit), (os, "execv", execv), (signal, "raise_signal", raise_signal)
+    for module, name, wrapper in wrappers:
         # Pickle finds a function by these names.
         wrapper.__module__ = module.__name__
         wrapper.__qualname__ = name

@@ -36,6 +36,7 @@ for _ in range(20):
 ENDS = {
     "the end of a script": ("hook()", 0),
     "os._exit": ("hook(); pickle.loads(pickle.dumps(os._exit))(3)", 3),
+    "os.execv": ("hook(); os.execv(sys.executable, [sys.executable, '-c', 'raise SystemExit(6)'])", 6),
     "SIGTERM": (f"{IN_A_THREAD}; {TERMINATE}; threading.Event().wait()", -signal.SIGTERM),
     "SIGTERM during a query": (f"hook(){BLOCK_IN_C}", -signal.SIGTERM),
     "an earlier handler": (f"signal.signal(15, lambda *_: sys.exit(4)); hook(); {TERMINATE}; input()", 4),
