@@ -23,6 +23,7 @@ from jobguard.mirroring.outcomes import Outcomes
 from jobguard.mirroring.reporter import Reporter
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.config_readers import ReaderReport
+from jobguard.system import uwsgi
 
 Check = Callable[[Callable[[], Items]], str]
 """Gets a function that returns the newest values. Returns why they do not fit the type, or nothing."""
@@ -65,7 +66,8 @@ class ConfigReader:
 
     def announce(self, client: EtcdClient) -> None:
         """Have this process listed, unless it belongs to an isolated test."""
-        if not self._is_isolated:
+        # uWSGI's master serves no request, and reloads without telling Python.
+        if not (self._is_isolated or uwsgi.is_master()):
             self.reporter.start(client)
 
     def note_progress(self, revision: int, items: Callable[[], Items]) -> None:

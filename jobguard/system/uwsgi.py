@@ -31,6 +31,11 @@ def is_server() -> bool:
     return _server() is not None
 
 
+def is_master() -> bool:
+    server = _server()
+    return server is not None and os.getpid() == server.masterpid()
+
+
 def is_loading_site() -> bool:
     """Whether the caller is loading a site from which uWSGI will fork its workers without Python's hooks."""
     server = _server()

@@ -116,6 +116,18 @@ def uwsgi(monkeypatch: pytest.MonkeyPatch) -> Any:
     return server
 
 
+def test_uwsgis_master_is_not_listed_as_a_reader(client: Client, uwsgi: Any) -> None:
+    """With Python's fork hooks it follows the store, and a reload would leave its report behind."""
+    vars(uwsgi).update(opt={"py-call-uwsgi-fork-hooks": True}, version_info=(2, 0, 31))
+    config = jobguard.Config("db", client)
+    config["host"] = "db1"
+    reader = config._values().mirror._own_follower().reader
+    assert reader is not None
+    eventually(lambda: config._values().mirror._own_follower()._watch)
+    assert reader.reporter._thread is None
+    config.close()
+
+
 def test_a_site_reads_its_own_writes_while_uwsgi_loads_it(
     client: Client, uwsgi: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
