@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
-from jobguard.errors import JobguardError, LeaseNotFound, NotPermitted
+from jobguard.errors import JobguardError, LeaseNotFound, NotPermitted, ServerError
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import put_op
 from jobguard.runs.keys import Keys
@@ -35,6 +35,7 @@ WITHDRAW_S = 1.0
 """How long an ending process waits for each answer of the store."""
 _RETRY_MIN_S = 0.5
 _RETRY_MAX_S = 30.0
+_PERMISSION_DENIED = 7
 
 _active: PerProcess[set["Reporter"]] = PerProcess(set)
 
@@ -105,20 +106,24 @@ class Reporter:
 
     def _run(self, shared: EtcdClient) -> None:
         retry_s = _RETRY_MIN_S
+        was_listed = False
         while self._is_wanted:
             self._news.clear()
             try:
                 with _in_this_thread(shared) as client:
                     self._report(client)
-            except NotPermitted as error:
-                log.info("this process is not listed as a reader of the configuration: %s", error)
-                self.withdraw()
             except JobguardError as error:
+                # A listed reader never gives up, because it would vanish with whatever it lacks.
+                if _is_denied(error) and not was_listed:
+                    log.info("this process is not listed as a reader of the configuration: %s", error)
+                    self.withdraw()
+                    return
                 log.debug("the report of a configuration's reader is postponed: %s", error)
                 self._written = None
                 self._pause(retry_s)
                 retry_s = min(2 * retry_s, _RETRY_MAX_S)
             else:
+                was_listed = True
                 retry_s = _RETRY_MIN_S
                 self._pause(self._renew_at - boottime())
 
@@ -165,6 +170,11 @@ class Reporter:
             self._written = report
         elif lease and self._pid == this_process():
             client.revoke(lease)
+
+
+def _is_denied(error: JobguardError) -> bool:
+    """Whether the user may not write. Unlike a wrong password, that does not pass."""
+    return isinstance(error, ServerError) and error.code == _PERMISSION_DENIED
 
 
 def _is_listed(client: EtcdClient, lease: int) -> bool:

@@ -10,13 +10,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 from click.testing import Result
 
 from jobguard import Client, Config, observe
-from jobguard.errors import NotPermitted
+from jobguard.errors import NotPermitted, ServerError
 from jobguard.mirroring import reporter
 from jobguard.observe.facts.config_readers import ReaderStatus, Scope
 from jobguard.operate import config_readers
@@ -274,15 +275,35 @@ def test_a_reader_writes_only_news_and_returns_after_its_lease_has_expired(
     await_states(client, "applied")
 
 
-def test_a_reader_that_may_not_write_keeps_working(
-    client: Client, run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_a_listed_reader_stays_listed_while_the_store_refuses_its_reports(
+    client: Client, plain: Config, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(*_: object, **__: object) -> None:
-        raise NotPermitted(7, "etcdserver: permission denied")
+    eventually(lambda: plain._values().mirror._reader().reporter._written)
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            client, "put", put := Mock(side_effect=NotPermitted(7, "etcdserver: permission denied"))
+        )
+        run("config", "set", "db/host", "db2")
+        eventually(lambda: put.called)
+        await_states(client, "not-confirmed")
+    assert run("config", "set", "db/host", "db3", *WAIT).exit_code == 0
 
+
+@pytest.mark.parametrize(
+    "refusal",
+    [NotPermitted(7, "etcdserver: permission denied"), ServerError(7, "permission denied for table leases")],
+    ids=["etcd", "PostgreSQL"],
+)
+def test_a_reader_that_may_not_write_keeps_working(
+    refusal: ServerError,
+    client: Client,
+    run: Run,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level("INFO", "jobguard.config")
     with client.at(client.urls) as read_only:
-        monkeypatch.setattr(read_only, "txn", refuse)
+        monkeypatch.setattr(read_only, "txn", Mock(side_effect=refusal))
         database = read_only.config("db", Database)
         assert database.value.host == "db1"
         eventually(lambda: "is not listed as a reader" in caplog.text)
