@@ -6,8 +6,10 @@ from playwright.sync_api import Browser, Page, expect
 
 from jobguard import Client, schedules
 from jobguard.operate.audited import Actor
+from jobguard.operate.config import put_config
 from jobguard_webui import auth
 from tests.harness.browser import overflow, violations
+from tests.harness.config_readers import silent_reader
 from tests.harness.sample_records import NOT_SOON, done, ended, queue, run_of, worker
 from tests.webui.browser.conftest import signed_in
 
@@ -84,3 +86,16 @@ def test_ticked_jobs_stay_ticked_while_the_page_updates_itself(client: Client, t
     expect(tab.get_by_label("Select digest")).to_be_checked()
     tab.get_by_role("button", name="Run now…").click()
     expect(tab.get_by_role("heading", name="Start digest")).to_be_visible()
+
+
+def test_a_values_page_with_its_readers_and_forms_fits_a_phone(client: Client, tab: Page) -> None:
+    put_config(client, "db/host", "db1", actor=ANN)
+    silent_reader(client, "web3.eu-central-1.compute.internal")
+    put_config(client, "db/host", "db2", actor=ANN)
+    tab.set_viewport_size({"width": 390, "height": 900})
+    tab.goto("/config/value?key=db/host")
+    tab.get_by_role("link", name="Roll back…").first.click()
+    tab.get_by_text("Delete it").click()
+    assert (overflow(tab), violations(tab)) == ([], [])
+    tab.get_by_role("button", name="Roll back").click()
+    expect(tab.locator("#now pre")).to_have_text("db1")
