@@ -147,8 +147,13 @@ def existing_jobs(client: Client, among: Collection[str], *, stale: bool = False
     """Return those of these jobs that a beat plans, or that hosts start."""
     reader = Reader(client, stale)
     keys = reader.keys
-    asked = (RangeRequest(key=of(job), keys_only=True) for job in among for of in (keys.schedule, keys.once))
-    return {keys.parts(kv.key)[1] for kvs in reader.read_each(asked) for kv in kvs}
+    missing = set(among)
+    # Most jobs are planned, so the second reading seldom has anything to ask.
+    for key_of in (keys.schedule, keys.once):
+        names = list(missing)
+        answers = reader.read_each(RangeRequest(key=key_of(job), keys_only=True) for job in names)
+        missing = {job for job, found in zip(names, answers, strict=True) if not found}
+    return set(among) - missing
 
 
 def resumed_schedule(client: Client, job: str) -> Schedule:
