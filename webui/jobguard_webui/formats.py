@@ -24,6 +24,7 @@ from jobguard.observe.differences import policy_in_words
 from jobguard.observe.facts.schedules import about_facts
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.health.jobs.lateness import LATE
+from jobguard.observe.health.undone import undone_since
 from jobguard.observe.problems import Kind, word_for
 from jobguard.observe.wording import clock as utc_clock
 from jobguard.observe.wording import duration as long_duration
@@ -82,7 +83,9 @@ def install(app: Flask) -> None:
     ):
         app.add_template_filter(function)
     app.add_template_test(hanging)
-    app.jinja_env.globals.update(now=now, MASK=MASK, ABOUT=ABOUT, about_facts=about_facts)
+    app.jinja_env.globals.update(
+        now=now, MASK=MASK, ABOUT=ABOUT, undone_since=undone_since, about_facts=about_facts
+    )
     app.jinja_env.globals.update(form_key=form_key, sent_to=sent_to)
 
 

@@ -19,7 +19,6 @@ from jobguard.jobs.time_zones import zone_called
 from jobguard.observe.facts.runs import UNDONE
 from jobguard.observe.facts.schedules import is_attended
 from jobguard.observe.health.concern import Concern
-from jobguard.observe.health.undone import undone_since
 from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard.operate import stacks
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
@@ -40,6 +39,7 @@ SUMMED_PAGES = 10
 # So many successes of a job on one page become one row. If few rows remain, `FOLDED_READ` runs are read.
 FOLDED_MIN = 4
 FOLDED_READ = 200
+DAY = timedelta(days=1)
 WRONG = (*observe.WENT_WRONG, observe.SUBTASKS_FAILED)
 
 LOG_URL = "JOBGUARD_WEB_LOG_URL"
@@ -123,10 +123,9 @@ def _by_cause(find: Callable[..., observe.Page[observe.Run]]) -> tuple[list[list
 
 @bp.get("/went-wrong")
 def went_wrong() -> ResponseReturnValue:
-    """Lead to the last day's undone runs, of all jobs or of one."""
+    """Lead to the undone runs of all jobs or of one: those of the last day, or those due `since` a time."""
     job = request.args.get("job") or None
-    jobs = (health for health in read(first_page).health if job in (None, health.job))
-    since = f"{undone_since(jobs, datetime.now(UTC)):%Y-%m-%dT%H:%MZ}"
+    since = request.args.get("since") or f"{datetime.now(UTC) - DAY:%Y-%m-%dT%H:%MZ}"
     verdicts = (UNDONE, observe.SUBTASKS_FAILED)
     return redirect(url_for("runs.index", job=job, verdict=verdicts, since=since, summary=1))
 
