@@ -8,7 +8,7 @@ from jobguard.runs.records.run import Attempt, Done, LateFinish, Open, Verdict
 from jobguard.runs.recovery import LEASE_EXPIRED
 from tests.simulation.fleet.ledger import Body, Broken
 from tests.simulation.fleet.records import KEYS, records
-from tests.simulation.fleet.reference import PlannedRun
+from tests.simulation.fleet.reference import MOMENT, PlannedRun
 from tests.simulation.fleet.standard_library import EPOCH
 
 if TYPE_CHECKING:
@@ -53,8 +53,9 @@ def check_finished_work(world: "World") -> None:
 
 def _must_be_known(world: "World", body: Body) -> bool:
     """Whether a body has done all its work, and its worker has lived on or has shut down in order."""
-    processes = body.process, body.process.parent or body.process
-    have_survived = all(process.exit_status in (None, 0) for process in processes)
+    process = body.process
+    has_left_outcome = process.exited_at > max(body.ended or 0.0, process.stopped_until) + MOMENT
+    have_survived = has_left_outcome and (process.parent or process).exit_status in (None, 0)
     is_complete = body.how == "returned" and not body.was_warned and not body.stood_still(body.ended or 0.0)
     return have_survived and is_complete and body.run.cluster_id == world.store.cluster_id
 
