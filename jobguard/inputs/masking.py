@@ -43,6 +43,9 @@ _HARMLESS_WORDS = re.compile(
 _SETTING = re.compile(
     r"token|key|secret|pass|pwd|signature|credential|authorization"
     r"|(?<![a-z])(?:pw|pin|auth|salt|bearer|jwt|hmac|private)[\W\d_]*\Z|.api\Z"
+    # A name such as api/stripe is likely to hold that service's key, unless it says what else it holds.
+    r"|(?<![a-z])apis?[\W_](?!.*(?:time|ttl|interval|delay|seconds|retr|limit|max|size|count"
+    r"|version|enabled|url|endpoint|host|(?<![a-z])port|region))"
 )
 _CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
 

@@ -206,6 +206,7 @@ def test_harmless_values_are_shown_and_secrets_are_not(client: Client, pages: Fl
     harmless = [
         "database/host",
         "api/timeout",
+        "api/stripe/base_url",
         "monkey/count",
         "cache/bypass",
         "auth/backend",
@@ -218,6 +219,7 @@ def test_harmless_values_are_shown_and_secrets_are_not(client: Client, pages: Fl
         "aws/accesskey",
         "database/pw",
         "api/auth",
+        "api/stripe",
         "MONKEY_KEY",
     ]
     for key in harmless:
