@@ -35,7 +35,7 @@ LOADED = Farewell()
 
 @atexit.register
 def wait_for_threads() -> None:
-    """Let the stopped threads end. One that is slow would keep the app alive, see docs/limits.md."""
+    """Let the stopped threads end. One that is slow would keep the app alive, see docs/celery.md."""
     for thread in threading.enumerate():
         if thread.daemon:
             thread.join(10)

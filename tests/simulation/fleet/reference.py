@@ -240,7 +240,7 @@ def _wrong_start(run: PlannedRun, others: Sequence[PlannedRun], clocks_ahead: fl
             for each in others
         )
     # If a worker without jobguard began the run, its first body here may be a retry, which has no deadline.
-    # Nor has the rerun of an attempt that was lost just as it was claimed, see docs/limits.md.
+    # Nor has the rerun of an attempt that was lost just as it was claimed, see docs/policy-reference.md.
     if is_late and not (run.bodies[0].retry and run.ran_unguarded) and run.bodies[0].run.attempt == 1:
         yield f"it started after its start_deadline, at {run.started:.3f}"
     # Celery counts down by the worker's clock, which may be much further ahead than a leading beat's.
