@@ -78,7 +78,10 @@ class Person:
         if control.kind == "button":
             # The first button is the one that Enter presses.
             yield alike[0]
-        elif control.kind in ("radio", "checkbox") and not text:
+        elif control.kind == "checkbox" and not text:
+            # Two people must tick the same box, or their forms would be about different things.
+            yield alike[0]
+        elif control.kind == "radio" and not text:
             yield self.random.choice(alike)
         elif asked := re.fullmatch(r"Type the name to confirm: (.*)", control.label, re.DOTALL):
             yield asked[1]
