@@ -27,8 +27,9 @@ PAGES = [*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/*.md"), R
 
 
 def rows(page: str, column: int = 1) -> set[str]:
-    """What stands in `code` in that column of the tables of a page."""
-    lines = [line for line in (DOCS / page).read_text().splitlines() if line.startswith("| ")]
+    """What stands in `code` in that column of the tables of a page, apart from its edge cases."""
+    text = (DOCS / page).read_text().partition("\n## Edge cases\n")[0]
+    lines = [line for line in text.splitlines() if line.startswith("| ")]
     return {word for line in lines for word in re.findall(r"`([^`]+)`", line.split(" | ")[column - 1])}
 
 
