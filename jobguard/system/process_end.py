@@ -27,7 +27,7 @@ from typing import Any, NoReturn
 from jobguard.system import uwsgi
 from jobguard.system.forks import PerProcess, after_fork
 from jobguard.system.posix import IS_POSIX
-from jobguard.system.threads import start_without_signals, unpatched
+from jobguard.system.threads import has_eventlet_threads, start_without_signals, unpatched
 
 _functions: PerProcess[set[Callable[[], None]]] = PerProcess(set)
 _exit = os._exit
@@ -40,7 +40,9 @@ def call_before_end(function: Callable[[], None]) -> None:
     _functions.get().add(function)
     _hook_exits()
     # uWSGI handles all signals in C. The kernel spares a container's first process the default action.
-    if IS_POSIX and not uwsgi.is_server() and os.getpid() != 1:
+    has_default_action = IS_POSIX and not uwsgi.is_server() and os.getpid() != 1
+    # A green thread at the pipe would block all others, or not run while one of them waits for a query.
+    if has_default_action and not has_eventlet_threads():
         _sigterm.catch()
 
 

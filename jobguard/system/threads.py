@@ -66,6 +66,12 @@ def _is_patched(module: str) -> bool:
     return monkey is not None and bool(monkey.is_module_patched(module))
 
 
+def has_eventlet_threads() -> bool:
+    """Whether eventlet has replaced threads by greenlets in this process."""
+    patcher = sys.modules.get("eventlet.patcher")
+    return patcher is not None and bool(patcher.is_monkey_patched("thread"))
+
+
 def is_beside_greenlets() -> bool:
     """Whether this is a `native_thread` of a process that gevent has patched."""
     return hasattr(_this_thread, "starter")

@@ -55,3 +55,11 @@ def test_the_function_is_called_and_the_process_ends_as_without_it(program: str,
     command = [sys.executable, "-c", START + program]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert (ended.returncode, ended.stdout) == (exit_code, "called "), ended.stderr
+
+
+def test_sigterm_is_not_caught_under_eventlet() -> None:
+    # A green thread at the pipe would block all others, or not run while one of them waits for a query.
+    patched = "sys.modules['eventlet.patcher'] = types.SimpleNamespace(is_monkey_patched=lambda _: True)"
+    command = [sys.executable, "-c", f"{START}import types; {patched}; hook(){BLOCK_IN_C}"]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert (ended.returncode, ended.stdout) == (-signal.SIGTERM, ""), ended.stderr

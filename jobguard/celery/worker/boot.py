@@ -34,6 +34,7 @@ from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.jobs.policy import policy_of
 from jobguard.settings import Settings, current_app
 from jobguard.system.forks import allow_forks_beside_threads
+from jobguard.system.threads import has_eventlet_threads
 
 _MAINTAIN_S = 0.5
 # An idle event loop sleeps until its next timer, or for a second without one. A longer period would delay
@@ -65,8 +66,7 @@ def _guard_spawned_process(sender: str, **_: object) -> None:
 def _refuse_eventlet(pool: str) -> None:
     # With eventlet, a green thread would renew the lease. A task that waits in C code would block it, and
     # lose its claim.
-    patcher = sys.modules.get("eventlet.patcher")
-    if pool == "eventlet" or (patcher and patcher.is_monkey_patched("thread")):
+    if pool == "eventlet" or has_eventlet_threads():
         raise CannotGuard(
             "a worker with eventlet cannot keep its claims: use the pool gevent, threads or prefork, or "
             "switch jobguard off in this worker and give it no scheduled tasks"
