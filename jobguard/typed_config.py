@@ -37,7 +37,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.etcd.workers_copy import WorkersCopy
 from jobguard.inputs.harmful_text import encode_json
 from jobguard.inputs.masking import kept_text
-from jobguard.locking.late_settings import refuse_if_made_too_early
+from jobguard.locking.late_settings import warn_if_made_too_early
 from jobguard.mirror import ConfigMirror
 from jobguard.mirroring.config_reader import Interest
 from jobguard.runs.keys import Keys
@@ -182,7 +182,7 @@ class TypedConfig(Generic[T]):
             self._after_fork()
         if not self._follows:
             self._follows = True
-            refuse_if_made_too_early(self._client, self._title)
+            warn_if_made_too_early(self._client, self._title)
             # Check each change at once, so that a refusal is reported even if the program does not read.
             self._mirror._while_followed(self._check_change)
         if self._mirror.snapshot() is not self._seen:

@@ -4,7 +4,8 @@ In a Django site, reading the settings takes milliseconds. `store_choice` takes 
 keep what it has read for as long as that result stays the same.
 
 A lock that was made before the Celery app keeps the environment's namespace. To move it would let old and new
-processes hold it together during an upgrade. So it stays, and refuses to be taken.
+processes hold it together during an upgrade. So it stays, and refuses to be taken. A typed configuration
+stays too, and only warns.
 
 Invariant: this module never makes a Celery app load its configuration, and never imports that itself. During
 an import it is too early: Django's settings may be half loaded, and the handlers of `on_after_configure` that
@@ -149,24 +150,41 @@ def note_origin(client: EtcdClient, settings: Settings) -> None:
 
 def refuse_if_made_too_early(client: EtcdClient, title: str) -> None:
     """Raise ConfigurationError if the settings now name another store or namespace than `client` uses."""
-    origin = _origins.get(client)
-    if origin is None:
-        return
-    try:
-        choice = store_choice()
-        if choice in origin.agreeing:
-            return
-        now = _settings_so_far()
-    except Exception as error:  # noqa: BLE001 - a configuration is the project's code, which no lock needs
-        log.debug("%s cannot be compared with the settings: %r", title, error)
-        return
-    if now and (difference := _difference(origin.settings, now)):
+    if difference := _late_change(client, title):
         raise ConfigurationError(
             f"{title} {difference}, so other processes would not share it. To stay, create it from a "
             "jobguard.Client with explicit endpoints and namespace. To move, stop all its holders, and "
             "configure your Celery app before you call jobguard.client()"
         )
-    origin.agreeing.add(choice)
+
+
+def warn_if_made_too_early(client: EtcdClient, title: str) -> None:
+    """Log a warning if the settings now name another store or namespace than `client` uses."""
+    if difference := _late_change(client, title):
+        log.warning(
+            "%s %s, so other processes may not share it. Configure your Celery app before you call "
+            "jobguard.client(), or set the store and the namespace in the environment",
+            *(title, difference),
+        )
+
+
+def _late_change(client: EtcdClient, title: str) -> str:
+    """Return how the settings now differ from those of `client`, or nothing."""
+    origin = _origins.get(client)
+    if origin is None:
+        return ""
+    try:
+        choice = store_choice()
+        if choice in origin.agreeing:
+            return ""
+        now = _settings_so_far()
+    except Exception as error:  # noqa: BLE001 - a configuration is the project's code, which no lock needs
+        log.debug("%s cannot be compared with the settings: %r", title, error)
+        return ""
+    difference = _difference(origin.settings, now) if now else ""
+    if not difference:
+        origin.agreeing.add(choice)
+    return difference
 
 
 def _difference(then: Settings, now: Settings) -> str:

@@ -6,6 +6,7 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -26,6 +27,11 @@ USES: dict[str, Callable[[Client], Any]] = {
     "election": lambda client: client.election("x"),
     "once": lambda client: client.once("x", every="1d"),
 }
+
+
+@dataclass(frozen=True)
+class Database:
+    host: str = "db1"
 
 
 @pytest.fixture
@@ -49,6 +55,15 @@ def test_what_was_made_before_the_app_is_refused_each_time(early: Client, use: s
         with pytest.raises(ConfigurationError, match=re.escape(why) + ".*To stay, .*To move, "):
             work()
     assert early.prefix(early.key("")).count == 0
+
+
+def test_a_configuration_that_was_made_before_the_app_stays_readable_and_warns_once(
+    early: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    with closing(early.config("db", Database)) as database:
+        Celery("shop").conf.jobguard_namespace = "shop"
+        assert [database.value, database.value] == [Database(), Database()]
+    assert caplog.text.count("but the settings now name 'shop'") == 1
 
 
 @pytest.mark.parametrize("is_loaded", [False, True])
