@@ -25,7 +25,7 @@ from functools import cache, partial
 from typing import Any, NoReturn
 
 from jobguard.system import uwsgi
-from jobguard.system.forks import PerProcess, after_fork
+from jobguard.system.forks import PerProcess, after_fork, no_fork
 from jobguard.system.posix import IS_POSIX
 from jobguard.system.threads import has_eventlet_threads, start_without_signals, unpatched
 
@@ -43,7 +43,9 @@ def call_before_end(function: Callable[[], None]) -> None:
     has_default_action = IS_POSIX and not uwsgi.is_server() and os.getpid() != 1
     # A green thread at the pipe would block all others, or not run while one of them waits for a query.
     if has_default_action and not has_eventlet_threads():
-        _sigterm.catch()
+        # A child that was forked halfway would not recognise our handler, and its SIGTERM would end us.
+        with no_fork():
+            _sigterm.catch()
 
 
 def _call_all() -> None:
@@ -83,16 +85,23 @@ def _hook_exits() -> None:
         setattr(module, name, wrapper)
 
 
-def _sigterm_handler() -> int | None:
-    """Return the handler's address, which is 0 for the default action, or None if it cannot be known."""
+def _load_get_handler() -> Callable[[int], int] | None:
+    """Return Python's C function, because `signal.getsignal` misses a handler that C code has set."""
     try:
         import ctypes
 
-        # `signal.getsignal` does not know of a handler that C code has set.
-        get_handler = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))
+        return ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))
     except (ImportError, AttributeError):
         return None
-    return int(get_handler(signal.SIGTERM))
+
+
+# A thread must not import this later. A child that was forked meanwhile would wait for that import forever.
+_get_handler = _load_get_handler()
+
+
+def _sigterm_handler() -> int | None:
+    """Return the handler's address, which is 0 for the default action, or None if it cannot be known."""
+    return None if _get_handler is None else int(_get_handler(signal.SIGTERM))
 
 
 class _Sigterm:

@@ -63,3 +63,34 @@ def test_sigterm_is_not_caught_under_eventlet() -> None:
     command = [sys.executable, "-c", f"{START}import types; {patched}; hook(){BLOCK_IN_C}"]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert (ended.returncode, ended.stdout) == (-signal.SIGTERM, ""), ended.stderr
+
+
+def test_no_module_is_imported_for_the_hook() -> None:
+    # A thread sets the hook. A child that is forked during that thread's import would wait for it forever.
+    program = (
+        "import sys; from jobguard.system.process_end import call_before_end; before = {*sys.modules}; "
+        "call_before_end(int); print({*sys.modules} - before)"
+    )
+    command = [sys.executable, "-c", program]
+    assert subprocess.check_output(command, text=True, timeout=PATIENCE_S) == "set()\n"
+
+
+def test_a_child_that_is_forked_while_a_thread_sets_the_hook_keeps_its_sigterm() -> None:
+    slow_thread = """
+import faulthandler, time
+register, is_registered = faulthandler.register, threading.Event()
+def register_slowly(*args, **kwargs):
+    register(*args, **kwargs)
+    is_registered.set()
+    time.sleep(0.1)
+faulthandler.register = register_slowly
+threading.Thread(target=hook).start()
+is_registered.wait()
+if not (child := os.fork()):
+    os.kill(os.getpid(), signal.SIGTERM)
+    os._exit(0)
+assert os.waitpid(child, 0)[1] == signal.SIGTERM
+"""
+    command = [sys.executable, "-c", START + slow_thread]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert (ended.returncode, ended.stdout) == (0, "called "), ended.stderr
