@@ -118,6 +118,11 @@ def test_a_generated_client_works_for_every_operation(
 
         made = ask("config_put", "digest/batch", body=models.NewValue(value=[5]), if_none_match="*").parsed
         assert ask("config_show", "digest/batch").parsed.value == made.value == [5]
+        assert ask("config_status", prefix="digest").parsed.hosts == []
+        seen = ask("config_show", "digest/batch").headers["ETag"]
+        ask("config_delete", "digest/batch", body=models.Deletion(reason="a test"), if_match=seen)
+        assert len(ask("config_history", prefix="digest").parsed.items) == 2
+        assert len(ask("config_roll_back", body=models.WantedRollback(key="digest")).parsed.changes) == 1
         ask("deploy_install", body=models.WantedDeploy(version=42))
 
         new = models.NewSchedule(job="nightly", task="t", cron="30 2 * * *", args=[1, "two"], reason="a test")

@@ -21,6 +21,7 @@ UNREADABLE = (b'{"v":2,"from":"a later version"}', b'{"v":1}', b"\xff\x00 no JSO
 def keys_of_every_kind(world: World, run: Occurrence) -> Iterator[bytes]:
     """Yield a key of each kind that the store has, and of each further kind that `Keys` can name."""
     keys, samples = world.keys, {str: run.job, int: 1, Occurrence: run, datetime: NOW}
+    samples[bytes] = keys.prefix("config") + b"a"
     found: dict[str, bytes] = {}
     for name, _ in inspect.getmembers(Keys, inspect.isfunction):
         wanted = inspect.signature(method := getattr(keys, name))
