@@ -29,6 +29,7 @@ from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.subtasks import SubtaskSummary
+from jobguard.runs.state import Phase
 from jobguard.runs.summary.job_summary import DAYS, Day, JobDays, JobSummary, Pace, Today, pace
 
 LAST_RUNS = 30
@@ -146,14 +147,16 @@ def overlap(client: Client, name: str, *, besides: str = "") -> str:
 
 
 def _overlap(in_progress: Sequence[Run], schedule: Schedule) -> str:
-    if not in_progress:
+    # A run that is presumed lost makes way for the next one.
+    in_the_way = [run for run in in_progress if not (run.abandoned and run.verdict == Phase.LAPSED)]
+    if not in_the_way:
         return ""
     policy = schedule.policy.get("overlap", "skip")
     follows = _OVERLAP.get(policy, f"and the job's policy for a new one is {policy}")
-    first = Occurrence(schedule.job, in_progress[0].nominal_time)
+    first = Occurrence(schedule.job, in_the_way[0].nominal_time)
     if policy == "skip" and is_repeat(first.nominal):
         follows = "and it is a repeat or a backfill, so a new one waits for it"
-    return f"The run that was due at {clock(in_progress[0].nominal_time)} has not ended, {follows}."
+    return f"The run that was due at {clock(in_the_way[0].nominal_time)} has not ended, {follows}."
 
 
 def _started(opened: Iterable[Run]) -> list[Run]:

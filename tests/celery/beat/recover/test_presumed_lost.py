@@ -138,6 +138,11 @@ def test_a_next_run_that_may_overlap_leaves_it_open(stage: Stage) -> None:
     assert (silent.verdicts(), stage.sent[-1]) == ([Verdict.RAN], ("03:01:00", 1, 0))
 
 
+def test_a_trigger_is_not_warned_that_it_will_be_skipped(silent: Silent) -> None:
+    with operators(silent.stage) as client:
+        assert (observe.overlap(client, "work"), observe.job(client, "work").overlap) == ("", "")
+
+
 def test_a_repeat_makes_the_loss_final(silent: Silent) -> None:
     with operators(silent.stage) as client:
         repeat = next_repeat(client, run_id(silent.run), actor=ANN)
