@@ -12,7 +12,7 @@ from jobguard import Client, observe
 from jobguard.config import editable_text
 from jobguard.inputs.masking import MASK
 from jobguard.operate.audited import Actor
-from jobguard.operate.config import put_config
+from jobguard.operate.config import delete_config, put_config
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import Audit, RefusedConfig
@@ -314,3 +314,10 @@ def test_each_value_is_on_one_page_and_a_page_reads_no_others(
         listed += page.items
     assert sorted(entry.key for entry in listed) == keys
     assert [call.args[1][0].request_range.limit for call in txn.call_args_list] == [3, 3, 3]
+
+
+def test_a_deleted_value_is_not_listed_as_set(client: Client, pages: FlaskClient) -> None:
+    client.put(client.key("config", "batch"), "500")
+    delete_config(client, "batch", actor=ANN)
+    assert "ann changed batch" in pages.get("/").text
+    assert ">set<" not in pages.get("/audit/").text
