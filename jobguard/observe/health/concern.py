@@ -95,6 +95,10 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
         return has_trait(self.kind, Trait.CLOSABLE)
 
     @property
+    def ends_if_acknowledged(self) -> bool:
+        return has_trait(self.kind, Trait.ENDS_IF_ACKNOWLEDGED)
+
+    @property
     def needs_attention(self) -> bool:
         """Whether it is urgent, or a job's work was not done. Any other concern is only advice."""
         return self.urgent or self.kind.row.level is UNDONE
@@ -154,7 +158,7 @@ def with_acknowledgements(
         if (record := stored.get(concern.cause)) and applies(record, concern, by_name, now)
         else concern
         for concern in concerns
-        if not (has_trait(concern.kind, Trait.ENDS_IF_ACKNOWLEDGED) and concern.cause in stored)
+        if not (concern.ends_if_acknowledged and concern.cause in stored)
     ]
 
 
