@@ -669,7 +669,8 @@ def in_new_zone(old: Cron, new: Cron, reached: datetime) -> datetime | None:
     does not run again on a day that has had its run in either zone. Returns None for other changes.
     """
     if old.fields == new.fields:
-        return None if new.wildcard else _same_local_time(reached, old.zone, new.zone)
+        # The fingerprint of a crontab in UTC always reads as a wildcard, so the other crontab decides.
+        return None if old.wildcard and new.wildcard else _same_local_time(reached, old.zone, new.zone)
     is_once_a_day = all(len(times.minutes) == len(times.hours) == 1 for times in (old, new))
     if not is_once_a_day or old.fields[2:] != new.fields[2:] or zone_name(old.zone) == zone_name(new.zone):
         return None

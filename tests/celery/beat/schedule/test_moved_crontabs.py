@@ -12,7 +12,7 @@ import pytest
 import time_machine
 
 from jobguard import observe, schedules
-from jobguard.jobs.times import Cron, cron, latest, owed_run
+from jobguard.jobs.times import Cron, cron, in_new_zone, latest, owed_run, times_of
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
 from tests.celery.stage import START, Stage, job, operators, problems_of_jobs, work
@@ -87,6 +87,15 @@ def test_a_day_gets_one_run_if_the_time_changes_with_the_zone(
         deploy(stage, new, hour - 0.5, until=hour, zone=zone)
         work(stage)
     assert [f"{each.nominal:%d %H}" for each in stage.done() if each.verdict == Verdict.RAN] == expected
+
+
+@pytest.mark.parametrize(("fields", "hours"), [("0 8 * * *", 1), ("0 * * * *", None)])
+def test_a_stored_crontab_does_not_repeat_its_fixed_time_in_utc(fields: str, hours: int | None) -> None:
+    old, new = (times_of(cron(fields, zone).fingerprint) for zone in ("Europe/Berlin", "UTC"))
+    assert isinstance(old, Cron)
+    assert isinstance(new, Cron)
+    reached = START.replace(hour=7)
+    assert in_new_zone(old, new, reached) == (hours and reached + timedelta(hours=hours))
 
 
 def test_a_new_time_that_is_still_ahead_runs(stage: Stage) -> None:
