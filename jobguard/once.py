@@ -242,7 +242,9 @@ class _ClockStart(Start):
     def _misfit(self) -> str:
         """Return a warning if this start came at none of the job's times, or else an empty text."""
         times = self.job._times
-        is_shifted = self.began and host_times.is_shifted(times, self.planned, self.began, self.at)
+        # A job with a period may be started at any time within it.
+        began = None if self.job._has_period else self.began
+        is_shifted = began and host_times.is_shifted(times, self.planned, began, self.at)
         if host_times.fits(times, self.planned, self.at) and not is_shifted:
             return ""
         return (

@@ -480,6 +480,19 @@ def test_a_start_that_another_zone_has_made_early_is_not_taken_for_a_late_one(cl
     assert "check them and their zone" in ended.warning
 
 
+def test_a_job_with_a_period_may_be_started_again_late_in_it(client: Client) -> None:
+    now = datetime.now(UTC)
+    # In this zone, it is half an hour before midnight.
+    east = (23 * 60 + 30 - now.hour * 60 - now.minute + 720) % 1440 - 720
+    times = {"every": "1d", "zone": f"UTC{'-' if east < 0 else '+'}{abs(east) // 60:02}:{abs(east) % 60:02}"}
+    with client.once("backup", **times) as first:
+        assert first
+    (kv,) = client.prefix(Keys(client.namespace).prefix("done")).kvs
+    done = decode(kv.value, Done)
+    client.put(kv.key, encode(msgspec.structs.replace(done, started=done.nominal)))
+    assert not client.once("backup", **times).take().undone
+
+
 @pytest.mark.parametrize(
     ("fields", "after", "is_shifted"),
     [
