@@ -267,7 +267,7 @@ class Client(EtcdClient):
 
 def _refuse_to_ignore(name: str, default: str, to_stay: str) -> None:
     # The variable's value stays out of the message, because it may have a password.
-    if variable(name) not in (None, default):
+    if (variable(name) or default).replace("//localhost:", "//127.0.0.1:") != default:
         raise ConfigurationError(
             f"jobguard.Client() does not read {name}: write jobguard.Client({to_stay}) to stay where your "
             "locks are now, or stop all their holders and write jobguard.client() to use your settings"

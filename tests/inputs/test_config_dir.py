@@ -66,6 +66,7 @@ def test_only_a_client_without_endpoints_uses_it(folder: Path) -> None:
     [
         ("JOBGUARD_ENDPOINTS", "postgres://shop:secret@127.0.0.8/shop", True),
         ("JOBGUARD_ENDPOINTS", "http://127.0.0.1:2379", False),
+        ("JOBGUARD_ENDPOINTS", "http://localhost:2379", False),
         ("JOBGUARD_NAMESPACE", "shop", True),
     ],
 )
