@@ -304,8 +304,14 @@ class Callers:
         return False
 
     def is_gone(self, task_id: str) -> bool:
-        """Whether a task's last message is in no queue, and no living worker has received it."""
-        died = any(not each.alive for each in self.received[task_id][-1:])
+        """Whether a task's last message is in no queue, and no living worker has received it.
+
+        To a beat, a worker that reaches neither the store nor the broker is dead: see docs/limits.md.
+        """
+        died = any(
+            not (each.alive and (each.host.reaches_store or each.host.reaches_broker))
+            for each in self.received[task_id][-1:]
+        )
         return (died or task_id in self.on_its_way) and task_id not in self._queued()
 
     def _queued(self) -> list[str]:
