@@ -5,6 +5,7 @@ An operator's process cannot run the job itself. So `jobguard runs again sync` o
 """
 
 from datetime import datetime
+from typing import Any
 
 import msgspec
 
@@ -33,7 +34,7 @@ def release(keys: Keys, situation: Situation, by: Audit, *, end: bool) -> Transa
     run, *rest = stored.runs
     writes = [delete_op(holder_key(keys, stored.job))]
     if end:
-        how = {"n": holder.record.n, "lost": run.lost, "token": int(holder.create_revision)}
+        how: dict[str, Any] = {"n": holder.record.n, "lost": run.lost, "token": int(holder.create_revision)}
         how |= ran_on(holder.record) | {"work": run.work} | released_by(by)
         # If a repeat is stopped, its work is still undone. So keep the earlier verdict, such as failed.
         if run.failed or not (situation.done and work_of(situation.done) is Work.OWED):

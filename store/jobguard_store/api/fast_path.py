@@ -229,7 +229,8 @@ class FastProtocol(HttpToolsProtocol):
         if isinstance(running, PlainCall) and running.task is not None:
             running.task.cancel()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
+        data = bytes(data)
         if not self._any_request:
             data = self._preface + data
             self._preface = b""

@@ -143,10 +143,9 @@ class Delivery:
         return Attempt(**self._fields(), **call, pid=pid, child=child, since=datetime.now(UTC))
 
     def done_without_claim(self, verdict: Verdict, reason: str, **more: Any) -> Done:
-        run = {"job": self.header.job, "nominal": self.occurrence.nominal, "task": self.task.name}
-        return Done.new(
-            **self._fields() | run | more, verdict=verdict, reason=reason, finished=datetime.now(UTC)
-        )
+        fields = self._fields()
+        fields.update(job=self.header.job, nominal=self.occurrence.nominal, task=self.task.name)
+        return Done.new(**fields | more, verdict=verdict, reason=reason, finished=datetime.now(UTC))
 
     def ending_without_store(
         self, keys: Keys, verdict: Verdict, reason: str, **more: Any
