@@ -1,5 +1,6 @@
 """The set-ups in which the ordinary day is played, and the releases of Celery that they need."""
 
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -70,5 +71,11 @@ def packages_of(celery: str) -> Path:
         pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "install", "--no-deps"]
         if pins:
             subprocess.run([*pip, "--target", installed, *pins], check=True, timeout=280)
-        installed.rename(folder)
+        try:
+            installed.rename(folder)
+        except OSError:
+            # Another process has installed the same packages meanwhile.
+            if not folder.exists():
+                raise
+            shutil.rmtree(installed)
     return folder
