@@ -40,7 +40,7 @@ def of_release(release: str) -> Iterator[Dial]:
         reusable = True
 
         def __init__(self, url: str, deadline: float) -> None:
-            self._number = call(None, "open", url, None, deadline)
+            self._number = call(None, "open", url, deadline)
 
         def __getattr__(self, method: str) -> Any:
             return partial(call, self._number, method)
@@ -62,7 +62,7 @@ def _serve() -> None:
             number, method, arguments = pickle.load(sys.stdin.buffer)
             try:
                 if number is None:
-                    channels.append(channel.Channel(*arguments))
+                    channels.append(of_this_build(*arguments))
                     result: object = len(channels) - 1
                 else:
                     result = getattr(channels[number], method)(*arguments)

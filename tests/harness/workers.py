@@ -355,6 +355,12 @@ class Bench:
     def verdict(self, occurrence: Occurrence) -> Done:
         return until(lambda: self.done(occurrence), f"{occurrence} has a verdict")
 
+    def verdict_after_workflow(self, occurrence: Occurrence) -> Done:
+        """Wait until a run waits for its workflow, and return the verdict that a beat would then give it."""
+        waiting = until(lambda: (run := self.open(occurrence)) and run.waiting, f"{occurrence} waits")
+        assert waiting.workflow
+        return waiting.done
+
     def advertised(self) -> dict[str, Worker]:
         entries = [decode(kv.value, Worker) for kv in self.client.prefix(self.keys.prefix("workers")).kvs]
         return {entry.worker: entry for entry in entries}

@@ -182,14 +182,13 @@ def test_the_caller_of_an_attempt_that_will_not_run_gets_an_error(bench: Bench, 
 
 
 @pytest.mark.covers("T12")
-def test_a_task_that_is_replaced_by_many_ends_its_occurrence_and_they_its_result(
+def test_a_task_that_is_replaced_by_many_waits_for_them_and_they_give_its_result(
     bench: Bench, app: Celery
 ) -> None:
     bench.worker("-c", "2")
     occurrence = bench.plan("replaced", "replace_by_many")
     assert get(bench.signature(app, occurrence, "replace_by_many").apply_async()) == [2, 3]
-    done = bench.verdict(occurrence)
-    assert (done.verdict, "replaced by a workflow" in done.reason) == (Verdict.RAN, True)
+    assert bench.verdict_after_workflow(occurrence).verdict is Verdict.RAN
 
 
 @pytest.mark.covers("C2")

@@ -86,7 +86,7 @@ def assert_one_run_of_each(bench: Bench, worker: WorkerProcess) -> None:
     late = bench.plan("late", "run_late")
     awaited = bench.send_awaited(late, "run_late")
     for task, _, result, r, starts in cases:
-        done = bench.verdict(runs[task])
+        done = (bench.verdict_after_workflow if task == "replace_by_many" else bench.verdict)(runs[task])
         assert (done.verdict, done.n, done.r) == (Verdict.RAN, 1, r), task
         until(lambda task=task: bench.state(sent[task]) == "SUCCESS", f"{task} has its result")  # type: ignore[misc]
         assert (bench.result(sent[task]) or {})["result"] == result
