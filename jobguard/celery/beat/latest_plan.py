@@ -33,8 +33,11 @@ from jobguard.runs.transaction_parts import TOGETHER, only_if
 
 logger = get_logger("jobguard.beat")
 
-SUFFIX = ".planned"
-"""The file's name is that of Celery's `--schedule` file, with this ending."""
+
+def plan_file(schedule_filename: str) -> Path:
+    """Return the file beside Celery's. `doctor` would take a name that begins alike for a plain beat's."""
+    celerys = Path(schedule_filename).absolute()
+    return celerys.parent / f".{celerys.name}.planned"
 
 
 class LatestPlan(Record, frozen=True, kw_only=True):
@@ -60,7 +63,7 @@ class PlanMemory:
 
     def __init__(self, client: Client, schedule_filename: str | None) -> None:
         self._client = client
-        self._file = Path(f"{schedule_filename}{SUFFIX}").absolute() if schedule_filename else None
+        self._file = plan_file(schedule_filename) if schedule_filename else None
         self._store = hashlib.sha256(repr((sorted(client.urls), client.namespace)).encode()).hexdigest()[:32]
         self._latest = self._saved = self._read()
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from jobguard import Client, observe
-from jobguard.celery.beat.latest_plan import LatestPlan, PlanMemory
+from jobguard.celery.beat.latest_plan import LatestPlan, PlanMemory, plan_file
 from jobguard.observe.problems import Kind
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Ground
@@ -82,13 +82,13 @@ def test_a_standby_remembers_the_leaders_plans(stage: Stage, own: Client, schedu
     earlier = msgspec.structs.replace(cursor, nominal=START)
     memory.note_as_standby({"other": earlier, "work": cursor}, {"other": revision + 5, "work": revision})
     memory.save()
-    saved = decode(Path(f"{schedule_file}-of-standby.planned").read_bytes(), LatestPlan)
+    saved = decode(plan_file(f"{schedule_file}-of-standby").read_bytes(), LatestPlan)
     assert (saved.job, saved.nominal, saved.revision) == ("work", cursor.nominal, revision)
 
 
 @pytest.mark.parametrize("case", ["missing", "damaged", "store", "cluster", "rewound"])
 def test_any_other_file_changes_nothing(stage: Stage, own: Client, schedule_file: str, case: str) -> None:
-    file = Path(f"{schedule_file}.planned")
+    file = plan_file(schedule_file)
     if case == "missing":
         file.unlink()
     elif case == "damaged":
@@ -110,7 +110,7 @@ def test_another_namespace_ignores_the_file(stage: Stage, own: Client, schedule_
 
 
 def test_a_beat_works_without_a_writable_folder(stage: Stage, own: Client, schedule_file: str) -> None:
-    memory = PlanMemory(own, f"{schedule_file}.planned/below a file")
+    memory = PlanMemory(own, str(plan_file(schedule_file) / "below a file"))
     memory.note("work", *stored_cursor(stage))
     memory.save()
     lead(stage, memory)
