@@ -79,7 +79,7 @@ def acknowledge(
         writes = [delete_prefix_op(keys.prefix("gone"))]
     if not commit(client, actor.audit("acknowledge", concern.headline), unchanged, writes):
         raise ProblemChanged(_CHANGED)
-    return replace(concern, acknowledged=Acknowledged(by=record.by, at=record.at, note=record.note))
+    return replace(concern, acknowledged=Acknowledged.of(record))
 
 
 def close(client: Client, problem: str, *, actor: Actor, revision: str | None = None) -> observe.Concern:
@@ -115,7 +115,7 @@ def _close(client: Client, concern: observe.Concern, problem: str, actor: Actor)
             if account.look_at and record.at >= account.look_at + GIVEN_UP_WITHIN
         ][:TOGETHER]
         commit(client, actor.audit("close", f"the problem '{concern.state}' of {job}"), (), writes)
-    return replace(concern, acknowledged=Acknowledged(by=record.by, at=record.at, note=record.note))
+    return replace(concern, acknowledged=Acknowledged.of(record))
 
 
 def _silence(

@@ -34,11 +34,19 @@ LASTS = timedelta(days=1)
 
 
 class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
-    """Who is working on a problem, and since when. Its alarm is not repeated."""
+    """Who is working on a problem, and since when. Its alarm is not repeated.
+
+    `jobs` are those that had the problem at that time.
+    """
 
     by: str
     at: datetime
     note: str = ""
+    jobs: list[str] = []
+
+    @classmethod
+    def of(cls, record: Acknowledgement) -> "Acknowledged":
+        return cls(by=record.by, at=record.at, note=record.note, jobs=list(record.jobs))
 
 
 class Concern(msgspec.Struct, frozen=True, kw_only=True):
@@ -154,7 +162,7 @@ def with_acknowledgements(
     by_name = {job.job: job for job in jobs} if stored else {}
     now = reader.client.store_time()
     return [
-        replace(concern, acknowledged=Acknowledged(by=record.by, at=record.at, note=record.note))
+        replace(concern, acknowledged=Acknowledged.of(record))
         if (record := stored.get(concern.cause)) and applies(record, concern, by_name, now)
         else concern
         for concern in concerns
