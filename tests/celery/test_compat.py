@@ -110,6 +110,8 @@ def test_no_other_module_uses_a_private_name_of_celery() -> None:
     assert found.pop("celery/kept_scheduler/django_rows.py") == {"_base_manager", "_disable"}
     # This name is psycopg's. The tests in test_stopping.py fail if it disappears.
     assert found.pop("celery/task/stopping.py") == {"_INTERRUPTED"}
+    # This name is the standard library's. A test of a blocked handler fails if it disappears.
+    assert found.pop("celery/log_writer.py") == {"_handlerList"}
     assert {module: names for module, names in found.items() if names} == {}
 
 

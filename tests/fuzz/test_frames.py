@@ -254,8 +254,11 @@ def hello_to(node: Node, number: int) -> Hello:
 
 @pytest.mark.slow
 def test_garbage_costs_a_connection_and_nothing_else(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The stranger listens nowhere, and must get far enough to send its frames.
+    monkeypatch.setattr("jobguard_store.cluster.members.Members.needs_call_back", lambda *_: False)
+
     async def story() -> None:
         async with members(tmp_path) as cluster:
             leader = await cluster.leader()
