@@ -126,6 +126,8 @@ def test_runs_are_caught_up_long_after_a_restore(stage: Stage, monkeypatch: pyte
     """The first leader there had an older schedule, so the namespace gets its new identity only now."""
     stage.term(version=2)
     monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
+    # The database itself knows nothing of that made-up cluster.
+    monkeypatch.setattr("jobguard.celery.beat.roll_call.read_failover", lambda _: None)
     stage.term(version=1).plan_due()
     stage.at(90)
     stage.term(version=2).plan_due()
