@@ -175,7 +175,7 @@ def editable_text(value: Any) -> str:
 
 
 def typed_value(text: str) -> Any:
-    """Read a value that an operator has typed. What is not JSON is text.
+    """Read a value that an operator has typed. If it is not JSON, it is taken as text.
 
     Raises ConfigurationError for a text that was probably meant as another value.
     """

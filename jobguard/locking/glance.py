@@ -71,7 +71,7 @@ class Glance:
 
     def at_environment(self, names: Iterable[str]) -> None:
         environ = self.at_attribute(os, "environ")
-        # `os.environ` raises for each missing name, and decodes each value anew. A test may have replaced it.
+        # `os.environ` raises for each missing name, and decodes on each read. A test may have replaced it.
         encoded = getattr(environ, "_data", None)
         for name in names:
             if encoded is None:

@@ -3,7 +3,7 @@
 A wait reads the readers' reports, and then watches them. A process that ends, and an operator who dismisses
 one, first overwrite its report with `WITHDRAWN`. A report that goes without that has expired.
 
-Invariant: a wait forgets only a reader that was withdrawn. One that expires meanwhile still holds it up.
+Invariant: a wait stops counting a reader only if its report is withdrawn, and not if that report expires.
 """
 
 import time

@@ -113,16 +113,16 @@ class PlanMemory:
         if cluster_name(answer.cluster_id) != known.cluster:
             return
         if cursor := first_readable(answer.kvs, Cursor):
-            found = int(answer.kvs[0].mod_revision)
-            is_lost = known.is_lost(cursor.nominal, found)
+            revision = int(answer.kvs[0].mod_revision)
+            is_lost = known.is_lost(cursor.nominal, revision)
         else:
             # The cursor of a one-off job is deleted in the end.
-            found = int(answer.revision)
-            is_lost = found < known.revision
+            revision = int(answer.revision)
+            is_lost = revision < known.revision
         if not is_lost:
             return
         logger.error("jobguard: the store has lost writes, so no run that was due until now is started")
-        RollbackReport(self._client).write(Rollback(answer.cluster_id, known.revision, found))
+        RollbackReport(self._client).write(Rollback(answer.cluster_id, known.revision, revision))
         opened, cursors = (store.client.prefix(store.keys.prefix(part)).kvs for part in ("open", "cursors"))
         _mark_as_backup(store, list(opened), Open, on_progress)
         # Our cursor comes last, so that the next leader still finds the loss if this one dies meanwhile.

@@ -1,4 +1,4 @@
-"""Recognise a job that a deploy has only renamed, so that its pause stays in force."""
+"""Recognise a job that a deploy has only renamed, so that it stays paused."""
 
 from collections import defaultdict
 from collections.abc import Iterable
