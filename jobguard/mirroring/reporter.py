@@ -1,7 +1,8 @@
 """Keep one reader's report in the store, from a thread of its own, so that the program never waits for it.
 
-A report is written only when it changes. Its lease lasts a day, so a frozen process stays listed, and a
-killed one goes in the end. A process that stops following, or ends in an orderly way, withdraws its report.
+A report is written only when it changes. Its lease lasts a day, so a frozen process stays listed. A process
+that stops following, or ends in an orderly way, withdraws its report. One that dies of a signal cannot, so
+the next reader that starts on its host does that for it.
 
 Invariant: no report is written after its withdrawal. A report needs its lease, which the withdrawal revokes.
 """
@@ -23,6 +24,7 @@ from jobguard.runs.records.config_readers import READER_TTL_S, WITHDRAWN, Reader
 from jobguard.runs.records.encoding import encode
 from jobguard.system.clock import boottime
 from jobguard.system.forks import PerProcess, this_process
+from jobguard.system.neighbours import has_ended, pid_space
 from jobguard.system.process_end import call_before_end
 from jobguard.system.threads import has_green_sockets, write_log
 
@@ -36,6 +38,7 @@ WITHDRAW_S = 1.0
 _RETRY_MIN_S = 0.5
 _RETRY_MAX_S = 30.0
 _PERMISSION_DENIED = 7
+_UNKNOWN_PID_SPACE = "unknown"
 
 _active: PerProcess[set["Reporter"]] = PerProcess(set)
 
@@ -47,6 +50,7 @@ class Reporter:
         self._describe = describe
         self._prepare = prepare
         self._pid = this_process()
+        self._pid_space = pid_space()
         self._client: EtcdClient | None = None
         self._thread: threading.Thread | None = None
         self._news = threading.Event()
@@ -88,7 +92,7 @@ class Reporter:
         try:
             if self._client is not None and (lease := self._lease):
                 with _in_this_thread(self._client) as client:
-                    _delete(client, lease)
+                    _delete(client, self._key(client, lease), lease)
         except JobguardError as error:
             write_log(log.info, "this process stays listed as a reader of the configuration: %s", error)
             return False
@@ -96,6 +100,9 @@ class Reporter:
             self._lease = 0
             _active.get().discard(self)
         return True
+
+    def _key(self, client: EtcdClient, lease: int) -> bytes:
+        return Keys(client.namespace).config_reader(self._pid_space or _UNKNOWN_PID_SPACE, self._pid, lease)
 
     # --- in the thread ---
 
@@ -111,6 +118,8 @@ class Reporter:
             self._news.clear()
             try:
                 with _in_this_thread(shared) as client:
+                    if self._pid_space and not was_listed:
+                        _withdraw_dead(client, self._pid_space)
                     self._report(client)
             except JobguardError as error:
                 # A listed reader never gives up, because it would vanish with whatever it lacks.
@@ -144,7 +153,7 @@ class Reporter:
         if self._lease and boottime() >= self._renew_at:
             if not client.keepalive(self._lease):
                 self._lease = 0
-            elif not _is_listed(client, self._lease):
+            elif not _is_listed(client, self._key(client, self._lease)):
                 self._written = None
             self._renew_at = boottime() + RENEW_S
         if self._lease and self._describe() == self._written:
@@ -166,7 +175,7 @@ class Reporter:
         if lease and self._is_wanted:
             report = self._describe()
             stored = encode(replace(report, at=datetime.now(UTC)))
-            client.put(Keys(client.namespace).config_reader(lease), stored, lease)
+            client.put(self._key(client, lease), stored, lease)
             self._written = report
         elif lease and self._pid == this_process():
             client.revoke(lease)
@@ -177,14 +186,21 @@ def _is_denied(error: JobguardError) -> bool:
     return isinstance(error, ServerError) and error.code == _PERMISSION_DENIED
 
 
-def _is_listed(client: EtcdClient, lease: int) -> bool:
+def _is_listed(client: EtcdClient, key: bytes) -> bool:
     """An operator may have dismissed a process that is still running."""
-    stored = client.get(Keys(client.namespace).config_reader(lease))
+    stored = client.get(key)
     return stored is not None and stored.value != WITHDRAWN
 
 
-def _delete(client: EtcdClient, lease: int) -> None:
-    key = Keys(client.namespace).config_reader(lease)
+def _withdraw_dead(client: EtcdClient, space: str) -> None:
+    """Withdraw the reports of this host's processes that have ended."""
+    keys = Keys(client.namespace)
+    for report in client.prefix(keys.prefix("config-readers", space), keys_only=True).kvs:
+        if has_ended(keys.pid_of_config_reader(report.key)):
+            _delete(client, report.key, report.lease)
+
+
+def _delete(client: EtcdClient, key: bytes, lease: int) -> None:
     # Without its lease or the permission, the process has no report.
     with suppress(LeaseNotFound, NotPermitted):
         client.txn((), [put_op(key, WITHDRAWN, lease)], timeout=WITHDRAW_S)

@@ -336,8 +336,11 @@ class Keys:
     def refused_config(self, lease: int) -> bytes:
         return self.key("refused-config", f"{lease:x}")
 
-    def config_reader(self, lease: int) -> bytes:
-        return self.key("config-readers", f"{lease:x}")
+    def config_reader(self, pid_space: str, pid: int, lease: int) -> bytes:
+        return self.key("config-readers", pid_space, str(pid), f"{lease:x}")
+
+    def pid_of_config_reader(self, key: bytes) -> int:
+        return int(key.split(b"/")[-2])
 
     def config_origin(self) -> bytes:
         """Return the key that tells a restored store from an empty one. See mirroring/kept_values.py."""

@@ -143,7 +143,7 @@ def test_a_reader_that_expires_during_a_wait_still_holds_it_up(client: Client) -
     known = config_readers._KnownReaders(observe.reader.Reader(client), Scope.group("db"))
     known.read_all()
     client.revoke(lease)
-    known.note_deletion(Keys(client.namespace).config_reader(lease))
+    known.note_deletion(Keys(client.namespace).config_reader("web3", 7, lease))
     known.read_all()
     assert [host for host, _ in known.status().lacking] == ["web3"]
     assert observe.config_status(client).is_applied

@@ -5,6 +5,8 @@ The environment variable READER names its part. Each process notes its part and 
 
 import asyncio
 import os
+import signal
+import sys
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -56,6 +58,9 @@ def application(_: object, start_response: Callable[..., object]) -> list[bytes]
 
 app = Celery("readers", broker="memory://")
 signals.worker_process_init.connect(lambda **_: follow(), weak=False)
+
+if __name__ == "__main__" and PART != "without-handler":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 
 if PART in ("gunicorn", "uwsgi"):
     follow()

@@ -16,6 +16,7 @@ from click.testing import CliRunner, Result
 from jobguard import Client, observe
 from jobguard.cli import main
 from tests.harness import uwsgi
+from tests.harness.config_readers import silent_reader
 from tests.harness.distance import Distance
 from tests.harness.patience import PATIENCE_S
 from tests.harness.stores import Cluster, Kind, eventually
@@ -90,7 +91,7 @@ def test_a_wait_names_the_five_that_lack_the_change(
         link.forget()
         programs["killed"].kill()
         programs["terminated"].terminate()
-        assert programs["terminated"].wait(PATIENCE_S) == -signal.SIGTERM
+        assert programs["terminated"].wait(PATIENCE_S) == 0
         programs["killed"].wait()
 
         lacking = {
@@ -127,3 +128,36 @@ def test_a_wait_names_the_five_that_lack_the_change(
         for process in (*programs.values(), cut_off):
             process.wait(PATIENCE_S)
         assert states() == {}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells which processes share their pids")
+@pytest.mark.parametrize("store_kind", ["jobguard", "postgres"])
+def test_a_new_reader_withdraws_the_dead_ones_of_its_host_and_no_others(
+    store_kind: Kind, stores: Callable[[Kind], Cluster], tmp_path: Path
+) -> None:
+    (url,) = stores(store_kind).endpoints
+    environment = {"JOBGUARD_ENDPOINTS": url, "JOBGUARD_NAMESPACE": tmp_path.name, "JOBGUARD_TIMEOUT": "30"}
+
+    def listed() -> set[int]:
+        return {reader.pid for _, reader in observe.config_status(client).readers}
+
+    with ExitStack() as stack:
+        client = stack.enter_context(Client(url, namespace=tmp_path.name, timeout=30))
+        CliRunner(env=environment).invoke(main, ["config", "set", "db/host", "db1"], catch_exceptions=False)
+        terminated, killed, frozen = (
+            stack.enter_context(started(part, tmp_path, environment))
+            for part in ("without-handler", "killed", "frozen")
+        )
+        eventually(lambda: len(listed()) == 3, PATIENCE_S, "three readers")
+        terminated.terminate()
+        killed.kill()
+        frozen.send_signal(signal.SIGSTOP)
+        assert terminated.wait(PATIENCE_S) == -signal.SIGTERM
+        killed.wait()
+        # No process of this host has that pid, but it belongs to another host.
+        elsewhere = 2**22 + 1
+        silent_reader(client, "web3", pid=elsewhere)
+
+        successor = stack.enter_context(started("successor", tmp_path, environment))
+        eventually(lambda: successor.pid in listed(), PATIENCE_S, "the successor")
+        assert listed() == {frozen.pid, elsewhere, successor.pid}

@@ -12,7 +12,9 @@ WITHDRAWN = b""
 
 
 class ReaderReport(Record, frozen=True, kw_only=True):
-    """How far one process has followed the values below `prefix`. It is stored under config-readers/<lease>.
+    """How far one process has followed the values below `prefix`.
+
+    It is stored under config-readers/<pid space>/<pid>/<lease>.
 
     - `type` and `fields` describe a typed configuration. `fields` is None for `jobguard.Config`.
     - `forbids_other_keys` is true of a type that rejects a key which is none of its fields.
