@@ -91,6 +91,11 @@ def symptom_of(look: Look, messages_wait: Callable[[], bool]) -> Symptom | None:
     return Symptom.TAKES_NONE if is_ready and messages_wait() else None
 
 
+def _pool_size(pool: Any) -> int:
+    # Before Celery 5.7, gevent's pool counts only its running greenlets.
+    return int(max(pool.num_processes, pool.limit) if pool.is_green else pool.num_processes)
+
+
 @dataclass(frozen=True, slots=True)
 class _Refusals:
     """The pool has left each run unclaimed from `first` to `last`, at first for this reason."""
@@ -154,7 +159,7 @@ class Stalls:
         self._has_long_wait = max(waits_s, default=0.0) >= STALL_LOOK_S
         backend_hangs = had_long_wait or self._has_long_wait
         return Look(
-            size=worker.pool.num_processes or worker.concurrency,
+            size=_pool_size(worker.pool) or worker.concurrency,
             reserved=len(worker_state.reserved_requests),
             active=len(worker_state.active_requests),
             in_backend=len(waits_s) if backend_hangs else 0,

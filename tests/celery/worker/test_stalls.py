@@ -11,6 +11,7 @@ import pytest
 from billiard.einfo import ExceptionInfo
 from celery import Celery
 from celery.backends.base import BaseBackend
+from celery.backends.rpc import RPCBackend
 from celery.worker import state as worker_state
 
 from jobguard.celery.task.guard import TaskGuard
@@ -92,7 +93,7 @@ def rig(bench: Bench, main: MainProcess, monkeypatch: pytest.MonkeyPatch) -> Ite
         monkeypatch.setattr(worker_state, "active_requests", set())
         queues = SimpleNamespace(queues=[SimpleNamespace(name="celery")])
         consumer = SimpleNamespace(task_consumer=queues, initial_prefetch_count=2)
-        pool = SimpleNamespace(num_processes=1)
+        pool = SimpleNamespace(num_processes=1, is_green=False)
         main.entry.report_routes_of(SimpleNamespace(app=app, consumer=consumer, pool=pool, concurrency=1))
         main.entry.write(main.shared.lease.id)
         yield rig
@@ -160,6 +161,27 @@ def test_a_result_backend_that_hangs_is_named(
     worker_state.active_requests.add("a task")
     task.backend.mark_as_done("id", None)
     assert (seen, rig.stall_after(20)) == ([Symptom.BACKEND], "")
+
+
+def test_a_hanging_rpc_backend_is_named_too(rig: Rig) -> None:
+    seen = []
+
+    class Hanging(RPCBackend):
+        def destination_for(self, *_: Any) -> tuple[None, None]:
+            seen.append(rig.stall_after(100))
+            return None, None
+
+    backend_waits.note_waits()
+    Hanging(rig.app).mark_as_done("id", None)
+    assert seen == [Symptom.BACKEND]
+
+
+def test_a_gevent_pool_that_counts_its_running_greenlets_still_has_room(rig: Rig) -> None:
+    rig.main.entry.celery_worker.pool = SimpleNamespace(num_processes=1, limit=100, is_green=True)
+    rig.bench.plan("work", "t")
+    worker_state.reserved_requests.add("a task")
+    worker_state.active_requests.add("a task")
+    assert rig.stall_after(100) == Symptom.TAKES_NONE
 
 
 @pytest.mark.parametrize(

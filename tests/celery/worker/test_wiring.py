@@ -132,7 +132,7 @@ def test_a_worker_whose_pool_starts_no_task_says_so(
     worker = SimpleNamespace(
         app=Celery(set_as_current=False),
         consumer=SimpleNamespace(task_consumer=None, initial_prefetch_count=2),
-        pool=SimpleNamespace(num_processes=1),
+        pool=SimpleNamespace(num_processes=1, is_green=False),
     )
     start().entry.report_routes_of(worker)
     until(lambda: Symptom.STARTS_NONE in {each.stall for each in bench.advertised().values()}, "it is listed")

@@ -10,6 +10,7 @@ from functools import wraps
 from typing import Any
 
 from celery.backends.base import Backend
+from celery.backends.rpc import RPCBackend
 
 from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.system.clock import boottime
@@ -21,9 +22,10 @@ _here: dict[object, float] = {}
 
 
 def note_waits() -> None:
-    """Wrap the base class of all result backends. A second call does nothing."""
-    if not hasattr(Backend.store_result, _MARK):
-        Backend.store_result = _noted(Backend.store_result)
+    """Wrap the two classes from which all backends have their method. A second call does nothing."""
+    for backend in (Backend, RPCBackend):
+        if not hasattr(backend.store_result, _MARK):
+            backend.store_result = _noted(backend.store_result)
 
 
 def waiting_since(directory: WorkerDirectory) -> list[float]:
