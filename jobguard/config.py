@@ -19,7 +19,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.harmful_text import TooDeep, encode_json, read_json
 from jobguard.locking.late_settings import store_choice
 from jobguard.mirror import ConfigMirror
-from jobguard.mirroring.config_reader import Interest
+from jobguard.mirroring.config_reader import Subscription
 from jobguard.runs.keys import Keys
 from jobguard.typed_config import explained_limits, read_value, root_key, trimmed_prefix
 
@@ -148,7 +148,7 @@ class Config(MutableMapping[str, Any]):
         root = root_key(client, self.prefix)
         where = (client.urls, root)
         if where not in self._by_store_and_root:
-            mirror = ConfigMirror(client, root, Interest(self.prefix))
+            mirror = ConfigMirror(client, root, Subscription(self.prefix))
             self._by_store_and_root.setdefault(where, _Values(root, mirror))
         self._by_choice[choice] = values = self._by_store_and_root[where]
         return client, values

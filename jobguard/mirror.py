@@ -19,7 +19,7 @@ from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
 from jobguard.mirroring.callbacks import OnChange
-from jobguard.mirroring.config_reader import ConfigReader, Interest
+from jobguard.mirroring.config_reader import ConfigReader, Subscription
 from jobguard.mirroring.follower import Follower
 from jobguard.mirroring.uwsgi_follower import UwsgiFollower, catch_up
 from jobguard.runs.keys import Keys
@@ -147,12 +147,14 @@ class Mirror(Mapping[bytes, KeyValue]):
 class ConfigMirror(Mirror):
     """The mirror of a live configuration. Each process that follows it is listed as a reader."""
 
-    def __init__(self, client: EtcdClient, prefix: str, interest: Interest) -> None:
+    def __init__(self, client: EtcdClient, prefix: str, subscription: Subscription) -> None:
         super().__init__(client, prefix)
-        self._interest = interest
+        self._subscription = subscription
 
     def _new_reader(self, parent: Follower | None) -> ConfigReader:
-        return ConfigReader(self._interest, Keys(self._client.namespace), parent.reader if parent else None)
+        return ConfigReader(
+            self._subscription, Keys(self._client.namespace), parent.reader if parent else None
+        )
 
     def reported(self, callback: Callable[..., object]) -> Callable[..., None]:
         """Return a function that calls a program's callback, and has its outcome reported.
@@ -160,7 +162,7 @@ class ConfigMirror(Mirror):
         That function takes a topic, and then the callback's arguments. See outcomes.py for topics.
         """
         awaited = AwaitedCallback(callback)
-        self._interest.has_callbacks = True
+        self._subscription.has_callbacks = True
         if reader := self._reader():
             reader.reporter.notify()
 

@@ -39,7 +39,7 @@ from jobguard.inputs.harmful_text import encode_json
 from jobguard.inputs.masking import kept_text
 from jobguard.locking.late_settings import warn_if_made_too_early
 from jobguard.mirror import ConfigMirror
-from jobguard.mirroring.config_reader import Interest
+from jobguard.mirroring.config_reader import Subscription
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit, RefusedConfig
@@ -93,14 +93,14 @@ class TypedConfig(Generic[T]):
         self._client = client
         self._root = root_key(client, self.prefix)
         self._stored_names = _stored_names(kind)
-        interest = Interest(
+        subscription = Subscription(
             self.prefix,
             type=kind.__name__,
             fields=tuple(self._stored_names.values()),
             check=self._refusal,
             forbids_other_keys=_forbids_other_keys(kind),
         )
-        self._mirror = ConfigMirror(client, self._root, interest)
+        self._mirror = ConfigMirror(client, self._root, subscription)
         self._follows = False
         # This is the last object that fitted the type.
         self._value: T | None = None

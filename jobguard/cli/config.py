@@ -8,7 +8,7 @@ import click
 
 from jobguard import observe
 from jobguard.cli.command import REASON, Invocation, by_cli, command, one_line, page_options, print_table, utc
-from jobguard.cli.config_status import Wait, dismiss, status, wait_options
+from jobguard.cli.config_status import ReaderWait, dismiss, status, wait_options
 from jobguard.config import typed_value
 from jobguard.errors import JobguardError
 from jobguard.etcd.wire import Event
@@ -40,15 +40,15 @@ def get(call: Invocation, key: str | None) -> None:
 
     A warning names each program that keeps older values, because the new ones do not fit its type.
     """
-    found = _value_or_group(call, key)
-    if isinstance(found, ConfigEntry):
-        entries = [found]
+    stored = _value_or_group(call, key)
+    if isinstance(stored, ConfigEntry):
+        entries = [stored]
         # A script gets the value as bytes, because those are not escaped.
-        text = found.text
-        call.answer(found, lambda: click.echo(text if sys.stdout.isatty() else text.encode()))
+        text = stored.text
+        call.answer(stored, lambda: click.echo(text if sys.stdout.isatty() else text.encode()))
     else:
-        entries = found.items
-        call.answer(found, lambda: _print_entries(entries))
+        entries = stored.items
+        call.answer(stored, lambda: _print_entries(entries))
     _warn_of_refusals(entries)
 
 
@@ -106,7 +106,7 @@ class _TakesNegativeNumbers(click.Command):
 @click.argument("value")
 @REASON
 @wait_options
-def put(call: Invocation, key: str, value: str, reason: str, wait: Wait | None) -> None:
+def put(call: Invocation, key: str, value: str, reason: str, wait: ReaderWait | None) -> None:
     """Set KEY to VALUE. If VALUE is not JSON, it is plain text.
 
     Broken JSON and Python's True, False and None are refused. To store such text, write it as a JSON string,
@@ -147,7 +147,7 @@ config.add_command(put, "set")
 @click.argument("key")
 @REASON
 @wait_options
-def delete(call: Invocation, key: str, reason: str, wait: Wait | None) -> None:
+def delete(call: Invocation, key: str, reason: str, wait: ReaderWait | None) -> None:
     """Delete the value of KEY. Programs that read it get their default."""
     delete_config(call.client, key, actor=by_cli(reason))
     call.answer({"key": key, "deleted": True}, f"{key} is no longer set.")
@@ -195,7 +195,7 @@ def diff(call: Invocation, key: str, revision: int | None) -> None:
 @_REVISION
 @REASON
 @wait_options
-def rollback(call: Invocation, key: str, revision: int | None, reason: str, wait: Wait | None) -> None:
+def rollback(call: Invocation, key: str, revision: int | None, reason: str, wait: ReaderWait | None) -> None:
     """Give KEY, and all keys below it, the values that they had at REVISION.
 
     Without REVISION, undo the latest change, unless that was a rollback. `jobguard config diff` previews what

@@ -28,7 +28,7 @@ _TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class ReaderWait:
     """What the options of a command ask it to wait for."""
 
     timeout_s: float
@@ -74,7 +74,7 @@ def wait_options(function: Callable[..., None]) -> Callable[..., None]:
     def run(*args: Any, wait: bool, timeout: timedelta | None, min_hosts: int | None, **given: Any) -> None:
         if not wait and (timeout, min_hosts) != (None, None):
             raise click.UsageError("--timeout and --min-hosts need --wait")
-        asked = Wait(timeout.total_seconds() if timeout else _TIMEOUT_S, min_hosts or 1)
+        asked = ReaderWait(timeout.total_seconds() if timeout else _TIMEOUT_S, min_hosts or 1)
         function(*args, wait=asked if wait else None, **given)
 
     options = (
@@ -103,23 +103,23 @@ def wait_options(function: Callable[..., None]) -> Callable[..., None]:
 @command(epilog="Example: jobguard config status db --wait --min-hosts 10")
 @click.argument("prefix", required=False, default="")
 @wait_options
-def status(call: Invocation, prefix: str, wait: Wait | None) -> None:
+def status(call: Invocation, prefix: str, wait: ReaderWait | None) -> None:
     """List the processes that follow PREFIX, and whether they have applied its current values.
 
     Programs with jobguard 1.3 or older, or with read-only credentials, are not listed.
     """
     if wait and call.stale:
         raise click.UsageError("--wait cannot rely on --stale data")
-    found = observe.config_status(call.client, prefix, stale=call.stale)
-    for unknown in found.unknown_keys:
+    readers = observe.config_status(call.client, prefix, stale=call.stale)
+    for unknown in readers.unknown_keys:
         click.echo(one_line(f"Warning: {unknown.text}"), err=True)
     if wait:
-        found = replace(wait.status(call, prefix), unknown_keys=found.unknown_keys)
-    call.answer(found, lambda: _print_readers(found))
+        readers = replace(wait.status(call, prefix), unknown_keys=readers.unknown_keys)
+    call.answer(readers, lambda: _print_readers(readers))
     if wait:
-        wait.conclude(found)
-    elif found.hosts:
-        click.echo(_summary(found), err=True)
+        wait.conclude(readers)
+    elif readers.hosts:
+        click.echo(_summary(readers), err=True)
 
 
 def _print_readers(status: ConfigStatus) -> None:

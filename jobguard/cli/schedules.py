@@ -160,9 +160,9 @@ def _carry_out(call: Invocation, draft: Draft, actor: Actor, *, dry_run: bool) -
     project = current_project()
     edited = carry_out(call.client, draft, actor=actor, dry_run=dry_run)
     wanted = definition_of(draft.after)
-    found = list(warnings.of_definition(call.client, edited.job, wanted, project.knows if project else None))
-    call.answer(replace(edited, warnings=texts(found)), "\n".join(_about_edit(edited, dry_run=dry_run)))
-    warn(found)
+    raised = list(warnings.of_definition(call.client, edited.job, wanted, project.knows if project else None))
+    call.answer(replace(edited, warnings=texts(raised)), "\n".join(_about_edit(edited, dry_run=dry_run)))
+    warn(raised)
     if dry_run:
         click.echo("Nothing was changed, because this is a dry run.", err=True)
 
@@ -361,17 +361,17 @@ def trigger(call: Invocation, job: str, wait: bool, timeout: timedelta | None, r
             "after the deploy, or leave out --wait"
         )
     occurrence = operations.trigger(call.client, job, actor=actor)
-    found = list(warnings.of_trigger(call.client, occurrence))
+    raised = list(warnings.of_trigger(call.client, occurrence))
     call.answer(
         {
             "job": job,
             "nominal_time": occurrence.nominal,
             "run_id": observe.run_id(occurrence),
-            "warning": " ".join(texts(found)),
+            "warning": " ".join(texts(raised)),
         },
         f"{job} starts as the run of {occurrence.stamp}.",
     )
-    warn(found)
+    warn(raised)
     if wait:
         ended = operations.wait_for(
             call.client, occurrence, timeout=timeout.total_seconds() if timeout else None

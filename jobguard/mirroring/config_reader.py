@@ -30,7 +30,7 @@ Check = Callable[[Callable[[], Items]], str]
 
 
 @dataclass(slots=True)
-class Interest:
+class Subscription:
     """What a program follows. A typed configuration has a `type` with `fields`, and a `check`."""
 
     prefix: str
@@ -44,20 +44,20 @@ class Interest:
 class ConfigReader:
     """The companion of one process's follower. `parent` is the reader from before a fork."""
 
-    def __init__(self, interest: Interest, keys: Keys, parent: "ConfigReader | None") -> None:
-        self._interest = interest
+    def __init__(self, subscription: Subscription, keys: Keys, parent: "ConfigReader | None") -> None:
+        self._subscription = subscription
         self.kept: KeptValues = KeptValues(keys, parent.kept if parent else None)
         self.reporter = Reporter(self._describe, self.kept.note_origin)
         self.outcomes: Outcomes = Outcomes(parent.outcomes if parent else None, self.reporter.notify)
         # The follower has dealt with the state of `_reached`. For `_confirmed`, async callbacks have, too.
         self._reached = self._confirmed = ReaderReport(
-            prefix=interest.prefix,
+            prefix=subscription.prefix,
             host=socket.gethostname(),
             pid=os.getpid(),
             at=datetime.now(UTC),
-            type=interest.type,
-            fields=interest.fields,
-            forbids_other_keys=interest.forbids_other_keys,
+            type=subscription.type,
+            fields=subscription.fields,
+            forbids_other_keys=subscription.forbids_other_keys,
         )
 
     @property
@@ -86,7 +86,7 @@ class ConfigReader:
 
     def _refusal(self, items: Callable[[], Items]) -> str:
         try:
-            return self._interest.check(items) if self._interest.check else ""
+            return self._subscription.check(items) if self._subscription.check else ""
         except Exception as error:  # noqa: BLE001 - a type's own check may raise anything
             return f"the check of its type raised {error_text(error)}"
 
@@ -95,4 +95,4 @@ class ConfigReader:
         reached = self._reached
         if not self.outcomes.is_running:
             self._confirmed = replace(reached, failure=reached.failure or self.outcomes.failure)
-        return replace(self._confirmed, has_callbacks=self._interest.has_callbacks)
+        return replace(self._confirmed, has_callbacks=self._subscription.has_callbacks)

@@ -101,7 +101,7 @@ def _delete_kept(client: Client, key: str, actor: Actor) -> Audit:
 
 
 @dataclass(frozen=True, slots=True)
-class Rollback:
+class ConfigRollback:
     """What a rollback has undone. If it has changed nothing on purpose, the `note` says why."""
 
     undone: list[observe.Difference]
@@ -112,7 +112,9 @@ class Rollback:
         return [ShownDifference.of(change.key, change.now, change.then) for change in self.undone]
 
 
-def roll_back_config(client: Client, key: str, *, actor: Actor, revision: int | None = None) -> Rollback:
+def roll_back_config(
+    client: Client, key: str, *, actor: Actor, revision: int | None = None
+) -> ConfigRollback:
     """Give `key` and all values below it what they had at `revision`, in one transaction.
 
     Without a revision, this undoes the latest change, with all values that it changed together. If that was a
@@ -128,20 +130,20 @@ def roll_back_config(client: Client, key: str, *, actor: Actor, revision: int | 
                 f"{latest.revision}, to the values of revision {latest.rolled_back_to}. To undo it, name the "
                 f"revision {latest.revision - 1}. To go further back, name a revision from the history."
             )
-            return Rollback([], note)
+            return ConfigRollback([], note)
         revision = latest.revision - 1
     differences = observe.config_since(client, key, revision)
     _undo(client, key, differences, actor, revision)
-    return Rollback(differences)
+    return ConfigRollback(differences)
 
 
-def roll_back_value(client: Client, key: str, *, actor: Actor, to: int, revision: int) -> Rollback:
+def roll_back_value(client: Client, key: str, *, actor: Actor, to: int, revision: int) -> ConfigRollback:
     """Give only `key` the value that it had at the revision `to`, if it is still at `revision`."""
     differences = [change for change in observe.config_since(client, key, to) if change.key == key]
     # This comes second, so that `differences` is not newer than what the operator has seen.
     _as_seen(client, key, revision)
     _undo(client, key, differences, actor, to)
-    return Rollback(differences)
+    return ConfigRollback(differences)
 
 
 def _undo(

@@ -17,8 +17,8 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.observe.facts.config import config_key
 from jobguard.observe.facts.config_readers import (
     ConfigStatus,
-    Report,
     Scope,
+    StoredReport,
     StoredValues,
     has_followed,
     read_reports,
@@ -49,7 +49,7 @@ class _KnownReaders:
     def __init__(self, reader: Reader, scope: Scope) -> None:
         self._reader = reader
         self._scope = scope
-        self._reports: dict[bytes, Report] = {}
+        self._reports: dict[bytes, StoredReport] = {}
         self._revisions: dict[bytes, int] = {}
         self._withdrawn: set[bytes] = set()
         self._stored: dict[str, StoredValues] = {}
@@ -68,7 +68,7 @@ class _KnownReaders:
         if kv.mod_revision <= self._revisions.get(kv.key, 0):
             return
         self._revisions[kv.key] = kv.mod_revision
-        report = Report.of(kv)
+        report = StoredReport.of(kv)
         if report and self._scope.is_read_by(report.record):
             self._reports[kv.key] = report
         elif kv.value == WITHDRAWN:
@@ -158,7 +158,7 @@ def dismiss_silent(client: Client, *, actor: Actor) -> list[ReaderReport]:
     return _dismiss(client, silent, actor)
 
 
-def _dismiss(client: Client, reports: list[Report], actor: Actor) -> list[ReaderReport]:
+def _dismiss(client: Client, reports: list[StoredReport], actor: Actor) -> list[ReaderReport]:
     """Withdraw the reports that have not changed since they were read, and return them."""
     if not reports or (len(reports) <= TOGETHER and _withdraw(client, reports, actor)):
         return [report.record for report in reports]
@@ -168,7 +168,7 @@ def _dismiss(client: Client, reports: list[Report], actor: Actor) -> list[Reader
     return _dismiss(client, reports[:half], actor) + _dismiss(client, reports[half:], actor)
 
 
-def _withdraw(client: Client, reports: list[Report], actor: Actor) -> bool:
+def _withdraw(client: Client, reports: list[StoredReport], actor: Actor) -> bool:
     audit = actor.audit("dismiss", f"readers {processes(report.record for report in reports)}")
     unchanged = [compare_mod(report.kv.key, report.kv.mod_revision) for report in reports]
     writes = [put_op(report.kv.key, WITHDRAWN, report.kv.lease) for report in reports]

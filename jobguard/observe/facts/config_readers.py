@@ -99,7 +99,7 @@ class ConfigStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class StoredReport:
     """A reader's report, and its key in the store."""
 
     kv: KeyValue
@@ -160,8 +160,10 @@ def _within(key: str, prefix: str) -> str:
     return key.removeprefix(f"{prefix}/") if prefix else key
 
 
-def read_reports(reader: Reader) -> list[Report]:
-    return [report for kv in reader.read_one(reader.part("config-readers")) if (report := Report.of(kv))]
+def read_reports(reader: Reader) -> list[StoredReport]:
+    return [
+        report for kv in reader.read_one(reader.part("config-readers")) if (report := StoredReport.of(kv))
+    ]
 
 
 def read_stored(reader: Reader, prefixes: Iterable[str]) -> dict[str, StoredValues]:
@@ -181,7 +183,7 @@ def read_stored(reader: Reader, prefixes: Iterable[str]) -> dict[str, StoredValu
 # --- decisions ------------------------------------------------------------------------------------
 
 
-def has_followed(report: Report, stored: StoredValues) -> bool:
+def has_followed(report: StoredReport, stored: StoredValues) -> bool:
     """Whether the report is about the stored values, or later ones."""
     record = report.record
     # After a restore or a rollback, a report may name a revision of the former store.
@@ -190,7 +192,7 @@ def has_followed(report: Report, stored: StoredValues) -> bool:
     return is_of_this_store and (record.revision >= stored.revision or has_same_values)
 
 
-def judge(report: Report, stored: StoredValues, scope: Scope) -> tuple[ReaderState, str]:
+def judge(report: StoredReport, stored: StoredValues, scope: Scope) -> tuple[ReaderState, str]:
     """Return a reader's state, and the reason for it."""
     if not has_followed(report, stored):
         return ReaderState.NOT_CONFIRMED, ""
@@ -202,10 +204,12 @@ def judge(report: Report, stored: StoredValues, scope: Scope) -> tuple[ReaderSta
     return ReaderState.APPLIED, ""
 
 
-def status_of(reports: Iterable[Report], stored: Mapping[str, StoredValues], scope: Scope) -> ConfigStatus:
+def status_of(
+    reports: Iterable[StoredReport], stored: Mapping[str, StoredValues], scope: Scope
+) -> ConfigStatus:
     """Judge these reports, and group them by host."""
 
-    def shown(report: Report) -> ReaderStatus:
+    def shown(report: StoredReport) -> ReaderStatus:
         record = report.record
         state, why = judge(report, stored[record.prefix], scope)
         return ReaderStatus(
@@ -230,7 +234,7 @@ def status_of(reports: Iterable[Report], stored: Mapping[str, StoredValues], sco
     return ConfigStatus(is_applied=states == {ReaderState.APPLIED}, hosts=hosts)
 
 
-def _unknown_keys(keys: Iterable[str], reports: Sequence[Report]) -> Iterator[UnknownKey]:
+def _unknown_keys(keys: Iterable[str], reports: Sequence[StoredReport]) -> Iterator[UnknownKey]:
     """Yield the keys that match no field. Only the readers with the longest prefix above a key decide."""
     typed: dict[str, dict[str, set[str]]] = {report.record.prefix: {} for report in reports}
     for record in (report.record for report in reports):
@@ -262,7 +266,7 @@ def config_status(client: Client, prefix: str = "", *, stale: bool = False) -> C
     return msgspec.structs.replace(status, unknown_keys=list(islice(unknown, _UNKNOWN_NAMED)))
 
 
-def _keys_of_types(reader: Reader, reports: Sequence[Report], scope: Scope) -> list[str]:
+def _keys_of_types(reader: Reader, reports: Sequence[StoredReport], scope: Scope) -> list[str]:
     """Return the keys of the scope that lie below a typed configuration."""
     (asked,) = scope.names
     typed = {report.record.prefix for report in reports if report.record.fields is not None}

@@ -330,8 +330,8 @@ def runs_with_failed_subtask(client: Client, text: str, *, limit: int, stale: bo
     """Return ended runs with a subtask that has this id or error. Each gets that subtask's `error`."""
     reader = Reader(client, stale)
     failures = dict(islice(failures_with(reader, text).items(), limit))
-    found = [run for kvs in reader.read_each(map(reader.keys.done, failures)) for run in ended_runs(kvs)]
-    return [replace(run, error=failures[run.occurrence].error) for run in with_subtasks(reader, found)]
+    runs = [run for kvs in reader.read_each(map(reader.keys.done, failures)) for run in ended_runs(kvs)]
+    return [replace(run, error=failures[run.occurrence].error) for run in with_subtasks(reader, runs)]
 
 
 def _has_state(run: Run, verdicts: frozenset[str]) -> bool:

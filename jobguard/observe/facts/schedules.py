@@ -152,7 +152,7 @@ def existing_jobs(client: Client, among: Collection[str], *, stale: bool = False
     for key_of in (keys.schedule, keys.once):
         names = list(missing)
         answers = reader.read_each(RangeRequest(key=key_of(job), keys_only=True) for job in names)
-        missing = {job for job, found in zip(names, answers, strict=True) if not found}
+        missing = {job for job, kvs in zip(names, answers, strict=True) if not kvs}
     return set(among) - missing
 
 

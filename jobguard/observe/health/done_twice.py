@@ -38,7 +38,7 @@ def done_twice(reader: Reader, finishes: Iterable[LateFinish], now: datetime) ->
     for finish in sorted(finishes, key=lambda late: late.finished, reverse=True):
         if now - finish.finished < _SHOWN_FOR:
             by_period[finish.occurrence.original].append(finish)
-    found = []
+    doubled = []
     for late in list(by_period.values())[:_RUNS_MAX]:
         run = min(finish.occurrence for finish in late)
         own, repeats = reader.read(reader.keys.done(run), _verdicts_of_repeats(reader.keys, run)).ranges
@@ -46,8 +46,8 @@ def done_twice(reader: Reader, finishes: Iterable[LateFinish], now: datetime) ->
         ends: list[LateFinish | Done] = [*late, *successes]
         if len(ends) > 1:
             ends.sort(key=lambda end: end.finished)
-            found.append(DoneTwice(run, [f"{end.host} pid {end.pid}" for end in ends], ends[-1].finished))
-    return found
+            doubled.append(DoneTwice(run, [f"{end.host} pid {end.pid}" for end in ends], ends[-1].finished))
+    return doubled
 
 
 def _verdicts_of_repeats(keys: Keys, run: Occurrence) -> RangeRequest:
