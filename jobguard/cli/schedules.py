@@ -394,7 +394,7 @@ def trigger(call: Invocation, job: str, wait: bool, timeout: timedelta | None, r
 def backfill(
     call: Invocation, job: str, start: datetime, end: datetime, confirm: int | None, reason: str
 ) -> None:
-    """Run a job again for each time at which it was due in a past window.
+    """Run a job for each time of its schedule in a past window, whether or not it ran then.
 
     Without --confirm, the runs are only counted. If the job must not overlap, they run one after the other.
     """

@@ -382,7 +382,7 @@ def preview_backfill(client: Client, job: str, start: datetime, end: datetime) -
 def backfill(
     client: Client, job: str, start: datetime, end: datetime, *, count: int, actor: Actor
 ) -> list[Occurrence]:
-    """Plan the runs of the window from `start` until just before `end` again, even if the job is paused.
+    """Plan the runs of the window from `start` until just before `end`, even if the job is paused.
 
     `count` is the number of runs that the caller has confirmed. The job's policies apply. If its runs must
     not overlap, they run one after the other. A run ends as late if no worker starts it within a day, or

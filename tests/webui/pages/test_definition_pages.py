@@ -207,16 +207,33 @@ def test_a_change_that_the_audit_log_does_not_have_is_not_found(client: Client, 
 
 def test_the_backfill_of_a_frequent_job_opens_with_the_last_hour(client: Client, pages: FlaskClient) -> None:
     schedules.add(client, "poll", schedules.Definition(task="t", cron="* * * * *"), actor=ANN)
-    assert "60 runs of poll will start again." in pages.get(f"{path_of('poll')}/backfill").text
+    assert "60 runs of poll will start." in pages.get(f"{path_of('poll')}/backfill").text
+
+
+def test_a_backfill_does_not_say_that_a_new_job_has_run(client: Client, pages: FlaskClient) -> None:
+    schedules.add(client, "poll", schedules.Definition(task="t", cron="* * * * *"), actor=ANN)
+    page = pages.get(f"{path_of('poll')}/backfill").text
+    assert not re.search("start again|were due|original run", page)
+    assert "even if the job did not exist yet" in page
+
+
+def test_the_first_window_of_a_backfill_has_the_current_minute(
+    client: Client, pages: FlaskClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    schedules.add(client, "poll", schedules.Definition(task="t", cron="* * * * *"), actor=ANN)
+    monkeypatch.setattr(Client, "store_time", lambda _: datetime(2026, 1, 5, 10, 52, 20, tzinfo=UTC))
+    assert (
+        "from Mon 2026-01-05 09:53 to Mon 2026-01-05 10:52" in pages.get(f"{path_of('poll')}/backfill").text
+    )
 
 
 def test_a_backfill_starts_as_many_runs_as_its_page_has_counted(client: Client, pages: FlaskClient) -> None:
     schedules.add(client, "digest", NIGHTLY, actor=ANN)
     path = f"{path_of('digest')}/backfill"
-    assert "One run of digest will start again." in pages.get(path).text
+    assert "One run of digest will start." in pages.get(path).text
     window = {"start": "2026-11-01T00:00", "end": "2026-11-08T00:00", "zone": "Europe/Berlin"}
     counted = pages.get(path, query_string=window).text
-    assert "7 runs of digest will start again." in counted
+    assert "7 runs of digest will start." in counted
     assert "from Sun 2026-11-01 02:30 to Sat 2026-11-07 02:30" in counted
     assert "They run one after the other" in counted
     ours = MultiDict({**window, "count": "7", "reason": "the list was wrong"})
@@ -224,7 +241,7 @@ def test_a_backfill_starts_as_many_runs_as_its_page_has_counted(client: Client, 
     late = pages.post(path, data=ours, headers=OURS)
     assert late.status_code == 409
     assert "The window holds 1 runs, and 7 were confirmed." in late.text
-    assert "One run of digest will start again." in late.text
+    assert "One run of digest will start." in late.text
     assert 'value="the list was wrong"' in late.text
     done = pages.post(path, data=MultiDict({**ours, "count": "1"}), headers=OURS)
     assert done.status_code == 303

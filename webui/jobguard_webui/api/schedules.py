@@ -193,7 +193,7 @@ def preview_backfill(id: Id, start: Moment, end: Moment) -> schedules.Window:
 @bp.post("/schedules/<id>/backfills")
 @operation(status=201, raises=(schedules.NotConfirmed,))
 def plan_backfill(id: Id, asked: Backfill) -> Backfilled:
-    """Run a job again for each time at which it was due in a past window.
+    """Run a job for each time of its schedule in a past window, whether or not it ran then.
 
     `count` is the number of runs that the preview counted.
     """

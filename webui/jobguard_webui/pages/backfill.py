@@ -1,4 +1,4 @@
-"""The page that runs a job again for a past window. It first counts the runs."""
+"""The page that runs a job for a past window. It first counts the runs."""
 
 from datetime import datetime, timedelta
 
@@ -11,7 +11,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.jobs.time_zones import zone_name
 from jobguard.operate import warnings
 from jobguard_webui.auth import by_form
-from jobguard_webui.formats import viewer_zone
+from jobguard_webui.formats import field, viewer_zone
 from jobguard_webui.hidden_fields import SENT_BEFORE, hidden_number, is_sent_first
 from jobguard_webui.notices import warn
 from jobguard_webui.reading import read, store
@@ -20,6 +20,9 @@ from jobguard_webui.schedule_form import WrongField, read_moment, read_zone
 bp = Blueprint("backfill", __name__, url_prefix="/schedules")
 
 Form = MultiDict[str, str]
+
+# The store's time is known only this well, and a window that ends in the future is refused.
+_CLOCK_ACCURACY = timedelta(seconds=0.5)
 
 
 @bp.get("/<id>/backfill")
@@ -60,8 +63,9 @@ def _first_window(job: str) -> Form:
 
 
 def _last(span: timedelta) -> Form:
-    now = datetime.now(viewer_zone())
-    start, end = (f"{moment:%Y-%m-%dT%H:%M}" for moment in (now - span, now))
+    """Return the window that ends at this second, so that it includes a run of the current minute."""
+    now = store().client.store_time() - _CLOCK_ACCURACY
+    start, end = field(now - span), field(now)
     return MultiDict({"start": start, "end": end, "zone": zone_name(viewer_zone())})
 
 
