@@ -167,7 +167,8 @@ def repeat_warning(run: Undone | None) -> str:
 def _shown(tally: Tally, now: datetime, *, is_slow: bool, tracebacks: bool) -> RunSubtasks:
     if is_slow:
         tally = counting.with_lost_as_waiting(tally)
-    is_overdue = not is_slow and patience.is_overdue(tally, now)
+    # The leading beat finds out whether overdue subtasks are slow or lost, so wait for it as `status` does.
+    is_overdue = not is_slow and patience.is_overdue(tally, now - patience.GIVEN_UP_WITHIN)
     is_done = tally.succeeded == tally.sent and not tally.unsent
     longest = min(tally.retrying, key=lambda subtask: subtask.retries.since, default=None)
     return RunSubtasks(

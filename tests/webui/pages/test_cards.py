@@ -12,7 +12,10 @@ from jobguard.observe.problems import Kind
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Open, PresumedLost, Verdict
-from tests.harness.sample_records import NOW, done, occurrence, put, run_of
+from jobguard.runs.records.subtasks import Holding, Origin, Series
+from jobguard.runs.subtasks import transactions
+from jobguard.runs.subtasks.counting import SubtaskReport
+from tests.harness.sample_records import NOW, done, ended, occurrence, put, run_of
 from tests.observe.problem_cases import CASES
 from tests.observe.scene import Scene, kind, scene
 from tests.webui.conftest import OURS
@@ -54,6 +57,22 @@ def test_no_repeat_is_offered_while_the_outcome_may_arrive(
     assert "/again/" not in card
     assert "Do not repeat the run yet" in card
     assert f'href="/runs/{observe.run_id(occurrence("digest", 5))}">See ' in card
+
+
+def test_a_running_subtask_is_outstanding_until_the_beat_has_looked(scene: Scene, pages: FlaskClient) -> None:
+    ended(scene.client, done("digest", 60))
+    run = occurrence("digest", 60)
+    origin = Origin(ns=scene.keys.namespace, job=run.job, nominal=run.stamp, timeout_s=10)
+    sent_at = scene.client.store_time() - timedelta(seconds=11)
+    report = SubtaskReport(
+        sent={"a": Series(sent=1, task="export", began=sent_at)},
+        holders={"w9-1": Holding(worker="w9", running=(("a", 0),), task_ids=("id",))},
+    )
+    seen = transactions.look(scene.keys, run, sent_at, may_fail=True).send(scene.client)
+    assert transactions.store(scene.keys, origin, seen, report, None).send(scene.client)
+    for path in (f"/runs/{observe.run_id(run)}", "/runs/", path_of("digest")):
+        page = pages.get(path).text
+        assert ("outstanding" in page, "not reported" in page) == (True, False), path
 
 
 def test_the_card_of_slow_subtasks_leads_to_their_run(scene: Scene, pages: FlaskClient) -> None:
