@@ -236,6 +236,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         return self.verdict == Phase.RUNNING or self.waits_for == "subtasks"
 
     @property
+    def is_presumed_lost(self) -> bool:
+        """Whether it counts as lost, and is open only because its outcome may still arrive."""
+        return self.abandoned and self.verdict == Phase.LAPSED
+
+    @property
     def lacks_log(self) -> bool:
         """Whether its task has failed in a worker, and `log` is null. Only a single run can say."""
         is_own = self.trigger != "host" and bool(self.history) and not self.subtasks_at_end

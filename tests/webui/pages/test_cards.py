@@ -59,6 +59,13 @@ def test_no_repeat_is_offered_while_the_outcome_may_arrive(
     assert f'href="/runs/{observe.run_id(occurrence("digest", 5))}">See ' in card
 
 
+def test_a_lapsed_runs_own_page_offers_no_repeat_either(scene: Scene, pages: FlaskClient) -> None:
+    presume_lost(scene.client, "digest")
+    page = pages.get(f"/runs/{observe.run_id(occurrence('digest', 5))}").text
+    assert "/again/" not in page
+    assert "Do not repeat the run yet" in page
+
+
 def test_a_running_subtask_is_outstanding_until_the_beat_has_looked(scene: Scene, pages: FlaskClient) -> None:
     ended(scene.client, done("digest", 60))
     run = occurrence("digest", 60)
