@@ -29,7 +29,6 @@ from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.subtasks import SubtaskSummary
-from jobguard.runs.state import Phase
 from jobguard.runs.summary.job_summary import DAYS, Day, JobDays, JobSummary, Pace, Today, pace
 
 LAST_RUNS = 30
@@ -148,7 +147,7 @@ def overlap(client: Client, name: str, *, besides: str = "") -> str:
 
 def _overlap(in_progress: Sequence[Run], schedule: Schedule) -> str:
     # A run that is presumed lost makes way for the next one.
-    in_the_way = [run for run in in_progress if not (run.abandoned and run.verdict == Phase.LAPSED)]
+    in_the_way = [run for run in in_progress if not run.is_presumed_lost]
     if not in_the_way:
         return ""
     policy = schedule.policy.get("overlap", "skip")
