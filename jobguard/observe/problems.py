@@ -509,7 +509,8 @@ class Kind(StrEnum):
     ENDED_WITHOUT_JOB = KindRow(
         "ended without job", SCHEDULE, UNDONE, "Ended badly after the job was removed or disabled: {runs}",
         text="{jobs_named}The run of {job} was due at {due}. {why}",
-        fix="if the work is still needed, do it by hand. See the run:\n  jobguard runs show {quoted} {due}\n"
+        fix="if the work is still needed, do it by hand. See the run:\n"
+        "  jobguard runs show {quoted} {stamp}\n"
         "to end this problem now, and not after a day:\n  jobguard acknowledge {cause}",
         check="entries",
         traits=Trait.ENDS_IF_ACKNOWLEDGED | Trait.NEVER_RECOVERS,
@@ -519,7 +520,7 @@ class Kind(StrEnum):
         text="The work of {job} that was due at {due} was done {times}: by {processes}. An attempt had been "
         "given up, and finished after all.{others}",
         fix="check the work for duplicates, and look for a network fault, a frozen host or code that holds "
-        "the GIL. See the run:\n  jobguard runs show {quoted} {due}\n"
+        "the GIL. See the run:\n  jobguard runs show {quoted} {stamp}\n"
         "to end this problem now, and not after a day:\n  jobguard acknowledge {cause}",
         told_by=REPORT,
         traits=Trait.ENDS_IF_ACKNOWLEDGED | Trait.NEVER_RECOVERS,

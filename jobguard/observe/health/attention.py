@@ -36,7 +36,7 @@ from jobguard.observe.wording import (
     shell_word,
     what_outage_did,
 )
-from jobguard.runs.keys import stamp
+from jobguard.runs.keys import Occurrence, stamp
 from jobguard.runs.records.clash import OwnEntries
 from jobguard.runs.records.schedule import (
     CLEAN_UP,
@@ -235,8 +235,9 @@ def _about_runs(job: str, due: datetime, jobs: Sequence[str]) -> dict[str, Any]:
     every = (
         f"This concerns {len(names)} jobs: {named(map(_shortened, names), 10)}. " if len(names) > 1 else ""
     )
-    first = {"job": _shortened(job), "quoted": as_argument(job), "due": stamp(due), "since": due}
-    return {"runs": runs, "jobs_named": every, **first}
+    first = {"run": Occurrence(job, due), "job": _shortened(job), "quoted": as_argument(job)}
+    times = {"due": clock(due, with_date=True), "stamp": stamp(due), "since": due}
+    return {"runs": runs, "jobs_named": every, **first, **times}
 
 
 def _held_up(outages: Sequence[Outage]) -> Iterator[Concern]:

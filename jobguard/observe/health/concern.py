@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.observe.ids import run_id
 from jobguard.observe.problems import (
     JOB,
     UNDONE,
@@ -27,6 +28,7 @@ from jobguard.observe.problems import (
     has_trait,
 )
 from jobguard.observe.reader import Reader, readable_by_name
+from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.alarm import Acknowledgement
 
 LASTS = timedelta(days=1)
@@ -124,9 +126,13 @@ def system_concern(
     urgent: bool = False,
     since: datetime | None = None,
     jobs: Sequence[str] = (),
+    run: Occurrence | None = None,
     **facts: object,
 ) -> Concern:
-    """Return a concern that is not a job's own. `key` sets it apart from others of its kind."""
+    """Return a concern that is not a job's own. `key` sets it apart from others of its kind.
+
+    `run` is the run that its text names.
+    """
     return Concern(
         cause=digest(kind.value, key),
         kind=kind,
@@ -135,6 +141,7 @@ def system_concern(
         state=kind.state,
         since=since,
         jobs=list(jobs),
+        run_id=run_id(run) if run else "",
         **kind.row.sentences(facts),
     )
 

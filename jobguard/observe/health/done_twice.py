@@ -13,7 +13,7 @@ from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.health.concern import Concern, digest, system_concern
 from jobguard.observe.problems import Kind
 from jobguard.observe.reader import Reader
-from jobguard.observe.wording import as_argument, named
+from jobguard.observe.wording import as_argument, clock, named
 from jobguard.runs.keys import REPEATS, Keys, Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done, LateFinish, Verdict
@@ -71,10 +71,12 @@ def concern_about(doubled: Sequence[DoneTwice]) -> Concern:
         Kind.DONE_TWICE,
         key,
         since=latest.at,
+        run=run,
         jobs_named=named({twice.run.job for twice in doubled}),
         job=run.job,
         quoted=as_argument(run.job),
-        due=run.stamp,
+        due=clock(run.nominal, with_date=True),
+        stamp=run.stamp,
         times="twice" if count == 2 else f"{count} times",
         processes=", and by ".join(latest.processes),
         others=f" In all, this has happened to {len(doubled)} runs." if doubled[1:] else "",

@@ -9,13 +9,14 @@ from msgspec.structs import replace
 
 from jobguard import Client, observe
 from jobguard.observe.problems import Kind
+from jobguard.operate.manual_runs import run_again
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Open, PresumedLost, Verdict
 from jobguard.runs.records.subtasks import Holding, Origin, Series
 from jobguard.runs.subtasks import transactions
 from jobguard.runs.subtasks.counting import SubtaskReport
-from tests.harness.sample_records import NOW, done, ended, occurrence, put, run_of
+from tests.harness.sample_records import ANN, NOW, done, ended, occurrence, put, run_of
 from tests.observe.problem_cases import CASES
 from tests.observe.scene import Scene, kind, scene
 from tests.webui.conftest import OURS
@@ -80,6 +81,39 @@ def test_a_running_subtask_is_outstanding_until_the_beat_has_looked(scene: Scene
     for path in (f"/runs/{observe.run_id(run)}", "/runs/", path_of("digest")):
         page = pages.get(path).text
         assert ("outstanding" in page, "not reported" in page) == (True, False), path
+
+
+@pytest.mark.parametrize("problem", [Kind.DONE_TWICE, Kind.WITHOUT_JOB, Kind.ENDED_WITHOUT_JOB])
+def test_a_card_that_names_a_run_leads_to_it(scene: Scene, pages: FlaskClient, problem: Kind) -> None:
+    CASES[problem].stage(scene)
+    card = card_on(pages)
+    link = re.search(r'primary" href="(/runs/[^"]+)">See the run<', card)
+    assert link
+    assert pages.get(link[1]).status_code == 200
+    assert "Ask the doctor" not in card
+
+
+def stamps_on(pages: FlaskClient, path: str) -> list[str]:
+    """Return the times such as 2026-12-21T02:30 that a page shows, other than in commands to copy."""
+    page = pages.get(path).text
+    prose = re.sub(r'<pre class="command">.*?</pre>|<[^>]*>', " ", page, flags=re.DOTALL)
+    return re.findall(r".{0,40}\d{4}-\d\d-\d\dT\d\d:\d\d", prose)
+
+
+@pytest.mark.parametrize("problem", CASES)
+def test_a_problem_has_its_times_in_the_format_of_the_pages(
+    scene: Scene, pages: FlaskClient, problem: Kind
+) -> None:
+    CASES[problem].stage(scene)
+    for path in ("/", path_of("digest"), "/runs/"):
+        assert stamps_on(pages, path) == [], path
+
+
+def test_a_runs_page_has_its_times_in_the_format_of_the_pages(scene: Scene, pages: FlaskClient) -> None:
+    ended(scene.client, done("digest", 60, Verdict.FAILED))
+    failed, unknown = (observe.run_id(occurrence("digest", seconds)) for seconds in (60, 70))
+    assert run_again(scene.client, failed, actor=ANN)
+    assert stamps_on(pages, f"/runs/{failed}") + stamps_on(pages, f"/runs/{unknown}") == []
 
 
 def test_the_card_of_slow_subtasks_leads_to_their_run(scene: Scene, pages: FlaskClient) -> None:
