@@ -12,12 +12,14 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.config import editable_text, operators_value
+from jobguard.etcd.wire import RangeRequest
 from jobguard.inputs.masking import is_secret_setting, masked_setting, value_text
 from jobguard.jobs.preview import by_the_clock
 from jobguard.observe.differences import described, differences
 from jobguard.observe.ids import opaque
 from jobguard.observe.paging import Page, cursor_text
-from jobguard.observe.reader import Reader, last_keys
+from jobguard.observe.reader import ConsistentRead, Reader, last_keys
+from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode_if_readable, first_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Control, StoredSchedule
@@ -81,21 +83,26 @@ def audit(
 
 
 def latest_entries(
-    reader: Reader, read_as: Callable[[Audit, int], T | None], limit: int, cursor: str | None = None
+    reader: Reader,
+    read_as: Callable[[Audit, int], T | None],
+    limit: int,
+    cursor: str | None = None,
+    *,
+    begun: ConsistentRead | None = None,
 ) -> Page[T]:
     """Return a page of the audit log, the latest entries first.
 
     `read_as` converts an entry, given the revision of its change, or returns None to leave it out. One call
     reads only a part of a long log, so a page with fewer than `limit` items may still have a cursor.
+    `begun` saves a request: it is a reading of the caller's whose first range is `first_entries`.
     """
     keys = reader.keys
     end = keys.key("audit", cursor_text(cursor)) if cursor else b""
     entries: list[T] = []
     revision = 0
     for step in range(_STEPS_MAX):
-        # Entries may be large, and without a filter the first `limit` of them fill the page.
-        count = _STEP if step else min(limit, _STEP)
-        snapshot = reader.read(last_keys(keys.prefix("audit"), count, end=end))
+        asked = first_entries(keys, _STEP if step else limit, end)
+        snapshot = begun if begun and not step else reader.read(asked)
         revision = revision or snapshot.revision
         for kv in snapshot.ranges[0]:
             record = first_readable([kv], Audit)
@@ -104,9 +111,15 @@ def latest_entries(
             end = kv.key
             if len(entries) == limit:
                 return reader.page(entries, revision, opaque(keys.parts(end)[1]))
-        if len(snapshot.ranges[0]) < count:
+        if len(snapshot.ranges[0]) < asked.limit:
             return reader.page(entries, revision)
     return reader.page(entries, revision, opaque(keys.parts(end)[1]))
+
+
+def first_entries(keys: Keys, limit: int, end: bytes = b"") -> RangeRequest:
+    """Ask for the latest entries before the key `end`, as many as a page of `limit` items begins with."""
+    # Entries may be large, and without a filter the first `limit` of them fill the page.
+    return last_keys(keys.prefix("audit"), min(limit, _STEP), end=end)
 
 
 def _entry(record: Audit, revision: int, longest: int | None) -> Entry:

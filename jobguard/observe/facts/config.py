@@ -7,6 +7,7 @@ a roll-back would undo.
 
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from functools import partial
 from types import NoneType
 from typing import Any, Self
 
@@ -17,7 +18,7 @@ from jobguard.config import operators_value
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.inputs.masking import masked_setting
-from jobguard.observe.facts.audit import latest_entries, shown_value
+from jobguard.observe.facts.audit import first_entries, latest_entries, shown_value
 from jobguard.observe.ids import NotFound, opaque
 from jobguard.observe.paging import Page, cursor_text, cut
 from jobguard.observe.reader import Reader, under
@@ -190,23 +191,39 @@ def config_history(
 
     Programs that write with `jobguard.Config`, and etcdctl, record no change. `longest` is as in `audit`.
     """
-
-    def wanted(record: Audit, revision: int) -> ConfigChange | None:
-        if not _is_change_of(key, record) or not (below or record.target == key):
-            return None
-        return ConfigChange(
-            key=record.target,
-            revision=revision,
-            at=record.at,
-            by=record.by,
-            via=record.via,
-            reason=record.reason,
-            before=shown_value(record.target, record.before, longest),
-            after=shown_value(record.target, record.after, longest),
-            rolled_back_to=record.rolled_back_to,
-        )
-
+    wanted = partial(_change_of, key, below=below, longest=longest)
     return latest_entries(Reader(client, stale), wanted, limit, cursor)
+
+
+def value_with_history(
+    client: Client, key: str, *, longest: int, limit: int, stale: bool = False
+) -> tuple[ConfigEntry | None, list[ConfigChange]]:
+    """Return a value, or None if it is not set, and its latest changes. They share the first request."""
+    reader = Reader(client, stale)
+    keys = reader.keys
+    snapshot = reader.read(first_entries(keys, limit), config_key(keys, key), reader.part("refused-config"))
+    _, stored, refused = snapshot.ranges
+    entry = config_entry(keys, stored[0], _by_prefix(refused)) if stored else None
+    wanted = partial(_change_of, key, below=False, longest=longest)
+    return entry, latest_entries(reader, wanted, limit, begun=snapshot).items
+
+
+def _change_of(
+    key: str, record: Audit, revision: int, *, below: bool, longest: int | None
+) -> ConfigChange | None:
+    if not _is_change_of(key, record) or not (below or record.target == key):
+        return None
+    return ConfigChange(
+        key=record.target,
+        revision=revision,
+        at=record.at,
+        by=record.by,
+        via=record.via,
+        reason=record.reason,
+        before=shown_value(record.target, record.before, longest),
+        after=shown_value(record.target, record.after, longest),
+        rolled_back_to=record.rolled_back_to,
+    )
 
 
 def _is_change_of(key: str, record: Audit) -> bool:

@@ -321,3 +321,14 @@ def test_a_deleted_value_is_not_listed_as_set(client: Client, pages: FlaskClient
     delete_config(client, "batch", actor=ANN)
     assert "ann changed batch" in pages.get("/").text
     assert ">set<" not in pages.get("/audit/").text
+
+
+def test_a_values_page_reads_the_value_with_its_history(
+    client: Client, pages: FlaskClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second request is for its readers."""
+    put(client, "batch", 250)
+    pages.get("/config/value?key=batch")
+    monkeypatch.setattr(client, "txn", txn := Mock(wraps=client.txn))
+    assert "Roll back…" in pages.get("/config/value?key=batch").text
+    assert txn.call_count == 2

@@ -7,6 +7,7 @@ from werkzeug.exceptions import BadRequest
 from jobguard import observe
 from jobguard.config import typed_value
 from jobguard.errors import ConfigurationError
+from jobguard.observe.facts.config import value_with_history
 from jobguard.operate.config import ValueChanged, delete_config, put_config, roll_back_value
 from jobguard_webui.auth import by_form
 from jobguard_webui.hidden_fields import hidden_number
@@ -100,13 +101,9 @@ def _is_json(key: str) -> bool:
 
 
 def _page(key: str, *, refused: str = "") -> str:
-    try:
-        entry = read(observe.config_value, key)
-    except observe.NotFound:
-        if not key:
-            raise BadRequest("a value needs a key, such as digest/sender") from None
-        entry = None
-    history = read(observe.config_history, key, below=False, longest=VALUE_MAX, limit=HISTORY).items
+    entry, history = read(value_with_history, key, longest=VALUE_MAX, limit=HISTORY)
+    if not (entry or key):
+        raise BadRequest("a value needs a key, such as digest/sender")
     before = request.args.get("before", type=int)
     return render_template(
         "config/show.html",
