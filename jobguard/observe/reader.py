@@ -81,6 +81,12 @@ class Reader:
         for position in range(0, len(every), TOGETHER):
             yield from self.read(*every[position : position + TOGETHER]).ranges
 
+    def count_each(self, keys: Iterable[bytes]) -> Iterator[int]:
+        """Yield 1 for each key that exists, and 0 for each other. This is cheaper than reading them."""
+        every = [RangeRequest(key=key, count_only=True) for key in keys]
+        for position in range(0, len(every), TOGETHER):
+            yield from self.read(*every[position : position + TOGETHER]).counts
+
     def records(self, part: str, kind: type[R]) -> list[R]:
         """Read the records of a part of the namespace."""
         return list(readable(self.read_one(self.part(part)), kind))

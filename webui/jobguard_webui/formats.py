@@ -147,10 +147,11 @@ def in_zone(moment: datetime, zone: tzinfo) -> datetime:
 def clock(moment: datetime | None) -> str:
     if moment is None:
         return ""
-    local = here(moment)
+    zone = viewer_zone()
+    local = in_zone(moment, zone)
     # Periods may be shorter than a second. Longer fractions belong to runs that were started by hand.
-    fraction = f"{local:.%f}".rstrip("0").rstrip(".")
-    form = "%H:%M:%S" if local.date() == here(now()).date() else "%Y-%m-%d %H:%M:%S"
+    fraction = f".{local.microsecond:06}".rstrip("0").rstrip(".")
+    form = "%H:%M:%S" if local.date() == now().astimezone(zone).date() else "%Y-%m-%d %H:%M:%S"
     return local.strftime(form) + (fraction if len(fraction) <= 4 else "")
 
 

@@ -16,7 +16,7 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
-from jobguard.etcd.wire import KeyValue, RangeRequest, int64
+from jobguard.etcd.wire import KeyValue, int64
 from jobguard.inputs.masking import masked
 from jobguard.jobs.policy import ABOUT, NOTHING, AboutField
 from jobguard.jobs.preview import Fire, in_words, preview
@@ -151,8 +151,8 @@ def existing_jobs(client: Client, among: Collection[str], *, stale: bool = False
     # Most jobs are planned, so the second reading seldom has anything to ask.
     for key_of in (keys.schedule, keys.once):
         names = list(missing)
-        answers = reader.read_each(RangeRequest(key=key_of(job), keys_only=True) for job in names)
-        missing = {job for job, kvs in zip(names, answers, strict=True) if not kvs}
+        counts = reader.count_each(map(key_of, names))
+        missing = {job for job, count in zip(names, counts, strict=True) if not count}
     return set(among) - missing
 
 

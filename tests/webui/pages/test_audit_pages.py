@@ -4,6 +4,7 @@ import html
 from datetime import timedelta
 
 import pytest
+from flask import Flask, url_for
 from flask.testing import FlaskClient
 
 from jobguard import Client, schedules
@@ -51,6 +52,15 @@ def test_each_kind_of_change_says_what_it_did(client: Client, pages: FlaskClient
     assert "hunter2" not in page + api.get("/api/v1/audit").text
     assert "it hangs" in page
     assert 'href="/config/value?key=batch"' in page
+
+
+def test_an_edit_has_links_to_its_job_and_its_revert(client: Client, pages: FlaskClient, app: Flask) -> None:
+    schedules.add(client, "a/b?", schedules.Definition(task="t", every_seconds=60), actor=ANN)
+    edited = schedules.change(client, "a/b?", schedules.Definition(task="t", every_seconds=90), actor=ANN)
+    page = pages.get("/audit/").text
+    with app.test_request_context():
+        assert f'href="{url_for("schedules.show", id=edited.id)}"' in page
+        assert f'href="{url_for("definitions.edit", id=edited.id, back=edited.revision - 1)}"' in page
 
 
 def test_entries_are_found_by_target_and_by_person(client: Client, pages: FlaskClient) -> None:
