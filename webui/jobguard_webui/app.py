@@ -24,6 +24,7 @@ from jobguard.postgres.installing import create_only_for_writes
 from jobguard.settings import Settings
 from jobguard_webui import api, auth, charts, errors, formats, monitoring
 from jobguard_webui.auth import SiteLogin, Visitor
+from jobguard_webui.fixed_urls import fixed_url
 from jobguard_webui.outages import Store
 from jobguard_webui.pages import (
     again,
@@ -125,6 +126,7 @@ def build(
     app.after_request(formats.drop_controls)
     app.after_request(_add_headers)
     app.after_request(expire_after_change)
+    app.add_template_global(fixed_url)
     app.context_processor(_values_for_every_page)
     return app
 

@@ -204,3 +204,10 @@ def test_a_missing_object_has_a_page_that_says_so(pages: FlaskClient, path: str)
     answer = pages.get(path)
     assert answer.status_code == 404
     assert "<h1>Not" in answer.text
+
+
+def test_the_menu_follows_the_root_of_each_request(pages: FlaskClient) -> None:
+    for root in ("", "/ops", ""):
+        page = pages.get("/audit/", environ_overrides={"SCRIPT_NAME": root}).text
+        assert f'href="{root}/workers/"' in page
+        assert f'href="{root}/static/style.css"' in page
