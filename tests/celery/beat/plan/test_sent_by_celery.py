@@ -7,6 +7,9 @@ from click.testing import CliRunner, Result
 from jobguard import schedules
 from jobguard.cli import main
 from jobguard.etcd.txn import prefix_end
+from jobguard.runs.records.encoding import readable
+from jobguard.runs.records.schedule import Cursor
+from jobguard.runs.transaction_parts import TOGETHER
 from tests.celery.stage import ANN, Stage, job, operators
 
 HOUR_S = 3600
@@ -33,6 +36,17 @@ def test_no_run_is_repeated_or_missed_and_the_next_one_is_sent(stage: Stage) -> 
     stage.at(3 * HOUR_S)
     leader.plan_due()
     assert stage.sent == [("05:00:00", 1, 0)]
+
+
+def test_many_jobs_are_marked_in_few_transactions(stage: Stage) -> None:
+    count = 2 * TOGETHER + 1
+    stage.term(*(job(f"job-{number}", every_s=HOUR_S) for number in range(count)))
+    stage.client.delete(stage.keys.prefix("elections"), prefix_end(stage.keys.prefix("elections")))
+    stage.at(2.5 * HOUR_S)
+    assert f"{count} jobs" in mark_sent(stage).stdout
+    cursors = stage.client.prefix(stage.keys.prefix("cursors")).kvs
+    assert [cursor.sent_by_other for cursor in readable(cursors, Cursor)] == [stage.now] * count
+    assert len({kv.mod_revision for kv in cursors}) == 3
 
 
 def test_a_run_that_celerys_beat_may_have_missed_is_named(stage: Stage) -> None:
