@@ -160,7 +160,7 @@ def undo(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
     names = {problem, *(job for concern in causes if concern.is_about_jobs for job in concern.jobs)}
     silent = [health for health in view.health if health.job in names and health.silenced_until]
     for job in silent:
-        end_silence(client, job, actor=actor)
+        end_silence(client, job.job, actor=actor)
     return silenced(silent) if silent else unacknowledge(client, problem, actor=actor)
 
 

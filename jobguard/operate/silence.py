@@ -49,32 +49,34 @@ def silence(
     if until <= now:
         raise ConfigurationError(f"a silence until {stamp(until)} would end in the past: choose a later time")
     record = Silence(by=actor.by, until=until, note=actor.reason)
-    for job, unchanged in zip(jobs, _as_seen(client, jobs, revision), strict=True):
+    names = [job.job for job in jobs]
+    for job, unchanged in zip(jobs, _as_seen(client, names, revision), strict=True):
         audit = actor.audit("silence", f"the alarms of {job.job} until {until:%Y-%m-%dT%H:%M:%SZ}")
         if not commit(client, audit, unchanged, [put_op(keys.key("silenced", job.job), encode(record))]):
             raise ProblemChanged(f"the silence of {job.job} was changed meanwhile")
     return silenced([with_silence(health, record, now) for health in jobs])
 
 
-def end_silence(client: Client, job: JobHealth, *, actor: Actor, revision: str | None = None) -> None:
+def end_silence(client: Client, job: str, *, actor: Actor, revision: str | None = None) -> None:
     """End a job's silence, if it has one. Raises ProblemChanged if that is not the one of `revision`."""
-    if job.silenced_until:
+    key = Keys(client.namespace).key("silenced", job)
+    stored = first_readable([client.get(key)], Silence)
+    if stored and stored.until > client.store_time():
         (unchanged,) = _as_seen(client, [job], revision)
-        forget = delete_op(Keys(client.namespace).key("silenced", job.job))
-        if not commit(client, actor.audit("unsilence", f"the alarms of {job.job}"), unchanged, [forget]):
-            raise ProblemChanged(f"the silence of {job.job} was changed meanwhile")
+        if not commit(client, actor.audit("unsilence", f"the alarms of {job}"), unchanged, [delete_op(key)]):
+            raise ProblemChanged(f"the silence of {job} was changed meanwhile")
 
 
-def _as_seen(client: Client, jobs: Sequence[JobHealth], revision: str | None) -> list[list[Compare]]:
+def _as_seen(client: Client, jobs: Sequence[str], revision: str | None) -> list[list[Compare]]:
     """Check the stored silences against `revision`. Return for each job what its write must compare."""
     if revision is None:
         return [[] for _ in jobs]
     reader = Reader(client)
     now = store_time(client)
-    keys = [reader.keys.key("silenced", job.job) for job in jobs]
+    keys = [reader.keys.key("silenced", job) for job in jobs]
     stored = list(reader.read_each(keys))
     present = [
-        with_silence(JobHealth(job=job.job, state=job.state), first_readable(kvs, Silence), now)
+        with_silence(JobHealth(job=job, state=""), first_readable(kvs, Silence), now)
         for job, kvs in zip(jobs, stored, strict=True)
     ]
     if silences_revision(present) != revision:

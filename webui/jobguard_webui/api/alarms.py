@@ -77,5 +77,5 @@ def unsilence(id: Id, why: Reason) -> observe.Schedule:
     """End a job's silence. If the job has a problem, its alarm is sent."""
     client = store().client
     job = observe.job_of(id)
-    silences.end_silence(client, observe.health_of(client, job), actor=by_api(why.reason))
+    silences.end_silence(client, job, actor=by_api(why.reason))
     return observe.schedule(client, job)
