@@ -118,6 +118,16 @@ def with_failed_subtasks(reader: Reader, job: str | None, since: datetime) -> se
     return {run for run, tally in _tallies(reader, asked) if counting.has_too_many_failed(tally)}
 
 
+def with_all_succeeded(reader: Reader, runs: Iterable[Occurrence]) -> set[Occurrence]:
+    """Return those of the `runs` that have sent subtasks, all of which have succeeded."""
+    asked = [RangeRequest(key=reader.keys.subtasks(run)) for run in runs]
+    return {
+        run
+        for run, tally in _tallies(reader, asked)
+        if 0 < tally.sent == tally.succeeded and not (tally.unsent or tally.cut)
+    }
+
+
 def failures_with(reader: Reader, text: str) -> dict[Occurrence, SubtaskError]:
     """Return the latest runs with a failed subtask that has this task id, or `text` in its error."""
     wanted = text.casefold()

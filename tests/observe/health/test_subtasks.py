@@ -18,6 +18,7 @@ from jobguard.alarms.message_text import Writer
 from jobguard.alarms.webhook import is_alarming, news
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import About, policy_of
+from jobguard.observe.health.jobs.check import HealthCheck
 from jobguard.observe.wording import clock
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.operator import Audit
@@ -28,6 +29,7 @@ from jobguard.runs.records.subtasks import (
     Holding,
     Series,
 )
+from jobguard.runs.records.worker import Worker
 from jobguard.runs.subtasks.counting import DROPPED, SubtaskEnd, SubtaskReport
 from jobguard.runs.subtasks.patience import Sight
 from jobguard.runs.summary import trimming
@@ -509,6 +511,26 @@ def test_a_lost_run_whose_subtasks_report_late_has_only_their_present_counts(
     ended(scene.client, done("digest", 600, Verdict.LOST, reason))
     why = observe.run(scene.client, observe.run_id(report(scene, 600, good=good, silent=5 - good))).why
     assert why == f"The run gave up waiting for its subtasks. By now, {now}."
+
+
+def test_no_repeat_is_advised_once_the_slow_subtasks_of_a_lost_run_have_succeeded(scene: Scene) -> None:
+    run = occurrence("digest", 7200)
+    scene.put(scene.keys.worker("w9"), Worker(worker="w9", host="h", pid=9, since=NOW, incarnation="w9-1"))
+    holding = Holding(worker="w9", running=(("a", 0), ("a", 1)), task_ids=("id-a0", "id-a1"))
+    sent = SubtaskReport({"a": Series(sent=2, task="a", began=run.nominal)}, holders={"w9-1": holding})
+    store(scene, run, 7190, sent, waits=True)
+    store(scene, run, 600, SubtaskReport(), Sight(old_lookout()), waits=True)
+    lost = done("digest", 7200, Verdict.LOST, "2 of 2 subtasks were lost: w9 was still at work")
+    ended(scene.client, lost)
+    check = HealthCheck(scene.client)
+    assert [job.kind for job in check.look().items] == ["subtasks still running"]
+    store(scene, run, 300, SubtaskReport(ended=[outcome(0, seconds_ago=300)]), waits=True)
+    assert [job.kind for job in check.look().items] == ["subtasks still running"]
+    store(scene, run, 200, SubtaskReport(ended=[outcome(1, seconds_ago=200)]), waits=True)
+    assert [job.kind for job in check.look().items] == ["unrecorded"]
+    said = scene.paste("jobguard status").stdout
+    assert "its subtasks have succeeded after all" in said
+    assert "runs again" not in said
 
 
 @pytest.mark.parametrize("reported", ["before its verdict", "after it"])

@@ -22,6 +22,7 @@ from jobguard.jobs.policy import NOTHING
 from jobguard.observe.facts.audit import schedule_changes
 from jobguard.observe.facts.runs import Run, open_ranges, open_runs
 from jobguard.observe.facts.schedules import no_such_job
+from jobguard.observe.facts.subtasks import with_all_succeeded
 from jobguard.observe.facts.workers import route
 from jobguard.observe.health.done_twice import DoneTwice, done_twice
 from jobguard.observe.health.jobs.ended_run_problems import bad_end
@@ -37,7 +38,7 @@ from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.keys import HOLD, Keys, Occurrence
 from jobguard.runs.records.alarm import Acknowledgement, Silence
 from jobguard.runs.records.encoding import first_readable
-from jobguard.runs.records.run import LateFinish, Open, PresumedLost
+from jobguard.runs.records.run import Ground, LateFinish, Open, PresumedLost, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, Gone, StoredSchedule
 from jobguard.runs.records.subtasks import Failing, OpenAccount, SubtaskSummary
 from jobguard.runs.records.worker import Worker
@@ -100,6 +101,7 @@ class _Reading:
     hold: HoldState
     presumed_lost: Mapping[str, PresumedLost]
     finished_late: Set[str]
+    subtasks_finished_late: Set[str]
     connected: Set[str]
 
 
@@ -147,6 +149,7 @@ class HealthCheck:
             hold=hold,
             presumed_lost={run.job: loss for run, loss in presumed.items()},
             finished_late=_finished_late(late_finishes, summaries),
+            subtasks_finished_late=_subtasks_finished_late(reader, summaries),
             connected=self._connected(reader),
         )
         items = list(self._judge_all(reading, find, now))
@@ -234,7 +237,7 @@ class HealthCheck:
     def _busy_jobs(self, reading: _Reading) -> set[str]:
         """Return the jobs that are not at rest."""
         with_subtasks = {*self._failing.records, *self._unreported.records, *self._closed.records}
-        with_subtasks.update(reading.accounts)
+        with_subtasks.update(reading.accounts, reading.subtasks_finished_late)
         with_subtasks.update(job for job, days in self._days.records.items() if days.recent)
         with_runs = {*reading.runs, *reading.late, *reading.presumed_lost, *reading.finished_late}
         return {*with_runs, *self.jobs.controls.revisions, *with_subtasks}
@@ -269,6 +272,7 @@ class HealthCheck:
             all_skipped=days.all_skipped if days else None,
             presumed_lost=reading.presumed_lost.get(job),
             has_finished_late=job in reading.finished_late,
+            have_subtasks_finished_late=job in reading.subtasks_finished_late,
             connected=reading.connected,
         )
 
@@ -337,6 +341,14 @@ def _finished_late(finishes: Iterable[LateFinish], summaries: Mapping[str, JobSu
     """Return the jobs whose `last` run has an attempt that finished after it was given up."""
     lasts = ((late, summaries.get(late.job, _NO_SUMMARY).last) for late in finishes)
     return {late.job for late, last in lasts if last and last.nominal == late.nominal}
+
+
+def _subtasks_finished_late(reader: Reader, summaries: Mapping[str, JobSummary]) -> set[str]:
+    """Return the jobs whose `last` run was lost by its subtasks, all of which have succeeded since."""
+    lasts = (summary.last for summary in summaries.values())
+    lost = (last for last in lasts if last and last.verdict is Verdict.LOST)
+    by_subtasks = (last.occurrence for last in lost if last.read_reason()[0] is Ground.SUBTASKS)
+    return {run.job for run in with_all_succeeded(reader, by_subtasks)}
 
 
 def _changes_with_time(summary: JobSummary) -> bool:

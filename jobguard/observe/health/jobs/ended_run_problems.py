@@ -151,6 +151,10 @@ def _with_late_outcome(job: JobHealth, last: Done, facts: JobFacts) -> JobHealth
     if facts.has_finished_late and job.kind is Kind.LOST and not job.subtasks:
         why = "The run was given up as lost, but its task has finished after all."
         return job.having(Kind.UNRECORDED, why, error=why, detail=Kind.UNRECORDED.value)
+    if facts.have_subtasks_finished_late and job.kind is Kind.LOST:
+        why = "The run was given up as lost, but its subtasks have succeeded after all."
+        job = replace(job, subtasks="", repeat_warning="")
+        return job.having(Kind.UNRECORDED, why, error=why, detail=why)
     presumed = facts.presumed_lost
     if presumed and presumed.done.nonce == last.nonce:
         return replace(job, why=why_presumed_lost(presumed, job.zone), outcome_expected_until=presumed.until)

@@ -208,6 +208,7 @@ class JobFacts:
     About the job's subtasks:
 
     - `failing` has the runs whose subtasks have failed or are lost.
+    - `have_subtasks_finished_late`: the `last` run was lost by its subtasks, but all have succeeded since.
     - `connected` has the workers' incarnations. They are read only if some of these subtasks may be slow.
     - `unreported` has the runs of whose subtasks it is not known whether they were done.
     - `accounts` has the runs whose subtasks have not all ended.
@@ -240,6 +241,7 @@ class JobFacts:
     all_skipped: AllSkipped | None = None
     presumed_lost: PresumedLost | None = None
     has_finished_late: bool = False
+    have_subtasks_finished_late: bool = False
     connected: Set[str] = frozenset()
 
     @property
