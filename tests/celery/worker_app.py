@@ -179,6 +179,12 @@ def call_a_task_that_retries() -> str:
     return str(retry_later(0.0))
 
 
+@app.task(name="retry_the_rest", bind=True)
+def retry_the_rest(self: Any, customers: list[int]) -> None:
+    customers.pop()
+    raise self.retry(args=(customers,), countdown=60)
+
+
 @app.task(name="turn_page", bind=True)
 def turn_page(self: Any, page: int) -> None:
     raise self.retry(args=(page + 1,), countdown=60)

@@ -38,6 +38,7 @@ from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.inputs.masking import error_text, kept_text
 from jobguard.runs.records.header import HEADER
+from jobguard.runs.records.schedule import digest_of
 from jobguard.runs.records.subtasks import SUBTASK
 
 _MARK = "__jobguard__"
@@ -141,6 +142,8 @@ def _wrapped_call(cls: type) -> Method:
             if held_hooks.catch_up(notes):
                 # A hook that was held back may have changed the arguments.
                 args, kwargs = tuple(request.args or ()), dict(request.kwargs or {})
+            if header is not None and notes.call_digest is None:
+                notes.call_digest = digest_of(request.args, request.kwargs)
             if option is None or notes.asked_for_key:
                 return previous(self, *args, **kwargs)
             notes.asked_for_key = True
@@ -223,6 +226,10 @@ def _note_retry(request: Context, retry: Retry) -> None:
 def _is_the_same_call(request: Context, retry: Any) -> bool:
     if retry is None:
         return True
+    # The body gets the request's own lists and dicts, so it may have changed them in place.
+    notes = noted(request)
+    if notes and notes.call_digest not in (None, digest_of(request.args, request.kwargs)):
+        return False
     asked = tuple(request.args or ()), dict(request.kwargs or {})
     try:
         return bool((tuple(retry.args), dict(retry.kwargs)) == asked)

@@ -189,13 +189,15 @@ def test_a_retry_may_come_after_the_deadline_and_so_may_a_copy(bench: Bench) -> 
 def test_a_successor_of_the_tasks_own_making_is_marked(bench: Bench) -> None:
     """Beats know only the call that was planned, so they cannot send this one."""
     bench.worker()
-    for job, task, own_call in (
-        ("a", "retry_later", False),
-        ("b", "turn_page", True),
-        ("c", "hand_on", True),
+    for job, task, argument, own_call in (
+        ("a", "retry_later", 60, False),
+        ("b", "turn_page", 60, True),
+        ("c", "hand_on", 60, True),
+        # This task changes its argument in place, and so changes the request's, too.
+        ("d", "retry_the_rest", [7, 8], True),
     ):
         occurrence = bench.plan(job, task)
-        bench.send(occurrence, task, 1, 60)
+        bench.send(occurrence, task, 1, argument)
         waiting = until(lambda: o if (o := bench.open(occurrence)) and o.r else None, "it hands over")  # noqa: B023
         assert waiting.own_call is own_call, task
 

@@ -190,6 +190,7 @@ class Notes:
     `replacing` says that the body has called `replace`. A retry or a replacement is an `own_call` if it
     differs from the call in the schedule. It went to `queue`, if that is known. `retry_header` is our header
     for the retry that is being published. `hand_over` is called when Celery has stored the task's state.
+    `call_digest` is a checksum of a scheduled run's arguments, taken before its body could change them.
 
     celery-aio-pool uses one request for all deliveries. `aio_delivery` is its `delivery_info`, which is new
     for each of them.
@@ -206,6 +207,7 @@ class Notes:
     uncounted: bool = False
     in_once_body: bool = False
     replacing: bool = False
+    call_digest: str | None = None
     own_call: bool = False
     queue: str = ""
     hand_over: Callable[[str], None] | None = None
