@@ -27,7 +27,7 @@ from tests.simulation.fleet.broker import Held
 from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.processes import SimProcess
-from tests.simulation.fleet.records import records
+from tests.simulation.fleet.records import KEYS, records
 from tests.simulation.fleet.standard_library import EPOCH
 from tests.simulation.fleet.tasks import CUSTOMERS, LINK, NOTE
 
@@ -304,15 +304,18 @@ class Callers:
         return False
 
     def is_gone(self, task_id: str) -> bool:
-        """Whether a task's last message is in no queue, and no living worker has received it.
-
-        To a beat, a worker that reaches neither the store nor the broker is dead: see docs/limits.md.
-        """
-        died = any(
-            not (each.alive and (each.host.reaches_store or each.host.reaches_broker))
-            for each in self.received[task_id][-1:]
-        )
+        """Whether a task's last message is in no queue, and no worker that seems alive has received it."""
+        died = any(not each.alive or self._looks_dead(each) for each in self.received[task_id][-1:])
         return (died or task_id in self.on_its_way) and task_id not in self._queued()
+
+    def _looks_dead(self, worker: SimProcess) -> bool:
+        """Whether a worker "is cut off from the broker and the store" (docs/runs.md), and has lost its lease.
+
+        Until the lease expires, the store lists the worker, so a beat must expect it to have the message.
+        """
+        is_cut_off = not (worker.host.reaches_store or worker.host.reaches_broker)
+        entry = KEYS.worker(f"{worker.name}@{worker.host.name}")
+        return is_cut_off and not self.world.store.machine.keys.get(entry)
 
     def _queued(self) -> list[str]:
         payloads = [pickle.loads(each) for queue in self.world.broker.queues.values() for each in queue]
