@@ -1,6 +1,7 @@
 """The programs for ten servers in docs/locks.md, each started as a reader would, and checked by mypy."""
 
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -76,6 +77,25 @@ def test_one_server_leads_and_the_next_follows_it(client: Client, start: Start) 
     first.kill()
     client.revoke(queue.holder.lease)  # instead of waiting for its end
     assert second.stdout.readline() == "this server imports\n"
+
+
+def election_of_readme() -> str:
+    blocks = re.findall(r"^```python\n(.*?)^```$", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
+    (election,) = (block for block in blocks if "with election" in block)
+    works = 'print("this server imports", flush=True); time.sleep(1)'
+    return f"import jobguard\nclient = jobguard.client()\n{election.replace('import_next_batch()', works)}"
+
+
+@pytest.mark.slow
+@pytest.mark.needs_a_server
+@pytest.mark.parametrize("program", [LEAD, election_of_readme()], ids=["locks.md", "README.md"])
+def test_a_leader_resigns_at_sigterm(client: Client, start: Start, program: str) -> None:
+    leader = start(program)
+    assert leader.stdout
+    assert leader.stdout.readline() == "this server imports\n"
+    leader.terminate()
+    said(leader)
+    assert holders(client, kind="election") == []
 
 
 @pytest.mark.slow
