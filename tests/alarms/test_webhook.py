@@ -7,16 +7,20 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
 import pytest
+from msgspec.structs import replace
 
+from jobguard import schedules
 from jobguard.alarms import outbox
 from jobguard.alarms.call_url import NotTaken, call
 from jobguard.alarms.webhook import signed
 from jobguard.errors import ConfigurationError
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Verdict
 from jobguard.settings import Settings
-from tests.alarms.desk import SECRET, TOKEN, Desk, work
+from tests.alarms.desk import ANN, SECRET, TOKEN, Desk, work
 from tests.alarms.webhook_events import told
 from tests.harness.receiver import Receiver
+from tests.harness.sample_records import done, ended
 
 
 class Clock:
@@ -65,6 +69,15 @@ def test_a_failure_and_its_end_are_sent(desk: Desk, service: Receiver) -> None:
     failed = json.loads(service.requests[0].body)["data"]
     assert failed["why"] == "the database is down. It failed on worker-1 pid 4242 as attempt 1."
     assert list(failed) == ["namespace", "job", "state", "why", "since", "run_id"]
+
+
+def test_a_run_that_fails_after_its_job_was_removed_is_sent(desk: Desk, service: Receiver) -> None:
+    desk.add("digest", "report")
+    beat = desk.sender(webhook=service.url)
+    schedules.remove(desk.client, "digest", actor=ANN)
+    ended(desk.client, replace(done("digest", 600, Verdict.FAILED), finished=desk.client.store_time()))
+    work(beat, beat)
+    assert [told(each) for each in service.requests] == [("digest", "failed")]
 
 
 @pytest.mark.parametrize(
