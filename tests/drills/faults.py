@@ -354,7 +354,8 @@ def long_job_kills_worker(site: Site) -> Iterator[None]:
         yield
         eventually(lambda: ended > _RERUNS, PATIENCE_S, "the last rerun")
     (site.folder / Switch.LONG_JOB_ENDS).touch()
-    eventually(lambda: f"runs again {LONG}" in site.look().text, PATIENCE_S, "the advice to repeat the run")
+    # This operator knows that the worker is dead, and so does not wait for a late outcome.
+    eventually(lambda: f"{LONG} was lost" in site.look().text, PATIENCE_S, "the report of the loss")
     site.command("runs", "again", LONG)
 
 
