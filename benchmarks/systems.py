@@ -260,8 +260,10 @@ class Jobguard(PlainCelery):
     def records(self) -> Records:
         opened = [decode(kv.value, Open) for kv in self.client.prefix(self.keys.prefix("open")).kvs]
         done = [decode(kv.value, Done) for kv in self.client.prefix(self.keys.prefix("done")).kvs]
+        # Such a run is reported as lost. It stays open only for an outcome, and will not start again.
+        done += [run.presumed_lost.done for run in opened if run.presumed_lost]
         return Records(
-            held={_number(run.job) for run in opened},
+            held={_number(run.job) for run in opened if not run.presumed_lost},
             succeeded={_number(run.job) for run in done if run.verdict == Verdict.RAN},
             given_up={
                 _number(run.job): run.finished.timestamp() for run in done if run.verdict != Verdict.RAN
