@@ -25,14 +25,14 @@ _TIMES = ("cron", "every_seconds", "offset_seconds", "at", "zone", "dst")
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class WantedDefinition:
     """The definition that an operator asks for. `warning` names the later edits that a revert discards."""
 
     definition: Definition
     warning: str = ""
 
 
-def revert(client: Client, job: str, revision: int) -> Wanted:
+def revert(client: Client, job: str, revision: int) -> WantedDefinition:
     """Decide how to revert the job's first edit after `revision`. Raises NotFound if there is none."""
     entry = next_change(Reader(client), Keys(client.namespace), job, revision)
     if entry is None or not (entry.before and entry.after):
@@ -50,7 +50,7 @@ def revert(client: Client, job: str, revision: int) -> Wanted:
         if _part_of(change.field, discarded)
     ]
     warning = f"This also discards a later edit. {described(later)}." if discarded else ""
-    return Wanted(_joined(now | undone), warning)
+    return WantedDefinition(_joined(now | undone), warning)
 
 
 def _parts(record: StoredSchedule) -> dict[str, Any]:

@@ -180,16 +180,23 @@ class Registration:
             over = deciding.over if deciding and deciding.version == self.version else 0
             self._activate(msgspec.structs.replace(self._code, over=over), owner)
             return True
-        is_just_restored = owner is not None and self._is_restored(owner.record)
-        stands_in = deploy is not None and deploy.record.restored is not None
-        if owner and is_just_restored and not stands_in and self._has_failed_over(owner.record):
-            # Record the new cluster now, because a later leader may find no survivor of the failover.
-            self._write_identity(self._in_this_cluster(owner), owner)
-        elif is_just_restored or stands_in:
-            self._replace_restored(deciding, owner, awaits_standbys=is_just_restored)
+        if self._follow_new_cluster(deciding, owner):
             return True
         if self.source == CODE:
             self._log_active_schedule(deciding)
+        return False
+
+    def _follow_new_cluster(self, deciding: Deploy, owner: Seen[Identity] | None) -> bool:
+        """Deal with a restore or a failover, if there was one. Return whether our schedule is active now."""
+        is_just_restored = owner is not None and self._is_restored(owner.record)
+        stands_in = self.deploy is not None and self.deploy.record.restored is not None
+        if owner and is_just_restored and not stands_in and self._has_failed_over(owner.record):
+            # Record the new cluster now, because a later leader may find no survivor of the failover.
+            self._write_identity(self._in_this_cluster(owner), owner)
+            return False
+        if is_just_restored or stands_in:
+            self._replace_restored(deciding, owner, awaits_standbys=is_just_restored)
+            return True
         return False
 
     def _replace_restored(

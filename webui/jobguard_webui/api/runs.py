@@ -170,8 +170,8 @@ def stop(id: Id, asked: Stop) -> observe.Run:
     return observe.run(store().client, id)
 
 
-def _started(run: Occurrence, found: Iterable[ActionWarning]) -> Started:
-    warning = " ".join(texts(found))
+def _started(run: Occurrence, raised: Iterable[ActionWarning]) -> Started:
+    warning = " ".join(texts(raised))
     return Started(job=run.job, nominal_time=run.nominal, run_id=observe.run_id(run), warning=warning)
 
 

@@ -166,8 +166,8 @@ def change(id: Id, revision: Revision, wanted: ChangedSchedule, dry_run: DryRun 
 def _carry_out(draft: Draft, actor: Actor, *, dry_run: bool = False) -> observe.Schedule:
     client = store().client
     edited = carry_out(client, draft, actor=actor, dry_run=dry_run)
-    found = warnings.of_definition(client, edited.job, definition_of(draft.after))
-    return msgspec.structs.replace(edited, warnings=texts(found))
+    raised = warnings.of_definition(client, edited.job, definition_of(draft.after))
+    return msgspec.structs.replace(edited, warnings=texts(raised))
 
 
 @bp.delete("/schedules/<id>")
@@ -179,8 +179,8 @@ def remove(id: Id, revision: Revision, why: Reason) -> Removed:
     """
     job = observe.job_of(id)
     removed = schedules.remove(store().client, job, actor=by_api(why.reason), revision=revision)
-    found = warnings.of_open_runs(store().client, job)
-    return Removed(job=job, removed=with_masks(removed), warnings=texts(found))
+    raised = warnings.of_open_runs(store().client, job)
+    return Removed(job=job, removed=with_masks(removed), warnings=texts(raised))
 
 
 @bp.get("/schedules/<id>/backfills")
@@ -200,8 +200,8 @@ def plan_backfill(id: Id, asked: Backfill) -> Backfilled:
     job = observe.job_of(id)
     window = (utc(asked.start), utc(asked.end))
     planned = schedules.backfill(store().client, job, *window, count=asked.count, actor=by_api(asked.reason))
-    found = warnings.of_hold(store().client)
-    return Backfilled(job=job, planned=[run.nominal for run in planned], warnings=texts(found))
+    raised = warnings.of_hold(store().client)
+    return Backfilled(job=job, planned=[run.nominal for run in planned], warnings=texts(raised))
 
 
 @bp.get("/schedules/<id>/fires")
@@ -225,8 +225,8 @@ def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> observe.Schedu
     client = store().client
     before = observe.schedule(client, job)
     schedules.pause(client, job, actor=by_api(asked.reason), until=until, revision=revision)
-    found = warnings.of_pause(client, before)
-    return msgspec.structs.replace(observe.schedule(client, job), warnings=texts(found))
+    raised = warnings.of_pause(client, before)
+    return msgspec.structs.replace(observe.schedule(client, job), warnings=texts(raised))
 
 
 @bp.post("/schedules/<id>/resume")

@@ -97,11 +97,11 @@ def _each(act: Callable[[str], Iterable[ActionWarning]]) -> int:
     paused after the page was read.
     """
     done = gone = newer = 0
-    found = []
+    raised = []
     for id in request.form.getlist("job"):
         try:
             job = observe.job_of(id)
-            found += [ActionWarning(f"{job}: {warning.text}") for warning in act(job)]
+            raised += [ActionWarning(f"{job}: {warning.text}") for warning in act(job)]
             done += 1
         except observe.NotFound:
             gone += 1
@@ -110,7 +110,7 @@ def _each(act: Callable[[str], Iterable[ActionWarning]]) -> int:
         # The form was sent before with another reason, and this job was started then.
         except KeyReused:
             done += 1
-    warn(found)
+    warn(raised)
     if gone:
         flash(f"{_jobs(gone)} no longer there.", "warn")
     if newer:

@@ -18,7 +18,7 @@ from jobguard.observe.differences import DST, OVERLAP, FieldChange, differences
 from jobguard.observe.facts.schedules import defined, fires_of
 from jobguard.operate import warnings
 from jobguard.operate.edits import carry_out
-from jobguard.operate.revert import Wanted, revert
+from jobguard.operate.revert import WantedDefinition, revert
 from jobguard.operate.schedules import (
     Draft,
     definition_at,
@@ -138,7 +138,7 @@ def _answer(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
 def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
     client = store().client
     try:
-        draft, found = _draft(plan, form)
+        draft, raised = _draft(plan, form)
     except REJECTED as error:
         return _rejected(plan, form, error)
     edited = carry_out(client, draft, actor=by_form(), dry_run=True)
@@ -150,7 +150,7 @@ def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
         edited=edited,
         after=_outlook(draft.after),
         before=_outlook(draft.before) if draft.before else None,
-        warnings=map(in_a_banner, found),
+        warnings=map(in_a_banner, raised),
         new_task="" if edited.task in known else edited.task,
         form=form,
         revision=draft.revision,
@@ -161,7 +161,7 @@ def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
 
 def _save(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
     try:
-        draft, found = _draft(plan, form)
+        draft, raised = _draft(plan, form)
         edited = carry_out(store().client, draft, actor=by_form())
     except REJECTED as error:
         return _rejected(plan, form, error)
@@ -172,7 +172,7 @@ def _save(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
         flash(f"{edited.job} was added. A deploy does not remove it.", "good")
     if edited.catch_up:
         flash(f"The run due {shortly(edited.catch_up)} starts at once.", "warn")
-    warn(found)
+    warn(raised)
     return redirect(url_for("schedules.show", id=edited.id), code=303)
 
 
@@ -218,15 +218,17 @@ def _revision(plan: observe.Schedule | None, form: Form) -> int | None:
     return seen_revision(form) or (plan.revision if plan else None)
 
 
-def _wanted(plan: observe.Schedule | None, form: Form) -> tuple[str, Wanted]:
+def _wanted(plan: observe.Schedule | None, form: Form) -> tuple[str, WantedDefinition]:
     client = store().client
     job = plan.job if plan else form.get("job", "")
     if "back" in form:
         revision = hidden_number(form, "back")
-        return job, revert(client, job, revision) if plan else Wanted(definition_at(client, job, revision))
+        if plan:
+            return job, revert(client, job, revision)
+        return job, WantedDefinition(definition_at(client, job, revision))
     if not (job := job.strip()):
         raise WrongField("job", "a job needs a name")
-    return job, Wanted(read_definition(form))
+    return job, WantedDefinition(read_definition(form))
 
 
 def _changed_since(plan: observe.Schedule | None, form: Form) -> list[FieldChange]:
