@@ -20,14 +20,20 @@ from jobguard.inputs.harmful_text import TooDeep, read_json
 from jobguard.inputs.masking import masked
 from jobguard.observe.facts.locks import lock_id
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
-from jobguard.observe.facts.subtasks import RunSubtasks, failures_with, subtasks_of, with_failed_subtasks
+from jobguard.observe.facts.subtasks import (
+    RunSubtasks,
+    failures_with,
+    is_redone,
+    subtasks_of,
+    with_failed_subtasks,
+)
 from jobguard.observe.facts.verdicts import EARLIEST, ByEnd, ByPlannedTime, in_reach, names_in_history
 from jobguard.observe.ids import NotFound, occurrence_of, run_id
 from jobguard.observe.paging import Page
 from jobguard.observe.reader import KeyOrRange, KeyValues, Reader, last_keys, under
 from jobguard.observe.wording import clock, why_ended, why_open, why_presumed_lost
 from jobguard.runs.host_runs import HOSTS_GRACE, OnceHolder, OnceJob, OnceRun, holder_key
-from jobguard.runs.keys import Keys, Occurrence, cluster_name
+from jobguard.runs.keys import REPEATS, Keys, Occurrence, cluster_name
 from jobguard.runs.periods import is_undone
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import (
@@ -337,6 +343,32 @@ def runs_with_failed_subtask(client: Client, text: str, *, limit: int, stale: bo
     failures = dict(islice(failures_with(reader, text).items(), limit))
     runs = [run for kvs in reader.read_each(map(reader.keys.done, failures)) for run in ended_runs(kvs)]
     return [replace(run, error=failures[run.occurrence].error) for run in with_subtasks(reader, runs)]
+
+
+def successful_repeats(client: Client, runs: Sequence[Run], *, stale: bool = False) -> dict[str, Run]:
+    """Return the repeat that succeeded for each unsuccessful run that has one, by that run's id."""
+    reader = Reader(client, stale)
+    wrong = [run for run in runs if run.ended and run.shown_as != Verdict.RAN and not run.blocked_by]
+    repeats = reader.read_each(verdicts_of_repeats(reader.keys, run.occurrence) for run in wrong)
+    ran = {
+        run.id: repeat
+        for run, kvs in zip(wrong, repeats, strict=True)
+        for repeat in ended_runs(kvs)
+        if repeat.verdict == Verdict.RAN and repeat.nominal_time > run.nominal_time
+    }
+    in_full = zip(ran, with_subtasks(reader, list(ran.values())), strict=True)
+    return {
+        id: repeat
+        for id, repeat in in_full
+        if repeat.shown_as == Verdict.RAN and is_redone(reader, occurrence_of(id), repeat.occurrence)
+    }
+
+
+def verdicts_of_repeats(keys: Keys, run: Occurrence) -> RangeRequest:
+    first, end = (
+        keys.done(Occurrence(run.job, run.nominal + later)) for later in (timedelta.resolution, REPEATS)
+    )
+    return RangeRequest(key=first, range_end=end)
 
 
 def _has_state(run: Run, verdicts: frozenset[str]) -> bool:

@@ -11,24 +11,21 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 
 from jobguard.client import Client
-from jobguard.etcd.wire import RangeRequest
 from jobguard.inputs.masking import arguments_text
 from jobguard.inputs.tracebacks import last_place, parsed
-from jobguard.observe.facts.runs import Run, ended_runs, run, unended, with_subtasks
-from jobguard.observe.facts.subtasks import is_redone
+from jobguard.observe.facts.runs import Run, ended_runs, run, unended, verdicts_of_repeats, with_subtasks
 from jobguard.observe.facts.workers import route
 from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.health.jobs.hanging import may_hang
 from jobguard.observe.health.jobs.job_health import JobHealth
-from jobguard.observe.ids import occurrence_of
 from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
 from jobguard.observe.reader import KeyValues, Reader, last_keys, under
-from jobguard.runs.keys import REPEATS, Keys, Occurrence, moment, stamp
+from jobguard.runs.keys import REPEATS, Occurrence, moment, stamp
 from jobguard.runs.periods import is_of_same_backfill
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import BY_HAND, Attempt, Outcome, Verdict
+from jobguard.runs.records.run import BY_HAND, Attempt, Outcome
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.state import Phase
@@ -37,7 +34,6 @@ from jobguard.runs.state import Phase
 _AUDITS_PAGE = 500
 _PAGES_MAX = 20
 _CLOCKS_OFF = timedelta(minutes=5)
-_MICROSECOND = timedelta(microseconds=1)
 
 
 def run_in_full(
@@ -165,31 +161,7 @@ def latest_repeat(reader: Reader, run: Occurrence) -> Run | None:
     """Return the last repeat of a run, whether it has ended or not. None if the run was not repeated."""
     # Read the open runs before the verdicts, so that a repeat that ends between the two reads is found.
     opened, _ = unended(reader, run.job)
-    known = [*ended_runs(reader.read_one(_repeats(reader.keys, run))), *opened]
+    known = [*ended_runs(reader.read_one(verdicts_of_repeats(reader.keys, run))), *opened]
     repeats = (other for other in known if run.nominal < other.nominal_time < run.nominal + REPEATS)
     last = max(repeats, key=lambda repeat: repeat.nominal_time, default=None)
     return last and with_subtasks(reader, [last])[0]
-
-
-def successful_repeats(client: Client, runs: Sequence[Run], *, stale: bool = False) -> dict[str, Run]:
-    """Return the repeat that succeeded for each unsuccessful run that has one, by that run's id."""
-    reader = Reader(client, stale)
-    wrong = [run for run in runs if run.ended and run.shown_as != Verdict.RAN and not run.blocked_by]
-    repeats = reader.read_each(_repeats(reader.keys, run.occurrence) for run in wrong)
-    ran = {
-        run.id: repeat
-        for run, kvs in zip(wrong, repeats, strict=True)
-        for repeat in ended_runs(kvs)
-        if repeat.verdict == Verdict.RAN and repeat.nominal_time > run.nominal_time
-    }
-    in_full = zip(ran, with_subtasks(reader, list(ran.values())), strict=True)
-    return {
-        id: repeat
-        for id, repeat in in_full
-        if repeat.shown_as == Verdict.RAN and is_redone(reader, occurrence_of(id), repeat.occurrence)
-    }
-
-
-def _repeats(keys: Keys, run: Occurrence) -> RangeRequest:
-    first, end = (keys.done(Occurrence(run.job, run.nominal + later)) for later in (_MICROSECOND, REPEATS))
-    return RangeRequest(key=first, range_end=end)

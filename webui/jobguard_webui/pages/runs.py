@@ -16,10 +16,9 @@ from jobguard.errors import ConfigurationError
 from jobguard.inputs import tracebacks
 from jobguard.inputs.variables import variable
 from jobguard.jobs.time_zones import zone_called
-from jobguard.observe.facts.runs import UNDONE
+from jobguard.observe.facts.runs import UNDONE, successful_repeats
 from jobguard.observe.facts.schedules import is_attended
 from jobguard.observe.health.concern import Concern
-from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard.operate import stacks
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
 from jobguard.runs.records.run import Verdict
