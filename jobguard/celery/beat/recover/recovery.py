@@ -175,7 +175,8 @@ class Recovery:
         lost = None
         if state.attempt:
             attempt = state.attempt.record
-            ended = attempt.ended or facts.now
+            given_up = state.presumed_lost.done.finished if state.presumed_lost else facts.now
+            ended = attempt.ended or given_up
             error = attempt.error or LEASE_EXPIRED
             lost = msgspec.structs.replace(attempt, outcome=Outcome.LOST, ended=ended, error=error)
         if isinstance(step, End) and step.verdict is Verdict.LATE and opened.record.published:

@@ -11,6 +11,7 @@ from jobguard.observe.problems import Kind
 from jobguard.operate.manual_runs import next_repeat
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Claimed
+from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Attempt, Outcome, Verdict
 from jobguard.runs.recovery import OUTCOME_WAIT
 from tests.celery.stage import ANN, START, Stage, concerns, job, operators
@@ -89,6 +90,14 @@ def test_without_an_outcome_the_same_problem_becomes_final_and_advises_a_repeat(
     after = silent.problem()
     assert (silent.verdicts(), after.cause, after.since) == ([Verdict.LOST], before.cause, before.since)
     assert "runs again" in after.fix
+
+
+def test_the_lost_attempt_has_ended_when_its_run_has(silent: Silent) -> None:
+    silent.recover_at(GIVEN_UP_S + OUTCOME_WAIT.total_seconds())
+    (done,) = silent.stage.done()
+    attempt = first_readable([silent.stage.client.get(silent.stage.keys.attempt(silent.run, 1))], Attempt)
+    assert attempt
+    assert attempt.ended == done.finished < silent.stage.now
 
 
 def test_a_success_after_the_verdict_changes_no_verdict_but_ends_the_advice_to_repeat(silent: Silent) -> None:
