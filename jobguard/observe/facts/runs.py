@@ -55,8 +55,8 @@ VERDICTS = (*UNENDED, *(str(verdict) for verdict in Verdict))
 WENT_WRONG = tuple(str(verdict) for verdict in Verdict if verdict not in FINE)
 SUBTASKS_FAILED = "subtasks failed"
 UNDONE = "undone"
-# Lists can be filtered by these. SUBTASKS_FAILED finds runs whose own verdict is "ran". UNDONE finds all that
-# have not done their work, also those that an operator has stopped or paused.
+# Lists can be filtered by these. SUBTASKS_FAILED finds runs whose own verdict is "ran". UNDONE finds all
+# whose work neither they nor a repeat has done, also those that an operator has stopped or paused.
 FILTERS = (*VERDICTS, SUBTASKS_FAILED, UNDONE)
 REJECTED = NOT_STARTED - {Verdict.UNCLAIMED}
 _DAY = timedelta(days=1)
@@ -324,6 +324,11 @@ def runs(
         history = ByPlannedTime(reader, _jobs_named(reader, job, text), start, end)
     ended, following = history.page(limit, cursor, is_wanted if verdicts else None)
     items = with_subtasks(reader, [*opened, *map(_ended_run, ended)])
+    if UNDONE in verdicts:
+        # One repeat does not do the work of a record that stands for several runs.
+        single = [run for run in items if run.count == 1 and run.verdict not in verdicts]
+        redone = successful_repeats(client, single, stale=stale)
+        items = [run for run in items if run.id not in redone]
     return reader.page(items, revision or history.revision, following)
 
 

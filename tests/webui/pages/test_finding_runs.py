@@ -74,6 +74,19 @@ def test_what_went_wrong_is_summed_up_by_cause(client: Client, pages: FlaskClien
     assert "By cause" not in pages.get("/runs/").text
 
 
+def test_a_run_that_a_repeat_has_done_is_no_longer_undone(client: Client, pages: FlaskClient) -> None:
+    fixed, left = (done("invoices", seconds_ago, Verdict.FAILED) for seconds_ago in (60, 120))
+    missed = replace(done("export", 60, Verdict.MISSED), count=3)
+    repeats = (
+        replace(run, nominal=run.nominal + timedelta.resolution, verdict=Verdict.RAN, count=1)
+        for run in (fixed, missed)
+    )
+    ended(client, fixed, left, missed, *repeats)
+    page = pages.get("/runs/went-wrong", follow_redirects=True).text
+    assert re.findall(r">(\d+ runs? of \w+)", page) == ["3 runs of export", "1 run of invoices"]
+    assert len(observe.runs(client, verdict=["undone", "failed"]).items) == 3
+
+
 def test_a_cause_counts_each_missed_run_of_a_record(client: Client, pages: FlaskClient) -> None:
     missed = [replace(done(job, 90, Verdict.MISSED), count=count) for job, count in (("a", 3), ("b", 5))]
     ended(client, *missed, *(done("c", seconds_ago, Verdict.FAILED) for seconds_ago in (1, 2, 3)))
