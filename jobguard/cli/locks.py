@@ -128,6 +128,9 @@ def _confirm_release(lock: observe.Lock, then: str) -> None:
     follows = f" and {'run it again' if then == 'rerun' else 'end the run'}" if lock.kind == "run" else ""
     if lock.liveness == "waiting":
         click.echo(f"{lock.name} waits for its next attempt or its subtasks; {lock.where} ran it.", err=True)
+    elif lock.lapsed:
+        effect = release_holders.effect_on_process(lock)
+        click.echo(f"{lock.name} ran on {lock.where}, whose lease has expired. {effect}", err=True)
     else:
         click.echo(
             f"{lock.name} is held by {lock.where} since {utc(lock.since)}. "

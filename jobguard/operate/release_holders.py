@@ -78,6 +78,11 @@ def effect_on_process(lock: observe.Lock) -> str:
     """Say what a release does to the process that holds the lock. That depends on its worker's pool."""
     if lock.liveness == "waiting":
         return "Its retry, or the message that is on its way, no longer starts. Its subtasks are not stopped."
+    if lock.lapsed:
+        return (
+            "If its worker is only cut off, the task may still be running, and may finish its work. "
+            "So a new attempt could do that work twice."
+        )
     # `jobguard run` looks for its lock after each third of its lease's TTL. So does a worker for its tasks.
     notices = f"about {max(lock.ttl_seconds // 3, 1)} s" if lock.ttl_seconds else "seconds"
     if lock.pool == HOSTS:

@@ -23,11 +23,11 @@ from jobguard.observe.reader import KeyOrRange, Reader, under
 from jobguard.runs.host_runs import OnceHolder
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import first_readable, readable
-from jobguard.runs.records.run import Active
+from jobguard.runs.records.run import Active, Attempt
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.runs.records.worker import Worker, by_name
 
-Liveness = Literal["alive", "suspect", "gone", "waiting", "unknown"]
+Liveness = Literal["alive", "suspect", "gone", "waiting", "lapsed", "unknown"]
 
 
 H = TypeVar("H", bound="LeaseHolder")
@@ -60,7 +60,7 @@ class LeaseHolder(Holder, frozen=True, kw_only=True):
     @property
     def liveness(self) -> Liveness:
         if not self.lease_id:
-            # Only a run between two attempts has no lease, because no process has it.
+            # Only a run that no worker has claimed at present has no lease.
             return "waiting"
         if self.seconds_left is None or self.ttl_seconds is None:
             return "unknown"
@@ -78,6 +78,7 @@ class Lock(LeaseHolder, frozen=True, kw_only=True):
     - `limit` is above 1 for a semaphore. Each of its `holders` is listed as a lock.
     - `pool` is that of the worker whose task has the lock, if a release concerns the task. Only a "prefork"
       worker can stop it. It is "hosts" for a run that a host has started itself.
+    - `lapsed`: the run's lease has expired in mid-task. If its worker is only cut off, the task still runs.
     """
 
     id: str
@@ -92,6 +93,11 @@ class Lock(LeaseHolder, frozen=True, kw_only=True):
     attempt: int | None = None
     run_id: str | None = None
     pool: str = ""
+    lapsed: bool = False
+
+    @property
+    def liveness(self) -> Liveness:
+        return "lapsed" if self.lapsed else super().liveness
 
 
 class Leader(LeaseHolder, frozen=True, kw_only=True):
@@ -122,14 +128,17 @@ def locks(
     """
     reader = Reader(client, stale)
     snapshot = reader.read_parts("workers", "locks", "active", "running", "once-hosts")
-    workers, *held = snapshot.ranges
+    workers, contended, active, running, hosts = snapshot.ranges
+    held = held_locks(reader.keys, contended, active, running, hosts, workers=workers)
     matching = [
         lock
-        for lock in as_shown(held_locks(reader.keys, *held, workers=workers), arguments=arguments)
+        for lock in as_shown(held, arguments=arguments)
         if name in (None, lock.name) and (containing or "").casefold() in lock.name.casefold()
     ]
     shown, next_cursor = cut(matching, _order, limit, cursor)
-    return reader.page(with_leases(reader, shown), snapshot.revision, next_cursor)
+    return reader.page(
+        with_leases(reader, _with_lapses(reader, shown, running)), snapshot.revision, next_cursor
+    )
 
 
 def lock(client: Client, id: str, *, stale: bool = False) -> Lock:
@@ -145,9 +154,10 @@ def lock(client: Client, id: str, *, stale: bool = False) -> Lock:
         case _:
             wanted = {"contended": under(queue_key(keys, id) + b"/")}
     workers, *ranges = reader.read(reader.part("workers"), *wanted.values()).ranges
-    for held in held_locks(keys, **dict(zip(wanted, ranges, strict=True)), workers=workers):
+    stored = dict(zip(wanted, ranges, strict=True))
+    for held in held_locks(keys, **stored, workers=workers):
         if held.id == id:
-            return with_leases(reader, [held])[0]
+            return with_leases(reader, _with_lapses(reader, [held], stored.get("running", ())))[0]
     if "contended" not in wanted:
         raise NotFound("this run is not running any more, so there is nothing to stop")
     raise NotFound("nobody holds this lock now: it was released, or its lease has ended")
@@ -172,6 +182,26 @@ def with_leases(reader: Reader, held: Sequence[H]) -> list[H]:
         else holder
         for holder in held
     ]
+
+
+def _with_lapses(reader: Reader, held: Sequence[Lock], running: Iterable[KeyValue]) -> list[Lock]:
+    """Mark the runs without a lease whose last claimed attempt has no outcome."""
+    keys = reader.keys
+    without_lease = {lock.run_id for lock in held if not lock.lease_id}
+    claims = {
+        run: claim
+        for kv in running
+        if run_id(run := keys.occurrence(kv.key)) in without_lease
+        for claim in readable([kv], Active)
+    }
+    attempts = reader.read_each(keys.attempt(run, claim.n, claim.r) for run, claim in claims.items())
+    lapsed = {
+        run_id(run)
+        for run, kvs in zip(claims, attempts, strict=True)
+        for attempt in readable(kvs, Attempt)
+        if not attempt.outcome
+    }
+    return [msgspec.structs.replace(lock, lapsed=True) if lock.run_id in lapsed else lock for lock in held]
 
 
 # --- the ids of locks -----------------------------------------------------------------------------

@@ -466,7 +466,10 @@ def _differ(first: JobHealth, jobs: Sequence[JobHealth]) -> bool:
     details = {job.route.queue if job.route else job.detail for job in jobs}
     # The text about a run that no worker starts says when that run was due.
     names_a_run = bool(first.route) and len({job.nominal_time for job in jobs}) > 1
-    return has_trait(first.kind, Trait.OWN_FIGURES) or names_a_run or bool(first.subtasks) or len(details) > 1
+    # The text about a lost run names its process, and until when its outcome may arrive.
+    names_a_process = first.kind is Kind.LOST and len({job.why for job in jobs}) > 1
+    has_own_figures = has_trait(first.kind, Trait.OWN_FIGURES) or bool(first.subtasks)
+    return has_own_figures or names_a_run or names_a_process or len(details) > 1
 
 
 def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str, str]:

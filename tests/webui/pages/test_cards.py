@@ -67,6 +67,28 @@ def test_a_lapsed_runs_own_page_offers_no_repeat_either(scene: Scene, pages: Fla
     assert "Do not repeat the run yet" in page
 
 
+def test_a_shared_card_says_whose_outcome_may_still_arrive(scene: Scene, pages: FlaskClient) -> None:
+    for job in ("digest", "export"):
+        scene.job(job)
+    ended(scene.client, done("digest", 5, Verdict.LOST, "its lease expired"))
+    presume_lost(scene.client, "export")
+    assert "For example export: " in card_on(pages, path_of("digest"))
+
+
+def test_the_stop_of_a_lapsed_run_warns_that_its_task_may_be_running(
+    scene: Scene, pages: FlaskClient
+) -> None:
+    presume_lost(scene.client, "digest")
+    (lock,) = observe.locks(scene.client).items
+    page = pages.get(f"/locks/{lock.id}").text
+    assert "may still be running" in page
+    assert "No process is running it" not in page
+    assert "waits for its next attempt" not in pages.get("/locks/").text
+    form = {"revision": lock.revision, "reason": "stuck", "then": "rerun"}
+    refused = pages.post(f"/locks/{lock.id}", data=form, headers=OURS)
+    assert (refused.status_code, "name typed to confirm" in refused.text) == (422, True)
+
+
 def test_a_running_subtask_is_outstanding_until_the_beat_has_looked(scene: Scene, pages: FlaskClient) -> None:
     ended(scene.client, done("digest", 60))
     run = occurrence("digest", 60)
