@@ -194,9 +194,14 @@ def _in_use(bind: Engine | Connection, table: Table) -> Table:
     if table is not guards or len(_in_schemas) != 1:
         return table
     (declared,) = _in_schemas.values()
-    database = sqlalchemy.inspect(bind)
-    is_only_in_schema = not database.has_table(_NAME) and database.has_table(_NAME, declared.schema)
+    is_only_in_schema = not _exists(bind, table) and _exists(bind, declared)
     return declared if is_only_in_schema else table
+
+
+def _exists(bind: Engine | Connection, table: Table) -> bool:
+    # Statements follow the `schema_translate_map`, but an inspector does not.
+    translated = bind.get_execution_options().get("schema_translate_map") or {}
+    return sqlalchemy.inspect(bind).has_table(table.name, translated.get(table.schema, table.schema))
 
 
 def _is_in_transaction(connection: Connection) -> bool:

@@ -302,6 +302,19 @@ def test_records_in_the_schema_stay_there(shop: Engine) -> None:
 
 
 @on("postgresql")
+def test_records_in_a_translated_default_schema_stay_there(shop: Engine) -> None:
+    with shop.begin() as transaction:
+        transaction.exec_driver_sql("CREATE SCHEMA tenant")
+    tenant = shop.execution_options(schema_translate_map={None: "tenant"})
+    create_guards(tenant)
+    write(tenant, "outbox", 9)
+    guard_table(metadata := MetaData(schema="shop"))
+    metadata.create_all(shop)
+    with pytest.raises(Fenced, match="has seen token 9"):
+        write(tenant, "outbox", 5)
+
+
+@on("postgresql")
 def test_a_migration_still_drops_other_tables(shop: Engine) -> None:
     guard_table(metadata := MetaData(schema="shop"))
     with shop.begin() as transaction:
