@@ -21,12 +21,15 @@ from itertools import dropwhile
 
 from celery import current_task, signals
 
+from jobguard.celery.scheduler_tables import close_django_connections
 from jobguard.system.forks import PerProcess
 from jobguard.system.threads import green, start_without_signals
 
 _WAIT_S = 1.0
 _EXIT_S = 10.0
 """An exiting process waits this long for the lines that a slow handler has not taken yet."""
+_IDLE_S = 60.0
+"""The thread ends after this long without a line, which is before a firewall forgets an idle connection."""
 _WAITING_MAX = 1000
 """While the log is blocked, this many of the latest lines are kept."""
 
@@ -35,6 +38,8 @@ class _Writer:
     """Writes lines in one thread, because a handler may open a database connection for each thread.
 
     If a handler raises, Python reports the error, and a new thread continues, with a new connection.
+    A new thread also follows a quiet time. On a forgotten connection, the next line would hang while it holds
+    the handler's lock, and so would each thread of Celery that logs.
 
     Invariant: `write` never waits for a lock, because signal handlers log, too.
     """
@@ -96,9 +101,11 @@ class _Writer:
     def _run(self, *, stays: bool = True) -> None:
         try:
             self._write_waiting()
-            while stays and not self._is_closed:
-                self._asleep.acquire()
-                self._write_waiting()
+            if stays:
+                while not self._is_closed and self._asleep.acquire(timeout=_IDLE_S):
+                    self._write_waiting()
+                # Django would leave this thread's connections open until the next full garbage collection.
+                close_django_connections()
         finally:
             self._writing.release()
             # A line may have come since the loop has ended.

@@ -101,6 +101,25 @@ def test_one_thread_writes_all_lines(pipe: Pipe, logger: logging.Logger) -> None
     assert len(set(pipe.writers)) == 1
 
 
+def test_an_idle_thread_ends_and_closes_its_connections(
+    pipe: Pipe, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A firewall may forget them. The next line would then hang, and keep the handler's lock from Celery."""
+    closers: list[threading.Thread] = []
+    database = Mock()
+    database.connections.close_all = lambda: closers.append(threading.current_thread())
+    monkeypatch.setitem(sys.modules, "django.db", database)
+    monkeypatch.setitem(sys.modules, "django.conf", Mock())
+    monkeypatch.setattr(log_writer, "_WAIT_S", HOUR_S)
+    monkeypatch.setattr(log_writer, "_IDLE_S", 0.01)
+    pipe.is_read.set()
+    for line in ("in the evening", "in the morning"):
+        logger.error(line)
+        until(lambda: not pipe.writers[-1].is_alive(), "the idle thread has ended")
+    assert pipe.lines == ["in the evening", "in the morning"]
+    assert set(pipe.writers) <= set(closers)
+
+
 def test_a_handler_that_raises_is_reported_and_gets_the_next_line_in_a_new_thread(
     pipe: Pipe, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
 ) -> None:
