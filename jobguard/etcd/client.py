@@ -207,7 +207,7 @@ class EtcdClient:
     @property
     def urls(self) -> tuple[str, ...]:
         """The URLs of the nodes that this client uses."""
-        return tuple(node.endpoint.url for node in (self._isolated_endpoints() or self._endpoints).nodes)
+        return (self._isolated_endpoints() or self._endpoints).urls
 
     @property
     def endpoints(self) -> Endpoints:
@@ -345,14 +345,16 @@ class EtcdClient:
 
         If success is `likely`, the first request leaves out `failure`, which every node would have to decode.
         """
-        whole = wire.TxnRequest(compare=tuple(compare), success=tuple(success), failure=tuple(failure))
-        request = wire.TxnRequest(compare=whole.compare, success=whole.success) if likely else whole
+        request = wire.TxnRequest(compare=tuple(compare), success=tuple(success))
+        is_whole = not likely
         deadline = time.monotonic() + (self.timeout if timeout is None else timeout)
         unknown: OutcomeUnknown | None = None
         longest_s = self.timeout / 3
         while True:
             left = deadline - time.monotonic()
             try_s = max(min(left, longest_s), 0.001)
+            if is_whole and not request.failure:
+                request = msgspec.structs.replace(request, failure=tuple(failure))
             try:
                 response = self._call(
                     "/v3/kv/txn",
@@ -362,15 +364,15 @@ class EtcdClient:
                     timeout=try_s,
                     login_by=deadline,
                 )
-                if response.succeeded or request is whole:
+                if response.succeeded or is_whole:
                     return Known(response, unknown is not None)
-                request = whole
+                is_whole = True
                 continue
             except WrongCluster:
                 raise
             except OutcomeUnknown as error:
                 unknown = error
-                request = whole
+                is_whole = True
             except Unavailable:
                 if left <= try_s and unknown is None:
                     raise

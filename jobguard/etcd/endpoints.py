@@ -304,6 +304,7 @@ class Endpoints:
         self.certificates = certificates
         self.login = login
         self.nodes = tuple(Node(endpoint, certificates, login) for endpoint in endpoints)
+        self.urls = tuple(node.endpoint.url for node in self.nodes)
         self._preferred = 0
         self.detour = Detour(self.nodes) if follows_members and endpoints and self.kind.has_nodes else None
 

@@ -48,6 +48,7 @@ from jobguard.runs.records.run import (
 from jobguard.runs.records.subtasks import OpenAccount
 from jobguard.runs.state import RunState
 from jobguard.runs.transaction_parts import (
+    LazyOps,
     Ops,
     Seen,
     Transaction,
@@ -124,17 +125,20 @@ def finish(
         writes += (delete_op(keys.checkpoint(occurrence)),)
     writes += put_attempt(keys, occurrence, attempt_record)
     writes += (put_op(keys.open_account(occurrence), encode(account)),) if account else ()
-    late_writes = writes if counts_late else put_verdict(keys, occurrence, late_verdict)
-    without_lease = (_without_lease(keys, occurrence, attempt, late_writes),) if attempt else ()
-    superseded = (_if_superseded(keys, done, attempt, attempt_record),) if attempt and is_complete else ()
-    read_attempt = (get_op(keys.attempt(occurrence, done.n, done.r)),) if kept_open else ()
+
+    def if_claim_is_gone() -> Ops:
+        late_writes = writes if counts_late else put_verdict(keys, occurrence, late_verdict)
+        without_lease = (_without_lease(keys, occurrence, attempt, late_writes),) if attempt else ()
+        superseded = (_if_superseded(keys, done, attempt, attempt_record),) if attempt and is_complete else ()
+        read_attempt = (get_op(keys.attempt(occurrence, done.n, done.r)),) if kept_open else ()
+        return get_op(keys.done(occurrence)), get_op(active), *superseded, *without_lease, *read_attempt
 
     def read(answer: TxnResponse) -> Written | ClaimGone:
         if answer.succeeded:
             return Written(answer.revision)
         # The run has no verdict if it was kept open. Then only its attempt shows an earlier success.
         *_, last_read = keys_read(answer)
-        stored = last_read if read_attempt else None
+        stored = last_read if kept_open else None
         if stored and attempt_record and stored.value == encode(attempt_record):
             return Written(stored.mod_revision)
         return _read_without_claim(
@@ -144,7 +148,7 @@ def finish(
     return Transaction(
         compare=(compare_created(active, token),),
         success=(delete_op(active), *writes),
-        failure=(get_op(keys.done(occurrence)), get_op(active), *superseded, *without_lease, *read_attempt),
+        failure=LazyOps(if_claim_is_gone),
         read=read,
         likely=True,
     )

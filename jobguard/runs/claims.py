@@ -35,6 +35,8 @@ from jobguard.runs.records.run import Active, Attempt, Done, Open
 from jobguard.runs.records.schedule import Identity
 from jobguard.runs.state import RunState, Standing, reads, state_of
 from jobguard.runs.transaction_parts import (
+    LazyOps,
+    Ops,
     Seen,
     Transaction,
     is_namespace,
@@ -148,6 +150,17 @@ def claim(
     unheld = past_hold.unchanged(keys) if past_hold else compare_absent(keys.key(HOLD, "process"))
     own = keys.attempt(occurrence, n, r)
     stands, moves = _compare_open(keys, occurrence, attempt, earlier_retry)
+
+    def why_rejected() -> Ops:
+        return (
+            *reads(keys, occurrence, n, r),
+            get_prefix_op(keys.prefix(HOLD)),
+            get_op(keys.checkpoint(occurrence)),
+            get_prefix_op(keys.prefix("running", occurrence.job), limit=8),
+            get_op(keys.child(lease, attempt.child)) if attempt.child else get_op(own),
+            get_op(keys.identity()),
+        )
+
     return Transaction(
         compare=(
             compare_absent(own),
@@ -166,14 +179,7 @@ def claim(
             get_op(keys.checkpoint(occurrence)),
             get_op(keys.open(occurrence)),
         ),
-        failure=(
-            *reads(keys, occurrence, n, r),
-            get_prefix_op(keys.prefix(HOLD)),
-            get_op(keys.checkpoint(occurrence)),
-            get_prefix_op(keys.prefix("running", occurrence.job), limit=8),
-            get_op(keys.child(lease, attempt.child)) if attempt.child else get_op(own),
-            get_op(keys.identity()),
-        ),
+        failure=LazyOps(why_rejected),
         read=_Request(keys, occurrence, attempt, overlap, identity, past_hold).read,
         likely=True,
     )

@@ -5,7 +5,7 @@ reads the answer. Only its `send` reaches the store. For example, `claim` builds
 it and gets a `Claimed` or a `Rejected`. So a test can play a run's whole life without a store's process.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Generic, TypeVar, overload
@@ -37,6 +37,16 @@ Ops = tuple[RequestOp, ...]
 
 
 @dataclass(frozen=True, slots=True)
+class LazyOps:
+    """Operations that are built only when they are sent."""
+
+    build: Callable[[], Ops]
+
+    def __iter__(self) -> Iterator[RequestOp]:
+        return iter(self.build())
+
+
+@dataclass(frozen=True, slots=True)
 class Transaction(Generic[T]):
     """A transaction, and how to `read` its answer. If the answer is lost, it may be sent again.
 
@@ -45,9 +55,13 @@ class Transaction(Generic[T]):
 
     compare: tuple[Compare, ...]
     success: Ops
-    failure: Ops
+    failure: Ops | LazyOps
     read: Callable[[TxnResponse], T]
     likely: bool = False
+
+    @property
+    def request(self) -> TxnRequest:
+        return TxnRequest(compare=self.compare, success=self.success, failure=tuple(self.failure))
 
     def send(self, client: "EtcdClient", timeout: float | None = None) -> T:
         """Send this until the store answers. Raises Unavailable or OutcomeUnknown after `timeout` seconds."""
@@ -81,7 +95,7 @@ def together(steps: Sequence[Transaction[T]]) -> Transaction[list[T]]:
         whole = (msgspec.structs.replace(response, header=answer.header) for response in inner if response)
         return [step.read(response) for step, response in zip(steps, whole, strict=True)]
 
-    ops = tuple(nested(step.compare, step.success, step.failure) for step in steps)
+    ops = tuple(RequestOp(request_txn=step.request) for step in steps)
     return Transaction(compare=(), success=ops, failure=(), read=read)
 
 

@@ -80,7 +80,7 @@ class Worker:
         step = claim_endings.finish(
             stage.keys, run.occurrence, token=entry.token, done=done, attempt=entry.attempt, counts_late=True
         )
-        request = wire.TxnRequest(compare=step.compare, success=step.success, failure=step.failure)
+        request = step.request
         self.journal.note(replace(entry, ending=wire.encode(request)))
         step.send(stage.client)
         self.directory.forget(run.nominal.minute)

@@ -33,7 +33,7 @@ class Host:
         step = claim_endings.finish(
             stage.keys, record.occurrence, token=claimed.token, done=done, attempt=attempt, counts_late=True
         )
-        request = wire.TxnRequest(compare=step.compare, success=step.success, failure=step.failure)
+        request = step.request
         directory.leave_unsent("a", wire.encode(request))
         client.ping()
         self.old_worker = self.new_worker()

@@ -35,7 +35,7 @@ from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import WorkerEntry, advertisement
 from jobguard.client import Client
 from jobguard.errors import NotPermitted, ServerError, Unavailable
-from jobguard.etcd.wire import LeaseTimeToLiveResponse, TxnRequest, encode, int64
+from jobguard.etcd.wire import LeaseTimeToLiveResponse, encode, int64
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Claimed
 from jobguard.runs.keys import Occurrence, task_id
@@ -402,7 +402,7 @@ def test_an_outcome_waits_for_a_store_that_is_full_or_refuses_the_login(
         finished=occurrence.nominal,
     )
     step = claim_endings.finish(bench.keys, occurrence, token=active.create_revision, done=done)
-    request = TxnRequest(compare=step.compare, success=step.success, failure=step.failure)
+    request = step.request
     full = True
     original = Client.txn_until_known
 

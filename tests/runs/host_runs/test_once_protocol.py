@@ -93,7 +93,7 @@ class World:
 
     def send(self, step: Transaction[T]) -> T | None:
         """Carry out a transaction. The answer is None if it was lost, and the transaction may come later."""
-        request = wire.TxnRequest(compare=step.compare, success=step.success, failure=step.failure)
+        request = step.request
         if step.success and self.faults and self.random.random() < 0.1:
             self.late.append(step)
             return None

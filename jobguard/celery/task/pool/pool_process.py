@@ -329,7 +329,7 @@ class PoolProcess:
 
 
 def _encoded(step: Transaction[T]) -> bytes:
-    return wire.encode(wire.TxnRequest(compare=step.compare, success=step.success, failure=step.failure))
+    return wire.encode(step.request)
 
 
 class CompletionLeases:
