@@ -23,7 +23,7 @@ from jobguard.observe.reader import KeyOrRange, Reader, under
 from jobguard.runs.host_runs import OnceHolder
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import first_readable, readable
-from jobguard.runs.records.run import Active, Attempt
+from jobguard.runs.records.run import Active, Attempt, Open
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.runs.records.worker import Worker, by_name
 
@@ -185,7 +185,7 @@ def with_leases(reader: Reader, held: Sequence[H]) -> list[H]:
 
 
 def _with_lapses(reader: Reader, held: Sequence[Lock], running: Iterable[KeyValue]) -> list[Lock]:
-    """Mark the runs without a lease whose last claimed attempt has no outcome."""
+    """Mark the runs whose lease has expired in their open attempt."""
     keys = reader.keys
     without_lease = {lock.run_id for lock in held if not lock.lease_id}
     claims = {
@@ -194,12 +194,14 @@ def _with_lapses(reader: Reader, held: Sequence[Lock], running: Iterable[KeyValu
         if run_id(run := keys.occurrence(kv.key)) in without_lease
         for claim in readable([kv], Active)
     }
+    opens = reader.read_each(map(keys.open, claims))
     attempts = reader.read_each(keys.attempt(run, claim.n, claim.r) for run, claim in claims.items())
     lapsed = {
         run_id(run)
-        for run, kvs in zip(claims, attempts, strict=True)
-        for attempt in readable(kvs, Attempt)
-        if not attempt.outcome
+        for run, open_kvs, attempt_kvs in zip(claims, opens, attempts, strict=True)
+        for record in readable(open_kvs, Open)
+        for attempt in readable(attempt_kvs, Attempt)
+        if (record.n, record.r) == (attempt.n, attempt.r) and not attempt.outcome
     }
     return [msgspec.structs.replace(lock, lapsed=True) if lock.run_id in lapsed else lock for lock in held]
 

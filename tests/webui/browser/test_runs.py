@@ -43,7 +43,7 @@ def test_only_a_phone_folds_the_filter(tab: Page) -> None:
 def test_what_went_wrong_is_one_key_away(client: Client, tab: Page) -> None:
     overlapped = replace(done("digest", 3600, Verdict.SKIPPED), ground=Ground.IN_THE_WAY)
     ended(client, done("export", 3600, Verdict.FAILED), overlapped, done("a", 90_000))
-    tab.get_by_role("link", name="Unsuccessful runs of the last 24 h").press("Enter")  # on the first page
+    tab.get_by_role("link", name="Undone runs of the last 24 h").press("Enter")  # on the first page
     rows = tab.locator("tbody th")
     expect(rows).to_have_text(["export"])
     tab.locator(".several summary").press("Enter")

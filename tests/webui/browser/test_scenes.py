@@ -170,7 +170,7 @@ def pause_for_two_hours(operator: Operator, client: Client) -> int:
 
 
 def see_what_failed_last_night(operator: Operator, client: Client) -> int:
-    operator.press(operator.link("Unsuccessful runs of the last 24 h"))
+    operator.press(operator.link("Undone runs of the last 24 h"))
     expect(operator.tab.get_by_role("heading", name="Runs")).to_be_visible()
     return 1
 

@@ -96,9 +96,9 @@ def test_a_failure_is_marked_once_a_repeat_of_it_has_succeeded(client: Client, p
     first, other = done("digest", 60, Verdict.FAILED), done("digest", 120, Verdict.FAILED)
     second, third = (first.nominal + timedelta(microseconds=count) for count in (1, 2))
     ended(client, other, first, replace(first, nominal=second), done("digest", 30))
-    assert "fixed by a repeat" not in pages.get("/runs/went-wrong", follow_redirects=True).text
+    assert "fixed by a repeat" not in pages.get("/runs/?verdict=failed").text
     ended(client, replace(first, nominal=third, verdict=Verdict.RAN))
-    assert pages.get("/runs/went-wrong", follow_redirects=True).text.count("fixed by a repeat") == 2
+    assert pages.get("/runs/?verdict=failed").text.count("fixed by a repeat") == 2
 
 
 @pytest.mark.parametrize("verdict", [Verdict.RAN, Verdict.FAILED])
