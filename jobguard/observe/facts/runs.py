@@ -143,6 +143,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     - `hanging` says why the run counts as hanging, if it does.
     - `still_running`: an attempt was stopped, but its worker cannot interrupt its task, which keeps running.
+    - `finished_late`: it was lost or stopped, but its task has done the work after all.
     - `arguments` are those that it was sent with, like JSON. If they were not recorded, they are the job's,
       or null if that has changed since. `arguments_note` then says so.
     - `started_by` and `started_because` come from the audit log.
@@ -194,6 +195,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     refusals: list[Refusal] | msgspec.UnsetType = msgspec.UNSET
     hanging: str | msgspec.UnsetType = msgspec.UNSET
     still_running: bool | msgspec.UnsetType = msgspec.UNSET
+    finished_late: bool | msgspec.UnsetType = msgspec.UNSET
     arguments: str | msgspec.UnsetType | None = msgspec.UNSET
     arguments_note: str | msgspec.UnsetType = msgspec.UNSET
     started_by: str | msgspec.UnsetType = msgspec.UNSET
@@ -327,7 +329,7 @@ def runs(
     if UNDONE in verdicts:
         # One repeat does not do the work of a record that stands for several runs.
         single = [run for run in items if run.count == 1 and run.verdict not in verdicts]
-        redone = successful_repeats(client, single, stale=stale)
+        redone = {*successful_repeats(client, single, stale=stale), *finished_late(reader, single)}
         items = [run for run in items if run.id not in redone]
     return reader.page(items, revision or history.revision, following)
 
@@ -367,6 +369,13 @@ def successful_repeats(client: Client, runs: Sequence[Run], *, stale: bool = Fal
         for id, repeat in in_full
         if repeat.shown_as == Verdict.RAN and is_redone(reader, occurrence_of(id), repeat.occurrence)
     }
+
+
+def finished_late(reader: Reader, runs: Iterable[Run]) -> set[str]:
+    """Return the ids of the lost and stopped runs whose task has done its work after all."""
+    given_up = [run for run in runs if run.verdict in (Verdict.LOST, Verdict.RELEASED)]
+    prefixes = (reader.keys.prefix("late-finishes", run.job, run.occurrence.stamp) for run in given_up)
+    return {run.id for run, kvs in zip(given_up, reader.read_each(map(under, prefixes)), strict=True) if kvs}
 
 
 def verdicts_of_repeats(keys: Keys, run: Occurrence) -> RangeRequest:

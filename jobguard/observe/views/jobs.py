@@ -146,10 +146,15 @@ def overlap(client: Client, name: str, *, besides: str = "") -> str:
 
 
 def _overlap(in_progress: Sequence[Run], schedule: Schedule) -> str:
+    if not in_progress:
+        return ""
     # A run that is presumed lost makes way for the next one.
     in_the_way = [run for run in in_progress if not run.is_presumed_lost]
     if not in_the_way:
-        return ""
+        return (
+            f"The run that was due at {clock(in_progress[0].nominal_time)} may still be running on a worker "
+            "that is cut off, and a new one does not wait for it."
+        )
     policy = schedule.policy.get("overlap", "skip")
     follows = _OVERLAP.get(policy, f"and the job's policy for a new one is {policy}")
     first = Occurrence(schedule.job, in_the_way[0].nominal_time)

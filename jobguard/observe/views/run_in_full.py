@@ -13,7 +13,15 @@ import msgspec
 from jobguard.client import Client
 from jobguard.inputs.masking import arguments_text
 from jobguard.inputs.tracebacks import last_place, parsed
-from jobguard.observe.facts.runs import Run, ended_runs, run, unended, verdicts_of_repeats, with_subtasks
+from jobguard.observe.facts.runs import (
+    Run,
+    ended_runs,
+    finished_late,
+    run,
+    unended,
+    verdicts_of_repeats,
+    with_subtasks,
+)
 from jobguard.observe.facts.workers import route
 from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.health.jobs.hanging import may_hang
@@ -56,6 +64,9 @@ def run_in_full(
     full = msgspec.structs.replace(
         shown, hanging=_hanging(reader, shown, health), output=shown.output if output else ""
     )
+    has_finished = bool(finished_late(reader, [shown]))
+    after_all = " Its task has finished after all, so do not repeat the run." if has_finished else ""
+    full = msgspec.structs.replace(full, why=shown.why + after_all, finished_late=has_finished)
     repeat = latest_repeat(reader, occurrence)
     repeated = f"as the run of {stamp(repeat.nominal_time)} ({repeat.shown_as})" if repeat else ""
     if shown.trigger == "host":

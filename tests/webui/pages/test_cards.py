@@ -12,7 +12,7 @@ from jobguard.observe.problems import Kind
 from jobguard.operate.manual_runs import run_again
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Open, PresumedLost, Verdict
+from jobguard.runs.records.run import LateFinish, Open, PresumedLost, Verdict
 from jobguard.runs.records.subtasks import Holding, Origin, Series
 from jobguard.runs.subtasks import transactions
 from jobguard.runs.subtasks.counting import SubtaskReport
@@ -84,9 +84,33 @@ def test_the_stop_of_a_lapsed_run_warns_that_its_task_may_be_running(
     assert "may still be running" in page
     assert "No process is running it" not in page
     assert "waits for its next attempt" not in pages.get("/locks/").text
-    form = {"revision": lock.revision, "reason": "stuck", "then": "rerun"}
+    form = {"revision": lock.revision, "reason": "stuck", "then": "rerun", "lapsed": "yes"}
     refused = pages.post(f"/locks/{lock.id}", data=form, headers=OURS)
     assert (refused.status_code, "name typed to confirm" in refused.text) == (422, True)
+
+
+def test_a_stop_from_before_the_lapse_asks_again(scene: Scene, pages: FlaskClient) -> None:
+    presume_lost(scene.client, "digest")
+    (lock,) = observe.locks(scene.client).items
+    form = {"revision": lock.revision, "reason": "stuck", "then": "rerun", "confirmation": "digest"}
+    refused = pages.post(f"/locks/{lock.id}", data=form, headers=OURS)
+    assert (refused.status_code, "could do that work twice" in refused.text) == (412, True)
+    assert 'name="lapsed"' in refused.text
+    assert pages.post(f"/locks/{lock.id}", data=form | {"lapsed": "yes"}, headers=OURS).status_code == 303
+
+
+def test_a_lost_run_that_has_finished_after_all_is_not_undone(scene: Scene, pages: FlaskClient) -> None:
+    scene.job("digest")
+    finished, left = (done("digest", ago, Verdict.LOST, "its lease expired") for ago in (120, 90))
+    ended(scene.client, finished, left, done("digest", 30))
+    late = LateFinish(job="digest", nominal=finished.nominal, host="worker-1", pid=4242, finished=NOW)
+    put(scene.client, Keys(scene.client.namespace).late_finish(finished.occurrence, "x"), late)
+
+    assert [setback.due for setback in observe.health_of(scene.client, "digest").setbacks] == [left.nominal]
+    assert [run.nominal_time for run in observe.runs(scene.client, verdict="undone").items] == [left.nominal]
+    page = pages.get(f"/runs/{observe.run_id(finished.occurrence)}").text
+    assert ("has finished after all" in page, "/again/" in page) == (True, False)
+    assert "/again/" in pages.get(f"/runs/{observe.run_id(left.occurrence)}").text
 
 
 def test_a_running_subtask_is_outstanding_until_the_beat_has_looked(scene: Scene, pages: FlaskClient) -> None:

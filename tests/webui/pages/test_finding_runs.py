@@ -71,6 +71,7 @@ def test_what_went_wrong_is_summed_up_by_cause(client: Client, pages: FlaskClien
     summary = page.partition("By cause")[2].partition("</section>")[0]
     assert re.findall(r"\d+ runs?", summary) == ["60 runs", "1 run"]
     assert "disk &lt;full&gt;" in summary
+    assert re.findall(r"For example: (\w+ \w+)", summary) == ["no row"]
     assert "By cause" not in pages.get("/runs/").text
 
 

@@ -56,6 +56,10 @@ def release(id: str) -> ResponseReturnValue:
     revision = hidden_number(form, "revision")
     if lock.revision != revision:
         return _page(lock, form), 412
+    # A lapse does not change the revision, but it changes what a stop does.
+    if lock.lapsed and "lapsed" not in form:
+        why = "its worker has stopped answering since you opened this page. Look again before you continue"
+        return _page(lock, form, refused=f"Nothing was stopped, because {why}."), 412
     if wrong := _objection(lock, form):
         return _page(lock, form, refused=wrong), 422
     try:

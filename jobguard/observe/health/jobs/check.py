@@ -50,7 +50,7 @@ from jobguard.runs.summary.job_summary import JobSummary, add
 _CHANGES_READ = 2000
 _NO_SUMMARY = JobSummary()
 _NO_CONTROL = Control()
-_OfJob = TypeVar("_OfJob", Run, Late, OpenAccount)
+_OfJob = TypeVar("_OfJob", Run, Late, OpenAccount, LateFinish)
 # The health of a job at rest follows from these. The time is when the job is due next.
 _Basis = tuple[JobSummary, datetime | None, StoredSchedule | None, SubtaskSummary | None]
 
@@ -100,7 +100,7 @@ class _Reading:
     accounts: Mapping[str, list[OpenAccount]]
     hold: HoldState
     presumed_lost: Mapping[str, PresumedLost]
-    finished_late: Set[str]
+    finished_late: Mapping[str, list[LateFinish]]
     subtasks_finished_late: Set[str]
     connected: Set[str]
 
@@ -148,7 +148,7 @@ class HealthCheck:
             accounts=_by_job(self._accounts.records.values()),
             hold=hold,
             presumed_lost={run.job: loss for run, loss in presumed.items()},
-            finished_late=_finished_late(late_finishes, summaries),
+            finished_late=_by_job(late_finishes),
             subtasks_finished_late=_subtasks_finished_late(reader, summaries),
             connected=self._connected(reader),
         )
@@ -271,7 +271,7 @@ class HealthCheck:
             totals=days.totals if days else None,
             all_skipped=days.all_skipped if days else None,
             presumed_lost=reading.presumed_lost.get(job),
-            has_finished_late=job in reading.finished_late,
+            finished_late={late.occurrence for late in reading.finished_late.get(job, ())},
             have_subtasks_finished_late=job in reading.subtasks_finished_late,
             connected=reading.connected,
         )
@@ -335,12 +335,6 @@ def _with_losses(summaries: dict[str, JobSummary], presumed: Iterable[PresumedLo
         # The metrics export `ended` as counters, which must not fall if the outcome arrives.
         summaries[loss.done.job] = replace(add(before, loss.done), ended=before.ended)
     return summaries
-
-
-def _finished_late(finishes: Iterable[LateFinish], summaries: Mapping[str, JobSummary]) -> set[str]:
-    """Return the jobs whose `last` run has an attempt that finished after it was given up."""
-    lasts = ((late, summaries.get(late.job, _NO_SUMMARY).last) for late in finishes)
-    return {late.job for late, last in lasts if last and last.nominal == late.nominal}
 
 
 def _subtasks_finished_late(reader: Reader, summaries: Mapping[str, JobSummary]) -> set[str]:

@@ -148,7 +148,7 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
 
 def _with_late_outcome(job: JobHealth, last: Done, facts: JobFacts) -> JobHealth:
     """Add to the problem of a lost run that its work was done after all, or that its outcome may arrive."""
-    if facts.has_finished_late and job.kind is Kind.LOST and not job.subtasks:
+    if last.occurrence in facts.finished_late and job.kind is Kind.LOST and not job.subtasks:
         why = "The run was given up as lost, but its task has finished after all."
         return job.having(Kind.UNRECORDED, why, error=why, detail=Kind.UNRECORDED.value)
     if facts.have_subtasks_finished_late and job.kind is Kind.LOST:

@@ -199,7 +199,7 @@ class JobFacts:
     - `left_by_hosts` is the planned time of a run that no host had started when a beat took the job over.
     - `runs` are the job's open runs.
     - `presumed_lost` marks the latest run that is presumed lost. Such runs count in `summary`, not in `runs`.
-    - `has_finished_late`: an attempt of the summary's `last` run has finished after it was given up.
+    - `finished_late` has the runs of which an attempt has finished after it was given up.
     - `late` has its late runs, those furthest behind first.
     - `attended`: the job's hosts keep looking for runs to take up, as an APScheduler process does.
     - `usual_zone` is the zone that most jobs have.
@@ -240,7 +240,7 @@ class JobFacts:
     sent_by_other: datetime | None = None
     all_skipped: AllSkipped | None = None
     presumed_lost: PresumedLost | None = None
-    has_finished_late: bool = False
+    finished_late: Set[Occurrence] = frozenset()
     have_subtasks_finished_late: bool = False
     connected: Set[str] = frozenset()
 

@@ -28,7 +28,7 @@ from jobguard.runs.records.schedule import CLEAN_UP, Control, StoredSchedule
 from jobguard.runs.subtasks.counting import latest
 from jobguard.runs.subtasks.problems import runs_of
 from jobguard.runs.summary.job_summary import usual
-from jobguard.runs.summary.setbacks import Setback
+from jobguard.runs.summary.setbacks import Setback, What, made_up
 
 
 class _Weight(IntEnum):
@@ -212,6 +212,9 @@ def _episode_of_subtasks(facts: JobFacts, now: datetime) -> Episode | None:
 
 def _setbacks(facts: JobFacts) -> list[Setback]:
     own = facts.summary.recent.setbacks if facts.summary.recent else []
+    for run in sorted(facts.finished_late):
+        if any(setback.what in (What.LOST, What.STOPPED) and setback.has(run) for setback in own):
+            own = made_up(own, run)
     if facts.of_subtasks is None:
         return own
     unclosed = (

@@ -147,9 +147,10 @@ def test_a_next_run_that_may_overlap_leaves_it_open(stage: Stage) -> None:
     assert (silent.verdicts(), stage.sent[-1]) == ([Verdict.RAN], ("03:01:00", 1, 0))
 
 
-def test_a_trigger_is_not_warned_that_it_will_be_skipped(silent: Silent) -> None:
+def test_a_trigger_is_warned_that_the_run_may_still_be_running(silent: Silent) -> None:
     with operators(silent.stage) as client:
-        assert (observe.overlap(client, "work"), observe.job(client, "work").overlap) == ("", "")
+        (warning,) = {observe.overlap(client, "work"), observe.job(client, "work").overlap}
+    assert ("may still be running" in warning, "skipped" in warning) == (True, False)
 
 
 def test_a_repeat_makes_the_loss_final(silent: Silent) -> None:
