@@ -47,8 +47,13 @@ def empty(node: Node, client: Client) -> None:
     shutil.rmtree(data_dir(node))
     node.start()
     node.wait_until_ready()
-    ((_, reader),) = eventually(lambda: observe.config_status(client).readers, what="the reader's return")
-    assert reader.state == "keeps-lost-values"
+
+    def states() -> list[str]:
+        return [reader.state for _, reader in observe.config_status(client).readers]
+
+    # The reader's first report may be from before it has read the new store.
+    eventually(lambda: states() not in ([], ["not-confirmed"]), what="the reader's return")
+    assert states() == ["keeps-lost-values"]
 
 
 def test_each_value_is_kept_until_it_is_set_or_deleted(
