@@ -1,4 +1,4 @@
-"""Build the addresses that every page has, such as those of the menu, only once.
+"""Cache the URLs that are on every page, such as the links of the menu.
 
 Building them takes a tenth of a small page's time, and each open page is fetched again every two seconds.
 """

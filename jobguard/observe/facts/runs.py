@@ -379,10 +379,10 @@ def finished_late(reader: Reader, runs: Iterable[Run]) -> set[str]:
 
 
 def verdicts_of_repeats(keys: Keys, run: Occurrence) -> RangeRequest:
-    first, end = (
-        keys.done(Occurrence(run.job, run.nominal + later)) for later in (timedelta.resolution, REPEATS)
-    )
-    return RangeRequest(key=first, range_end=end)
+    """Return the range of the verdicts of the repeats that came after this run."""
+    first = Occurrence(run.job, run.nominal + timedelta.resolution)
+    last = Occurrence(run.job, run.original.nominal + REPEATS - timedelta.resolution)
+    return RangeRequest(key=keys.done(first), range_end=keys.done(last) + b"\0")
 
 
 def _has_state(run: Run, verdicts: frozenset[str]) -> bool:

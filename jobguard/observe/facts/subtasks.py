@@ -119,7 +119,7 @@ def with_failed_subtasks(reader: Reader, job: str | None, since: datetime) -> se
 
 
 def with_all_succeeded(reader: Reader, runs: Iterable[Occurrence]) -> set[Occurrence]:
-    """Return those of the `runs` that have sent subtasks, all of which have succeeded."""
+    """Return the runs whose subtasks have all succeeded. A run without subtasks is left out."""
     asked = [RangeRequest(key=reader.keys.subtasks(run)) for run in runs]
     return {
         run

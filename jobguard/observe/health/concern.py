@@ -36,7 +36,7 @@ LASTS = timedelta(days=1)
 
 
 class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
-    """Who is working on a problem, and since when. Its alarm is not repeated.
+    """The person who is working on a problem. The alarm of that problem is not repeated.
 
     `jobs` are those that had the problem at that time.
     """

@@ -9,12 +9,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from jobguard.etcd.wire import RangeRequest
+from jobguard.observe.facts.runs import verdicts_of_repeats
 from jobguard.observe.health.concern import Concern, digest, system_concern
 from jobguard.observe.problems import Kind
 from jobguard.observe.reader import Reader
 from jobguard.observe.wording import as_argument, clock, named
-from jobguard.runs.keys import REPEATS, Keys, Occurrence
+from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done, LateFinish, Verdict
 
@@ -41,19 +41,13 @@ def done_twice(reader: Reader, finishes: Iterable[LateFinish], now: datetime) ->
     doubled = []
     for late in list(by_period.values())[:_RUNS_MAX]:
         run = min(finish.occurrence for finish in late)
-        own, repeats = reader.read(reader.keys.done(run), _verdicts_of_repeats(reader.keys, run)).ranges
+        own, repeats = reader.read(reader.keys.done(run), verdicts_of_repeats(reader.keys, run)).ranges
         successes = [done for done in readable([*own, *repeats], Done) if _has_done_the_work(done)]
         ends: list[LateFinish | Done] = [*late, *successes]
         if len(ends) > 1:
             ends.sort(key=lambda end: end.finished)
             doubled.append(DoneTwice(run, [f"{end.host} pid {end.pid}" for end in ends], ends[-1].finished))
     return doubled
-
-
-def _verdicts_of_repeats(keys: Keys, run: Occurrence) -> RangeRequest:
-    first = Occurrence(run.job, run.nominal + timedelta.resolution)
-    last = Occurrence(run.job, run.original.nominal + REPEATS - timedelta.resolution)
-    return RangeRequest(key=keys.done(first), range_end=keys.done(last) + b"\0")
 
 
 def _has_done_the_work(done: Done) -> bool:
