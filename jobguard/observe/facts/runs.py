@@ -25,6 +25,7 @@ from jobguard.observe.facts.subtasks import (
     failures_with,
     is_redone,
     subtasks_of,
+    with_all_succeeded,
     with_failed_subtasks,
 )
 from jobguard.observe.facts.verdicts import EARLIEST, ByEnd, ByPlannedTime, in_reach, names_in_history
@@ -143,7 +144,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     - `hanging` says why the run counts as hanging, if it does.
     - `still_running`: an attempt was stopped, but its worker cannot interrupt its task, which keeps running.
-    - `finished_late`: it was lost or stopped, but its task has done the work after all.
+    - `finished_late`: it was lost or stopped, but its task or subtasks have done the work after all.
     - `arguments` are those that it was sent with, like JSON. If they were not recorded, they are the job's,
       or null if that has changed since. `arguments_note` then says so.
     - `started_by` and `started_because` come from the audit log.
@@ -372,10 +373,13 @@ def successful_repeats(client: Client, runs: Sequence[Run], *, stale: bool = Fal
 
 
 def finished_late(reader: Reader, runs: Iterable[Run]) -> set[str]:
-    """Return the ids of the lost and stopped runs whose task has done its work after all."""
+    """Return the ids of the lost and stopped runs whose task or subtasks have done the work after all."""
     given_up = [run for run in runs if run.verdict in (Verdict.LOST, Verdict.RELEASED)]
-    prefixes = (reader.keys.prefix("late-finishes", run.job, run.occurrence.stamp) for run in given_up)
-    return {run.id for run, kvs in zip(given_up, reader.read_each(map(under, prefixes)), strict=True) if kvs}
+    by_subtasks = (run.occurrence for run in given_up if run.subtasks_at_end)
+    by_task = [run for run in given_up if not run.subtasks_at_end]
+    prefixes = (reader.keys.prefix("late-finishes", run.job, run.occurrence.stamp) for run in by_task)
+    finishes = zip(by_task, reader.read_each(map(under, prefixes)), strict=True)
+    return {*(run.id for run, kvs in finishes if kvs), *map(run_id, with_all_succeeded(reader, by_subtasks))}
 
 
 def verdicts_of_repeats(keys: Keys, run: Occurrence) -> RangeRequest:

@@ -65,7 +65,8 @@ def run_in_full(
         shown, hanging=_hanging(reader, shown, health), output=shown.output if output else ""
     )
     has_finished = bool(finished_late(reader, [shown]))
-    after_all = " Its task has finished after all, so do not repeat the run." if has_finished else ""
+    finished = "subtasks have succeeded" if shown.subtasks_at_end else "task has finished"
+    after_all = f" Its {finished} after all, so do not repeat the run." if has_finished else ""
     full = msgspec.structs.replace(full, why=shown.why + after_all, finished_late=has_finished)
     repeat = latest_repeat(reader, occurrence)
     repeated = f"as the run of {stamp(repeat.nominal_time)} ({repeat.shown_as})" if repeat else ""

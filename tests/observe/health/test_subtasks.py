@@ -526,7 +526,10 @@ def test_no_repeat_is_advised_once_the_slow_subtasks_of_a_lost_run_have_succeede
     assert [job.kind for job in check.look().items] == ["subtasks still running"]
     store(scene, run, 300, SubtaskReport(ended=[outcome(0, seconds_ago=300)]), waits=True)
     assert [job.kind for job in check.look().items] == ["subtasks still running"]
+    assert [undone.occurrence for undone in observe.runs(scene.client, verdict="undone").items] == [run]
     store(scene, run, 200, SubtaskReport(ended=[outcome(1, seconds_ago=200)]), waits=True)
+    assert observe.runs(scene.client, verdict="undone").items == []
+    assert "so do not repeat the run" in scene.paste(f"jobguard runs show digest {run.stamp}").stdout
     assert [job.kind for job in check.look().items] == ["unrecorded"]
     said = scene.paste("jobguard status").stdout
     assert "its subtasks have succeeded after all" in said
