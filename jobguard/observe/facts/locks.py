@@ -10,6 +10,7 @@ starting.
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
+from itertools import chain
 from typing import Literal, TypeVar
 
 import msgspec
@@ -17,15 +18,17 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue
 from jobguard.locking.lock_queue import Contender
+from jobguard.observe.facts.run_states import run_states
 from jobguard.observe.ids import NotFound, opaque, run_id, transparent
 from jobguard.observe.paging import Page, cut
 from jobguard.observe.reader import KeyOrRange, Reader, under
 from jobguard.runs.host_runs import OnceHolder
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import first_readable, readable
-from jobguard.runs.records.run import Active, Attempt, Open
+from jobguard.runs.records.run import Active
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.runs.records.worker import Worker, by_name
+from jobguard.runs.state import Phase
 
 Liveness = Literal["alive", "suspect", "gone", "waiting", "lapsed", "unknown"]
 
@@ -188,21 +191,10 @@ def _with_lapses(reader: Reader, held: Sequence[Lock], running: Iterable[KeyValu
     """Mark the runs whose lease has expired in their open attempt."""
     keys = reader.keys
     without_lease = {lock.run_id for lock in held if not lock.lease_id}
-    claims = {
-        run: claim
-        for kv in running
-        if run_id(run := keys.occurrence(kv.key)) in without_lease
-        for claim in readable([kv], Active)
-    }
-    opens = reader.read_each(map(keys.open, claims))
-    attempts = reader.read_each(keys.attempt(run, claim.n, claim.r) for run, claim in claims.items())
-    lapsed = {
-        run_id(run)
-        for run, open_kvs, attempt_kvs in zip(claims, opens, attempts, strict=True)
-        for record in readable(open_kvs, Open)
-        for attempt in readable(attempt_kvs, Attempt)
-        if (record.n, record.r) == (attempt.n, attempt.r) and not attempt.outcome
-    }
+    claims = [kv for kv in running if run_id(keys.occurrence(kv.key)) in without_lease]
+    opened = reader.read_each(keys.open(keys.occurrence(kv.key)) for kv in claims)
+    states = run_states(reader, chain.from_iterable(opened), claims)
+    lapsed = {run_id(run) for run, state in states.items() if state.open and state.phase is Phase.LAPSED}
     return [msgspec.structs.replace(lock, lapsed=True) if lock.run_id in lapsed else lock for lock in held]
 
 

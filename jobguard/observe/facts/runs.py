@@ -6,7 +6,6 @@ checkpoint and its subtasks have keys of their own, and are added in a second re
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 
@@ -20,6 +19,7 @@ from jobguard.inputs.harmful_text import TooDeep, read_json
 from jobguard.inputs.masking import masked
 from jobguard.observe.facts.locks import lock_id
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
+from jobguard.observe.facts.run_states import run_states
 from jobguard.observe.facts.subtasks import (
     RunSubtasks,
     failures_with,
@@ -49,7 +49,7 @@ from jobguard.runs.records.run import (
     Retries,
     Verdict,
 )
-from jobguard.runs.state import Phase, RunState, states_of
+from jobguard.runs.state import Phase, RunState
 
 UNENDED = tuple(str(phase) for phase in Phase)
 VERDICTS = (*UNENDED, *(str(verdict) for verdict in Verdict))
@@ -470,12 +470,7 @@ def open_runs(reader: Reader, ranges: Sequence[KeyValues]) -> list[Run]:
     """Return the runs that have not ended, latest first. `ranges` is the answer to `open_ranges`."""
     keys = reader.keys
     (opened, running, active, hosts, once) = ranges
-    states = states_of(keys, opened, running, active, unreadable=lambda *_: None)
-    # If a run has no claim now, only its attempt says whether it waits or has lapsed.
-    unclear = {run: key for run, state in states.items() if (key := state.missing_attempt(keys))}
-    for run, attempt in zip(unclear, reader.read_each(unclear.values()), strict=True):
-        with suppress(msgspec.DecodeError):
-            states[run] = states[run].with_attempt(next(iter(attempt), None))
+    states = run_states(reader, opened, running, active)
     unended_runs = [
         *(_open_run(keys, state, state.open.record) for state in states.values() if state.open),
         *_runs_of_hosts(reader, hosts, once),
