@@ -102,7 +102,12 @@ def release(
     if not yes:
         _confirm_release(lock, then)
     released = release_holders.release(
-        call.client, lock.id, revision=lock.revision, actor=actor, then=release_holders.Then(then)
+        call.client,
+        lock.id,
+        revision=lock.revision,
+        actor=actor,
+        then=release_holders.Then(then),
+        lapsed=lock.lapsed,
     )
     call.answer(
         {"released": released.lock, "audit": released.audit},

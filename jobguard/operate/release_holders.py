@@ -29,6 +29,7 @@ from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Active, Attempt, Done, Open, Outcome, Verdict, released_by
 from jobguard.runs.records.schedule import HOSTS
+from jobguard.runs.state import Phase
 from jobguard.runs.transaction_parts import Seen, see
 
 
@@ -43,10 +44,15 @@ class Then(StrEnum):
 
 
 class HolderChanged(JobguardError):
-    """Another process holds the lock by now, so nothing was released."""
+    """Another process holds the lock by now, or its run has lapsed, so nothing was released."""
 
     def __init__(self, now: observe.Lock) -> None:
-        if now.kind == "run":
+        if now.lapsed:
+            super().__init__(
+                f"the run of {now.name} has changed: its worker on {now.where} has stopped answering, and "
+                "may still be running the task. Look again before you continue"
+            )
+        elif now.kind == "run":
             super().__init__(f"the run of {now.name} has changed: its latest attempt started on {now.where}")
         else:
             super().__init__(f"{now.name} is held by {now.where} now, with token {now.fencing_token}")
@@ -105,10 +111,14 @@ def effect_on_process(lock: observe.Lock) -> str:
     return f"The process is not stopped, unless jobguard run has started it: {may_continue}."
 
 
-def release(client: Client, id: str, *, revision: int, actor: Actor, then: Then = Then.END) -> ReleasedLock:
+def release(
+    client: Client, id: str, *, revision: int, actor: Actor, then: Then = Then.END, lapsed: bool | None = None
+) -> ReleasedLock:
     """Take a lock or a run from the process that holds it.
 
-    `revision` is that of the lock when the operator saw it, and `then` says what happens to a run afterwards.
+    `revision` and, if known, `lapsed` are those of the lock when the operator saw it. A lapse keeps the
+    revision, but changes what a release does. `then` says what happens to a run afterwards.
+
     The holder learns of it within a third of its TTL, and `effect_on_process` says whether its process is
     stopped. `fence` rejects its token once the next holder has fenced. If a scheduled run holds the lock by
     its task's option, that run is released, too.
@@ -119,7 +129,7 @@ def release(client: Client, id: str, *, revision: int, actor: Actor, then: Then 
     if not actor.reason.strip():
         raise ConfigurationError("a release needs a reason")
     lock = observe.lock(client, id)
-    if lock.revision != revision:
+    if lock.revision != revision or (lock.lapsed and lapsed is False):
         raise HolderChanged(lock)
     held_by = f"{lock.where}, token {lock.fencing_token}"
     if lock.pool == HOSTS:
@@ -268,7 +278,8 @@ def stop_run(client: Client, run: observe.Run, *, actor: Actor, then: Then = The
         lock = observe.lock(client, run.lock_id)
         if lock.since != run.started_at:
             raise HolderChanged(lock)
-        return release(client, lock.id, revision=lock.revision, actor=actor, then=then).audit
+        lapsed = run.verdict == Phase.LAPSED
+        return release(client, lock.id, revision=lock.revision, actor=actor, then=then, lapsed=lapsed).audit
     if then is Then.RERUN:
         raise ConfigurationError(f"no process has this run of {run.job}, so it can only be ended")
     if not actor.reason.strip():

@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 from jobguard import Client, observe
 from jobguard.observe.problems import Kind
+from jobguard.operate import release_holders
+from jobguard.operate.audited import Actor
 from jobguard.operate.manual_runs import run_again
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
@@ -97,6 +99,16 @@ def test_a_stop_from_before_the_lapse_asks_again(scene: Scene, pages: FlaskClien
     assert (refused.status_code, "could do that work twice" in refused.text) == (412, True)
     assert 'name="lapsed"' in refused.text
     assert pages.post(f"/locks/{lock.id}", data=form | {"lapsed": "yes"}, headers=OURS).status_code == 303
+
+
+def test_the_command_does_not_stop_a_run_that_has_lapsed_during_its_question(scene: Scene) -> None:
+    presume_lost(scene.client, "digest")
+    lapsed = release_holders.run_to_stop(scene.client, "digest")
+    ann = Actor(by="ann", reason="stuck", via="cli")
+    with pytest.raises(release_holders.HolderChanged, match="has stopped answering"):
+        release_holders.stop_run(scene.client, replace(lapsed, verdict="running"), actor=ann)
+    release_holders.stop_run(scene.client, lapsed, actor=ann)
+    assert observe.run(scene.client, lapsed.id).verdict == "released"
 
 
 def test_a_lost_run_that_has_finished_after_all_is_not_undone(scene: Scene, pages: FlaskClient) -> None:
