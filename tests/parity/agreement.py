@@ -6,11 +6,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
+
+from tests.harness.seeds import SEED
 
 # To look further: so many times the usual number of sequences.
 FACTOR = int(os.environ.get("JOBGUARD_TEST_FACTOR", "1"))
+
+_DRAWS_MAX = 3
 
 S = TypeVar("S")
 
@@ -28,7 +32,10 @@ TALLY = Tally()
 def check(
     agree: Callable[[S], int], sequences: st.SearchStrategy[S], *, examples: int, requests: int = 0
 ) -> None:
-    """Call `agree` with generated sequences. It checks one, and returns its number of requests."""
+    """Call `agree` with generated sequences. It checks one, and returns its number of requests.
+
+    Their lengths depend on the seed and on Hypothesis' version, so more are drawn if `requests` are missing.
+    """
     sent = 0
 
     def agreed(sequence: S) -> None:
@@ -42,7 +49,10 @@ def check(
         suppress_health_check=list(HealthCheck),
     )
     started = time.monotonic()
-    configured(given(sequences)(agreed))()
+    for drawn in range(_DRAWS_MAX):
+        seed(SEED + drawn)(configured(given(sequences)(agreed)))()
+        if sent >= requests * FACTOR:
+            break
     TALLY.requests += sent if requests else 0
     TALLY.seconds += time.monotonic() - started
     assert sent >= requests * FACTOR, f"only {sent} requests"
