@@ -19,9 +19,12 @@ from click.testing import Result
 from jobguard import Client, Config, observe
 from jobguard.errors import NotPermitted, ServerError
 from jobguard.mirroring import reporter
+from jobguard.mirroring.kept_values import KeptValues
 from jobguard.observe.facts.config_readers import ReaderStatus, Scope
 from jobguard.operate import config_readers
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.config_readers import ReaderReport
+from jobguard.runs.records.encoding import decode, encode
 from tests.harness.config_readers import silent_reader
 from tests.harness.patience import PATIENCE_S
 from tests.harness.stores import eventually
@@ -124,6 +127,27 @@ def test_a_silent_reader_is_named_until_it_is_dismissed(
     assert run("config", "dismiss", "web4", "--reason", "sold").exit_code == 0
     assert run("config", "dismiss", "web4").exit_code == 3
     assert observe.audit(client).items[0].reason == "sold"
+
+
+@pytest.mark.parametrize("former", [{"cluster": 1}, {"revision": 2**40}], ids=["replaced", "rolled back"])
+def test_a_report_about_a_former_store_confirms_nothing(client: Client, former: dict[str, int]) -> None:
+    lease = silent_reader(client, "web3")
+    assert [reader.state for reader in readers(client)] == ["applied"]
+    (stored,) = client.prefix(Keys(client.namespace).prefix("config-readers")).kvs
+    report = msgspec.structs.replace(decode(stored.value, ReaderReport), **former)
+    client.put(stored.key, encode(report), lease)
+    assert [reader.state for reader in readers(client)] == ["not-confirmed"]
+
+
+def test_a_reader_asks_for_the_stores_origin_only_once(client: Client) -> None:
+    keys = Keys(client.namespace)
+    kept = KeptValues(keys, None)
+    kept.merged(client, client.prefix(keys.prefix("config")), {}, 0)
+    kept.note_origin(client)
+    assert client.get(keys.config_origin())
+    watched = Mock(wraps=client)
+    kept.note_origin(watched)
+    assert watched.method_calls == []
 
 
 def test_many_readers_are_dismissed_at_once(

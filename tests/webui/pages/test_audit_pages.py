@@ -6,6 +6,7 @@ from datetime import timedelta
 import pytest
 from flask import Flask, url_for
 from flask.testing import FlaskClient
+from msgspec.structs import replace
 
 from jobguard import Client, schedules
 from jobguard.etcd.txn import put_op
@@ -61,6 +62,13 @@ def test_an_edit_has_links_to_its_job_and_its_revert(client: Client, pages: Flas
     with app.test_request_context():
         assert f'href="{url_for("schedules.show", id=edited.id)}"' in page
         assert f'href="{url_for("definitions.edit", id=edited.id, back=edited.revision - 1)}"' in page
+
+
+def test_the_summary_of_an_edit_leaves_out_the_values_of_arguments(client: Client) -> None:
+    mail = schedules.Definition(task="t", every_seconds=60, kwargs={"to": "ann"})
+    schedules.add(client, "mail", mail, actor=ANN)
+    schedules.change(client, "mail", replace(mail, kwargs={"to": "bob"}), actor=ANN)
+    assert audit(client).items[0].what == "Keyword arguments: changed"
 
 
 def test_entries_are_found_by_target_and_by_person(client: Client, pages: FlaskClient) -> None:

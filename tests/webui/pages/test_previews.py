@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
 from jobguard.cli import main
+from jobguard.operate import warnings
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import Cursor
@@ -152,6 +153,24 @@ def test_a_pause_warns_of_waiting_runs_wherever_it_is_made(
     ]
     assert all("1 run is still waiting or running" in answer for answer in answers)
     assert all("This replaces the pause by" in answer for answer in answers[1:])
+
+
+def test_a_pause_names_the_date_on_which_the_one_before_would_have_ended(client: Client) -> None:
+    schedules.add(client, "digest", DIGEST, actor=ANN)
+    before = observe.schedule(client, "digest")
+    today = datetime.now(UTC)
+    paused = replace(before, paused=True, paused_until=today, paused_by="ann", paused_why="it moves")
+    (warning,) = warnings.of_pause(client, paused)
+    assert warning.text == f"This replaces the pause by ann until {today:%F %T} UTC: it moves"
+
+
+def test_a_removal_on_the_page_warns_of_waiting_runs(client: Client, pages: FlaskClient) -> None:
+    schedules.add(client, "digest", DIGEST, actor=ANN)
+    run = Open(n=1, r=0, job="digest", nominal=NOW, task="t")
+    put(client, Keys(client.namespace).open(run.occurrence), run)
+    removal = f"{path_of('digest')}/remove"
+    answer = send(pages, removal, pages.get(removal).text, reason="not needed")
+    assert "1 run is still waiting or running" in answer
 
 
 def test_an_edit_warns_alike_wherever_it_is_made(
