@@ -130,13 +130,13 @@ def test_a_process_retires_beside_an_idle_one_in_other_prefork_pools(
     assert bench.run(bench.plan("next", "run_once"), "run_once").verdict == "ran"
 
 
-def test_a_stop_cancels_a_statement_of_psycopg(bench: Bench, database: Database) -> None:
+def test_a_stop_cancels_a_statement_of_psycopg_from_libpq_17_on(bench: Bench, database: Database) -> None:
     start(bench)
     run, pid = begin(bench, "wait_in", "psycopg", database.info.dsn)
     until(lambda: is_querying(database), "the query waits")
     stop(bench, pid)
     freed(bench, run)
-    assert not is_querying(database)
+    assert is_querying(database) == (psycopg.pq.version() < 17_00_00)
 
 
 @pytest.mark.parametrize("library", ["psycopg", "psycopg2", "uvloop", "gevent"])
