@@ -4,6 +4,7 @@ A line has a file's CPU time, its whole time, the tier, and its path. Tests run 
 worker of xdist begins a long file when the others are about to end.
 """
 
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -12,11 +13,12 @@ LIST = ROOT / "tests" / "costs.txt"
 
 
 def longest_first(tier: str) -> list[Path]:
-    return [
-        ROOT / path
-        for _, _, its_tier, path in map(str.split, LIST.read_text().splitlines())
-        if its_tier == tier
-    ]
+    """Return the files of a tier. For the tier "all", a file's times in each tier are added up."""
+    whole_s = Counter[str]()
+    for _, seconds, its_tier, path in map(str.split, LIST.read_text().splitlines()):
+        if tier in (its_tier, "all"):
+            whole_s[path] += int(seconds)
+    return [ROOT / path for path, _ in whole_s.most_common()]
 
 
 def record(tier: str, new_lines: list[str]) -> None:
