@@ -65,25 +65,19 @@ def test_a_repeat_and_a_late_finish_are_two(stage: Stage) -> None:
     assert len(doubled(stage)) == 1
 
 
-@pytest.mark.parametrize(("error", "twice"), [("", 1), ("it broke", 0)])
-def test_an_unrecorded_rerun_has_done_the_work_unless_it_has_an_error(
-    stage: Stage, error: str, twice: int
+@pytest.mark.parametrize(
+    ("verdict", "error", "twice"),
+    [(Verdict.UNRECORDED, "", 1), (Verdict.UNRECORDED, "it broke", 0), (Verdict.FAILED, "it broke", 0)],
+)
+def test_a_rerun_has_done_the_work_unless_it_has_an_error(
+    stage: Stage, verdict: Verdict, error: str, twice: int
 ) -> None:
     _, late = superseded(stage, reruns=1)
     rerun = stage.claim(1, n=2)
-    done = replace(rerun.open.record.ended(Verdict.UNRECORDED, finished=stage.now, nonce="b"), error=error)
+    done = replace(rerun.open.record.ended(verdict, finished=stage.now, nonce="b"), error=error)
     claim_endings.finish(stage.keys, done.occurrence, token=rerun.token, done=done).send(stage.client)
     late.send(stage.client)
     assert len(doubled(stage)) == twice
-
-
-def test_a_rerun_that_fails_has_not_done_the_work(stage: Stage) -> None:
-    _, late = superseded(stage, reruns=1)
-    rerun = stage.claim(1, n=2)
-    done = replace(rerun.open.record.ended(Verdict.FAILED, finished=stage.now, nonce="b"), error="it broke")
-    claim_endings.finish(stage.keys, done.occurrence, token=rerun.token, done=done).send(stage.client)
-    late.send(stage.client)
-    assert doubled(stage) == []
 
 
 @pytest.mark.parametrize("has_lapsed", [False, True])
