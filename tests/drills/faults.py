@@ -80,7 +80,8 @@ def disk_hangs(node: Node) -> Lasting:
 
 
 def disk_slow(node: Node) -> Lasting:
-    return _injected(node, SYNCS, "delay_enter=300ms")
+    """The event loop never syncs, as tests/processes/test_fsync.py shows."""
+    return _injected(node, SYNCS, "delay_enter=300ms", spares_loop=True)
 
 
 def disk_full(node: Node) -> Lasting:
@@ -88,10 +89,9 @@ def disk_full(node: Node) -> Lasting:
 
 
 @contextmanager
-def _injected(node: Node, calls: str, effect: str) -> Iterator[None]:
-    tracer = trace_calls(
-        node, calls, f"--inject={calls}:{effect}", f"--output={os.devnull}", "--quiet=attach"
-    )
+def _injected(node: Node, calls: str, effect: str, *, spares_loop: bool = False) -> Iterator[None]:
+    options = (f"--inject={calls}:{effect}", f"--output={os.devnull}", "--quiet=attach")
+    tracer = trace_calls(node, calls, *options, spares_loop=spares_loop)
     try:
         yield
         assert tracer.poll() is None, f"strace has ended early: {tracer.communicate()[1]!r}"

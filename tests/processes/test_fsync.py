@@ -45,6 +45,9 @@ class Witness:
     def syncs(self) -> int:
         return len(_SYNCED.findall(self._log.read_bytes()))
 
+    def syncing_threads(self) -> set[int]:
+        return {int(line.split()[0]) for line in self._log.read_bytes().splitlines() if _SYNCED.search(line)}
+
     def stop(self) -> None:
         self._strace.send_signal(signal.SIGINT)  # it lets go of the node, and ends
         self._strace.communicate(timeout=60)
@@ -91,6 +94,18 @@ def start(nodes: Sequence[Node]) -> None:
 def test_an_answer_is_on_the_disks_of_a_quorum(cluster: Cluster, tmp_path: Path) -> None:
     start(cluster.nodes)
     each_answer_is_synced(cluster.nodes, tmp_path)
+
+
+def test_the_event_loop_never_syncs(cluster: Cluster, tmp_path: Path) -> None:
+    """Otherwise a slow disk would also delay reads and the renewals of leases."""
+    start(cluster.nodes)
+    with witnessed(cluster.nodes, tmp_path) as witnesses, leader_of(cluster.nodes).gateway() as gateway:
+        for number in range(PUTS):
+            gateway.put("k", str(number))
+        eventually(lambda: all(witness.syncs() for witness in witnesses), what="a sync of each member")
+    for node, witness in zip(cluster.nodes, witnesses, strict=True):
+        assert node.process is not None
+        assert node.process.pid not in witness.syncing_threads()
 
 
 @pytest.mark.covers("R2")
