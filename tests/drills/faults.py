@@ -226,8 +226,10 @@ def _stopped(pid: int) -> Iterator[None]:
 
 @contextmanager
 def redis_out_of_memory(site: Site) -> Iterator[None]:
+    """The worker is idle, because Celery exits if it cannot record a message that it has just fetched."""
     with site.servers.redis.connect() as connection:
-        connection.config_set("maxmemory", 1)
+        with site.between_unscheduled_tasks():
+            connection.config_set("maxmemory", 1)
         yield
         connection.config_set("maxmemory", 0)
 

@@ -9,7 +9,8 @@ import os
 import secrets
 import threading
 import time
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import quote
@@ -23,12 +24,13 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from tests.celery.setups.table import packages_of
 from tests.drills.log_pipe import PipedActor
-from tests.drills.record import Entry, Look, Message
+from tests.drills.record import UNSCHEDULED, Entry, Look, Message
 from tests.drills.servers import BrokerKind, Network, Servers, node_program
 from tests.harness import debian, forked, prometheus, releases, stores
 from tests.harness.celery_command import CELERY
 from tests.harness.certificates import Tls
 from tests.harness.mailbox import mailbox
+from tests.harness.patience import PATIENCE_S
 from tests.harness.ports import free_ports
 from tests.harness.receiver import receiver
 
@@ -109,6 +111,8 @@ class Site:
         self.beats = [self.start_beat(f"beat{host}", alarms | self._clock_of("beats")) for host in range(2)]
         self.worker = self.workers[0]
         self._prometheus = self._start_monitoring(alarms if layout.web_sends_alarms else {})
+        self._sending = threading.Lock()
+        self._unscheduled_sent = 0
         self._start_unscheduled_tasks()
 
     def start_worker(self, name: str, variables: dict[str, str]) -> PipedActor:
@@ -146,11 +150,23 @@ class Site:
         def send() -> None:
             while not has_ended.wait(_UNSCHEDULED_S):
                 # The site shows an error page while the broker fails.
-                with suppress(OperationalError), self.app() as app:
+                with self._sending, suppress(OperationalError), self.app() as app:
                     app.send_task("thumbnail", retry=False)
+                    self._unscheduled_sent += 1
 
         threading.Thread(target=send, daemon=True).start()
         self._stack.callback(has_ended.set)
+
+    @contextmanager
+    def between_unscheduled_tasks(self) -> Iterator[None]:
+        """Wait until all unscheduled tasks have succeeded, and send no further one during the block."""
+
+        def are_done() -> bool:
+            return sum(run.job == UNSCHEDULED for run in self.ledger("successes")) >= self._unscheduled_sent
+
+        with self._sending:
+            stores.eventually(are_done, PATIENCE_S, "the unscheduled tasks")
+            yield
 
     def app(self) -> Celery:
         """Return an app for the team's own calls, which is near the broker."""
