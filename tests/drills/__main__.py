@@ -5,7 +5,7 @@ import os
 import shutil
 import tempfile
 import time
-from functools import partial
+from multiprocessing.pool import AsyncResult
 from pathlib import Path
 
 import click
@@ -13,6 +13,7 @@ import click
 from tests.celery.setups.table import CELERYS
 from tests.drills.day.play import DAYS
 from tests.drills.report import passes
+from tests.drills.room import wait_for_room
 from tests.drills.site import Build
 from tests.drills.table import DRILLS
 from tests.harness import folders, redis_program
@@ -29,7 +30,13 @@ _SIDE_BY_SIDE = 11
 @click.option("--release", metavar="COMMIT", help="Drill that build instead of this one.")
 @click.option("--celery", type=click.Choice(list(CELERYS)), default="5.5", show_default=True)
 @click.option("--part", type=click.IntRange(1, 2), help="Play only that half of the drills.")
-@click.option("--side-by-side", type=click.IntRange(1), default=_SIDE_BY_SIDE, show_default=True)
+@click.option(
+    "--side-by-side",
+    type=click.IntRange(1),
+    default=_SIDE_BY_SIDE,
+    show_default=True,
+    help="Play at most this many at once. A busy machine plays fewer.",
+)
 @click.option("--keep", is_flag=True, help="Keep the logs even if all drills pass.")
 def main(
     words: tuple[str, ...], release: str | None, celery: str, part: int | None, side_by_side: int, keep: bool
@@ -54,10 +61,13 @@ def main(
     click.echo(f"Playing {len(names)} drills, with their logs in {folder}")
     # Linux divides CPU time evenly between sessions. With one each, a drill that starts starves no other.
     with multiprocessing.get_context("spawn").Pool(side_by_side, os.setsid, maxtasksperchild=1) as pool:
-        results = pool.map(partial(passes, folder, build), names, chunksize=1)
+        plays: dict[str, AsyncResult[bool]] = {}
+        for name in names:
+            wait_for_room(lambda: sum(not play.ready() for play in plays.values()), side_by_side)
+            plays[name] = pool.apply_async(passes, (folder, build, name))
+        failed = [name for name, play in plays.items() if not play.get()]
         pool.close()
         pool.join()
-    failed = [name for name, has_passed in zip(names, results, strict=True) if not has_passed]
     note_failures(failed)
     minutes = (time.monotonic() - began) / 60
     click.echo(f"{len(names) - len(failed)} of {len(names)} drills have passed, in {minutes:.0f} minutes.")
