@@ -8,15 +8,15 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.drills.record import PERIOD_S
+
 _IDLE_SHARE_MIN = 1 / 3
-# The load of a site rises and falls with its jobs' period.
-_WATCH_S = 10
 
 
 def measure_idle_share() -> float:
-    """Watch the processors for a while, and return the share of that time in which they had no work."""
+    """Return the processors' idle share during one period of the jobs, whose runs make the load vary."""
     idle_before, all_before = _ticks()
-    time.sleep(_WATCH_S)
+    time.sleep(PERIOD_S)
     idle_after, all_after = _ticks()
     return (idle_after - idle_before) / (all_after - all_before)
 
