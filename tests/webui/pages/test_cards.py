@@ -158,6 +158,7 @@ def stamps_on(pages: FlaskClient, path: str) -> list[str]:
     return re.findall(r".{0,40}\d{4}-\d\d-\d\dT\d\d:\d\d", prose)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", CASES)
 def test_a_problem_has_its_times_in_the_format_of_the_pages(
     scene: Scene, pages: FlaskClient, problem: Kind
