@@ -1,11 +1,7 @@
-# Every target installs what it needs: Python 3.11 or newer and make are enough. CONTRIBUTING.md has all targets.
+# Every target installs what it needs: Python 3.15 or newer and make are enough. CONTRIBUTING.md has all targets.
 
-# The system's own Python, if it has the version of python3. One that pyenv has built takes a quarter longer.
-SYSTEM  = /usr/bin/python$(shell python3 -c 'import sysconfig; print(sysconfig.get_python_version())')
-PYTHON ?= $(shell $(SYSTEM) -c 'import ensurepip' 2>/dev/null && echo $(SYSTEM) || echo python3)
-# ON=3.15 runs a target on that Python, in an environment of its own.
-ON     :=
-VENV   := .venv$(if $(ON),/$(ON))
+PYTHON ?= python3
+VENV   := .venv
 BIN    := $(VENV)/bin
 # Each of these files says that an extra of pyproject.toml is installed.
 DEMO   := $(VENV)/.demo
@@ -51,13 +47,8 @@ help:
 
 $(VENV)/pyvenv.cfg:
 	@echo "Creating $(VENV)"
-ifeq ($(ON),)
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "jobguard needs Python 3.11 or newer; set PYTHON=/path/to/python3.11")'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "jobguard needs Python 3.15 or newer; set PYTHON=/path/to/python3.15")'
 	@$(PYTHON) -m venv $(VENV) || { rm -f $@; exit 1; }
-else
-	@python=$$($(PYTHON) -m tests.harness.pythons $(ON)) && "$$python" -m venv $(VENV) || { rm -f $@; exit 1; }
-	@mkdir -p .venv/debian && ln -sf ../debian ../helm $(VENV)
-endif
 
 $(DEMO):  WHAT := jobguard, its store and its web UI
 $(TEST):  WHAT := jobguard and the test tools

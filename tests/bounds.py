@@ -20,7 +20,7 @@ SETS = ("lowest", *BETWEEN, "newest")
 WITH_THE_LOWEST_CELERY = ("kombu==5.3.4", "billiard==4.2.0", "redis==5.0.1")  # as at its release
 USERS_EXTRAS = ("store", "ui", "django", "postgres", "grpc", "certificates", "notify", "testing")
 # No extra for users names these, because an application brings its own.
-LOWEST_OF_APPLICATIONS = ("django==4.2.*", "apscheduler==3.11.0")
+LOWEST_OF_APPLICATIONS = ("django==5.2.8", "apscheduler==3.11.0")
 CELERY_TESTS = ("tests/celery", "tests/doctor", "tests/jobs")
 LEFT_OUT = {
     "benchmarks": "They test the benchmarks' own code.",

@@ -15,7 +15,7 @@ jobs:
     runs-on: ubuntu-latest
     # The tests fetch Debian's builds of PostgreSQL, etcd, RabbitMQ and Chromium.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size=4g
     timeout-minutes: 120
     steps:
@@ -25,7 +25,7 @@ jobs:
           fetch-depth: 0
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$PWD"
-      # micromamba fetches the newest Python, and Helm.
+      # micromamba fetches Helm.
       - uses: mamba-org/setup-micromamba@v2
       - name: Check the change
         if: github.event_name != 'schedule'

@@ -17,7 +17,6 @@ from urllib.request import urlopen
 import pytest
 
 from jobguard import Client, Config
-from tests.harness import uwsgi
 from tests.harness.certificates import Tls
 from tests.harness.patience import PATIENCE_S
 from tests.harness.ports import free_ports
@@ -31,7 +30,7 @@ WORKERS = 2
 AT_ONCE = 6
 
 GUNICORN = f"gunicorn {SITE} --bind=127.0.0.1:PORT --workers={WORKERS} --timeout=0 --no-control-socket"
-UWSGI = f"--module={SITE} --http-socket=127.0.0.1:PORT --processes={WORKERS}"
+UWSGI = f"uwsgi --need-app --module={SITE} --http-socket=127.0.0.1:PORT --processes={WORKERS}"
 SERVERS = {
     "gunicorn": GUNICORN,
     "gunicorn, preload": f"{GUNICORN} --preload",
@@ -39,13 +38,12 @@ SERVERS = {
     "gunicorn, threads, preload": f"{GUNICORN} --threads=2 --preload",
     "gunicorn, gevent": f"{GUNICORN} --worker-class=gevent",
     "gunicorn, gevent, preload": f"{GUNICORN} --worker-class=gevent --preload",
-    "uwsgi": f"{uwsgi.NEWEST} {UWSGI}",
-    "uwsgi, master": f"{uwsgi.NEWEST} {UWSGI} --master",
-    "uwsgi, master, threads": f"{uwsgi.NEWEST} {UWSGI} --master --threads=2",
-    "uwsgi, fork hooks": f"{uwsgi.NEWEST} {UWSGI} --py-call-uwsgi-fork-hooks",
-    "uwsgi, master, fork hooks": f"{uwsgi.NEWEST} {UWSGI} --master --threads=2 --py-call-uwsgi-fork-hooks",
-    "uwsgi, lazy-apps": f"{uwsgi.NEWEST} {UWSGI} --master --lazy-apps",
-    "uwsgi, older, enable-threads": f"{uwsgi.WITHOUT_THREADS} {UWSGI} --master --enable-threads",
+    "uwsgi": UWSGI,
+    "uwsgi, master": f"{UWSGI} --master",
+    "uwsgi, master, threads": f"{UWSGI} --master --threads=2",
+    "uwsgi, fork hooks": f"{UWSGI} --py-call-uwsgi-fork-hooks",
+    "uwsgi, master, fork hooks": f"{UWSGI} --master --threads=2 --py-call-uwsgi-fork-hooks",
+    "uwsgi, lazy-apps": f"{UWSGI} --master --lazy-apps",
     "uvicorn": f"uvicorn {SITE}:asgi --host=127.0.0.1 --port=PORT --workers={WORKERS} --lifespan=off "
     "--timeout-worker-healthcheck=600",
     "pool, fork": f"{SITE} fork PORT",
@@ -98,10 +96,10 @@ class Site:
 
 
 def command_of(server: str, port: int) -> list[str]:
-    """Return the command for a row of SERVERS, which begins with a module or with a release of uWSGI."""
+    """Return the command for a row of SERVERS, which begins with a module or with `uwsgi`."""
     first, *options = server.replace("PORT", str(port)).split()
-    if first[0].isdigit():
-        return [str(uwsgi.program(first)), f"--virtualenv={sys.prefix}", "--need-app", *options]
+    if first == "uwsgi":
+        return [f"{sys.prefix}/bin/uwsgi", *options]
     return [sys.executable, "-m", first, *options]
 
 
@@ -162,12 +160,3 @@ def test_the_three_uses_with_tls(server: str, tmp_path: Path) -> None:
         serving(SERVERS[server], store, tmp_path, tls.settings) as site,
     ):
         play_the_three_uses(site)
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("store_kind", ["jobguard", "postgres"])
-def test_a_uwsgi_without_threads_is_told_the_option(
-    store_kind: Kind, stores: Callable[[Kind], Cluster], tmp_path: Path
-) -> None:
-    with serving(f"{uwsgi.WITHOUT_THREADS} {UWSGI} --lazy-apps", stores(store_kind), tmp_path) as site:
-        assert "enable-threads" in site.log.partition("WARNING:jobguard")[2].partition("\n")[0]

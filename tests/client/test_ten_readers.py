@@ -15,7 +15,6 @@ from click.testing import CliRunner, Result
 
 from jobguard import Client, observe
 from jobguard.cli import main
-from tests.harness import uwsgi
 from tests.harness.config_readers import silent_reader
 from tests.harness.distance import Distance
 from tests.harness.patience import PATIENCE_S
@@ -31,12 +30,7 @@ WAIT = ("--wait", "--timeout", f"{PATIENCE_S:g}s")
 def command_of(part: str) -> list[str]:
     if part == "uwsgi":
         options = f"--module={MODULE} --http-socket=127.0.0.1:0 --processes=2 --master --die-on-term"
-        return [
-            str(uwsgi.program(uwsgi.NEWEST)),
-            f"--virtualenv={sys.prefix}",
-            "--need-app",
-            *options.split(),
-        ]
+        return [f"{sys.prefix}/bin/uwsgi", "--need-app", *options.split()]
     servers = {
         "gunicorn": f"gunicorn {MODULE} --bind=127.0.0.1:0 --workers=2 --timeout=0 --no-control-socket",
         "celery": f"celery -A {MODULE} worker --concurrency=1 --without-mingle --without-gossip",

@@ -1,18 +1,20 @@
 """A Debian 12 machine with real systemd, in systemd-nspawn. Its only network is its own loopback."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from hashlib import sha256
 from pathlib import Path
 
-from tests.harness import debian
+from tests.harness import conda_forge, debian
 from tests.harness.stores import eventually
 
 PACKAGES = (
-    *("systemd-sysv", "dbus", "sudo", "python3-venv"),
+    *("systemd-sysv", "dbus", "sudo"),
     *("redis-server", "postgresql", "nginx", "python3-aiosmtpd"),
 )
 PATIENCE_S = 600  # for a machine that is busy with other work
@@ -53,6 +55,12 @@ class Container:
         self.path(name).parent.mkdir(parents=True, exist_ok=True)
         with self.path(name).open("a") as file:
             file.write(text)
+
+    def install_python(self) -> None:
+        """Make our version of Python the default, because Debian's own is too old for jobguard."""
+        python = conda_forge.program(f"python={sysconfig.get_python_version()}", "python3")
+        shutil.copytree(python.parents[1], self.path("/opt/python"), symlinks=True)
+        self.path("/usr/local/bin/python3").symlink_to("/opt/python/bin/python3")
 
     def boot(self) -> None:
         # With these two options, the host itself needs no systemd.
@@ -95,7 +103,7 @@ class Container:
         assert init is not None, "the container is not running"
         return subprocess.run(
             ["nsenter", f"--target={init}", "--all", "--root", "--wd", "bash", "-ec", command],
-            env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LANG": "C.UTF-8"},
+            env={"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LANG": "C.UTF-8"},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -19,7 +19,7 @@ from tests.manual.example_site import EXAMPLE
 from tests.systemd.container import PATIENCE_S, Container
 
 FORMER = releases.LATEST
-PROJECT = ("django<6", "django-celery-beat", "celery[redis]")
+PROJECT = ("django", "django-celery-beat", "celery[redis]")
 CHECKS = re.compile(r"jobguard (status|doctor|notify test|store import .* --from)\b")
 """The commands that the manual says to repeat. All others must work the first time."""
 ADVICE = {"The beats: alone", "The schedule: held up", "The schedule: undone runs", "1 job: paused"}
@@ -77,7 +77,7 @@ def collect_wheels(folder: Path) -> None:
     for name, source in (("new", ROOT), ("former", folder / "former.tar")):
         subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", folder / name, source], check=True)
         (wheel,) = (folder / name).iterdir()
-        options = ["--python-version=3.11", "--only-binary=:all:", f"--constraint={ROOT}/constraints.txt"]
+        options = ["--only-binary=:all:", f"--constraint={ROOT}/constraints.txt"]
         subprocess.run(
             [*pip, "download", *options, "--dest", folder, f"{wheel}[all,postgres]", *PROJECT], check=True
         )
@@ -94,6 +94,7 @@ class Server(Container):
     # --- before jobguard
 
     def install_the_shop(self) -> None:
+        self.install_python()
         collect_wheels(self.path("/wheels"))
         self.append("/etc/pip.conf", "[global]\nno-index = true\nfind-links = /wheels\nquiet = 1\n")
         hosts = " ".join(f"{name}.example.org" for name in ("app1", "relay", "monitor"))
