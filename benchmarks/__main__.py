@@ -20,7 +20,7 @@ from pathlib import Path
 from benchmarks import burst, crash, machine, other_builds, report, requests, tasks, two_builds
 from benchmarks.plan import FULL, QUICK, Plan
 from benchmarks.session import ON_DISK, Session, new_session
-from benchmarks.systems import ROOT, Jobguard, System, available
+from benchmarks.systems import ROOT, Jobguard, System, installed
 from benchmarks.turns import WIDEST, WIDEST_AROUND_ONE, Turns
 
 PARTS = "burst", "crash", "tasks", "requests"
@@ -97,19 +97,19 @@ def _measure(
         print(section, end="\n\n", flush=True)  # at once, so that a later failure does not lose it
         sections.append(section)
 
-    def choose(wanted: Sequence[System]) -> tuple[list[System], list[str]]:
-        systems, left_out = available([each for each in wanted if not (no_peers and each.kind.peer)])
+    def choose(wanted: Sequence[System]) -> Sequence[System]:
+        systems = installed([each for each in wanted if not (no_peers and each.kind.peer)])
         peers.update(each.kind.peer for each in systems if each.kind.peer)
-        return systems, left_out
+        return systems
 
     described = machine.described(session.folder)
     if "burst" in parts:
-        systems, left_out = choose(burst.SYSTEMS)
+        systems = choose(burst.SYSTEMS)
         bursts = {jobs: burst.measure(session, systems, jobs, rounds) for jobs, rounds in plan.bursts}
-        add(burst.report(bursts, left_out))
+        add(burst.report(bursts))
     if "crash" in parts:
-        systems, left_out = choose(crash.SYSTEMS)
-        add(crash.report(plan, crash.measure(session, systems, plan), left_out))
+        systems = choose(crash.SYSTEMS)
+        add(crash.report(plan, crash.measure(session, systems, plan)))
     if "tasks" in parts:
         add(tasks.report(tasks.measure(session, plan)))
     if "requests" in parts:

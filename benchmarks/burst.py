@@ -118,7 +118,7 @@ def _check(deployment: Deployment, first_s: float) -> None:
     deployment.wait(all_recorded, "the records of all runs")
 
 
-def report(bursts: Mapping[int, Turns], left_out: Sequence[str]) -> str:
+def report(bursts: Mapping[int, Turns]) -> str:
     rounds = " and ".join(f"{turns.rounds} for {jobs:,} jobs" for jobs, turns in bursts.items())
     times = [
         (
@@ -144,7 +144,6 @@ def report(bursts: Mapping[int, Turns], left_out: Sequence[str]) -> str:
         "Celery's broker is Redis, which writes nothing to disk. Three servers are a PostgreSQL primary and "
         "two standbys, of which one must confirm each commit. PostgreSQL and jobguard's nodes sync every "
         f"commit. The floor, Celery's own beat and redbeat record no runs. Rounds: {rounds}.",
-        *left_out,
         table(("jobs", "", "last body begins after", "÷ the floor", "jobguard ÷ this", "first body"), times),
         "Below 1, jobguard is faster. One server is compared with one node, and all others with three nodes. "
         "The next table has the CPU time for each run, in ms. It includes the work that a system does after "

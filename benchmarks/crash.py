@@ -134,7 +134,7 @@ def _count(deployment: Deployment, worker_died: float, scheduler_died: float) ->
     )
 
 
-def report(plan: Plan, fates: Mapping[str, tuple[Fate, Fate]], left_out: Sequence[str]) -> str:
+def report(plan: Plan, fates: Mapping[str, tuple[Fate, Fate]]) -> str:
     heads, jobs = ("", "done", "doubled", "stuck", "lost", "recovered after"), plan.crash_jobs
     return section(
         "A crash",
@@ -146,7 +146,6 @@ def report(plan: Plan, fates: Mapping[str, tuple[Fate, Fate]], left_out: Sequenc
         "A run is *done* if its body reached the end once, and *doubled* if it did so more often. All other "
         "runs are work that was not done. They are *stuck* if the system may still do them, and *lost* if it "
         "will not. A system has *recovered* when the last body begins, counted from the kill.",
-        *left_out,
         f"**The worker dies.** {jobs} long jobs were due, and it was running {jobs // 2} of them. A Celery "
         "worker had also prefetched the others.",
         table(heads, [(name, *_cells(long)) for name, (long, _) in fates.items()]),

@@ -18,7 +18,7 @@ from benchmarks import burst, idle
 from benchmarks.history import history
 from benchmarks.report import cell, section, table
 from benchmarks.session import Session, new_session
-from benchmarks.systems import JobguardOnPostgresql, Procrastinate, System, available
+from benchmarks.systems import JobguardOnPostgresql, Procrastinate, System, installed
 from benchmarks.turns import take_turns
 from benchmarks.writers import crowd, writers
 
@@ -33,7 +33,7 @@ _SIZE = """SELECT sum(pg_total_relation_size(oid)) FROM pg_class
 
 
 def race(session: Session, jobs: int, rounds: int, delay_s: float = 0.0) -> str:
-    systems, left_out = available([replace(each, delay_s=delay_s) for each in (OURS, THEIRS)])
+    systems = installed([replace(each, delay_s=delay_s) for each in (OURS, THEIRS)])
     bursts = {each.name: partial(burst.turn, session, each, jobs) for each in systems}
     if not delay_s:
         bursts["jobguard, ten times the jobs"] = partial(burst.turn, session, OURS, 10 * jobs)
@@ -59,7 +59,6 @@ def race(session: Session, jobs: int, rounds: int, delay_s: float = 0.0) -> str:
     )
     return section(
         f"{jobs:,} jobs that are due at once" + f", {delay_s * 1000:g} ms from the database" * bool(delay_s),
-        *left_out,
         table(heads, rows),
         "The ratios are jobguard ÷ Procrastinate, and the larger burst ÷ the smaller one.",
     )

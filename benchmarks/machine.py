@@ -36,7 +36,7 @@ def described(folder: Path) -> list[tuple[str, str]]:
 
 
 def of_peers(peers: Collection[Peer]) -> list[tuple[str, str]]:
-    rows = [(each.name, f"{each.version} on {output_of([each.python, '-V']).strip()}") for each in peers]
+    rows = [(each.name, each.version) for each in peers]
     return [*sorted(rows), ("PostgreSQL", postgresql.version())] if peers else []
 
 

@@ -1,12 +1,8 @@
 """Install what is measured beside this checkout: the peers, and other builds of jobguard."""
 
-import os
-import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,7 +19,6 @@ class Peer:
 
     name: str
     version: str
-    minor_min: int  # of Python 3
 
     @property
     def venv(self) -> Path:
@@ -33,40 +28,17 @@ class Peer:
     def python(self) -> Path:
         return self.venv / "bin" / "python"
 
-    def install(self) -> bool:
-        """Install it, unless that is done. Return False if this machine has no Python for it."""
+    def install(self) -> None:
+        """Install it, unless that is done."""
         if not (self.venv / ".ready").exists():
-            if not (python := python_since(self.minor_min)):
-                return False
             print(f"Installing {self.name} (once)", file=sys.stderr, flush=True)
-            output_of([python, "-m", "venv", "--clear", self.venv])
+            output_of([sys.executable, "-m", "venv", "--clear", self.venv])
             output_of([self.python, *PIP_INSTALL, f"{self.name}=={self.version}", *DRIVER])
             (self.venv / ".ready").touch()
-        return True
 
 
-PROCRASTINATE = Peer("Procrastinate", "3.10.0", minor_min=10)
-OBAN = Peer("Oban", "0.7.0", minor_min=12)
-
-
-def python_since(minor: int) -> Path | None:
-    """Find Python 3.`minor` or newer. Ours is the fairest; otherwise take the newest."""
-    if sys.version_info >= (3, minor):
-        return Path(sys.executable)
-    for python in _pythons(range(20, minor - 1, -1)):
-        # A shim of pyenv fails unless its version is selected, and Debian packages ensurepip separately.
-        with suppress(OSError, subprocess.CalledProcessError):
-            subprocess.run([python, "-c", "import ensurepip"], capture_output=True, check=True)
-            return python
-    return None
-
-
-def _pythons(minors: range) -> Iterator[Path]:
-    pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
-    for name in (f"python3.{minor}" for minor in minors):
-        if on_path := shutil.which(name):
-            yield Path(on_path)
-        yield from sorted(pyenv.glob(f"versions/*/bin/{name}"))
+PROCRASTINATE = Peer("Procrastinate", "3.12.0")
+OBAN = Peer("Oban", "0.7.0")
 
 
 @dataclass(frozen=True)

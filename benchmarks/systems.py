@@ -355,14 +355,12 @@ def _number(name: str) -> int:
 T = TypeVar("T")
 
 
-def available(systems: Sequence[System]) -> tuple[list[System], list[str]]:
-    """Install the peers. Return the systems that can run here, and a sentence for each peer that cannot."""
-    missing = [peer for each in systems if (peer := each.kind.peer) and not peer.install()]
-    return [each for each in systems if each.kind.peer not in missing], [
-        f"{peer.name} is left out, because it needs Python 3.{peer.minor_min} or newer, and neither the PATH "
-        "nor pyenv has one."
-        for peer in dict.fromkeys(missing)
-    ]
+def installed(systems: Sequence[System]) -> Sequence[System]:
+    """Install the peers among these systems, and return all of them."""
+    for each in systems:
+        if each.kind.peer:
+            each.kind.peer.install()
+    return systems
 
 
 @contextmanager

@@ -26,7 +26,6 @@ from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import Compare
 from jobguard.postgres.repeats import one_look
-from jobguard.system import uwsgi
 from jobguard.system.clock import boottime
 from jobguard.system.event_loops import AwaitedCallback
 from jobguard.system.forks import PerProcess, this_process
@@ -67,7 +66,6 @@ class Session:
 
         The store may grant a longer TTL than was asked for. The attribute `ttl` has the granted one.
         """
-        uwsgi.warn_if_threads_are_off()
         sent = boottime()
         grant = client.grant(ttl)
         self.lease_id = grant.id

@@ -291,7 +291,7 @@ def test_every_module_says_what_it_is() -> None:
 
 
 def test_no_field_has_the_name_of_a_type_that_its_class_needs() -> None:
-    """From Python 3.14 on, `date: date` means the field itself, because types are looked up later."""
+    """In a class, `date: date` means the field itself, because types are looked up later."""
     for path in MODULES.values():
         for each in ast.walk(ast.parse(path.read_text())):
             if isinstance(each, ast.ClassDef):

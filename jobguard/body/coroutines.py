@@ -1,7 +1,7 @@
 """Find where the coroutine of a body waits. Its thread's stack shows only asyncio's event loop.
 
-asyncio has no public way to see another thread's loop before Python 3.14. So this reads local variables and
-attributes of asyncio itself. If a later Python renames one, the stack only ends sooner.
+asyncio has no public way to find the loop of another thread. So this reads local variables and attributes of
+asyncio itself. If a later Python renames one, the stack only ends sooner.
 """
 
 from collections.abc import Iterator

@@ -5,7 +5,6 @@ Requests and answers go through the store, because an operator may have no acces
 Invariant: no local variable of the application is read, and no signal is sent.
 """
 
-import gc
 import linecache
 import logging
 import os
@@ -54,19 +53,6 @@ def current_greenlet() -> object:
     return module and module.getcurrent()
 
 
-@contextmanager
-def _without_garbage_collection() -> Iterator[None]:
-    """Python 3.11 may collect garbage inside `sys._current_frames`, and then deadlocks on its own lock."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
-@_without_garbage_collection()
 def calls_from(first: FrameType | None, greenlet: object) -> list[Call]:
     """Return the calls from the frame `first` on, the most recent last. Empty if that call has returned.
 

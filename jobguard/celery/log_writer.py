@@ -167,8 +167,4 @@ def _after_later_filters(logger: logging.Logger, record: logging.LogRecord) -> l
     """Apply the filters that were added after ours, because the logger stops at a filter that says no."""
     later = logging.Filterer()
     later.filters = list(dropwhile(lambda added: added is not write_in_background, logger.filters))[1:]
-    result: object = later.filter(record)
-    # Since Python 3.12, a filter may replace the record.
-    if isinstance(result, logging.LogRecord):
-        return result
-    return record if result else None
+    return later.filter(record) or None

@@ -55,7 +55,6 @@ class UwsgiFollower(Follower):
         self._next_look_at = 0.0
 
     def _begin(self) -> None:
-        uwsgi.warn_if_threads_are_off()
         if uwsgi.is_loading_site():
             self._look()
         else:

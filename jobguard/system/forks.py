@@ -116,7 +116,7 @@ def no_fork() -> Iterator[None]:
 def allow_forks_beside_threads() -> None:
     """Switch off Python's warning against forks in a process with threads, which our own threads would cause.
 
-    If warnings are errors, Python 3.15 raises it, and a worker would end when it replaces a pool process.
+    If warnings are errors, Python raises it, and a worker would end when it replaces a pool process.
     """
     warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 

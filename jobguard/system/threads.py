@@ -3,8 +3,8 @@
 Under gevent a task body that computes lets no other greenlet run. A lease must be renewed meanwhile, so its
 renewals need a real thread.
 
-Such a thread has greenlets of its own, and has to end before the interpreter does. Up to Python 3.13 one that
-wakes up later is ended in the middle of greenlet's C++ code, and may crash the process.
+Such a thread has greenlets of its own, and has to end before the interpreter does. Python would block one
+that wakes up later, in the middle of greenlet's C++ code.
 
 gevent may patch after our modules were imported, as with gunicorn's `--preload`. So write `threading.Lock()`,
 because `from threading import Lock` would keep the lock that blocks all greenlets.

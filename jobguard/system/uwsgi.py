@@ -6,16 +6,13 @@ hangs forever. Workers are replaced at any time, so the process that loads the s
 With the option py-call-uwsgi-fork-hooks, it forks as Python does, and needs none of this care.
 """
 
-import logging
 import os
 import sys
 import threading
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from types import ModuleType
 from typing import Any
-
-log = logging.getLogger("jobguard.client")
 
 _IMPORTED_BY = os.getpid()
 _in_workers: set[Callable[[], None]] = set()
@@ -47,11 +44,10 @@ def is_loading_site() -> bool:
 
 
 def _calls_fork_hooks(server: Any) -> bool:
-    # An option that is given twice is a list. A release that does not know the option lists it, too.
+    # An option that is given twice is a list.
     given = server.opt.get("py-call-uwsgi-fork-hooks", b"false")
     last = given[-1] if isinstance(given, list) else given
-    is_on = last is True or last.lower() not in (b"false", b"off", b"no", b"0")
-    return is_on and server.version_info >= (2, 0, 21)
+    return last is True or last.lower() not in (b"false", b"off", b"no", b"0")
 
 
 def will_patch_for_gevent() -> bool:
@@ -82,14 +78,3 @@ def _start_worker(sites_hook: Callable[[], None] | None) -> None:
     finally:
         for function in _in_workers:
             function()
-
-
-@cache
-def warn_if_threads_are_off() -> None:
-    """Log once which option is missing. uWSGI before 2.0.27 stops all threads between requests by default."""
-    server = _server()
-    if server is not None and not server.has_threads:
-        log.warning(
-            "uWSGI runs no threads between requests, so the live configuration gets stale, and leases "
-            "expire. Start it with the option enable-threads"
-        )

@@ -13,7 +13,7 @@ def counted(ledger: str, records: Records, jobs: range = range(2)) -> Fate:
 
 def line(fate: Fate) -> str:
     """Return the cells that the report has for it."""
-    lines = report(FULL, {"it": (fate, fate)}, []).splitlines()
+    lines = report(FULL, {"it": (fate, fate)}).splitlines()
     return next(each for each in lines if each.startswith("| it | ")).removeprefix("| it ")
 
 

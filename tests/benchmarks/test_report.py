@@ -16,7 +16,7 @@ def bursts(last: dict[str, tuple[float, ...]]) -> list[str]:
         name: [{"last": each, "first": 0.1, "all": 12.34, "store": 5.0} for each in turns]
         for name, turns in last.items()
     }
-    return burst.report({1_000: Turns(samples)}, ["Oban is left out."]).splitlines()
+    return burst.report({1_000: Turns(samples)}).splitlines()
 
 
 def test_a_peer_is_compared_with_the_jobguard_that_has_as_many_servers() -> None:
@@ -36,10 +36,9 @@ def test_a_peer_is_compared_with_the_jobguard_that_has_as_many_servers() -> None
     assert one_server.endswith("| 1.50 (1.50 to 1.50) | 0.10 s |")
 
 
-def test_the_burst_has_the_cost_of_each_part_and_says_what_was_left_out() -> None:
+def test_the_burst_has_the_cost_of_each_part() -> None:
     lines = bursts({burst.THREE_NODES: (8.0,)})
     assert "| 1,000 | jobguard, three nodes | 12.3 | – | – | – | 5.00 | – |" in lines
-    assert "Oban is left out." in lines
 
 
 def test_tasks_are_compared_with_plain_celery() -> None:

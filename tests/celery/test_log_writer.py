@@ -257,12 +257,11 @@ def test_each_filter_of_the_logger_sees_a_line_once_in_the_thread_that_logs_it(
     assert earlier == later == [threading.current_thread()] * 2
 
 
-def test_a_later_filter_may_replace_the_record_since_python_3_12(pipe: Pipe, logger: logging.Logger) -> None:
+def test_a_later_filter_may_replace_the_record(pipe: Pipe, logger: logging.Logger) -> None:
     logger.addFilter(Mock(filter=lambda record: logging.makeLogRecord(vars(record) | {"msg": "masked"})))
     pipe.is_read.set()
     logger.error("secret")
-    expected = "masked" if sys.version_info >= (3, 12) else "secret"
-    assert until(lambda: pipe.lines, "a line is written") == [expected]
+    assert until(lambda: pipe.lines, "a line is written") == ["masked"]
 
 
 def test_a_task_writes_its_lines_itself(pipe: Pipe, logger: logging.Logger) -> None:

@@ -77,7 +77,6 @@ def recorded(request: pytest.FixtureRequest) -> Path:
 
 def unpack(archive: Path, folder: Path) -> Path:
     with tarfile.open(archive) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # which Python 3.11.2 lacks
         packed.extractall(folder)
     return folder
 

@@ -109,9 +109,7 @@ def uwsgi(monkeypatch: pytest.MonkeyPatch) -> Any:
     """Make this process uWSGI's master, and its children the workers. Returns uWSGI's module."""
     server = ModuleType("uwsgi")
     master = os.getpid()
-    vars(server).update(
-        worker_id=lambda: int(os.getpid() != master), masterpid=lambda: master, has_threads=1, opt={}
-    )
+    vars(server).update(worker_id=lambda: int(os.getpid() != master), masterpid=lambda: master, opt={})
     monkeypatch.setitem(sys.modules, "uwsgi", server)
     return server
 
@@ -572,20 +570,12 @@ def test_a_fork_does_not_wait_for_long() -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "patch", "is_special"),
-    [
-        (True, 21, False),
-        (b"true", 31, False),
-        (b"false", 31, True),
-        ([b"1", b"0"], 31, True),
-        (b"1", 20, True),
-    ],
+    ("option", "is_special"), [(True, False), (b"true", False), (b"false", True), ([b"1", b"0"], True)]
 )
 def test_with_pythons_fork_hooks_uwsgi_is_no_special_case(
-    uwsgi: Any, option: object, patch: int, is_special: bool
+    uwsgi: Any, option: object, is_special: bool
 ) -> None:
     uwsgi.opt["py-call-uwsgi-fork-hooks"] = option
-    uwsgi.version_info = (2, 0, patch, 0, b"")
     assert is_loading_site() is is_special
 
 

@@ -2,8 +2,6 @@
 
 import os
 
-import django
-
 SECRET_KEY = "of no use outside of this example"
 DEBUG = True
 ROOT_URLCONF = "shop.urls"
@@ -42,12 +40,10 @@ DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.sqlite3",
         "NAME": os.environ.get("OUTBOX", "outbox.db"),
-        "OPTIONS": {"timeout": 30},
+        # Several processes write. In SQLite's default mode, one could fail at once instead of waiting.
+        "OPTIONS": {"timeout": 30, "transaction_mode": "IMMEDIATE"},
     }
 }
-if django.VERSION >= (5, 1):
-    # Several processes write. In SQLite's default mode, one could fail at once instead of waiting.
-    DATABASES["default"]["OPTIONS"]["transaction_mode"] = "IMMEDIATE"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 USE_TZ = True
 TIME_ZONE = "UTC"

@@ -335,7 +335,7 @@ class Database:
     def reclaim(self) -> bool:
         """Give up to 256 free pages of the file back to the file system. Return whether there are more."""
         with _classified_errors():
-            # Use `executescript`, because Python 3.11's `execute` stops this pragma after one page.
+            # Use `executescript`, because Python's `execute` stops this pragma after one page.
             driver(self._writer).executescript(f"PRAGMA incremental_vacuum({_RECLAIM_PAGES})")
             [(more,)] = driver(self._writer).execute("PRAGMA freelist_count")
         self._maybe_checkpoint()

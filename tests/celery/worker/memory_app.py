@@ -9,7 +9,7 @@ import weakref
 
 from tests.celery.worker_app import JOURNAL, app, note
 
-# Since Python 3.15, this would make a fork raise in a process with threads.
+# This would make a fork raise in a process with threads.
 warnings.filterwarnings("error", "This process .* is multi-threaded")
 
 

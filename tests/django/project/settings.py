@@ -25,9 +25,8 @@ MIDDLEWARE = [
     "django.contrib.auth.middleware.AuthenticationMiddleware",
     "django.contrib.messages.middleware.MessageMiddleware",
     "django.middleware.cache.FetchFromCacheMiddleware",
+    "django.contrib.auth.middleware.LoginRequiredMiddleware",
 ]
-if django.VERSION >= (5, 1):
-    MIDDLEWARE.append("django.contrib.auth.middleware.LoginRequiredMiddleware")
 _PROCESSORS = [
     "django.template.context_processors.request",
     "django.contrib.auth.context_processors.auth",

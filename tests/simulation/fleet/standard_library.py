@@ -384,7 +384,7 @@ def install_datetime(*packages: str) -> None:
     for module in modules:
         for value in list(vars(module).values()):
             if isinstance(value, type):
-                getattr(value, "__annotations__", None)  # Python 3.14 evaluates them when first asked for
+                getattr(value, "__annotations__", None)  # Python evaluates them when first asked for
     for module in modules:
         for attribute, value in list(vars(module).items()):
             if value is _real.datetime:

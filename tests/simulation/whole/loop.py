@@ -35,7 +35,7 @@ class Task(asyncio.Task[Any]):
 
 @contextmanager
 def _outside_the_current_task() -> Iterator[None]:
-    """Let another loop run its tasks. Since Python 3.14, a thread has only one current task for all loops."""
+    """Let another loop run its tasks. A thread has only one current task for all loops."""
     loop = asyncio._get_running_loop()
     if loop is None or (task := asyncio.current_task(loop)) is None:
         yield

@@ -254,11 +254,10 @@ def _programs_since(group: int, began: float) -> set[int]:
 def is_running(pid: int) -> bool:
     """Whether `pid` is a pool process of this worker that has not exited."""
     try:
-        if hasattr(os, "waitid") and billiard.get_start_method(allow_none=True) != "forkserver":
+        if billiard.get_start_method(allow_none=True) != "forkserver":
             # The pool collects the exit status, so WNOWAIT leaves it there.
             return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
-        # Ask whether its exit status was collected: by the pool on macOS before Python 3.13, or by the fork
-        # server that is its parent.
+        # Ask whether its exit status was collected by the fork server, which is its parent.
         os.kill(pid, 0)
         return True
     except (ChildProcessError, ProcessLookupError):

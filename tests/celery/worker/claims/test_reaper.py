@@ -150,11 +150,7 @@ def test_a_worker_does_not_reap_itself(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("system", ["Linux", "macOS"])
-def test_a_pool_process_runs_until_it_is_gone(system: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python has no waitid on macOS before 3.13."""
-    if system == "macOS":
-        monkeypatch.delattr(os, "waitid", raising=False)
+def test_a_pool_process_runs_until_it_is_gone() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         assert reaper.is_running(process.pid)
         process.kill()
