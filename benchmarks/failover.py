@@ -241,7 +241,7 @@ class Load:
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._run, name="load")
 
-    def __enter__(self) -> "Load":
+    def __enter__(self) -> Load:
         self._thread.start()
         return self
 

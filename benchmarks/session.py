@@ -82,7 +82,7 @@ def _ticks(pid: int) -> list[int]:
     """Return the user and system time of a process, and then of the children that it has reaped."""
     try:
         after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]
-    except (FileNotFoundError, ProcessLookupError):  # it has ended, and now counts for its parent
+    except FileNotFoundError, ProcessLookupError:  # it has ended, and now counts for its parent
         return []
     return [int(each) for each in after_name.split()[11:15]]
 

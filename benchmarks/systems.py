@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from redis import Redis
 
@@ -40,7 +40,7 @@ Process = subprocess.Popen[bytes]
 @dataclass(frozen=True)
 class System:
     name: str
-    kind: "type[Deployment]"
+    kind: type[Deployment]
     nodes: int = 3  # of the store or the database
     reruns: bool = False
     build: OtherBuild | None = None
@@ -352,8 +352,6 @@ def _number(name: str) -> int:
 
 # --- starting in time -----------------------------------------------------------------------------
 
-T = TypeVar("T")
-
 
 def installed(systems: Sequence[System]) -> Sequence[System]:
     """Install the peers among these systems, and return all of them."""
@@ -364,7 +362,7 @@ def installed(systems: Sequence[System]) -> Sequence[System]:
 
 
 @contextmanager
-def ready_before_due(
+def ready_before_due[T](
     session: Session, systems: Sequence[System], jobs: int, start: Callable[[Deployment, float], T]
 ) -> Iterator[list[tuple[Deployment, T]]]:
     """Deploy systems with jobs that are due as soon as they are ready. Return them with `start`'s results.

@@ -29,7 +29,7 @@ class Ratio:
     high: float
 
     @classmethod
-    def of(cls, ratios: Sequence[float]) -> "Ratio | None":
+    def of(cls, ratios: Sequence[float]) -> Ratio | None:
         """Return None for a single round, whose spread is unknown."""
         ordered, rounds = sorted(ratios), len(ratios)
         if rounds < 2:

@@ -15,6 +15,8 @@ Celery.
 PYTEST_DONT_REWRITE keeps pytest from warning if a program imports this package before it starts pytest.
 """
 
+from __future__ import annotations
+
 from importlib import import_module
 from typing import TYPE_CHECKING
 

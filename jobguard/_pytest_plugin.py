@@ -5,7 +5,6 @@ jobguard unless the option is set.
 """
 
 # Before version 7, pytest lacks the names in the annotations.
-from __future__ import annotations
 
 import os
 import sys

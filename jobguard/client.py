@@ -3,6 +3,8 @@
 The module can be called: `jobguard.client()` returns the process's own client.
 """
 
+from __future__ import annotations
+
 import logging
 import sys
 from collections.abc import Sequence
@@ -33,7 +35,7 @@ from jobguard.locking.late_settings import note_origin
 from jobguard.semaphore import Semaphore
 from jobguard.session import Session, close_spare
 from jobguard.settings import Settings
-from jobguard.typed_config import T, TypedConfig, close_configs, config_of
+from jobguard.typed_config import TypedConfig, close_configs, config_of
 from jobguard.watch import Watch
 
 if TYPE_CHECKING:
@@ -198,7 +200,7 @@ class Client(EtcdClient):
         stand_by: bool = True,
         tries: int = 1,
         ttl: float = 15.0,
-    ) -> "Once":
+    ) -> Once:
         """Return a job that several hosts start at about the same time, and that one of them runs.
 
             @client.once("backup", cron="0 2 * * *")
@@ -247,7 +249,7 @@ class Client(EtcdClient):
         """
         return Election(self, name, ttl)
 
-    def config(self, prefix: str, kind: type[T]) -> TypedConfig[T]:
+    def config[T](self, prefix: str, kind: type[T]) -> TypedConfig[T]:
         """Return the live configuration below `prefix` as an object of type `kind`.
 
         That is a frozen dataclass or a msgspec.Struct. Each call returns the same TypedConfig, whose `value`

@@ -7,7 +7,7 @@ may be a path such as "db/host".
 import re
 from collections.abc import Callable, Hashable, Iterator, MutableMapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import unquote
 
 import msgspec
@@ -22,8 +22,6 @@ from jobguard.mirror import ConfigMirror
 from jobguard.mirroring.config_reader import Subscription
 from jobguard.runs.keys import Keys
 from jobguard.typed_config import explained_limits, read_value, root_key, trimmed_prefix
-
-OnChange = TypeVar("OnChange", bound=Callable[[str, Any], object])
 
 _JSON_FOR_PYTHON = {"True": "true", "False": "false", "None": "null"}
 # This finds a code fence, an open quote, an object or a list, or a value with a comma or a comment after it.
@@ -109,7 +107,7 @@ class Config(MutableMapping[str, Any]):
     def __len__(self) -> int:
         return len(self._values().mirror)
 
-    def on_change(self, callback: OnChange) -> OnChange:
+    def on_change[OnChange: Callable[[str, Any], object]](self, callback: OnChange) -> OnChange:
         """Call `callback(name, value)` after each change by any host. The value is None if it was deleted.
 
         One thread makes all the calls, one after the other. A forked child makes them, too. An `async def`
@@ -208,5 +206,5 @@ def operators_value(stored: bytes) -> Any:
     """Decode a stored value for operators. A value that is nested too deeply for that is shown as text."""
     try:
         return read_json(stored)
-    except (msgspec.DecodeError, UnicodeDecodeError, TooDeep):
+    except msgspec.DecodeError, UnicodeDecodeError, TooDeep:
         return stored.decode(errors="replace")

@@ -145,7 +145,7 @@ class Seat:
     contender: Contender
 
     @classmethod
-    def read(cls, kv: KeyValue) -> "Seat":
+    def read(cls, kv: KeyValue) -> Seat:
         try:
             contender = wire.decode(kv.value, Contender)
         except msgspec.DecodeError:

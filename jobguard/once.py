@@ -19,7 +19,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial, wraps
 from threading import current_thread
 from types import FrameType
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, overload
 
 from jobguard.errors import ConfigurationError, Skipped
 from jobguard.etcd.client import EtcdClient
@@ -39,9 +39,6 @@ from jobguard.system.clock import local_zone, same_zone
 __all__ = ["Ended", "Once", "Turn"]
 
 log = logging.getLogger("jobguard.once")
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class Once:
@@ -117,7 +114,7 @@ class Once:
         self._taken = start
         return outcome
 
-    def _new_start(self, function: str, work: str) -> "_ClockStart":
+    def _new_start(self, function: str, work: str) -> _ClockStart:
         refuse_if_made_too_early(self.client, f"once {self.name!r}")
         at = datetime.now(UTC)
         planned = self.due()
@@ -145,12 +142,12 @@ class Once:
     # --- as a decorator ---
 
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[P, Coroutine[Any, Any, R]]
     ) -> Callable[P, Coroutine[Any, Any, R | None]]: ...
     @overload
-    def __call__(self, function: Callable[P, R]) -> Callable[P, R | None]: ...
-    def __call__(self, function: Callable[P, Any]) -> Callable[P, Any]:
+    def __call__[**P, R](self, function: Callable[P, R]) -> Callable[P, R | None]: ...
+    def __call__[**P](self, function: Callable[P, Any]) -> Callable[P, Any]:
         """Return a function that runs once across all hosts. It returns None where there is nothing to do.
 
         The function may be an `async def`.
@@ -320,7 +317,7 @@ async def _take_async(start: Start) -> Turn | Ended:
     return await in_own_thread(take, start.wait, undo=lambda it: it.lose() if isinstance(it, Turn) else None)
 
 
-def _refuse_deferred(function: Callable[..., Any], result: R) -> R:
+def _refuse_deferred[R](function: Callable[..., Any], result: R) -> R:
     """Return a call's result. Raises TypeError if another decorator hides an `async def` or a `yield`."""
     if inspect.iscoroutine(result):
         result.close()

@@ -12,6 +12,8 @@ read it. So no run is planned past a new pause.
 Invariant: a run that an operator triggers is one more run. It does not change which planned run comes next.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -80,7 +82,7 @@ __all__ = [
 
 
 def pause(
-    client: "Client",
+    client: Client,
     job: str,
     *,
     actor: Actor,
@@ -109,7 +111,7 @@ def pause(
     return _write_control(client, job, "pause", actor, begin, revision)
 
 
-def resume(client: "Client", job: str, *, actor: Actor, revision: int | None = None) -> Control:
+def resume(client: Client, job: str, *, actor: Actor, revision: int | None = None) -> Control:
     """Resume a paused job with its next planned time. `revision` protects newer pauses, as for `pause`.
 
     The runs that were due meanwhile do not start. `skipped_by_pause` names them. Raises NotFound.
@@ -127,7 +129,7 @@ def resume(client: "Client", job: str, *, actor: Actor, revision: int | None = N
 
 
 def _write_control(
-    client: "Client",
+    client: Client,
     job: str,
     action: str,
     actor: Actor,
@@ -154,7 +156,7 @@ def _write_control(
             raise no_such_job(Reader(client), job)
 
 
-def trigger(client: "Client", job: str, *, actor: Actor, key: str = "") -> Occurrence:
+def trigger(client: Client, job: str, *, actor: Actor, key: str = "") -> Occurrence:
     """Start one run of the job now, even if it is paused. Raises NotFound.
 
     The leading beat sends the run under the job's policies. A caller that sends the same request again, with

@@ -18,7 +18,6 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Callable
 from enum import Enum
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from jobguard.errors import JobguardError, LeaseExpired
@@ -34,7 +33,6 @@ from jobguard.system.threads import has_green_sockets, native_thread, write_log
 log = logging.getLogger("jobguard.session")
 
 Callback = Callable[[], object]
-C = TypeVar("C", bound=Callback)
 
 REPLACED = "the store has been replaced"
 RELEASED = "an operator has released it"
@@ -99,7 +97,7 @@ class Session:
         _renewed.get().add(self)
         native_thread(isolation.kept(self._keep_alive), f"jobguard-lease-{grant.id:x}", self.abandon).start()
 
-    def __enter__(self) -> "Session":
+    def __enter__(self) -> Session:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -145,14 +143,14 @@ class Session:
         if self.state is State.LOST:
             raise LeaseExpired(f"lease {self.lease_id:x} has ended, or may have")
 
-    def on_suspect(self, callback: C) -> C:
+    def on_suspect[C: Callback](self, callback: C) -> C:
         """Call `callback` in a new thread each time half a TTL has passed without a renewal."""
         with self._registering:
             self._on_suspect.append(AwaitedCallback(callback))
             self._start_watching()
         return callback
 
-    def on_lost(self, callback: C) -> C:
+    def on_lost[C: Callback](self, callback: C) -> C:
         """Call `callback` once, in a new thread, if the lease ends in any way but `close()`."""
         with self._registering:
             self._on_lost.append(AwaitedCallback(callback))
@@ -444,7 +442,7 @@ def _withdraw(session: Session) -> bool:
     """Stop keeping a session for the next lock. Returns False if another thread has just borrowed it."""
     try:
         spare_sessions(session.client)[session.asked_ttl].remove(session)
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         # IndexError means that another thread changed the deque. The next renewal then tries again.
         return False
     return True

@@ -8,6 +8,8 @@ would win over what the user wrote. Only `JOBGUARD_ENABLED=0` in the environment
 This module does not import Celery, because programs that only take a lock need it too.
 """
 
+from __future__ import annotations
+
 import json
 import logging
 import os
@@ -84,7 +86,7 @@ def _amount(of: str, unit_s: float, example: str) -> Callable[[Any], float]:
     def read(value: Any) -> float:
         try:
             number = float(value)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             # The import is late, because every `celery` command loads this module.
             from jobguard.jobs.host_times import seconds_in
 
@@ -123,7 +125,7 @@ def _whole(least: int) -> Callable[[Any], int]:
             # Helm prints a large number that has no quotes as 1.798326e+09.
             is_large = isinstance(value, str) and "e+" in value and float(value).is_integer()
             number = int(float(value) if is_large else value)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             number = least - 1
         if number < least:
             raise ValueError(f"a whole number, {least} or more, is needed")
@@ -317,23 +319,23 @@ class Settings:
             )
 
     @classmethod
-    def from_app(cls, app: Any) -> "Settings":
+    def from_app(cls, app: Any) -> Settings:
         """Read the settings of a Celery app. This makes the app load its configuration."""
         _refuse_unknown(app.conf)
         return cls._read(lambda name: _from_conf(app.conf, name))
 
     @classmethod
-    def from_environment(cls) -> "Settings":
+    def from_environment(cls) -> Settings:
         """Read the settings of a process without a Celery app, such as the CLI, the web UI or a script."""
         return cls._read(lambda name: None)
 
     @classmethod
-    def from_folder(cls, folder: str) -> "Settings":
+    def from_folder(cls, folder: str) -> Settings:
         """Read the settings from a config folder only, ignoring the environment."""
         return cls._of(_from_folder(folder, ()))
 
     @classmethod
-    def current(cls, *, folder: str | None = None) -> "Settings":
+    def current(cls, *, folder: str | None = None) -> Settings:
         """Read the settings of the current Celery app, or of the environment if this process has no app.
 
         `folder` replaces the setting `config_dir`.
@@ -345,7 +347,7 @@ class Settings:
         return cls._read(lambda name: _from_conf(app.conf, name), folder)
 
     @classmethod
-    def _read(cls, configured: Callable[[str], Any], folder: str | None = None) -> "Settings":
+    def _read(cls, configured: Callable[[str], Any], folder: str | None = None) -> Settings:
         if wrong := misspelt_variable(_PREFIX.upper(), _names(), _OTHER_VARIABLES):
             raise ConfigurationError(wrong)
         given = {name: _look_up(name, configured(name)) for name in _names()}
@@ -367,7 +369,7 @@ class Settings:
         return settings if configured("namespace") else with_namespace_in_use(settings)
 
     @classmethod
-    def _of(cls, given: Mapping[str, tuple[str, Any]]) -> "Settings":
+    def _of(cls, given: Mapping[str, tuple[str, Any]]) -> Settings:
         values = {
             setting.name: _checked(
                 *given[setting.name], setting.metadata["read"], secret="secret" in setting.metadata
@@ -462,7 +464,7 @@ def _untrimmed(namespace: str) -> str:
     return os.environ[_NAMESPACE] if is_source and os.environ[_NAMESPACE] != namespace else ""
 
 
-def former_namespace(client: "EtcdClient", namespace: str) -> str:
+def former_namespace(client: EtcdClient, namespace: str) -> str:
     """Return JOBGUARD_NAMESPACE with less trimming, if that name has data and is not `namespace`."""
     from jobguard.etcd.txn import namespaced_key, prefix_end
 
@@ -522,7 +524,7 @@ def _from_folder(folder: str, given: Collection[str]) -> dict[str, tuple[str, An
 def _checked(source: str, value: Any, read: Callable[[Any], Any], *, secret: bool) -> Any:
     try:
         return read(value)
-    except (RecursionError, TooDeep):
+    except RecursionError, TooDeep:
         # The message leaves the value out, because it cannot be printed either.
         raise ConfigurationError(f"{source} is {TOO_DEEP}") from None
     except (ValueError, TypeError) as error:

@@ -24,7 +24,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from typing import Any, Generic, TypeVar, get_origin
+from typing import Any, get_origin
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -51,8 +51,6 @@ from jobguard.system.struct_types import build_decoders
 
 log = logging.getLogger("jobguard.config")
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 _TOO_MANY = "one change can have 64 values, and a type that uses `update` 127 fields. Change fewer at a time"
 _TOO_LARGE = (
@@ -67,7 +65,7 @@ _LIMITS = {
 }
 
 
-class TypedConfig(Generic[T]):
+class TypedConfig[T]:
     """The values below `prefix` as an object of type `T`. It connects at its first use.
 
     Reads come from memory, also while the store cannot be reached.
@@ -146,7 +144,7 @@ class TypedConfig(Generic[T]):
         if revision:
             self._mirror.wait_for(revision, self._client.timeout)
 
-    def on_change(self, callback: Callable[[T], R]) -> Callable[[T], R]:
+    def on_change[R](self, callback: Callable[[T], R]) -> Callable[[T], R]:
         """Call `callback(value)` after each change by any host, once for values that changed together.
 
         One thread makes all the calls, one after the other. Read `value` only after adding the callback, or a
@@ -358,14 +356,14 @@ def read_value(stored: bytes) -> Any:
     """Decode a stored value. Bytes that are not JSON are returned as text."""
     try:
         return msgspec.json.decode(stored)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return stored.decode(errors="replace")
 
 
 _configs: WeakKeyDictionary[EtcdClient, dict[tuple[str, type[Any]], TypedConfig[Any]]] = WeakKeyDictionary()
 
 
-def config_of(client: EtcdClient, prefix: str, kind: type[T]) -> TypedConfig[T]:
+def config_of[T](client: EtcdClient, prefix: str, kind: type[T]) -> TypedConfig[T]:
     """Return the client's only TypedConfig for these values, so that asking for it again costs nothing."""
     if not _is_usable(kind):
         raise ConfigurationError(

@@ -301,6 +301,13 @@ def test_no_field_has_the_name_of_a_type_that_its_class_needs() -> None:
                 assert not names & needed, f"{path}: {each.name}"
 
 
+def test_a_signature_can_be_read_although_its_types_are_imported_only_for_mypy() -> None:
+    """Otherwise `inspect.signature` raises NameError, and Celery and FastAPI call it on users' functions."""
+    sources = {name: path.read_text() for name, path in MODULES.items()}
+    at_risk = {name for name, source in sources.items() if "if TYPE_CHECKING:" in source}
+    assert {name for name in at_risk if "from __future__ import annotations" not in sources[name]} == set()
+
+
 def _names(code: ast.AST) -> set[str]:
     return {each.id for each in ast.walk(code) if isinstance(each, ast.Name)}
 

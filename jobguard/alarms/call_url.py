@@ -60,11 +60,11 @@ def call(url: str, method: str = "GET", body: bytes | None = None, headers: Mapp
     return start
 
 
-def _start_of(answer: "urllib3.BaseHTTPResponse") -> bytes:
+def _start_of(answer: urllib3.BaseHTTPResponse) -> bytes:
     """Read only the first bytes, because a body may have any length. If it breaks off, the status counts."""
     try:
         return answer.read(_BODY_READ)
-    except (HTTPError, OSError):
+    except HTTPError, OSError:
         return b""
 
 
@@ -76,11 +76,11 @@ def _login(url: str) -> dict[str, str]:
     return {"Authorization": f"Basic {b64encode(login).decode()}"}
 
 
-def _retry_after(answer: "urllib3.BaseHTTPResponse") -> float:
+def _retry_after(answer: urllib3.BaseHTTPResponse) -> float:
     try:
         return urllib3.Retry().get_retry_after(answer) or 0.0
     # The header has neither a number of seconds nor a date.
-    except (HTTPError, ValueError, OverflowError):
+    except HTTPError, ValueError, OverflowError:
         return 0.0
 
 

@@ -65,10 +65,10 @@ class Case:
     gathering: Gathering | None = None
     outcome: Send | Quiet | None = None
 
-    def ends(self, outcome: Send | Quiet) -> "Case":
+    def ends(self, outcome: Send | Quiet) -> Case:
         return replace(self, outcome=outcome)
 
-    def without(self, names: Iterable[str], reason: Quiet) -> "Case":
+    def without(self, names: Iterable[str], reason: Quiet) -> Case:
         """Leave out some jobs. If none remains, the case ends for this reason."""
         reasons = dict.fromkeys(names, reason)
         if not reasons:

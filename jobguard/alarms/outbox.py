@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import chain
-from typing import Generic, TypeVar
 
 from jobguard.alarms.call_url import NotTaken
 from jobguard.client import Client
@@ -91,16 +90,13 @@ class JobEvent(Record, frozen=True, kw_only=True):
 build_decoders(*structs_in(globals()))
 
 
-Item = TypeVar("Item", JobEvent, Message)
-
-
 def write(client: Client, fence: Fence, *writes: RequestOp) -> None:
     """Write as the elected sender. Raises NotHolder if this process is not elected any more."""
     if not only_if((fence.holds(),), *writes).send(client):
         raise NotHolder("another process sends the alarms now")
 
 
-class Outbox(Generic[Item]):
+class Outbox[Item: (JobEvent, Message)]:
     """The messages under `prefix` for the receiver `name`. `deliver` sends one, or raises NotTaken.
 
     With `combine`, a burst is capped: the messages beyond it are sent as one, every two minutes at most.
@@ -267,7 +263,7 @@ class Outbox(Generic[Item]):
         self._failure = Receipt(at=began, error=str(error), is_dead=error.is_final)
 
 
-def _summed_up(
+def _summed_up[Item: (JobEvent, Message)](
     items: Sequence[Item], combine: Callable[[Sequence[Item]], Item]
 ) -> Iterator[tuple[Item, Sequence[Item]]]:
     """Yield one message that stands for all alarms among these, and then each report by itself."""

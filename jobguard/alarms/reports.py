@@ -47,7 +47,7 @@ class Report:
     def is_worth_sending(self) -> bool:
         return bool(self.accounts) or not all(concern.is_routine for concern in self.concerns)
 
-    def about(self, jobs: set[str]) -> "Report":
+    def about(self, jobs: set[str]) -> Report:
         concerns = [concern for concern in self.concerns if not jobs.isdisjoint(concern.jobs or [""])]
         return replace(
             self, accounts=[account for account in self.accounts if account.job in jobs], concerns=concerns

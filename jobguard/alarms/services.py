@@ -115,7 +115,7 @@ class Service:
         """Whether this is an on-call service, in which an incident stays open until it is resolved."""
         return self._on_call is not None
 
-    def by_recipient(self) -> list["Service"]:
+    def by_recipient(self) -> list[Service]:
         """Return a service for each recipient to which Apprise sends a request of its own.
 
         Apprise reports only that one of them has failed. A retry would then reach all others again.

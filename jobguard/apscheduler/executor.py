@@ -55,7 +55,7 @@ class Interrupted(JobguardError):
     """This process has given up a run, for example at shutdown. A standby process runs it again."""
 
 
-_started_executors: set["OnceExecutor"] = set()
+_started_executors: set[OnceExecutor] = set()
 
 
 @atexit.register

@@ -141,13 +141,13 @@ class Timetable:
                 return earlier
         return self.after(moment)
 
-    def take_over_from(self, former: "Timetable") -> None:
+    def take_over_from(self, former: Timetable) -> None:
         """Keep the time at which this process first saw the job's starts, unless they have changed."""
         if _starts(self._trigger) == _starts(former._trigger):
             self._starts_seen_at = former._starts_seen_at
 
     @cached_property
-    def _since_1970(self) -> "Timetable":
+    def _since_1970(self) -> Timetable:
         extended = deepcopy(self)
         for part in _parts(extended._trigger):
             if isinstance(part, IntervalTrigger):

@@ -114,7 +114,7 @@ class StoredProgress:
         )
         try:
             answer = step.send(self.client, _ASK_S)
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             return False
         if not isinstance(answer, NotWritten):
             self._latest = new

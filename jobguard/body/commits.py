@@ -26,7 +26,7 @@ log = logging.getLogger("jobguard.checkpoints")
 class _Waiting:
     """A checkpoint with the number of transactions that are `left`. Each of them calls it when it commits."""
 
-    commits: "Commits"
+    commits: Commits
     number: int
     position: Position
     left: int

@@ -11,12 +11,10 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from jobguard.errors import NotGuarded
 from jobguard.system.with_blocks import around_block
-
-T = TypeVar("T")
 
 
 class HandedOver(BaseException):
@@ -132,7 +130,7 @@ HELD: ContextVar[Held] = ContextVar("jobguard_held")
 
 
 @around_block
-def within(variable: ContextVar[T], value: T) -> Iterator[None]:
+def within[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     token = variable.set(value)
     try:
         yield

@@ -6,6 +6,8 @@ effect in a project that never imports jobguard.
 Invariant: this module loads nothing heavy before a command is called.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 from datetime import tzinfo
 from typing import TYPE_CHECKING
@@ -35,7 +37,7 @@ class AppCommands(Commands):
 def _doctor(ctx: click.Context) -> click.Command:
     from jobguard.cli.doctor import doctor_command
 
-    def examine(client: "Client") -> Iterable["Finding"]:
+    def examine(client: Client) -> Iterable[Finding]:
         from jobguard.doctor.celery_app import check_app
 
         return check_app(ctx.obj.app, client)
@@ -64,31 +66,31 @@ def jobguard(ctx: click.Context) -> None:
     )
 
 
-def _zone(app: "Celery") -> tzinfo:
+def _zone(app: Celery) -> tzinfo:
     from jobguard.celery.beat.schedule.schedule_times import named_zone
 
     return named_zone(app.timezone)
 
 
-def _old_schedules(app: "Celery", scheduler: str) -> list["OldSchedule"]:
+def _old_schedules(app: Celery, scheduler: str) -> list[OldSchedule]:
     from jobguard.celery.old_schedules import old_schedules
 
     return old_schedules(app, scheduler)
 
 
-def _old_beat(app: "Celery", client: "Client", scheduler: str, schedules: list["OldSchedule"]) -> str:
+def _old_beat(app: Celery, client: Client, scheduler: str, schedules: list[OldSchedule]) -> str:
     from jobguard.celery.old_schedules import old_beat
 
     return old_beat(app, client, scheduler, schedules)
 
 
-def _another_environment(app: "Celery", client: "Client") -> str:
+def _another_environment(app: Celery, client: Client) -> str:
     from jobguard.celery.beat.namespace import another_environment
 
     return another_environment(client, app)
 
 
-def _knows(app: "Celery", task: str) -> bool:
+def _knows(app: Celery, task: str) -> bool:
     """Return whether the app or any worker that answers has this task."""
     from kombu.exceptions import OperationalError
 
@@ -99,5 +101,5 @@ def _knows(app: "Celery", task: str) -> bool:
         return True
     try:
         return task in tasks_of_workers(app)
-    except (OperationalError, OSError):
+    except OperationalError, OSError:
         return False

@@ -337,7 +337,7 @@ def check() -> None:
 def _owner(path: str) -> object:
     try:
         return pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         # This stand-in has none of the names, so all are reported as missing.
         return SimpleNamespace(__name__=path)
 

@@ -167,4 +167,5 @@ def _after_later_filters(logger: logging.Logger, record: logging.LogRecord) -> l
     """Apply the filters that were added after ours, because the logger stops at a filter that says no."""
     later = logging.Filterer()
     later.filters = list(dropwhile(lambda added: added is not write_in_background, logger.filters))[1:]
-    return later.filter(record) or None
+    result = later.filter(record)
+    return result if isinstance(result, logging.LogRecord) else None

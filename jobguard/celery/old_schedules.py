@@ -11,7 +11,7 @@ from functools import partial
 from hashlib import sha256
 from importlib import import_module
 from socket import gethostname
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from celery import Celery
@@ -35,7 +35,6 @@ from jobguard.runs.records.schedule import CLEAN_UP, StoredSchedule
 
 _ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
-_Json = TypeVar("_Json", list[Any], dict[str, Any])
 IN_BEAT_SCHEDULE = "the new beats have it from beat_schedule"
 IN_CODE = "only code knows its times: put it into beat_schedule"
 
@@ -161,7 +160,7 @@ def _times_of_row(app: Celery, row: Any) -> Times:
     return times_said(row.name, schedule, Policy())
 
 
-def _json_field(row: Any, name: str, kind: type[_Json]) -> _Json:
+def _json_field[Json: (list[Any], dict[str, Any])](row: Any, name: str, kind: type[Json]) -> Json:
     try:
         value = kombu_json.loads(getattr(row, name) or "null") or kind()  # type: ignore[no-untyped-call]
     except ValueError as error:

@@ -157,5 +157,5 @@ class RedbeatKeys:
         """Decode a field of an entry. A damaged one counts as empty, so that it holds up no other entry."""
         try:
             return dict(json.loads(field or "{}", cls=self._coding.RedBeatJSONDecoder))
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             return {}

@@ -4,6 +4,8 @@ Settings come from the command line, else from the app in `celery -A app jobguar
 Data goes to stdout, and everything else to stderr.
 """
 
+from __future__ import annotations
+
 import functools
 import getpass
 import os
@@ -86,8 +88,8 @@ class CeleryProject:
 
     zone: Callable[[], tzinfo]
     knows: Callable[[str], bool]
-    old_schedules: Callable[[str], "list[OldSchedule]"]
-    old_beat: Callable[[Client, str, "list[OldSchedule]"], str]
+    old_schedules: Callable[[str], list[OldSchedule]]
+    old_beat: Callable[[Client, str, list[OldSchedule]], str]
     another_environment: Callable[[Client], str]
 
 
@@ -139,7 +141,7 @@ def command(
     return make
 
 
-def warn(warnings: "Iterable[ActionWarning]") -> None:
+def warn(warnings: Iterable[ActionWarning]) -> None:
     for warning in warnings:
         click.echo(one_line(f"Warning: {warning.text} {warning.remedy}".rstrip()), err=True)
 
@@ -185,7 +187,7 @@ def by_cli(reason: str) -> Actor:
     try:
         name = getpass.getuser()
     # A container's uid need not be in its /etc/passwd.
-    except (KeyError, OSError):
+    except KeyError, OSError:
         name = f"uid {os.getuid()}"
     return Actor(by=name, via="cli", reason=reason)
 

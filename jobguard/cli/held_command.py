@@ -34,7 +34,7 @@ class HeldCommand:
         self._to_pass_on: list[int] = []
         self._shares_group = False
 
-    def __enter__(self) -> "HeldCommand":
+    def __enter__(self) -> HeldCommand:
         # A signal that is ignored stays so. `nohup` ignores SIGHUP, for this process and the command.
         heeded = [number for number in ENDING if signal.getsignal(number) is not signal.SIG_IGN]
         self._handlers = {number: signal.signal(number, self._on_signal) for number in heeded}

@@ -62,7 +62,7 @@ def _holder(client: Client, name: str) -> str:
 def _release(lock: Lock, *, report_loss: bool) -> None:
     try:
         lock.release()
-    except (Unavailable, OutcomeUnknown):
+    except Unavailable, OutcomeUnknown:
         # The lock is free within its TTL anyway.
         pass
     except LockLost as error:

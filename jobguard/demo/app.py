@@ -53,7 +53,7 @@ def send_digest() -> int:
     return len(left)
 
 
-def deliver(run: "jobguard.Run", occurrence: str, recipient: str) -> None:
+def deliver(run: jobguard.Run, occurrence: str, recipient: str) -> None:
     """Send one e-mail, slowly. Raises Fenced if a newer attempt of this run has taken over."""
     time.sleep(float(os.environ.get("JOBGUARD_DEMO_SECONDS_PER_EMAIL", "0.5")))
     with outbox_engine().begin() as tx:
@@ -96,7 +96,7 @@ def outbox_engine() -> Engine:
 
 
 @cache
-def configuration() -> "jobguard.Config":
+def configuration() -> jobguard.Config:
     return jobguard.Config("digest", client=jobguard.client())
 
 

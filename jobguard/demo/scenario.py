@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TypeVar
 
 from celery import Celery
 
@@ -33,8 +32,6 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
 from jobguard.runs.records.schedule import Cursor
-
-T = TypeVar("T")
 
 JOB = "digest"
 NEW_SENDER = "weekly@example.org"
@@ -184,7 +181,7 @@ class Scenario:
 
     # --- what the steps wait for ---
 
-    def until(self, condition: Callable[[], T | None], what: str, absent: Sequence[str] = ()) -> T:
+    def until[T](self, condition: Callable[[], T | None], what: str, absent: Sequence[str] = ()) -> T:
         """Call `condition` until it returns something, and return that. Errors of the store are ignored.
 
         Raises DemoError if that takes too long, or if a process that is not in `absent` has ended by itself.

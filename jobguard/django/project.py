@@ -1,5 +1,7 @@
 """Find the project's Celery app, and build the web UI with its settings, once in each process."""
 
+from __future__ import annotations
+
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -40,7 +42,7 @@ def is_on() -> bool:
 
 
 @cache
-def web_ui() -> "WebUI":
+def web_ui() -> WebUI:
     """Return this process's web UI. Raises ConfigurationError."""
     try:
         from jobguard.django.web_ui import WebUI
@@ -51,7 +53,7 @@ def web_ui() -> "WebUI":
     return WebUI(Settings.from_app(celery_app()), _another_environment)
 
 
-def _another_environment(client: "Client") -> str:
+def _another_environment(client: Client) -> str:
     from jobguard.celery.beat.namespace import another_environment
 
     return another_environment(client, celery_app())

@@ -105,7 +105,7 @@ class WorkerReports:
         named = sorted(self.queues.keys() & self.tasks.keys())
         return [WorkerNode(name, self.queues[name], task_names(self.tasks[name])) for name in named]
 
-    def with_entries(self, tasks: Collection[str]) -> "WorkerReports":
+    def with_entries(self, tasks: Collection[str]) -> WorkerReports:
         """Add the workers that cannot be asked. An entry says only which of `tasks` its worker knows."""
         listed = {
             node: worker
@@ -126,7 +126,7 @@ class WorkerReports:
             },
         )
 
-    def without_strangers(self, app: Celery, planned: Iterable[ScheduledJob]) -> "WorkerReports":
+    def without_strangers(self, app: Celery, planned: Iterable[ScheduledJob]) -> WorkerReports:
         """Leave out the answers of other projects' workers, because remote control reaches them, too."""
         others = strangers(app, self.tasks, planned) - self.guarding.keys()
         answered = {node: conf for node, conf in self.answered.items() if node not in others}

@@ -25,7 +25,7 @@ from copy import copy
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from itertools import count
-from typing import NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 import msgspec
 
@@ -60,7 +60,6 @@ from jobguard.system.threads import write_log
 
 log = logging.getLogger("jobguard.client")
 
-R = TypeVar("R", bound=wire.Response)
 
 PAGE = 1000
 """Keys per request when a whole prefix is read."""
@@ -457,7 +456,7 @@ class EtcdClient:
         for node in self.endpoints.nodes:
             try:
                 status = _status(node, timeout)
-            except (Unavailable, NotPermitted):
+            except Unavailable, NotPermitted:
                 continue
             if status.leads:
                 self.endpoints.prefer(node)
@@ -504,7 +503,7 @@ class EtcdClient:
 
     # --- sending ---
 
-    def _call(
+    def _call[R: wire.Response](
         self,
         path: str,
         request: wire.Message,
@@ -521,15 +520,15 @@ class EtcdClient:
         revisions.note(response, before, is_linearizable=is_linearizable(request))
         return response
 
-    def _post(
+    def _post[M](
         self,
         path: str,
         request: wire.Message,
-        kind: type[wire.M],
+        kind: type[M],
         repeatable: bool,
         timeout: float | None,
         login_by: float = 0.0,
-    ) -> wire.M:
+    ) -> M:
         timeout = self.timeout if timeout is None else timeout
         body = wire.encode(request)
         asked = boottime()
@@ -569,7 +568,7 @@ class EtcdClient:
         node, _ = self.endpoints.next()
         try:
             report = _status(node, deadline - time.monotonic()).jobguard_node
-        except (Unavailable, NotPermitted):
+        except Unavailable, NotPermitted:
             return False
         if report is None or not report.disk_full:
             return False
@@ -628,7 +627,7 @@ class EtcdClient:
                 "/v3/kv/range", wire.encode(request), time.monotonic() + _CLUSTER_ID_TIMEOUT_S
             )
             header = wire.decode(answer.body, wire.RangeResponse).header
-        except (NotConnected, AnswerLost, msgspec.DecodeError):
+        except NotConnected, AnswerLost, msgspec.DecodeError:
             return None
         return (header.cluster_id or None) if isinstance(header, wire.ResponseHeader) else None
 

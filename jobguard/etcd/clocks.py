@@ -51,7 +51,7 @@ class Clock(NamedTuple):
         read = _seconds(date)
         return cls(read - answered, read + _DATE_LAG_S - asked)
 
-    def ahead_of(self, other: "Clock") -> float:
+    def ahead_of(self, other: Clock) -> float:
         """Return how many seconds this clock is ahead of `other`, to half a second; 0 if they may agree."""
         if self.least > other.most:
             return self.least - other.most + _DATE_LAG_S / 2
@@ -59,7 +59,7 @@ class Clock(NamedTuple):
             return self.most - other.least - _DATE_LAG_S / 2
         return 0.0
 
-    def agrees_with(self, other: "Clock") -> bool:
+    def agrees_with(self, other: Clock) -> bool:
         return abs(self.ahead_of(other)) <= AGREE_S
 
 
@@ -204,7 +204,7 @@ def _ask_for_clock(endpoints: Endpoints, endpoint: Address) -> tuple[wire.Member
             return None
         clock = Clock.of_answer(answer.date, asked, boottime())
         return wire.decode(answer.body, wire.MemberListResponse), clock
-    except (NotConnected, AnswerLost, msgspec.DecodeError):
+    except NotConnected, AnswerLost, msgspec.DecodeError:
         return None
     finally:
         node.close()

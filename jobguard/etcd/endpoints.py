@@ -285,7 +285,7 @@ def _serves(node: Node) -> bool:
     try:
         with closing(node.dial(deadline)) as connection:
             return connection.exchange(request, deadline).status < 500
-    except (NotConnected, AnswerLost):
+    except NotConnected, AnswerLost:
         return False
 
 
@@ -312,7 +312,7 @@ class Endpoints:
     def kind(self) -> StoreKind:
         return kind_of(self.nodes[0].endpoint.url)
 
-    def after_fork(self) -> "Endpoints":
+    def after_fork(self) -> Endpoints:
         """Return the same nodes for a forked child, with connections of its own."""
         return copy(self)
 

@@ -70,7 +70,7 @@ class Endpoint:
     tls: bool
 
     @classmethod
-    def parse(cls, url: str, scheme: str = "http") -> "Endpoint":
+    def parse(cls, url: str, scheme: str = "http") -> Endpoint:
         """Parse `http://host:port`, or `host:port` for the given scheme. Raises ConfigurationError."""
         try:
             parts = parse_url(url if "://" in url else f"{scheme}://{url}")
@@ -110,7 +110,7 @@ def _socket_options() -> list[tuple[int, int, int | bytes]]:
 
 SOCKET_OPTIONS = _socket_options()
 
-_open: "PerProcess[WeakSet[Connection]]" = PerProcess(WeakSet)
+_open: PerProcess[WeakSet[Connection]] = PerProcess(WeakSet)
 
 
 @after_fork

@@ -71,7 +71,7 @@ class Login:
         vars(self).update(state)
         self._renewing = threading.Lock()
 
-    def with_own_lock(self) -> "Login":
+    def with_own_lock(self) -> Login:
         """Return a copy with a lock of its own, for a forked child or another client."""
         return copy(self)
 

@@ -239,7 +239,7 @@ def _validities(path: Path | None) -> list[_Validity]:
     try:
         with open(path, "rb") as file:
             return [_decode(base64.b64decode(block)) for block in _PEM.findall(file.read())]
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return []
 
 

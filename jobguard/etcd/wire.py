@@ -15,14 +15,12 @@ import json
 import operator
 import re
 from collections.abc import Sequence
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import force_setattr
 
 from jobguard.system.struct_types import build_decoders, structs_in
-
-M = TypeVar("M")
 
 
 class Int64(int):
@@ -195,7 +193,7 @@ class RequestOp(Message, frozen=True):
     request_range: RangeRequest | None = None
     request_put: PutRequest | None = None
     request_delete_range: DeleteRangeRequest | None = None
-    request_txn: "TxnRequest | None" = None
+    request_txn: TxnRequest | None = None
 
 
 class TxnRequest(Message, frozen=True):
@@ -208,7 +206,7 @@ class ResponseOp(Message, frozen=True):
     response_range: RangeResponse | None = None
     response_put: PutResponse | None = None
     response_delete_range: DeleteRangeResponse | None = None
-    response_txn: "TxnResponse | None" = None
+    response_txn: TxnResponse | None = None
 
 
 class TxnResponse(Response, frozen=True):
@@ -718,7 +716,7 @@ def error_line(error: StreamError) -> bytes:
     return b'{"error":' + _encoder.encode(error) + b"}\n"
 
 
-def decode(body: bytes, kind: type[M]) -> M:
+def decode[M](body: bytes, kind: type[M]) -> M:
     """Read a message. Raises msgspec.DecodeError.
 
     The numbers of an answer become plain ints. Programs pass them on, and msgspec or YAML refuse a subclass.
@@ -782,7 +780,7 @@ def read_error(body: bytes) -> Failure:
 _CAMEL_FIELD = re.compile(rb'"[a-z]++[A-Z]\w{0,24}+"\s*:')
 
 
-def decode_request(body: bytes, kind: type[M]) -> M:
+def decode_request[M](body: bytes, kind: type[M]) -> M:
     """Read a request as leniently as etcd's gateway does. Raises msgspec.DecodeError.
 
     It accepts rangeEnd for range_end, null for zero, and an empty body for an empty message. It ignores
@@ -794,13 +792,13 @@ def decode_request(body: bytes, kind: type[M]) -> M:
             decoder = _request_decoders[kind] = msgspec.json.Decoder(kind, dec_hook=_request_hook)
         try:
             return decoder.decode(body or b"{}")  # type: ignore[no-any-return]
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+        except msgspec.DecodeError, RecursionError, UnicodeDecodeError:
             # Null fields and trailing bytes are rare, so they take the slower way below.
             pass
     return convert_request(_first_object(body), kind)
 
 
-def convert_request(document: Any, kind: type[M]) -> M:
+def convert_request[M](document: Any, kind: type[M]) -> M:
     """Turn parsed JSON into a message, as leniently as etcd's gateway. Raises msgspec.DecodeError."""
     try:
         document = _proto_names(document)

@@ -11,6 +11,8 @@ The transaction keeps the row locked until it ends. So the `fence` of a new hold
 of the old one has ended, and the next transaction of the old one is refused.
 """
 
+from __future__ import annotations
+
 import inspect
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -111,7 +113,7 @@ def fence(
 
 
 async def fence_async(
-    transaction: "AsyncConnection | AsyncSession | async_scoped_session[Any]",
+    transaction: AsyncConnection | AsyncSession | async_scoped_session[Any],
     resource: str,
     holder: Holder,
     *,

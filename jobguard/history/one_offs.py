@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Iterator
 from datetime import datetime, timedelta
-from typing import TypeVar
 
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import (
@@ -24,7 +23,6 @@ from jobguard.runs.transaction_parts import Seen
 
 log = logging.getLogger("jobguard.history")
 
-S = TypeVar("S", bound=StoredSchedule)
 
 REMEMBERED = timedelta(days=7)
 """How long the store keeps a job that has no further run."""
@@ -100,7 +98,9 @@ def has_ended(job: OnceJob) -> bool:
     return job.fingerprint == At(job.latest).fingerprint
 
 
-def stored_schedules(client: EtcdClient, prefix: bytes, kind: type[S]) -> Iterator[Seen[S]]:
+def stored_schedules[S: StoredSchedule](
+    client: EtcdClient, prefix: bytes, kind: type[S]
+) -> Iterator[Seen[S]]:
     start = prefix
     while page := client.range(start, prefix_end(prefix), limit=_PAGE, uncounted=True).kvs:
         yield from (Seen(record, kv.mod_revision) for kv in page for record in readable([kv], kind))

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from threading import Event
-from typing import TypeVar
 
 from jobguard.errors import ServerError
 from jobguard.etcd.client import EtcdClient
@@ -37,7 +36,6 @@ from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.history")
 
-R = TypeVar("R", bound=Record)
 _Mark = Seen[Summarised]
 
 _PAGE = 5000
@@ -183,7 +181,7 @@ def _by_job(verdicts: Iterable[KeyValue]) -> dict[str, list[Done]]:
     return ended
 
 
-def _known(kv: KeyValue | None, unknown: R) -> R:
+def _known[R: Record](kv: KeyValue | None, unknown: R) -> R:
     return decode(kv.value, type(unknown)) if kv else unknown
 
 

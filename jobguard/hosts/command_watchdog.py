@@ -248,7 +248,7 @@ def _processes_below(ancestor: int) -> list[Process]:
     try:
         # This raises OSError if there is no child, which saves reading /proc. macOS may lack the function.
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return []
     children: dict[int, list[Process]] = {}
     for process in processes():

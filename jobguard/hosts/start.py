@@ -83,7 +83,7 @@ class Ended:
     undone: bool = False
 
 
-def is_skip(outcome: "Turn | Ended") -> bool:
+def is_skip(outcome: Turn | Ended) -> bool:
     """Whether a pause, a hold or an overlap has skipped the run. cron would mail a warning from each host."""
     done = outcome.done if isinstance(outcome, Ended) and not outcome.undone else None
     return done is not None and done.verdict is Verdict.SKIPPED
@@ -176,14 +176,14 @@ class Start(ABC):
     def read(self, planned: datetime) -> host_runs.Situation:
         return read_situation(self.client, self.name, planned)
 
-    def take(self) -> "Turn | Ended":
+    def take(self) -> Turn | Ended:
         """Wait until this process has the run, or has nothing to do. After a failed try, call it again."""
         began = time.monotonic()
         while True:
             try:
                 self._check_clock()
                 return self._take_on_a_lease()
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 if not self._asks_again(time.monotonic() - began):
                     raise
                 self._was_cut_off.set()
@@ -199,7 +199,7 @@ class Start(ABC):
                 "due: synchronise it (NTP)"
             )
 
-    def _take_on_a_lease(self) -> "Turn | Ended":
+    def _take_on_a_lease(self) -> Turn | Ended:
         """Wait for the turn on a lease. If that lease ends meanwhile, wait again on a new one."""
         seen = self.seen
         outcome = None
@@ -265,7 +265,7 @@ class Start(ABC):
             start_over=self.start_over,
         )
 
-    def _wait_for_turn(self, me: host_runs.Candidate, session: Session) -> "Turn | Ended":
+    def _wait_for_turn(self, me: host_runs.Candidate, session: Session) -> Turn | Ended:
         """Read the job and carry out the next step, until this process has the run or has nothing to do."""
         has_answered = False
         step: host_runs.HostStep | None = None

@@ -41,7 +41,7 @@ def read(folder: str, file: str, known: Collection[str] | None = None) -> dict[s
     path = absolute(folder) / file
     try:
         written = tomllib.loads(path.read_text(encoding="utf-8-sig"))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise UnusableConfigDir(
             f"{path.parent} has no {file}: name {_WHICH_FOLDER[file]} that `jobguard cluster init` wrote"
         ) from None

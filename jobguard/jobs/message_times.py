@@ -66,7 +66,7 @@ def _seconds(value: object) -> timedelta | None:
         seconds = float(value) if isinstance(value, Real) else None
         return None if seconds is None else timedelta(seconds=max(min(seconds, _LONGEST_S), -_LONGEST_S))
     # These come from values such as float('nan') and 10**400.
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 
@@ -77,5 +77,5 @@ def _moment(value: object, zone: tzinfo) -> datetime | None:
             return None
         return (moment if moment.tzinfo else moment.replace(tzinfo=zone)).astimezone(UTC)
     # The value is no time, or it is before the year 1 in UTC.
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

@@ -77,11 +77,11 @@ class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     alert_if_running: float | None = None
 
     @classmethod
-    def of(cls, holder: object) -> "About":
+    def of(cls, holder: object) -> About:
         """Collect the attributes of `holder` that have the names of our fields, without checking them."""
         return cls(**{name: getattr(holder, name) for name in ABOUT})
 
-    def checked(self) -> "About":
+    def checked(self) -> About:
         """Return a copy with cleaned values. Raises ConfigurationError if a value cannot be used."""
         values = {}
         for name, row in ABOUT.items():
@@ -247,7 +247,7 @@ def _without_unit(value: Any) -> Any:
 def _seconds(value: Any) -> float:
     try:
         number = float(_without_unit(value))
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         number = 0.0
     if not 0 < number <= _SECONDS_MAX:
         raise ValueError(
@@ -268,7 +268,7 @@ def _window(value: Any) -> float:
 def _moment(value: Any) -> datetime:
     try:
         return in_utc(value if isinstance(value, datetime) else datetime.fromisoformat(value))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ValueError('a time with its offset is needed, as in "2027-01-01T00:00Z"') from None
 
 

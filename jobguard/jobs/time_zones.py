@@ -28,7 +28,7 @@ def zone_called(name: str) -> tzinfo:
     try:
         return ZoneInfo(name)
     # ZoneInfoNotFoundError is a KeyError.
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return _spelled_otherwise(name)
 
 

@@ -14,7 +14,6 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache
 from hashlib import sha256
 from itertools import islice, takewhile
-from typing import TypeVar
 
 from cronsim import CronSim, CronSimError
 
@@ -275,10 +274,9 @@ class At:
 
 
 Times = Every | FromMidnight | Cron | At | Polled
-T = TypeVar("T", bound=Times)
 
 
-def within(times: T, start: datetime | None, until: datetime | None) -> T:
+def within[T: Times](times: T, start: datetime | None, until: datetime | None) -> T:
     """Return the same times, but only those from `start` on, and before `until`. Raises ValueError."""
     return replace(times, window=times.window.narrowed(start, until))
 
@@ -484,7 +482,7 @@ class Due:
         ends = [*self.starts[-1:], *(missed.until for missed in self.missed[-1:])]
         return max(ends, default=None)
 
-    def not_started(self, reason: str, until: datetime) -> "Due":
+    def not_started(self, reason: str, until: datetime) -> Due:
         """Return a copy in which all times up to `until` are `missed`, for this `reason`."""
         late = (Missed(start, start, 1, reason, is_ruled_out=True) for start in self.starts if start <= until)
         before = (

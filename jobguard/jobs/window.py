@@ -38,7 +38,7 @@ class TimeBounds:
             f" {word} {(moment - _EPOCH) // _MICROSECOND} us" for word, moment in limits.items() if moment
         )
 
-    def narrowed(self, start: datetime | None, until: datetime | None) -> "TimeBounds":
+    def narrowed(self, start: datetime | None, until: datetime | None) -> TimeBounds:
         """Return the part of this window from `start` on, and before `until`. Raises ValueError."""
         start = start and in_utc(start)
         until = until and in_utc(until)

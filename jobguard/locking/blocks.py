@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from functools import lru_cache, partial
 from types import FrameType
-from typing import Any, ClassVar, ParamSpec, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 from jobguard.errors import ConfigurationError
 from jobguard.etcd import isolation
@@ -30,13 +30,10 @@ from jobguard.locking.held_places import (
     waiting_on_this_loop,
     would_block_a_loop,
 )
-from jobguard.session import C, Callback, Session
+from jobguard.session import Callback, Session
 from jobguard.system.event_loops import AwaitedCallback
 
 log = logging.getLogger("jobguard.lock")
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class Wait:
@@ -77,7 +74,7 @@ class Wait:
         self._stop()
 
 
-async def in_own_thread(
+async def in_own_thread[R](
     work: Callable[[], R], wait: Wait | None = None, undo: Callable[[R], object] | None = None
 ) -> R:
     """Call `work` in a new thread, because asyncio's few threads might all wait for the holder of one lock.
@@ -218,7 +215,7 @@ class Block(ABC):
                 "above an `async def`"
             )
 
-    async def _wait_in_thread(self, take: Callable[[], R], wait: Wait, undo: Callable[[R], object]) -> R:
+    async def _wait_in_thread[R](self, take: Callable[[], R], wait: Wait, undo: Callable[[R], object]) -> R:
         import asyncio
 
         with waiting_on_this_loop(self._client, self._queue):
@@ -246,14 +243,14 @@ class Block(ABC):
     async def __aexit__(self, failure: type[BaseException] | None, *_: object) -> None:
         await in_own_thread(partial(copy_context().run, self._leave, failure is not None, sys._getframe(1)))
 
-    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
+    def __call__[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorate a function, also an `async def`, so that each of its calls is such a block."""
         refuse_generator(function)
         if inspect.iscoroutinefunction(function):
             return in_async_block(self, function)
         return in_block(self, function)
 
-    def on_suspect(self, callback: C) -> C:
+    def on_suspect[C: Callback](self, callback: C) -> C:
         """Call `callback` in a new thread each time half a TTL has passed without a renewal.
 
         Do not start new work after that. The callback also applies to later `with` blocks of this object.
@@ -263,7 +260,7 @@ class Block(ABC):
             session.on_suspect(callback)
         return callback
 
-    def on_lost(self, callback: C) -> C:
+    def on_lost[C: Callback](self, callback: C) -> C:
         """Call `callback` in a new thread if the lease ends, or an operator releases it, during the block.
 
         Use it to stop the work that relies on the lease. The callback applies to all blocks of this object,

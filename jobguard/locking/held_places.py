@@ -22,7 +22,7 @@ from jobguard.session import renew_when_lost
 from jobguard.system.event_loops import running_loop
 from jobguard.system.threads import has_green_sockets
 
-_taken: ContextVar[tuple["HeldPlace", ...]] = ContextVar("jobguard_holds", default=())
+_taken: ContextVar[tuple[HeldPlace, ...]] = ContextVar("jobguard_holds", default=())
 
 
 @dataclass(eq=False, slots=True, weakref_slot=True)

@@ -115,7 +115,7 @@ class Contender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     level: int = 0
 
     @classmethod
-    def ours(cls, kind: Kind, name: str, value: str = "", most: int = 1) -> "Contender":
+    def ours(cls, kind: Kind, name: str, value: str = "", most: int = 1) -> Contender:
         """Describe this process as a contender, with a new random nonce."""
         return cls(
             kind=kind,
@@ -196,7 +196,7 @@ class Place:
         *,
         only_if_free: bool = False,
         former: list[str] | None = None,
-    ) -> "Place | None":
+    ) -> Place | None:
         """Enter the queue by writing a key. Returns None if `only_if_free` and the queue is not empty.
 
         `former` lists keys that this contender may still have in the queue. The same transaction deletes
@@ -370,7 +370,7 @@ class Place:
         over = not self.session.may_recover()
         try:
             answer = self.client.txn_known((self.guard,), (delete_op(self.key),), timeout=timeout)
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             self.session.discard()
             if over:
                 return False

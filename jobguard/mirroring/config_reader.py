@@ -44,7 +44,7 @@ class Subscription:
 class ConfigReader:
     """The companion of one process's follower. `parent` is the reader from before a fork."""
 
-    def __init__(self, subscription: Subscription, keys: Keys, parent: "ConfigReader | None") -> None:
+    def __init__(self, subscription: Subscription, keys: Keys, parent: ConfigReader | None) -> None:
         self._subscription = subscription
         self.kept: KeptValues = KeptValues(keys, parent.kept if parent else None)
         self.reporter = Reporter(self._describe, self.kept.note_origin)

@@ -50,7 +50,7 @@ def answers(client: EtcdClient, key: str | bytes) -> bool:
 
 
 # For each store, this has the follower that began a forked child's wait for it, and the end of that wait.
-_first_waits: PerProcess[dict[tuple[str, ...], tuple["Follower", float]]] = PerProcess(dict)
+_first_waits: PerProcess[dict[tuple[str, ...], tuple[Follower, float]]] = PerProcess(dict)
 
 
 class Follower:
@@ -64,7 +64,7 @@ class Follower:
         client: EtcdClient,
         prefix: str | bytes,
         callbacks: list[OnChange],
-        parent: "Follower | None",
+        parent: Follower | None,
         reader: ConfigReader | None = None,
     ) -> None:
         self.reader = reader

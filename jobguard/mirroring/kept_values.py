@@ -31,7 +31,7 @@ _NAMES_LOGGED = 10
 class KeptValues:
     """The values that one process has from a former store. `parent` has those from before a fork."""
 
-    def __init__(self, keys: Keys, parent: "KeptValues | None") -> None:
+    def __init__(self, keys: Keys, parent: KeptValues | None) -> None:
         self._keys = keys
         # This is replaced and never changed, because other threads read it.
         self.items: Items = parent.items if parent else {}

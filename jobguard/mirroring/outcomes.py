@@ -16,7 +16,7 @@ _FORKED = "it was forked while an on_change callback was running"
 class Outcomes:
     """The calls in one process. A forked child has the state that its `parent`'s callbacks have left."""
 
-    def __init__(self, parent: "Outcomes | None", notify: Callable[[], None]) -> None:
+    def __init__(self, parent: Outcomes | None, notify: Callable[[], None]) -> None:
         self._notify = notify
         self._running: dict[object, Hashable] = {}
         self._failures: dict[Hashable, str] = {}

@@ -40,7 +40,7 @@ _RETRY_MAX_S = 30.0
 _PERMISSION_DENIED = 7
 _UNKNOWN_PID_SPACE = "unknown"
 
-_active: PerProcess[set["Reporter"]] = PerProcess(set)
+_active: PerProcess[set[Reporter]] = PerProcess(set)
 
 
 class Reporter:

@@ -5,14 +5,11 @@ or leave some out. So a cursor names the last item of a page, and the next page 
 """
 
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 
 import msgspec
 
 from jobguard.errors import JobguardError
 from jobguard.observe.ids import opaque, transparent
-
-T = TypeVar("T")
 
 
 class BadCursor(JobguardError):
@@ -20,7 +17,7 @@ class BadCursor(JobguardError):
         super().__init__("this cursor was not issued by this server")
 
 
-class Page(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
+class Page[T](msgspec.Struct, frozen=True, kw_only=True):
     """One page of a list.
 
     `next_cursor` asks for the next page, and is null on the last one. `stale` says that no leader has
@@ -40,7 +37,7 @@ def cursor_text(cursor: str) -> str:
         raise BadCursor from None
 
 
-def cut(
+def cut[T](
     items: Iterable[T], position: Callable[[T], str], limit: int, cursor: str | None
 ) -> tuple[list[T], str | None]:
     """Return the page of at most `limit` items that follows `cursor`, and the cursor of the next page.

@@ -8,7 +8,7 @@ Invariant: a record that cannot be read is left out, so it hides no other.
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -17,10 +17,8 @@ from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, int64
 from jobguard.observe.paging import Page
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import R, readable
+from jobguard.runs.records.encoding import Record, readable
 from jobguard.runs.transaction_parts import TOGETHER
-
-T = TypeVar("T")
 
 KeyOrRange = bytes | RangeRequest
 KeyValues = tuple[KeyValue, ...]
@@ -87,11 +85,11 @@ class Reader:
         for position in range(0, len(every), TOGETHER):
             yield from self.read(*every[position : position + TOGETHER]).counts
 
-    def records(self, part: str, kind: type[R]) -> list[R]:
+    def records[R: Record](self, part: str, kind: type[R]) -> list[R]:
         """Read the records of a part of the namespace."""
         return list(readable(self.read_one(self.part(part)), kind))
 
-    def page(self, items: list[T], revision: int, next_cursor: str | None = None) -> Page[T]:
+    def page[T](self, items: list[T], revision: int, next_cursor: str | None = None) -> Page[T]:
         """Return a page of what this reader has read, which says so if it may be stale."""
         return Page(items=items, next_cursor=next_cursor, revision=revision, stale=self.stale)
 
@@ -101,7 +99,7 @@ def confirm(client: Client) -> None:
     client.get(client.key("nothing"))
 
 
-def readable_by_name(keys: Keys, kvs: Iterable[KeyValue], kind: type[R]) -> dict[str, R]:
+def readable_by_name[R: Record](keys: Keys, kvs: Iterable[KeyValue], kind: type[R]) -> dict[str, R]:
     """Return the readable records of keys such as schedules/<name>."""
     return {keys.parts(kv.key)[1]: record for kv in kvs for record in readable([kv], kind)}
 

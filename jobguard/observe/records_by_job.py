@@ -8,7 +8,7 @@ there are fewer than are known, some were deleted. Counting the keys part by par
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -18,8 +18,6 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, first_readable, readable
 from jobguard.runs.records.run import Done
 from jobguard.runs.summary.job_summary import JobSummary, Summarised, add, ended_after
-
-R = TypeVar("R", bound=Record)
 
 PAGE = 1000
 """How many records one answer has at most. More of them could take longer than the client waits."""
@@ -36,7 +34,7 @@ class _UpTo(NamedTuple):
     revision: int
 
 
-class RecordsByJob(Generic[R]):
+class RecordsByJob[R: Record]:
     """The records under one prefix, such as schedules/<job>, as of the last reading."""
 
     def __init__(self, keys: Keys, prefix: str, kind: type[R]) -> None:
@@ -127,7 +125,7 @@ class RecordsByJob(Generic[R]):
         return self._keys.key(self._prefix, name)
 
 
-class RecordsByRun(RecordsByJob[R]):
+class RecordsByRun[R: Record](RecordsByJob[R]):
     """The records under a prefix such as open-accounts/<job>/<nominal>. Their names are their keys."""
 
     def _name(self, key: bytes) -> str:

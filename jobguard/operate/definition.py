@@ -179,7 +179,7 @@ def likely_slips(definition: Definition) -> Iterator[str]:
 def _period(name: str, seconds: float) -> timedelta:
     try:
         return timedelta(seconds=seconds)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ConfigurationError(f"{name} = {seconds:g} is not a number of seconds up to 100 years") from None
 
 

@@ -160,7 +160,7 @@ def _writes(
 def _compared(client: Client, job: str, wanted: Definition) -> Move:
     try:
         known = get(client, job)
-    except (NotFound, ValueError):
+    except NotFound, ValueError:
         return Move(job=job, step="differs", text="here its times are known to the code alone")
     same = (known.task, known.times().fingerprint) == (wanted.task, wanted.times().fingerprint) and all(
         getattr(known, part) == getattr(wanted, part) for part in ("args", "kwargs", "options")

@@ -9,7 +9,6 @@ OutcomeUnknown, and the list of members shows what happened.
 
 import time
 from collections.abc import Sequence
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from jobguard import observe
@@ -17,8 +16,6 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError, NotPermitted, ServerError, Unavailable
 from jobguard.etcd import wire
 from jobguard.inputs.urls import is_loopback
-
-R = TypeVar("R", bound=wire.Response)
 
 MEMBER_CHANGE_S = 15.0
 """The store never takes longer for a change, and waiting for its answer beats raising OutcomeUnknown."""
@@ -139,7 +136,7 @@ def transfer_leadership(client: Client, heir: wire.Member) -> None:
         _change(at_leader, "/v3/maintenance/transfer-leadership", request, wire.Response)
 
 
-def _change(client: Client, path: str, request: wire.Message, kind: type[R]) -> R:
+def _change[R: wire.Response](client: Client, path: str, request: wire.Message, kind: type[R]) -> R:
     deadline = time.monotonic() + max(client.timeout, MEMBER_CHANGE_S)
     try:
         answer = client.endpoints.ask(

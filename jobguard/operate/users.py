@@ -8,15 +8,12 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TypeVar
 
 from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, NotPermitted, ServerError
 from jobguard.etcd import txn, wire
 from jobguard.etcd.login import DENIED
-
-R = TypeVar("R", bound=wire.Response)
 
 ROOT = "root"
 ALL_NAMESPACES = "/jobguard/"
@@ -150,7 +147,7 @@ def _about(name: str) -> Iterator[None]:
         raise
 
 
-def _ask(client: Client, path: str, request: wire.Message, kind: type[R]) -> R:
+def _ask[R: wire.Response](client: Client, path: str, request: wire.Message, kind: type[R]) -> R:
     answer = client.endpoints.ask(
         f"/v3/auth/{path}",
         wire.encode(request),

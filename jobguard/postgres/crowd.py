@@ -45,7 +45,7 @@ class WritePace:
         wait_s = min(self.answered + self.pause_s - now, (deadline - now) / 4)
         return max(wait_s, 0.0) if _may_pause else 0.0
 
-    def after(self, others: int, *, sent: float, now: float) -> "WritePace":
+    def after(self, others: int, *, sent: float, now: float) -> WritePace:
         """Return the pace after a write that has met so many other writers."""
         pause_s = self.pause_s * 0.5 ** (max(now - self.answered, 0.0) / _HALF_LIFE_S)
         # Move the excess wait from the line to the pause, in small steps, because all others do so too.

@@ -1,5 +1,7 @@
 """The address of a database, which the client uses in place of the address of a node."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
@@ -34,14 +36,14 @@ class DatabaseEndpoint:
     def page(self, path: str) -> bytes:
         return self.request(path, b"")
 
-    def begin_login(self, credentials: tuple[str, str] | None) -> "PendingLogin":
+    def begin_login(self, credentials: tuple[str, str] | None) -> PendingLogin:
         """Begin a login for a connection that no other client shares."""
         from jobguard.postgres.link import parameters_of
         from jobguard.postgres.login import PendingLogin
 
         return PendingLogin(parameters_of(self.url, credentials))
 
-    def dial(self, credentials: Callable[[], tuple[str, str] | None], deadline: float) -> "Channel":
+    def dial(self, credentials: Callable[[], tuple[str, str] | None], deadline: float) -> Channel:
         """Return a channel to the database. Raises NotConnected."""
         from jobguard.postgres.channel import Channel
 

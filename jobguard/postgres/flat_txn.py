@@ -98,8 +98,8 @@ class _Outline(NamedTuple):
     """A transaction's place in the lists. A number in a branch is the position of a write."""
 
     number: int
-    success: "list[_Outline | _Op | int]"
-    failure: "list[_Outline | _Op | int]"
+    success: list[_Outline | _Op | int]
+    failure: list[_Outline | _Op | int]
 
 
 _results = msgspec.json.Decoder(_Result)

@@ -56,7 +56,7 @@ def parameters_of(url: str, credentials: tuple[str, str] | None = None) -> Param
         raise ConfigurationError(f"the database's URL cannot be used: {reason}") from None
 
 
-_open: "PerProcess[WeakSet[Link]]" = PerProcess(WeakSet)
+_open: PerProcess[WeakSet[Link]] = PerProcess(WeakSet)
 
 
 @after_fork
@@ -140,7 +140,7 @@ class Link:
             # First read the rest of the answer to the failed message.
             self._finish(self._last_value(), deadline)
             self.run(b"ROLLBACK", deadline)
-        except (AnswerLost, Failed):
+        except AnswerLost, Failed:
             return False
         return True
 

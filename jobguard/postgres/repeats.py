@@ -50,7 +50,7 @@ class StoreState(NamedTuple):
     revision: int = 0
     term: int = 0
 
-    def follows(self, other: "StoreState") -> bool:
+    def follows(self, other: StoreState) -> bool:
         return self.cluster_id != other.cluster_id or self > other
 
 

@@ -28,7 +28,7 @@ class Authority:
     key: ec.EllipticCurvePrivateKey
 
     @classmethod
-    def create(cls) -> "Authority":
+    def create(cls) -> Authority:
         key = _new_key()
         name = _name(f"jobguard authority {secrets.token_hex(4)}")
         builder = (
@@ -39,7 +39,7 @@ class Authority:
         return cls(builder.sign(key, hashes.SHA256()), key)
 
     @classmethod
-    def load(cls, certificate: bytes, key: bytes) -> "Authority":
+    def load(cls, certificate: bytes, key: bytes) -> Authority:
         """Read both from PEM. Raises ValueError."""
         loaded = x509.load_pem_x509_certificate(certificate)
         try:
@@ -76,7 +76,7 @@ class Authority:
         old = x509.load_pem_x509_certificate(certificate)
         try:
             old.verify_directly_issued_by(self.certificate)
-        except (ValueError, InvalidSignature):
+        except ValueError, InvalidSignature:
             raise ValueError("another authority has signed it") from None
         names = old.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         return self._sign(old.public_key(), names)

@@ -144,7 +144,7 @@ class TurnQueue:
         """The calls that are ahead of ours in the queue, or all calls if ours is not in it."""
         return self.turns[: self.turns.index(self.ours)] if self.ours else self.turns
 
-    def without_us(self) -> "TurnQueue":
+    def without_us(self) -> TurnQueue:
         return TurnQueue(self.revision, self.before, None, self.completed)
 
 

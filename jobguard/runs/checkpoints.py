@@ -46,7 +46,7 @@ class Position:
     total: int | None = None
 
     @classmethod
-    def of(cls, value: object, done: int | None, total: int | None) -> "Position":
+    def of(cls, value: object, done: int | None, total: int | None) -> Position:
         """Encode a checkpoint. Raises ConfigurationError if the value would not survive JSON unchanged."""
         if is_too_deep(value):
             raise ConfigurationError(f"the checkpoint is {TOO_DEEP}")

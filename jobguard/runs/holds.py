@@ -102,7 +102,7 @@ class HoldState:
     obeyed: str = ""
 
     @classmethod
-    def of(cls, keys: Keys, kvs: Iterable[KeyValue]) -> "HoldState":
+    def of(cls, keys: Keys, kvs: Iterable[KeyValue]) -> HoldState:
         """Read the keys under deploy-hold/."""
         by_part = {keys.parts(kv.key)[1]: kv for kv in kvs}
         record = by_part.get("record")

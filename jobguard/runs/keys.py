@@ -45,7 +45,7 @@ class Occurrence:
         return stamp(self.nominal)
 
     @property
-    def original(self) -> "Occurrence":
+    def original(self) -> Occurrence:
         """What a run has in common with its repeats: the job, and the millisecond of the planned time."""
         return Occurrence(self.job, period_of(self.nominal))
 

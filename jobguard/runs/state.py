@@ -116,7 +116,7 @@ class RunState:
             return keys.attempt(self.open.record.occurrence, *_at(self.open))
         return None
 
-    def with_attempt(self, kv: KeyValue | None) -> "RunState":
+    def with_attempt(self, kv: KeyValue | None) -> RunState:
         return replace(self, attempt=see(kv, Attempt))
 
 

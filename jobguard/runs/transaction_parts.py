@@ -5,10 +5,12 @@ reads the answer. Only its `send` reaches the store. For example, `claim` builds
 it and gets a `Claimed` or a `Rejected`. So a test can play a run's whole life without a store's process.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, overload
 
 import msgspec
 
@@ -30,9 +32,7 @@ from jobguard.runs.records.run import RERUN_WAIT_MAX, Attempt, Done, Open, Unans
 if TYPE_CHECKING:
     from jobguard.etcd.client import EtcdClient
 
-T = TypeVar("T")
 
-R = TypeVar("R", bound=Record)
 Ops = tuple[RequestOp, ...]
 
 
@@ -47,7 +47,7 @@ class LazyOps:
 
 
 @dataclass(frozen=True, slots=True)
-class Transaction(Generic[T]):
+class Transaction[T]:
     """A transaction, and how to `read` its answer. If the answer is lost, it may be sent again.
 
     If it is `likely` to succeed, its first sending leaves out `failure`.
@@ -63,7 +63,7 @@ class Transaction(Generic[T]):
     def request(self) -> TxnRequest:
         return TxnRequest(compare=self.compare, success=self.success, failure=tuple(self.failure))
 
-    def send(self, client: "EtcdClient", timeout: float | None = None) -> T:
+    def send(self, client: EtcdClient, timeout: float | None = None) -> T:
         """Send this until the store answers. Raises Unavailable or OutcomeUnknown after `timeout` seconds."""
         parts = self.compare, self.success, self.failure
         return self.read(client.txn_until_known(*parts, timeout=timeout, likely=self.likely))
@@ -86,7 +86,7 @@ etcd counts both together, and allows 128.
 """
 
 
-def together(steps: Sequence[Transaction[T]]) -> Transaction[list[T]]:
+def together[T](steps: Sequence[Transaction[T]]) -> Transaction[list[T]]:
     """Combine up to `TOGETHER` transactions in one. Each still succeeds or fails by itself."""
 
     def read(answer: TxnResponse) -> list[T]:
@@ -111,7 +111,7 @@ class Fence:
 
 
 @dataclass(frozen=True, slots=True)
-class Seen(Generic[R]):
+class Seen[R: Record]:
     """A record as it was read from the store, with the revisions that a later transaction compares."""
 
     record: R
@@ -203,10 +203,10 @@ def audited_change(
 
 
 @overload
-def see(kv: KeyValue, kind: type[R]) -> Seen[R]: ...
+def see[R: Record](kv: KeyValue, kind: type[R]) -> Seen[R]: ...
 @overload
-def see(kv: KeyValue | None, kind: type[R]) -> Seen[R] | None: ...
-def see(kv: KeyValue | None, kind: type[R]) -> Seen[R] | None:
+def see[R: Record](kv: KeyValue | None, kind: type[R]) -> Seen[R] | None: ...
+def see[R: Record](kv: KeyValue | None, kind: type[R]) -> Seen[R] | None:
     """Decode the record in `kv`, and keep its revisions. Return None if there is no `kv`."""
     return Seen(decode(kv.value, kind), kv.mod_revision, kv.create_revision, kv.lease) if kv else None
 

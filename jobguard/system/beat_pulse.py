@@ -126,7 +126,7 @@ def beats(namespace: str) -> list[Beat]:
     for path in sorted(Path(tempfile.gettempdir()).glob(f"{_PREFIX}*")):
         try:
             beat = _read(path)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # The file is not readable, or is just being made or removed.
             continue
         if beat is not None and beat.namespace == namespace[:_TEXT_MAX]:

@@ -3,6 +3,8 @@
 asyncio is imported late, so that programs without it start faster.
 """
 
+from __future__ import annotations
+
 import inspect
 import logging
 import sys
@@ -21,10 +23,10 @@ Ended = Callable[[BaseException | None], None]
 """Is called when a callback has ended, with its error if it has raised one."""
 
 # A loop keeps only weak references to its tasks.
-_tasks: "set[asyncio.Task[Exception | None]]" = set()
+_tasks: set[asyncio.Task[Exception | None]] = set()
 
 
-def running_loop() -> "asyncio.AbstractEventLoop | None":
+def running_loop() -> asyncio.AbstractEventLoop | None:
     """Return the event loop that runs the caller, if any."""
     get_running_loop = getattr(sys.modules.get("asyncio"), "get_running_loop", lambda: None)
     try:
@@ -74,7 +76,7 @@ class AwaitedCallback:
         return False
 
     def _start(
-        self, loop: "asyncio.AbstractEventLoop", body: Coroutine[Any, Any, object], ended: Ended
+        self, loop: asyncio.AbstractEventLoop, body: Coroutine[Any, Any, object], ended: Ended
     ) -> None:
         self._latest = task = loop.create_task(_run_after(self._latest, body))
         _tasks.add(task)
@@ -84,14 +86,14 @@ class AwaitedCallback:
         task.add_done_callback(lambda _: ended(_error_of(task)))
 
 
-def _error_of(task: "asyncio.Task[Exception | None]") -> BaseException | None:
+def _error_of(task: asyncio.Task[Exception | None]) -> BaseException | None:
     import asyncio
 
     return asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
 
 
 async def _run_after(
-    previous: "asyncio.Task[Exception | None] | None", body: Coroutine[Any, Any, object]
+    previous: asyncio.Task[Exception | None] | None, body: Coroutine[Any, Any, object]
 ) -> Exception | None:
     """Keep the calls in order, so that a slow one never applies an old value after a newer one."""
     import asyncio

@@ -17,14 +17,13 @@ import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from jobguard.system.posix import IS_POSIX
 
 DELAY_MAX_S = 0.5
 """How long a fork waits for threads in a `no_fork` block. A longer block mostly waits for the network."""
 
-T = TypeVar("T")
 
 _pid = os.getpid()
 # This counts the forks that have led to this process. A pid would not do, as it may be a dead ancestor's.
@@ -58,7 +57,7 @@ def after_fork(function: Callable[[], None]) -> Callable[[], None]:
     return function
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """A value that each process makes for itself when it first needs it. A pickled copy begins empty, too."""
 
     def __init__(self, make: Callable[[], T]) -> None:

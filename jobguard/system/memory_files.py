@@ -143,7 +143,7 @@ class MemoryFiles:
     def _try_lock(self, byte: int) -> bool:
         try:
             fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             # POSIX allows both errors for a lock that is taken.
             return False
         return True

@@ -7,9 +7,6 @@ That fails if the exception is a frozen dataclass, and a FrozenInstanceError rep
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import wraps
-from typing import ParamSpec
-
-P = ParamSpec("P")
 
 
 class _Steps:
@@ -27,7 +24,7 @@ class _Steps:
         next(self._generator, None)
 
 
-def around_block(function: Callable[P, Iterator[None]]) -> Callable[P, AbstractContextManager[None]]:
+def around_block[**P](function: Callable[P, Iterator[None]]) -> Callable[P, AbstractContextManager[None]]:
     """Do what `contextmanager` does, except that the generator never sees the block's exception."""
 
     @wraps(function)

@@ -6,6 +6,8 @@ an event loop. It ends with the isolation in which it was added, or with that lo
 A module adds its callbacks only once, so those stay, also if an async test was the first to import it.
 """
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Callable, Container
 from inspect import getattr_static
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
 
 class _AppCallback(NamedTuple):
     isolation: object
-    loop: "asyncio.AbstractEventLoop"
+    loop: asyncio.AbstractEventLoop
     remove: Callable[[], None]
 
 

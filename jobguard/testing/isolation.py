@@ -28,7 +28,7 @@ _OTHER_SERVER = "another-server"
 # A pause in a debugger must not end what the other server holds.
 _OTHER_SERVERS_TTL_S = 3600.0
 
-_active: list["Isolation"] = []
+_active: list[Isolation] = []
 _switch = ExitStack()
 # These mirrors have callbacks, and follow the test store again when the next isolation begins.
 _paused: WeakValueDictionary[int, Mirror] = WeakValueDictionary()

@@ -53,7 +53,7 @@ def _free_urls(count: int) -> list[str]:
             listener.close()
 
 
-def _wait_until_it_serves(url: str, process: "subprocess.Popen[bytes]", log: Path) -> None:
+def _wait_until_it_serves(url: str, process: subprocess.Popen[bytes], log: Path) -> None:
     until = time.monotonic() + _START_S
     with Client([url], timeout=1.0) as client:
         while True:

@@ -1,5 +1,7 @@
 """The test store of this process, and the connections on which clients reach it without a socket."""
 
+from __future__ import annotations
+
 import re
 import threading
 import time
@@ -35,12 +37,12 @@ _ROOT = _DJANGO_ROOT.removesuffix(TEST_PREFIX.encode())
 class SharedNode:
     """A node that all threads share. A forked child continues with a copy."""
 
-    def __init__(self, node: "MemoryNode") -> None:
+    def __init__(self, node: MemoryNode) -> None:
         self._node = node
         self.changed = PerProcess(threading.Condition)
 
     @contextmanager
-    def node(self) -> Iterator["MemoryNode"]:
+    def node(self) -> Iterator[MemoryNode]:
         """Give the caller the node for itself, and wake the watchers if a key has changed."""
         with self.changed.get(), no_fork():
             before = self._node.machine.revision
@@ -55,7 +57,7 @@ class SharedNode:
             node.machine.revision += 1
             return node.machine.revision
 
-    def connect(self, url: str) -> "DirectConnection":
+    def connect(self, url: str) -> DirectConnection:
         return DjangoConnection(self) if url == isolation.DJANGO_URL else DirectConnection(self)
 
 

@@ -5,8 +5,6 @@ unexpected error it ends at once, because its state in memory may be wrong. A re
 the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging
@@ -15,7 +13,7 @@ import resource
 import signal
 import sys
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import uvloop
@@ -38,7 +36,6 @@ VARIABLES = "JOBGUARD_STORE_"
 # Only the owner may read the node's files, because they hold keys, values and password hashes.
 UMASK = 0o077
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 # The writer thread needs the interpreter back after each SQL statement. With the default of 5 ms, each commit
 # would wait several times that long while the event loop is busy.
@@ -47,7 +44,7 @@ SWITCH_INTERVAL_S = 0.0005
 COLLECTOR_THRESHOLDS = 10_000, 20, 20
 
 
-def flag(name: str, help: str, default: str | int | None = None) -> Callable[[F], F]:
+def flag[F: Callable[..., Any]](name: str, help: str, default: str | int | None = None) -> Callable[[F], F]:
     return click.option(
         f"--{name}",
         cls=FromVariable,
@@ -58,7 +55,7 @@ def flag(name: str, help: str, default: str | int | None = None) -> Callable[[F]
     )
 
 
-def switch(name: str, help: str) -> Callable[[F], F]:
+def switch[F: Callable[..., Any]](name: str, help: str) -> Callable[[F], F]:
     return click.option(
         f"--{name}",
         cls=FromVariable,

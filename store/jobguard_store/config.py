@@ -1,13 +1,11 @@
 """The flags of a node, under etcd's names: where they come from, and how they are checked before a start."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 import click
@@ -374,8 +372,6 @@ def _check_timing(heartbeat_ms: int, election_ms: int) -> None:
 # --config-dir takes a command's defaults from a folder of `jobguard cluster init`. Flags and environment
 # variables come before the folder.
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 class FromVariable(click.Option):
     """An option whose environment variable may have quotes and spaces around it, or be empty."""
@@ -388,7 +384,7 @@ class FromVariable(click.Option):
         return variables.variable(str(self.envvar))
 
 
-def node_folder(*, all_flags: bool) -> Callable[[F], F]:
+def node_folder[F: Callable[..., Any]](*, all_flags: bool) -> Callable[[F], F]:
     """Read a node's folder. If the command has `all_flags` of a node, an unknown name is an error."""
 
     def defaults(context: click.Context, folder: str) -> dict[str, Any]:
@@ -398,7 +394,7 @@ def node_folder(*, all_flags: bool) -> Callable[[F], F]:
     return _option("JOBGUARD_STORE_CONFIG_DIR", "This host's folder from `jobguard cluster init`.", defaults)
 
 
-def admin_folder() -> Callable[[F], F]:
+def admin_folder[F: Callable[..., Any]]() -> Callable[[F], F]:
     def defaults(context: click.Context, folder: str) -> dict[str, Any]:
         values = config_dir.read(folder, config_dir.CLIENT_FILE)
         is_typed = context.get_parameter_source("config_dir") is click.core.ParameterSource.COMMANDLINE
@@ -411,7 +407,7 @@ def admin_folder() -> Callable[[F], F]:
     return _option(config_dir.VARIABLE, "The folder `admin` from `jobguard cluster init`.", defaults)
 
 
-def _option(
+def _option[F: Callable[..., Any]](
     variable: str, help: str, defaults: Callable[[click.Context, str], dict[str, Any]]
 ) -> Callable[[F], F]:
     def use(context: click.Context, _option: click.Parameter, folder: str | None) -> None:

@@ -3,8 +3,6 @@
 No locks are needed, because only one thread writes each number: the writer's or the event loop's.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Hashable
 from dataclasses import dataclass, field

@@ -7,11 +7,13 @@ ever waits, and none needs an event loop.
 Invariant: importing this module needs no package of the extra `store`, apart from sortedcontainers.
 """
 
+from __future__ import annotations
+
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable
 from operator import attrgetter
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -42,14 +44,13 @@ from jobguard_store.serving.leases import Lessor
 if TYPE_CHECKING:
     from jobguard_store.node.node import Node
 
-T = TypeVar("T")
 
 _MEMBER = 1
 _TERM = 2
 _SERVED = ("/v3/kv/", "/v3/lease/", "/v3/cluster/member/list", "/v3/maintenance/status")
 
 
-def result_of(handler: Awaitable[T]) -> T:
+def result_of[T](handler: Awaitable[T]) -> T:
     """Run a handler that never waits."""
     try:
         next(handler.__await__())

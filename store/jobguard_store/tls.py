@@ -4,8 +4,6 @@ Invariant: a forgotten flag is an error at startup. It never turns TLS off, or l
 certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -215,7 +213,7 @@ class TlsListener:
         while len(self._waiting) < self._handshakes_max:
             try:
                 connection, remote = self._listener.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 # Probably too many files are open. Without a pause, this would be a busy loop.
@@ -288,7 +286,7 @@ class _Handshake(ssl.SSLObject):
     def do_handshake(self) -> None:
         try:
             super().do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise
         except ssl.SSLError:
             # The client may have left, or may not read.

@@ -6,8 +6,6 @@ Gives                Report: faults, occurrences, verdicts, and every violation 
 Never                tunes a fault to the product: what is found is fixed there
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -105,7 +105,7 @@ def test_a_cluster_from_the_manifests_of_0_2_keeps_its_names_selectors_and_volum
         show = ["git", "show", f"44424ebc:examples/deploy/kubernetes/{file}"]
         try:
             released |= helm.by_name(subprocess.check_output(show, cwd=DEPLOY, text=True))
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             raise MissingHistory("The release 44424ebc is not in this copy's git history") from None
     today = kubernetes()
     assert today.keys() == released.keys()

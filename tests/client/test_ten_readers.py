@@ -39,7 +39,7 @@ def command_of(part: str) -> list[str]:
 
 
 @contextmanager
-def started(part: str, folder: Path, environment: dict[str, str]) -> Iterator["subprocess.Popen[bytes]"]:
+def started(part: str, folder: Path, environment: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
     env = os.environ | environment | {"READER": part, "READERS_FOLDER": str(folder)}
     with (folder / f"{part}.log").open("wb") as log:
         command = command_of(part)

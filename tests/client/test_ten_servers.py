@@ -42,7 +42,7 @@ def servers_of(client: Client) -> Iterator[Start]:
     }
     with ExitStack() as stack:
 
-        def run(program: str) -> "subprocess.Popen[str]":
+        def run(program: str) -> subprocess.Popen[str]:
             process = subprocess.Popen(
                 [sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, env=environment, cwd=ROOT
             )
@@ -53,7 +53,7 @@ def servers_of(client: Client) -> Iterator[Start]:
         yield run
 
 
-def said(process: "subprocess.Popen[str]") -> str:
+def said(process: subprocess.Popen[str]) -> str:
     return process.communicate(timeout=100)[0].strip()
 
 

@@ -99,13 +99,13 @@ def test_a_worker_that_starts_after_the_sender_was_changed_has_the_new_one(
         assert outbox.workers_that_saw(tx, "new@example.org") == {"worker2"}
 
 
-def read_until(process: "subprocess.Popen[str]", pattern: str) -> re.Match[str]:
+def read_until(process: subprocess.Popen[str], pattern: str) -> re.Match[str]:
     assert process.stdout is not None
     return next(filter(None, (re.search(pattern, line) for line in process.stdout)))
 
 
 @pytest.fixture
-def running(monkeypatch: pytest.MonkeyPatch) -> Iterator["subprocess.Popen[str]"]:
+def running(monkeypatch: pytest.MonkeyPatch) -> Iterator[subprocess.Popen[str]]:
     monkeypatch.setenv("PATH", str(redis_program.program().parent), prepend=os.pathsep)
     process = subprocess.Popen(COMMAND, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     yield process
@@ -118,7 +118,7 @@ def running(monkeypatch: pytest.MonkeyPatch) -> Iterator["subprocess.Popen[str]"
 
 @pytest.mark.release
 def test_after_the_kill_of_a_busy_worker_the_demo_says_that_all_is_well(
-    running: "subprocess.Popen[str]",
+    running: subprocess.Popen[str],
 ) -> None:
     pids = dict(re.findall(r"(\w+) (\d+)", read_until(running, "whatever you like: (.*)")[1]))
     read_until(running, "STATUS: ")
@@ -130,7 +130,7 @@ def test_after_the_kill_of_a_busy_worker_the_demo_says_that_all_is_well(
 
 
 @pytest.mark.release
-def test_the_demo_names_each_new_leader_and_a_lost_node(running: "subprocess.Popen[str]") -> None:
+def test_the_demo_names_each_new_leader_and_a_lost_node(running: subprocess.Popen[str]) -> None:
     leaders = r"(beat\d) leads the beats, and (store\d) leads the store"
     pids = dict(re.findall(r"(\w+) (\d+)", read_until(running, "whatever you like: (.*)")[1]))
     beat, _ = read_until(running, leaders).groups()
@@ -147,7 +147,7 @@ def test_the_demo_names_each_new_leader_and_a_lost_node(running: "subprocess.Pop
 
 
 @pytest.mark.release
-def test_ctrl_c_leaves_no_process_behind(running: "subprocess.Popen[str]") -> None:
+def test_ctrl_c_leaves_no_process_behind(running: subprocess.Popen[str]) -> None:
     assert running.stdout is not None
     folder = hint = ""
     rejected = fenced = False

@@ -286,7 +286,7 @@ def sentinel(redis_url: str, directory: Path) -> Iterator[int]:
         log.close()
 
 
-def _knows_a_master(connection: "redis.Redis") -> bool:
+def _knows_a_master(connection: redis.Redis) -> bool:
     try:
         return bool(connection.execute_command("SENTINEL", "get-master-addr-by-name", "main"))  # type: ignore[no-untyped-call]
     except redis.ConnectionError:

@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import TypeVar
 
 from tests.drills.record import LONG, Switch
 from tests.drills.servers import BROKER_ROUND_TRIP_S, Redis
@@ -23,7 +22,6 @@ Lasting = AbstractContextManager[None]
 Fault = Callable[[Site], Lasting]
 NodeFault = Callable[[Node], Lasting]
 
-_Part = TypeVar("_Part")
 _TWO_HOURS_S = 7200
 _RERUNS = 3
 
@@ -44,7 +42,7 @@ def of_followers(fault: NodeFault) -> Fault:
 
 
 @contextmanager
-def _together(fault: Callable[[_Part], Lasting], parts: Iterable[_Part]) -> Iterator[None]:
+def _together[Part](fault: Callable[[Part], Lasting], parts: Iterable[Part]) -> Iterator[None]:
     with ExitStack() as stack:
         for part in parts:
             stack.enter_context(fault(part))

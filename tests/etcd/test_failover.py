@@ -229,7 +229,7 @@ def test_a_lock_lets_in_one_while_the_leader_is_killed(three_nodes: Cluster, nam
                         assert inside == [number]
                         tokens.append(lock.fencing_token)
                         inside.remove(number)
-                except (Unavailable, OutcomeUnknown):
+                except Unavailable, OutcomeUnknown:
                     continue  # no leader for too long: nobody was inside, or the end was not confirmed
 
     def kill_the_leader() -> None:

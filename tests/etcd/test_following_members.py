@@ -35,7 +35,7 @@ class Network:
     asked: list[tuple[str, bytes]] = field(default_factory=list)
     over: Event = field(default_factory=Event)
 
-    def dial(self, endpoint: Endpoint, *_: object) -> "Connection":
+    def dial(self, endpoint: Endpoint, *_: object) -> Connection:
         if endpoint.url == self.silent:
             self.over.wait(HOUR_S)
         if endpoint.url not in self.clusters:

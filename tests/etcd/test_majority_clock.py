@@ -27,7 +27,7 @@ class Store:
     ahead: list[float | None] = field(default_factory=lambda: [0, 0, 0])
     reachable: list[str] = field(default_factory=lambda: [*URLS, BALANCER])
     asked: int = 0
-    turns: "count[int]" = field(default_factory=count)
+    turns: count[int] = field(default_factory=count)
 
     def answer(self, url: str) -> HttpAnswer:
         self.asked += 1

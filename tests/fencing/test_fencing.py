@@ -64,7 +64,7 @@ def test_a_late_holders_write_is_refused(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_a_run_without_a_token_is_refused_and_takes_no_guard(engine: Engine, redis: "redis_py.Redis") -> None:
+def test_a_run_without_a_token_is_refused_and_takes_no_guard(engine: Engine, redis: redis_py.Redis) -> None:
     """It began while the store was away. A guard of its cluster 0 would have locked out all other holders."""
     unguarded = Token(0, cluster_id=0)
     with pytest.raises(Fenced, match="the store was unreachable"):
@@ -163,7 +163,7 @@ def test_a_real_lock_fences_the_one_before_it(client: Client, other: Client, eng
 
 
 @pytest.fixture(scope="module")
-def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator["redis_py.Redis"]:
+def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[redis_py.Redis]:
     with (
         redis_broker.running(tmp_path_factory.mktemp("redis")) as started,
         redis_py.Redis.from_url(started.url) as connection,
@@ -172,7 +172,7 @@ def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator["redis_py.Redis"
 
 
 @pytest.mark.slow
-def test_redis_refuses_a_late_holder_and_runs_none_of_its_commands(redis: "redis_py.Redis") -> None:
+def test_redis_refuses_a_late_holder_and_runs_none_of_its_commands(redis: redis_py.Redis) -> None:
     fenced_redis.fence(redis, "r1", Token(5))
     replies = fenced_redis.guarded(redis, "r1", Token(5), ["SET", "r1:a", "1"], ["INCRBY", "r1:a", 4])
     assert replies[1] == 5
@@ -183,14 +183,14 @@ def test_redis_refuses_a_late_holder_and_runs_none_of_its_commands(redis: "redis
 
 
 @pytest.mark.slow
-def test_redis_compares_tokens_beyond_the_exact_numbers_of_lua(redis: "redis_py.Redis") -> None:
+def test_redis_compares_tokens_beyond_the_exact_numbers_of_lua(redis: redis_py.Redis) -> None:
     fenced_redis.fence(redis, "r2", Token(2**53 + 1))
     with pytest.raises(Fenced):
         fenced_redis.fence(redis, "r2", Token(2**53))
 
 
 @pytest.mark.slow
-def test_redis_keeps_clusters_apart_until_moved(redis: "redis_py.Redis") -> None:
+def test_redis_keeps_clusters_apart_until_moved(redis: redis_py.Redis) -> None:
     fenced_redis.fence(redis, "r3", Token(900, cluster_id=0xAB))
     newcomer = Token(3, cluster_id=0xCD)
     with pytest.raises(Fenced, match=r"for cluster ab, not cd: .*redis\.move\(redis, 'r3', holder\)"):
@@ -200,7 +200,7 @@ def test_redis_keeps_clusters_apart_until_moved(redis: "redis_py.Redis") -> None
 
 
 @pytest.mark.slow
-def test_redis_runs_no_command_if_one_is_too_long(redis: "redis_py.Redis") -> None:
+def test_redis_runs_no_command_if_one_is_too_long(redis: redis_py.Redis) -> None:
     fenced_redis.guarded(redis, "r4", Token(1), ["RPUSH", "r4:a", *range(7995)])
     with pytest.raises(ValueError, match="1 to 7997 words, not 7998, so none was run"):
         fenced_redis.guarded(redis, "r4", Token(1), ["DEL", "r4:a"], ["RPUSH", "r4:a", *range(7996)])
@@ -224,7 +224,7 @@ def test_the_documented_calls_work_on_a_redis_cluster(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_redis_pipeline_is_refused_unless_it_answers_at_once(
-    redis: "redis_py.Redis", monkeypatch: pytest.MonkeyPatch
+    redis: redis_py.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with redis.pipeline() as pipeline:
         # Without this, a regression would take all memory.

@@ -222,7 +222,7 @@ class Conversation:
         self.reader, self.writer = reader, writer
 
     @classmethod
-    async def begin(cls, cluster: Members, number: int) -> "Conversation":
+    async def begin(cls, cluster: Members, number: int) -> Conversation:
         where = urlsplit(cluster.configs[number].listen_peer_urls[0])
         return cls(*await asyncio.open_connection(where.hostname, where.port))
 

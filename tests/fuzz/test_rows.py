@@ -101,7 +101,7 @@ def renewed(folder: Path, content: bytes) -> Path:
 
 
 @pytest.fixture(scope="module")
-def sound(folder: Path, written: Path) -> "Found":
+def sound(folder: Path, written: Path) -> Found:
     return Found(renewed(folder, written.read_bytes()))
 
 
@@ -110,7 +110,7 @@ def is_one_sentence(refusal: str, path: Path) -> None:
     assert "\n" not in refusal
 
 
-def is_refused_or_the_same(path: Path, sound: "Found", *, past: bool, changes: bool) -> None:
+def is_refused_or_the_same(path: Path, sound: Found, *, past: bool, changes: bool) -> None:
     try:
         found = Found(path)
     except StartupError as refusal:
@@ -149,7 +149,7 @@ def test_any_value_in_any_column(
         try:
             connection.execute(f'UPDATE {table} SET "{name}" = ? WHERE {chosen}', (value,))
             connection.commit()
-        except (sqlite3.IntegrityError, sqlite3.OperationalError):
+        except sqlite3.IntegrityError, sqlite3.OperationalError:
             assume(False)
     in_place = column not in PLACES
     is_refused_or_the_same(path, sound, past=in_place or table != "versions", changes=in_place)
@@ -166,7 +166,7 @@ def test_any_bytes_of_the_file(folder: Path, written: Path, sound: Found, data: 
 
 
 @pytest.fixture(scope="module")
-def sent(folder: Path, written: Path) -> "Sent":
+def sent(folder: Path, written: Path) -> Sent:
     member = Member(renewed(folder, written.read_bytes()))
     name = Snapshot(EntryId(TERM, member.index), Configuration.of((1, 2)))
     cut = member.database.cut(member.database.leaving_path)
@@ -184,7 +184,7 @@ class Sent:
     def is_unfit_or_the_same(self, path: Path) -> None:
         try:
             staged = stage(path, self.name)
-        except (Unfit, DiskFull):
+        except Unfit, DiskFull:
             return
         assert digest_of(staged.machine) == self.fingerprint
 
@@ -202,7 +202,7 @@ def test_any_value_in_any_column_of_a_state(folder: Path, sent: Sent, column: An
     table, field = column
     try:
         sql(path, f'UPDATE {table} SET "{field}" = {literal(value)}')
-    except (sqlite3.IntegrityError, sqlite3.OperationalError):
+    except sqlite3.IntegrityError, sqlite3.OperationalError:
         assume(False)
     sent.is_unfit_or_the_same(path)
 

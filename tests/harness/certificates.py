@@ -17,7 +17,7 @@ class Pair:
     cert: Path
     key: Path
 
-    def replace_by(self, other: "Pair") -> None:
+    def replace_by(self, other: Pair) -> None:
         """Replace first the certificate and then the key, as a renewal does."""
         os.replace(other.cert, self.cert)
         os.replace(other.key, self.key)
@@ -63,7 +63,7 @@ class Tls:
     client: Pair
 
     @classmethod
-    def make(cls, directory: Path) -> "Tls":
+    def make(cls, directory: Path) -> Tls:
         authority = Authority(directory)
         return cls(authority, authority.issue("node", "127.0.0.1"), authority.issue("client"))
 

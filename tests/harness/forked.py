@@ -127,7 +127,7 @@ class Forked(subprocess.Popen[Any]):
             self._ended.settimeout(None if timeout is None else max(timeout, 0))
             try:
                 code = self._ended.recv(16)
-            except (TimeoutError, BlockingIOError):
+            except TimeoutError, BlockingIOError:
                 raise subprocess.TimeoutExpired(self.args, timeout or 0) from None
             self.returncode = int(code)
             self._ended.close()

@@ -99,7 +99,7 @@ class Gateway:
 
     def stream(
         self, path: str, *messages: object, more: bool = False, headers: Mapping[str, str] | None = None
-    ) -> "Stream":
+    ) -> Stream:
         return Stream(self._address, path, messages, more=more, headers=headers or {})
 
 

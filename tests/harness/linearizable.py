@@ -8,8 +8,6 @@ The search is that of Wing and Gong, with Lowe's memory of the configurations al
 operation in the order may be any that began before the first end among those still to come.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from math import inf

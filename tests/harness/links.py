@@ -5,14 +5,12 @@ between the two, whichever of them opened the connection. The first frame on a c
 did. Nothing is changed or left out of a stream: it arrives later, or its connection breaks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
 from collections.abc import Coroutine, Iterable, Mapping
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -20,7 +18,6 @@ from jobguard_store.addresses import Address
 from jobguard_store.cluster.transport import FRAME
 from tests.harness.patience import PATIENCE_S
 
-T = TypeVar("T")
 Link = tuple[str, str]  # from, to
 CHUNK_BYTES = 1 << 16
 
@@ -82,7 +79,7 @@ class Links:
         self._thread.join(PATIENCE_S)
         self._loop.close()
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(PATIENCE_S)
 
     # --- on the loop ------------------------------------------------------------------------------

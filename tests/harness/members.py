@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import uvloop
@@ -22,7 +22,6 @@ from jobguard_store.raft.leader import Leadership
 from tests.harness.patience import ANSWER_S, OutOfTime
 from tests.harness.ports import free_ports
 
-T = TypeVar("T")
 HEARTBEAT_MS = 40
 ELECTION_MS = 400
 ELECTION_TICKS = ELECTION_MS // HEARTBEAT_MS
@@ -44,7 +43,9 @@ def run(story: Coroutine[Any, Any, None]) -> None:
         runner.run(strictly())
 
 
-async def eventually(condition: Callable[[], T], what: str = "the condition", within: float = ANSWER_S) -> T:
+async def eventually[T](
+    condition: Callable[[], T], what: str = "the condition", within: float = ANSWER_S
+) -> T:
     """Call `condition` until its answer is truthy, and return that. Fail after `within` seconds."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + within
@@ -60,7 +61,7 @@ async def heartbeats(count: int) -> None:
     await asyncio.sleep(count * HEARTBEAT_MS / 1000)
 
 
-async def soon(work: Awaitable[T], within: float = ANSWER_S) -> T:
+async def soon[T](work: Awaitable[T], within: float = ANSWER_S) -> T:
     return await asyncio.wait_for(work, within)
 
 

@@ -3,8 +3,6 @@
 Each round measures all such neighbours within moments, so that they can be compared.
 """
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

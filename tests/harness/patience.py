@@ -6,11 +6,8 @@ or asks for the fixture `real_timeouts`.
 """
 
 from importlib import import_module
-from typing import TypeVar
 
 from tests.harness.clocks import HOUR_S
-
-T = TypeVar("T")
 
 PATIENCE_S = 120.0
 """How long a test waits for a fact. The product tries some things again only after a minute."""
@@ -35,7 +32,7 @@ class OutOfTime(AssertionError):
     """A fact that a test has waited for did not come. Unlike a wrong fact, a busy machine can cause this."""
 
 
-def in_time(answer: T | None) -> T:
+def in_time[T](answer: T | None) -> T:
     """Check the answer of a call with a timeout, as in `in_time(lost.wait(30))`, and return it."""
     if not answer:
         raise OutOfTime("the wait has timed out")

@@ -75,7 +75,7 @@ class Postgres(Node):
 
     port: int = 0
     data: Path = field(default_factory=Path)
-    pooler: "PgBouncer | None" = None  # to which `url` then leads
+    pooler: PgBouncer | None = None  # to which `url` then leads
 
     def start(self) -> None:
         assert self.process is None

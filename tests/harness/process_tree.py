@@ -72,7 +72,7 @@ def _kill_descendants() -> None:
             os.wait()
 
 
-def _wait_for(process: "subprocess.Popen[bytes]") -> int:
+def _wait_for(process: subprocess.Popen[bytes]) -> int:
     while (ended := os.wait())[0] != process.pid:
         pass  # an orphan, which would otherwise look alive to the test that has killed it
     code = process.returncode = os.waitstatus_to_exitcode(ended[1])

@@ -56,7 +56,7 @@ class Server:
             try:
                 with redis.Redis.from_url(f"redis://:{password}@127.0.0.1:{self._port}") as connection:
                     return bool(connection.ping())
-            except (redis.ConnectionError, redis.TimeoutError):
+            except redis.ConnectionError, redis.TimeoutError:
                 return False
 
         eventually(answers, PATIENCE_S, "the broker's start")
@@ -90,5 +90,5 @@ def is_running(pid: int) -> bool:
         raise MissingProgram("This machine has no /proc")
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False

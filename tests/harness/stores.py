@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.client import HTTPException
 from pathlib import Path
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, get_args
 
 from tests.harness import debian, forked
 from tests.harness.certificates import Tls
@@ -43,7 +43,6 @@ assert IN_PLACE_OF_OURS in ("", "postgres", "pgbouncer"), "JOBGUARD_TEST_STORE i
 CALM = ("--election-timeout", "2000")
 
 BIN = Path(sys.executable).parent
-T = TypeVar("T")
 
 
 def kinds_of(test: object) -> set[str]:
@@ -52,7 +51,7 @@ def kinds_of(test: object) -> set[str]:
     return {each for each in parameters if isinstance(each, str) and each in get_args(Kind)}
 
 
-def eventually(condition: Callable[[], T], within: float = ANSWER_S, what: str = "the condition") -> T:
+def eventually[T](condition: Callable[[], T], within: float = ANSWER_S, what: str = "the condition") -> T:
     """Call `condition` until its answer is truthy, and return that. Fail after `within` seconds.
 
     The tests spend most of their time here, and each question takes CPU time from those that run alongside.
@@ -112,7 +111,7 @@ class Node:
         except urllib.error.HTTPError as refusal:
             refusal.close()
             return False
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False
 
     def knows_its_version(self) -> bool:

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import redis
@@ -36,8 +36,6 @@ from tests.harness.celery_command import CELERY
 from tests.harness.patience import PATIENCE_S
 from tests.harness.stores import Node, eventually
 
-T = TypeVar("T")
-
 RESULT_KEY = "5e" * 16
 PUBLISHED_AGAIN_S = 3.0
 
@@ -55,7 +53,7 @@ WORLDS = pytest.mark.parametrize(
 )
 
 
-def until(ask: Callable[[], T | None], what: str, patience_s: float = PATIENCE_S) -> T:
+def until[T](ask: Callable[[], T | None], what: str, patience_s: float = PATIENCE_S) -> T:
     """Call `ask` until it returns something, and return that. Fail the test after `patience_s` seconds."""
     found = eventually(ask, patience_s, what)
     assert found is not None
@@ -336,7 +334,7 @@ class Bench:
         assert isinstance(answer, Written)
         return opened.occurrence
 
-    def _record(self, key: bytes, kind: type[T]) -> T | None:
+    def _record[T](self, key: bytes, kind: type[T]) -> T | None:
         kv = self.client.get(key)
         return decode(kv.value, kind) if kv else None  # type: ignore[type-var]
 

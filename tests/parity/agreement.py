@@ -4,7 +4,6 @@ import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
@@ -15,8 +14,6 @@ from tests.harness.seeds import SEED
 FACTOR = int(os.environ.get("JOBGUARD_TEST_FACTOR", "1"))
 
 _DRAWS_MAX = 3
-
-S = TypeVar("S")
 
 
 @dataclass
@@ -29,7 +26,7 @@ TALLY = Tally()
 """The requests that this run has sent to both stores, with equal answers."""
 
 
-def check(
+def check[S](
     agree: Callable[[S], int], sequences: st.SearchStrategy[S], *, examples: int, requests: int = 0
 ) -> None:
     """Call `agree` with generated sequences. It checks one, and returns its number of requests.

@@ -26,7 +26,7 @@ def stalled(own_server: Postgres) -> Iterator[Client]:
     def has_stalled() -> bool:
         try:
             client.txn_until_known(success=(put_op("k", "v"),), timeout=0.5)
-        except (OutcomeUnknown, Unavailable):
+        except OutcomeUnknown, Unavailable:
             with own_server.admin() as admin:
                 return bool(value(admin, WAITING))
         return False

@@ -6,8 +6,6 @@ Gives                changes in a thread of their own, so that they meet the fau
 Never                asks for a second loss of data before all who are left count
 """
 
-from __future__ import annotations
-
 import functools
 import random
 import shutil

@@ -6,8 +6,6 @@ Gives                Report: faults, operations, and every violation found
 Never                tunes a fault to the product: what is found is mended there
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import tempfile

@@ -6,8 +6,6 @@ Gives                Record: each operation with begin, end and outcome; each wa
 Never                asks for anything twice, or takes an outcome for known that is not
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading
@@ -185,7 +183,7 @@ class Client(threading.Thread):
         except ConnectionRefusedError:
             self._record.outcomes["failed"] += 1
             return False
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             self._record.note(key, action, begin, inf, 0)
             return False
         end = time.monotonic()

@@ -53,7 +53,7 @@ class Load:
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._put)
 
-    def __enter__(self) -> "Load":
+    def __enter__(self) -> Load:
         self._thread.start()
         self.goes_on()
         return self

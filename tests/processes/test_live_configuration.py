@@ -47,7 +47,7 @@ class Database(msgspec.Struct, frozen=True):
 
 
 @contextmanager
-def readers(urls: list[str], last: int) -> Iterator[list["subprocess.Popen[str]"]]:
+def readers(urls: list[str], last: int) -> Iterator[list[subprocess.Popen[str]]]:
     with ExitStack() as stack:
         started = []
         for _ in range(READERS):

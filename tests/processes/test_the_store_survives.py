@@ -42,7 +42,7 @@ class Writer:
             try:
                 with Gateway(self.stores[node].url) as gateway:
                     self.count_at(gateway, stop)
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 pass  # the node is down, or went down with a put or half an answer in flight: the next one
             node = (node + 1) % len(self.stores)
             stop.wait(0.01)

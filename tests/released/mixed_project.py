@@ -49,7 +49,7 @@ class Project:
         options = ["-l", "INFO", "--pidfile=", "-s", str(self.folder / name)]
         return BeatProcess(name, *self._start(name, build, "beat", *options))
 
-    def _start(self, name: str, build: Path, *command: str) -> tuple["subprocess.Popen[bytes]", Path]:
+    def _start(self, name: str, build: Path, *command: str) -> tuple[subprocess.Popen[bytes], Path]:
         """What is on PYTHONPATH comes before what is installed, with its entry points."""
         path = [str(HERE)] if build == TODAY else [str(build), str(HERE)]
         log = self.folder / f"{name}.log"

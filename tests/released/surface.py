@@ -182,7 +182,7 @@ def _called(name: str, thing: Any) -> str:
     """The name with the arguments it takes."""
     try:
         signature = inspect.signature(thing)
-    except (TypeError, ValueError):  # a constant, or an exception that adds nothing to its family
+    except TypeError, ValueError:  # a constant, or an exception that adds nothing to its family
         return name
     taken = [
         each
@@ -211,7 +211,7 @@ def _given(name: str, thing: Any, answers: dict[type, None]) -> Iterator[str]:
     function: Any = thing.fget if isinstance(thing, property) else thing
     try:
         answer = get_type_hints(function, PUBLIC | function.__globals__).get("return")
-    except (AttributeError, NameError):  # no function, or one that gives what a library made
+    except AttributeError, NameError:  # no function, or one that gives what a library made
         return
     waiting = [kind for kind in _parts(answer) if _is_answer(kind)]
     yield from (f"{name}() gives {kind.__name__}" for kind in waiting)

@@ -2,7 +2,6 @@
 
 import os
 from datetime import UTC, datetime, timedelta
-from typing import TypeVar
 
 import pytest
 
@@ -18,11 +17,10 @@ from tests.celery.stage import Stage, operators
 
 pytestmark = pytest.mark.covers("O1")
 
-T = TypeVar("T")
 NOW = datetime(2026, 11, 24, tzinfo=UTC)
 
 
-def send(client: Client, step: Transaction[T]) -> T:
+def send[T](client: Client, step: Transaction[T]) -> T:
     return step.send(client)
 
 

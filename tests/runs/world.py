@@ -2,7 +2,7 @@
 
 import itertools
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -15,9 +15,6 @@ from jobguard.runs.records.encoding import Record, decode
 from jobguard.runs.records.run import Attempt, Done, Open, Verdict
 from jobguard.runs.records.schedule import Cursor
 from jobguard.runs.transaction_parts import Fence, Seen, Transaction, Written, see
-
-T = TypeVar("T")
-R = TypeVar("R", bound=Record)
 
 TWO = datetime(2026, 11, 24, 2, tzinfo=UTC)
 
@@ -41,17 +38,17 @@ class World:
         self.client.delete(key)
         return Fence(key, self.client.put(key, b"leader").revision)
 
-    def do(self, step: Transaction[T]) -> T:
+    def do[T](self, step: Transaction[T]) -> T:
         return step.read(self.client.txn(step.compare, step.success, step.failure))
 
-    def do_twice(self, step: Transaction[T]) -> T:
+    def do_twice[T](self, step: Transaction[T]) -> T:
         """Send a step, lose the answer and send it again. The second answer must say the same."""
         first = self.do(step)
         second = self.do(step)
         assert second == first
         return second
 
-    def read(self, key: bytes, kind: type[R]) -> R | None:
+    def read[R: Record](self, key: bytes, kind: type[R]) -> R | None:
         kv = self.client.get(key)
         return decode(kv.value, kind) if kv else None
 

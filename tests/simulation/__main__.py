@@ -30,7 +30,7 @@ class Lived:
     steps: int = 0
     failure: str = ""
 
-    def __add__(self, other: "Lived") -> "Lived":
+    def __add__(self, other: Lived) -> Lived:
         return Lived(
             self.histories + other.histories,
             self.full + other.full,

@@ -6,8 +6,6 @@ newer one, as its operator would do.
 Invariant: a node knows only as much about its peers' builds as their last messages told it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace

@@ -16,7 +16,7 @@ class State(NamedTuple):
     index: int = 0
     digest: int = 0
 
-    def after(self, entry: Entry) -> "State":
+    def after(self, entry: Entry) -> State:
         assert entry.index == self.index + 1, f"entry {entry.index} applied after {self.index}"
         return State(entry.index, hash((self.digest, entry)))
 

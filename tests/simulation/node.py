@@ -202,7 +202,7 @@ class Node:
     def transfer(self, to: int) -> None:
         try:
             self.up.transfer(to)
-        except (NotLeader, TransferRefused):
+        except NotLeader, TransferRefused:
             return
         self._world.note("transfer", self.id, to)
         self._happened()
@@ -210,7 +210,7 @@ class Node:
     def change(self, change: Change) -> bool:
         try:
             entry = self.up.change_membership(change)
-        except (NotLeader, ChangeRefused):
+        except NotLeader, ChangeRefused:
             return False
         self._world.note("change", self.id, entry, change)
         self._happened()

@@ -30,7 +30,7 @@ class Temper:
     trouble: int = LONG  # how long the trouble lasts before everything heals
 
     @classmethod
-    def draw(cls, random: random.Random) -> "Temper":
+    def draw(cls, random: random.Random) -> Temper:
         return cls(
             voters=random.choice((1, 2, 3, 3, 3, 3, 5, 5, 5)),
             election_ticks=random.choice((2, 3, 10)),

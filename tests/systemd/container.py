@@ -125,6 +125,6 @@ class Container:
                 is_systemd = Path(f"/proc/{child}/comm").read_text() == "systemd\n"
                 if is_systemd and Path(f"/proc/{child}/root").samefile(self.root):
                     return int(child)
-            except (FileNotFoundError, ProcessLookupError):  # a helper of systemd-nspawn that has ended
+            except FileNotFoundError, ProcessLookupError:  # a helper of systemd-nspawn that has ended
                 continue
         return None

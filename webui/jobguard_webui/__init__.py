@@ -5,6 +5,8 @@ To serve them, run `jobguard web`, or give `jobguard_webui:create_app()` to any 
 PYTEST_DONT_REWRITE keeps pytest from warning if this package was imported before pytest asks for it.
 """
 
+from __future__ import annotations
+
 import inspect
 import sys
 from collections.abc import Callable
@@ -21,12 +23,12 @@ __all__ = ["create_app"]
 
 
 def create_app(
-    client: "Client | None" = None,
+    client: Client | None = None,
     *,
     token: str | None = None,
-    user: "Callable[[Request], tuple[str, str] | None] | None" = None,
+    user: Callable[[Request], tuple[str, str] | None] | None = None,
     login_url: str | None = None,
-) -> "Flask":
+) -> Flask:
     """Return the WSGI application.
 
     Without `client`, it uses the store at JOBGUARD_ENDPOINTS. Without `token`, it takes JOBGUARD_WEB_TOKEN.

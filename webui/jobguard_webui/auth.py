@@ -179,7 +179,7 @@ class ProxySignOn:
     by_socket: bool
 
     @classmethod
-    def from_environment(cls) -> "ProxySignOn | None":
+    def from_environment(cls) -> ProxySignOn | None:
         """Read the two variables. Raises ConfigurationError if only one is set, or an address is invalid."""
         header, addresses = (variable(name) or "" for name in (HEADER, FROM))
         if not header and not addresses:

@@ -10,14 +10,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from threading import Event, Lock, Thread
-from typing import TypeVar
 
 from jobguard import Client, observe
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _PAUSE_S = 0.2
 # The thread ends when requests have stopped for this long. Prometheus asks at least every two minutes.
@@ -72,7 +70,7 @@ class Store:
             self.note(error)
             raise
 
-    def read(self, reading: Callable[..., T], on_stale: Callable[[str], object] = str) -> T:
+    def read[T](self, reading: Callable[..., T], on_stale: Callable[[str], object] = str) -> T:
         """Call `reading(client)`. Without a leader, call `on_stale(why)`, and read with `stale=True`."""
         try:
             with self.with_leader() as client:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from threading import Lock, Thread
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from flask import Flask, current_app, g
 from werkzeug.wrappers import Response
@@ -21,8 +21,6 @@ from jobguard.observe.health.jobs.lateness import Late, Lateness
 from jobguard.operate.audited import changes_made
 from jobguard_webui.outages import Store
 
-T = TypeVar("T")
-
 FRESH_S = 1.0
 STILL_SHOWN_S = 2.0
 
@@ -32,7 +30,7 @@ def store() -> Store:
     return shared
 
 
-def read(reading: Callable[..., T], *args: Any, **how: Any) -> T:
+def read[T](reading: Callable[..., T], *args: Any, **how: Any) -> T:
     """Call a function of jobguard.observe, with `stale=True` if the store has no leader."""
     return store().read(lambda client, **stale: reading(client, *args, **how, **stale), _mark_as_stale)
 
@@ -52,7 +50,7 @@ def sentence(text: str) -> str:
     return first + text[1:].rstrip(".") + end
 
 
-class SharedReading(Generic[T]):
+class SharedReading[T]:
     """Calls `look(stale=…)` at most once a second, for all who look at the same page.
 
     Each open page asks again every two seconds. So a reading serves all requests of the next second. After
@@ -100,7 +98,7 @@ class SharedReading(Generic[T]):
             self._reading.release()
 
 
-def _shared(name: str, make: Callable[[], Callable[..., T]]) -> SharedReading[T]:
+def _shared[T](name: str, make: Callable[[], Callable[..., T]]) -> SharedReading[T]:
     """Return the shared reading of this name. On first use, `make` builds its `look` function."""
     # Two first requests may each make a reading. Then the later one stays.
     known = current_app.extensions.setdefault("jobguard_readings", {})

@@ -4,19 +4,16 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from threading import Lock
-from typing import Generic, TypeVar
 
 from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.observe.reader import Reader
 from jobguard_webui.outages import Store
 
-T = TypeVar("T")
-
 KEPT_S = 30.0
 """Each server process reads this often, so a change takes effect within a minute."""
 
 
-class RecentReading(Generic[T]):
+class RecentReading[T]:
     """The latest result of `read`. While the store does not answer, the last one counts."""
 
     def __init__(self, store: Store, read: Callable[[Reader], T]) -> None:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import TypeVar
 
 from jobguard.celery.beat.full_store import log_failure
 from jobguard.client import Client
@@ -15,8 +14,6 @@ from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.restore import DatabasePast
 from jobguard.runs.transaction_parts import Deposed, Fence, Transaction, together
-
-T = TypeVar("T")
 
 # A job or a run is postponed for this long after an error of its own.
 AFTER_FAILURE = timedelta(seconds=30)
@@ -58,14 +55,14 @@ class LeaderStore:
             raise LeadershipEnded
         return cluster
 
-    def send(self, step: Transaction[T]) -> T:
+    def send[T](self, step: Transaction[T]) -> T:
         """Return the outcome of a transaction. Raises LeadershipEnded, Unavailable or OutcomeUnknown."""
         outcome = step.send(self.client)
         if isinstance(outcome, Deposed):
             raise LeadershipEnded
         return outcome
 
-    def send_all(self, steps: Sequence[Transaction[T]]) -> list[T]:
+    def send_all[T](self, steps: Sequence[Transaction[T]]) -> list[T]:
         """Send independent transactions as one, and return their outcomes. Raises as `send` does."""
         if len(steps) <= 1:
             return [self.send(step) for step in steps]
@@ -84,7 +81,7 @@ def isolated(what: str, postpone: Callable[[Exception], None] | None = None) -> 
     """
     try:
         yield
-    except (LeadershipEnded, Stale, Unavailable, OutcomeUnknown):
+    except LeadershipEnded, Stale, Unavailable, OutcomeUnknown:
         raise
     except Exception as error:  # noqa: BLE001 - it is logged
         if postpone is None:

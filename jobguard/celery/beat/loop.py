@@ -225,7 +225,7 @@ class Loop:
                 after_outage=self._contact.was_just_down(),
                 just_joined=time.monotonic() < self._election.campaigning_since + WORKERS_REPORT_S,
             )
-        except (LeadershipEnded, NamespaceTaken):
+        except LeadershipEnded, NamespaceTaken:
             self._election.resign()
             self._stop_leading()
             return _FOLLOW_S

@@ -86,7 +86,7 @@ class Project:
     broker: str = ""
 
     @classmethod
-    def of(cls, app: Celery) -> "Project":
+    def of(cls, app: Celery) -> Project:
         return cls("" if app.main in (None, "__main__") else app.main, broker_address(app))
 
     def is_another(self, owner: Identity) -> bool:

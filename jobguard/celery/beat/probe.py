@@ -6,12 +6,9 @@ Invariant: a question changes nothing that its asker owns. It gets frozen values
 import time
 from collections.abc import Callable
 from threading import Thread
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class Probe(Generic[T]):
+class Probe[T]:
     """Has one question open at a time, in a thread of its own. So a silent peer costs only one thread."""
 
     def __init__(self, name: str) -> None:

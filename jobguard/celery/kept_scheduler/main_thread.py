@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from queue import Empty, SimpleQueue
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
 import celery.beat
 from celery.utils.log import get_logger
@@ -35,7 +35,6 @@ from jobguard.inputs.masking import error_text
 
 logger = get_logger("jobguard.beat")
 
-T = TypeVar("T")
 
 _ROUND_S = 1.0
 _TICK_S = 5.0
@@ -152,7 +151,7 @@ class MainThread:
         test = self.call(partial(self._look, must_read=True))
         return bool(wait([test], FAULT_AFTER_S).done) and test.result()
 
-    def call(self, function: Callable[[], T]) -> Future[T]:
+    def call[T](self, function: Callable[[], T]) -> Future[T]:
         """Have the main thread call `function`, unless the future is cancelled before."""
         future: Future[T] = Future()
         self._calls.put(partial(settle, future, function))

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 from celery import Celery, signals
@@ -53,8 +53,6 @@ from jobguard.runs.restore import RESTORED, is_from_backup
 from jobguard.runs.transaction_parts import Transaction, Written
 from jobguard.settings import Settings
 from jobguard.system.clock import boottime
-
-T = TypeVar("T")
 
 logger = get_logger(__name__)
 
@@ -185,7 +183,7 @@ class ClaimedRun:
     output: BodyOutput = field(default_factory=BodyOutput)
 
     @classmethod
-    def start(cls, process: PoolProcess, claim: Claim, delivery: Delivery, unsent_name: str) -> "ClaimedRun":
+    def start(cls, process: PoolProcess, claim: Claim, delivery: Delivery, unsent_name: str) -> ClaimedRun:
         """Return the run whose body may now be called. Raises Ignore if the run must not start."""
         # A retry's header may lack the mark that the run's record has.
         if claim.opened.record.own_call and not delivery.header.own_call:
@@ -438,7 +436,7 @@ class ClaimedRun:
         """Whether `check()` or a checkpoint has raised, so that the body may have left work undone."""
         return self.claim.stoppable.warned or bool(self.progress and self.progress.was_refused)
 
-    def _send(self, step: Transaction[T], *, is_given_back: bool = False) -> T | None:
+    def _send[T](self, step: Transaction[T], *, is_given_back: bool = False) -> T | None:
         process = self.process
         timeout_s = math.inf
         if self.claim.entry:

@@ -54,7 +54,7 @@ def with_paired_hooks(notes: Notes, run: Callable[[], Any]) -> Any:
     """
     try:
         result = run()
-    except (Ignore, Reject):
+    except Ignore, Reject:
         raise
     except Exception:
         catch_up(notes)

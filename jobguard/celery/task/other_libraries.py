@@ -113,7 +113,7 @@ def _claim_run(
             claimed = dataclasses.replace(claimed, stoppable=stoppable)
             run = ClaimedRun.start(process, claimed, delivery, f"{stoppable.nonce}-{at}")
             return dataclasses.replace(run, in_batch=True)
-    except (Ignore, Reject):
+    except Ignore, Reject:
         return None
     # A recorded result is not returned, because a batch has no result for a single message.
     return claimed if isinstance(claimed, RunWithoutStore) else None

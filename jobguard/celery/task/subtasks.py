@@ -239,7 +239,7 @@ def _whole_seconds(text: object) -> datetime | None:
     try:
         return datetime.fromisoformat(str(text)).astimezone(UTC).replace(microsecond=0) if text else None
     # The worker that gets the message will reject it for this value.
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -7,7 +7,6 @@ Invariant: Celery's event loop only appends to two queues. All else belongs to t
 
 from collections import defaultdict, deque
 from collections.abc import Iterator
-from typing import TypeVar
 from weakref import ref
 
 from celery.worker import state as worker_state
@@ -16,7 +15,6 @@ from jobguard.celery.ask_broker import redelivery_s
 from jobguard.celery.compat import Request
 from jobguard.runs.records.subtasks import Holding, Origin, Subtask
 
-T = TypeVar("T")
 # The reference is weak, because Celery drops a request when it has ended, or has gone back to the broker.
 _Held = tuple[ref[Request], Subtask]
 
@@ -89,7 +87,7 @@ class HeldSubtasks:
             self._redelivery_s = redelivery_s(request.task.app)
 
 
-def taken(queue: deque[T]) -> list[T]:
+def taken[T](queue: deque[T]) -> list[T]:
     """Empty a queue to which another thread appends."""
     return [queue.popleft() for _ in range(len(queue))]
 

@@ -7,6 +7,8 @@ A pool process that got no answer leaves a note. The main process then tries new
 succeeds. So it has the database's own words, and notices the end although no further job is due.
 """
 
+from __future__ import annotations
+
 import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
@@ -76,7 +78,7 @@ class PoolLogins:
             self._refused_since = None
         return TRY_AGAIN_S
 
-    def _begin_login(self) -> "PendingLogin":
+    def _begin_login(self) -> PendingLogin:
         (node,) = self._shared.client.endpoints.nodes
         assert isinstance(node.endpoint, DatabaseEndpoint)
         return node.endpoint.begin_login(node.login.credentials() if node.login else None)

@@ -33,7 +33,7 @@ RECEIVED = "jobguard_received"
 COMMANDS = (RECEIVED,)
 """The commands that this version answers."""
 
-requests_received: "WeakValueDictionary[int, Any]" = WeakValueDictionary()
+requests_received: WeakValueDictionary[int, Any] = WeakValueDictionary()
 """Deliveries of scheduled runs. Celery keeps a request while it waits for its ETA, for a rate limit or for a
 process of the pool. It drops the request when the task has ended, and when the connection to the broker is
 lost: see `_is_dropped`. The key is the request's `id()`.
@@ -45,7 +45,7 @@ messages_taken: Counter[tuple[str, int]] = Counter()
 _KEYS_MAX = 100
 
 # This is like `requests_received`, but has deliveries of any kind.
-_all_requests: "WeakValueDictionary[int, Any]" = WeakValueDictionary()
+_all_requests: WeakValueDictionary[int, Any] = WeakValueDictionary()
 
 
 def count_message(request: Request) -> None:

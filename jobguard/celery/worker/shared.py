@@ -2,7 +2,6 @@
 
 from collections import deque
 from collections.abc import Callable
-from typing import TypeVar
 
 from jobguard.celery.task.pool.shared_files import ActivityReport, WorkerDirectory, WorkerLease
 from jobguard.celery.worker.leases.spared_time import Event
@@ -12,8 +11,6 @@ from jobguard.runs.transaction_parts import Transaction
 from jobguard.session import Session
 from jobguard.settings import Settings
 from jobguard.system.threads import BackgroundWork
-
-T = TypeVar("T")
 
 
 class Shared:
@@ -54,7 +51,7 @@ class Shared:
         """The TTL that the store has granted, or 0 before the first lease."""
         return self.session.ttl if self.session else 0.0
 
-    def send(self, step: Transaction[T]) -> T:
+    def send[T](self, step: Transaction[T]) -> T:
         return step.send(self.client)
 
     def reports(self) -> list[ActivityReport]:

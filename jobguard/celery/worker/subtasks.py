@@ -9,6 +9,8 @@ Invariant: a subtask's outcome is stored no earlier than the count of the tasks 
 with no outstanding subtask has none to come.
 """
 
+from __future__ import annotations
+
 import threading
 import time
 from collections import deque

@@ -6,7 +6,6 @@ lists all entries, and `schedule_changes` only those about schedules.
 
 from collections.abc import Callable
 from datetime import datetime
-from typing import TypeVar
 
 import msgspec
 
@@ -33,8 +32,6 @@ _OPERATING = frozenset(
 # One page reads the audit log at most `_STEPS_MAX` times, and up to `_STEP` entries each time.
 _STEP = 200
 _STEPS_MAX = 10
-
-T = TypeVar("T")
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,7 +79,7 @@ def audit(
     return latest_entries(Reader(client, stale), wanted, limit, cursor)
 
 
-def latest_entries(
+def latest_entries[T](
     reader: Reader,
     read_as: Callable[[Audit, int], T | None],
     limit: int,

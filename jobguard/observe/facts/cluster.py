@@ -192,7 +192,7 @@ def ask_all(client: Client, members: Sequence[WireMember]) -> tuple[list[Answer]
     return answers, heard
 
 
-def answer_of(future: "Future[StatusResponse] | None", member: WireMember) -> Answer:
+def answer_of(future: Future[StatusResponse] | None, member: WireMember) -> Answer:
     if future is None:
         return NoStatus("has not joined yet: it announces no address")
     if not future.done():
@@ -268,7 +268,7 @@ def _etcd_release(client: Client) -> str:
     try:
         version = decode(client.endpoints.page("/version", MEMBER_ANSWER_S).body, _Version).etcdserver
         ours = version == _OURS and client.endpoints.page("/livez", MEMBER_ANSWER_S).status != 404
-    except (Unavailable, msgspec.DecodeError):
+    except Unavailable, msgspec.DecodeError:
         return ""
     return "" if ours else version
 

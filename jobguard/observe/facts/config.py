@@ -61,7 +61,7 @@ class ConfigEntry(msgspec.Struct, frozen=True, kw_only=True):
     refused_by: list[ConfigRefusal] = []
     masked: bool = False
 
-    def without_secrets(self) -> "ConfigEntry":
+    def without_secrets(self) -> ConfigEntry:
         shown = masked_setting(self.key, self.value)
         return msgspec.structs.replace(self, value=shown, masked=shown != self.value)
 

@@ -11,7 +11,7 @@ starting.
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import chain
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -31,9 +31,6 @@ from jobguard.runs.records.worker import Worker, by_name
 from jobguard.runs.state import Phase
 
 Liveness = Literal["alive", "suspect", "gone", "waiting", "lapsed", "unknown"]
-
-
-H = TypeVar("H", bound="LeaseHolder")
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):
@@ -173,7 +170,7 @@ def leaders(client: Client, *, stale: bool = False) -> Page[Leader]:
     return reader.page(with_leases(reader, leading), snapshot.revision)
 
 
-def with_leases(reader: Reader, held: Sequence[H]) -> list[H]:
+def with_leases[H: LeaseHolder](reader: Reader, held: Sequence[H]) -> list[H]:
     """Add the time that each lease has left, which only the store's leader knows."""
     if reader.stale:
         return list(held)

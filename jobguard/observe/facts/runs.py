@@ -99,7 +99,7 @@ class RunProgress(msgspec.Struct, frozen=True, kw_only=True):
     resumable: bool = False
 
     @classmethod
-    def of(cls, last: Checkpoint) -> "RunProgress":
+    def of(cls, last: Checkpoint) -> RunProgress:
         try:
             shown = masked(read_json(last.value))
         except TooDeep:

@@ -338,7 +338,7 @@ def _due_next(definition: StoredSchedule, planned_until: datetime, since: dateti
         delayed_from = max(since - definition.delay, min(planned_until, since), definition.since)
         fires = preview(definition.times, delayed_from, 1)
     # The job may be paused until the year 9999, for example.
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return fires[0].nominal if fires else None
 

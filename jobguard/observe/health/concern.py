@@ -47,7 +47,7 @@ class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
     jobs: list[str] = []
 
     @classmethod
-    def of(cls, record: Acknowledgement) -> "Acknowledged":
+    def of(cls, record: Acknowledgement) -> Acknowledged:
         return cls(by=record.by, at=record.at, note=record.note, jobs=list(record.jobs))
 
 

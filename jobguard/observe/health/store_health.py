@@ -81,7 +81,7 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def of(
         cls, kind: Kind, *, urgent: bool = False, since: datetime | None = None, **facts: object
-    ) -> "Notice":
+    ) -> Notice:
         urgent |= kind.row.level is URGENT
         return cls(check=cast(Any, kind.value), urgent=urgent, since=since, **kind.row.sentences(facts))
 

@@ -62,7 +62,7 @@ class LastDays(msgspec.Struct, frozen=True, kw_only=True):
     total_pace: Pace | None = None
 
     @property
-    def in_total(self) -> "LastDays":
+    def in_total(self) -> LastDays:
         """The same days, with durations that include subtasks."""
         totals = {day.date: {"median": day.median, "slow": day.slow} for day in self.total_days}
         days = [msgspec.structs.replace(day, **totals.get(day.date, {})) for day in self.days]

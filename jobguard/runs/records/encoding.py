@@ -9,13 +9,10 @@ that would overwrite one uses `decode`, which raises, because an unreadable reco
 
 from collections.abc import Iterable, Iterator
 from datetime import datetime
-from typing import TypeVar
 
 import msgspec
 
 from jobguard.etcd.wire import KeyValue
-
-R = TypeVar("R", bound=msgspec.Struct)
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="v", tag=1):
@@ -33,7 +30,7 @@ def _date_as_text(value: object) -> str:
     return value.isoformat()
 
 
-def decode(value: bytes, kind: type[R]) -> R:
+def decode[R: msgspec.Struct](value: bytes, kind: type[R]) -> R:
     """Read a record. Raises ValidationError for an unknown version, and DecodeError for broken JSON."""
     try:
         return msgspec.json.decode(value, type=kind)
@@ -41,7 +38,7 @@ def decode(value: bytes, kind: type[R]) -> R:
         raise msgspec.DecodeError(str(error)) from None
 
 
-def decode_if_readable(value: bytes, kind: type[R]) -> R | None:
+def decode_if_readable[R: msgspec.Struct](value: bytes, kind: type[R]) -> R | None:
     """Read a record. Return None if it is damaged, or if newer code has written it."""
     try:
         return decode(value, kind)
@@ -49,10 +46,10 @@ def decode_if_readable(value: bytes, kind: type[R]) -> R | None:
         return None
 
 
-def readable(kvs: Iterable[KeyValue | None], kind: type[R]) -> Iterator[R]:
+def readable[R: msgspec.Struct](kvs: Iterable[KeyValue | None], kind: type[R]) -> Iterator[R]:
     """Yield the records of these keys, except those that are missing or cannot be read."""
     return (record for kv in kvs if kv and (record := decode_if_readable(kv.value, kind)) is not None)
 
 
-def first_readable(kvs: Iterable[KeyValue | None], kind: type[R]) -> R | None:
+def first_readable[R: msgspec.Struct](kvs: Iterable[KeyValue | None], kind: type[R]) -> R | None:
     return next(readable(kvs, kind), None)

@@ -48,7 +48,7 @@ class Failover(Record, frozen=True, kw_only=True):
     def formers(self) -> tuple[str, ...]:
         return (*self.intact, *(loss.cluster for loss in self.losses))
 
-    def has_lost(self, entry: "JournalEntry") -> bool:
+    def has_lost(self, entry: JournalEntry) -> bool:
         return any(entry.cluster == loss.cluster and entry.token > loss.kept for loss in self.losses)
 
 

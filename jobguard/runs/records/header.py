@@ -88,7 +88,7 @@ def read_header(value: object) -> Header | None:
     try:
         read = msgspec.convert(value, Header)
         read.occurrence  # noqa: B018 - raises ValueError if the header names no time
-    except (msgspec.ValidationError, ValueError):
+    except msgspec.ValidationError, ValueError:
         return None
     return read
 

@@ -112,12 +112,12 @@ class Open(Record, frozen=True, kw_only=True):
     queue: str = ""
     requested_at: datetime | None = None
     send_error: str = ""
-    waiting: "Waiting | None" = None
+    waiting: Waiting | None = None
     killed: bool = False
     gave_way: bool = False
     period_s: int = 0
     routed_to: str = ""
-    presumed_lost: "PresumedLost | None" = None
+    presumed_lost: PresumedLost | None = None
 
     @property
     def occurrence(self) -> Occurrence:
@@ -142,7 +142,7 @@ class Open(Record, frozen=True, kw_only=True):
         """Return `expires` if it is not before `until`. With None, the next message gets a new expiry."""
         return self.expires if self.expires and self.expires >= until else None
 
-    def ended(self, verdict: "Verdict", **how: Any) -> "Done":
+    def ended(self, verdict: Verdict, **how: Any) -> Done:
         """Return the record of this run with a verdict. `how` has the further fields of `Done`."""
         if self.waiting:
             return Done.new(**asdict(self.waiting.done) | how | {"verdict": verdict})
@@ -187,7 +187,7 @@ class Active(Record, frozen=True, kw_only=True):
     def holder(self) -> str:
         return f"{self.host} pid {self.pid}"
 
-    def as_attempt(self, **end: Any) -> "Attempt":
+    def as_attempt(self, **end: Any) -> Attempt:
         """Return the record that this claim has written under attempts/. `end` says how it has ended."""
         return Attempt(**{name: getattr(self, name) for name in Active.__struct_fields__}, **end)
 
@@ -429,7 +429,7 @@ class Done(Record, frozen=True, kw_only=True):
     failed_in: str = ""
 
     @classmethod
-    def new(cls, *, verdict: Verdict, ground: str = "", **fields: Any) -> "Done":
+    def new(cls, *, verdict: Verdict, ground: str = "", **fields: Any) -> Done:
         """Return a verdict to be stored. Every verdict but a success gets a ground, so most records stay
         small.
         """

@@ -159,7 +159,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         delayed_run = next(self.times.after(since), None) if self.times else None
         return since if delayed_run and delayed_run <= now else now
 
-    def had_until(self, new: Times | None, cursor: "Cursor") -> datetime | None:
+    def had_until(self, new: Times | None, cursor: Cursor) -> datetime | None:
         """Return up to when the `new` times have had their runs, because the zone has changed."""
         old = self.times
         if self.disabled or not isinstance(old, Cron) or not isinstance(new, Cron):
@@ -169,7 +169,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         reached = max(known, default=None)
         return reached and in_new_zone(old, new, reached)
 
-    def says_the_same(self, other: "StoredSchedule") -> bool:
+    def says_the_same(self, other: StoredSchedule) -> bool:
         """Whether two schedules differ at most in who installed them and with which version."""
         return msgspec.structs.replace(self, version=other.version, by=other.by) == other
 
@@ -181,7 +181,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     def call_digest(self) -> str:
         return digest_of(self.args, self.kwargs) if self.portable else self.digest
 
-    def calls_the_same(self, other: "StoredSchedule") -> bool:
+    def calls_the_same(self, other: StoredSchedule) -> bool:
         """Whether two schedules have the same task and, as far as is known, the same arguments."""
         if self.portable and other.portable:
             return (self.task, self.args, self.kwargs) == (other.task, other.args, other.kwargs)
@@ -202,7 +202,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
             **msgspec.structs.asdict(self.about),
         }
 
-    def changed_facts(self, before: "StoredSchedule") -> list[str]:
+    def changed_facts(self, before: StoredSchedule) -> list[str]:
         """Return the names of the facts that differ from `before`, even if only one schedule has them."""
         old = before.facts
         new = self.facts
@@ -213,7 +213,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
             names.append("on_lost")
         return names
 
-    def changes_from(self, before: "StoredSchedule") -> str:
+    def changes_from(self, before: StoredSchedule) -> str:
         """Describe for a log what has changed since `before`. Arguments may be secret, and are left out."""
         old = before.facts
         new = self.facts
@@ -243,7 +243,7 @@ class Gone(Record, frozen=True, kw_only=True):
     was_row: bool = False
 
     @classmethod
-    def of(cls, schedule: StoredSchedule, at: datetime, by: str) -> "Gone | None":
+    def of(cls, schedule: StoredSchedule, at: datetime, by: str) -> Gone | None:
         """Return the record for a withdrawn job; None for a one-off, a finished job, or Celery's own."""
         if not schedule.fills_the_schedule or isinstance(schedule.times, At):
             return None
@@ -279,7 +279,7 @@ class Unsent(Record, frozen=True, kw_only=True):
     @classmethod
     def of(
         cls, reasons: Mapping[str, str], stale_policies: Collection[str] = (), disabled: Collection[str] = ()
-    ) -> "Unsent":
+    ) -> Unsent:
         first, stale = (sorted(names)[:_UNSENT_NAMED_MAX] for names in (reasons, stale_policies))
         cut = {name[:NAME_BYTES_MAX]: reasons[name][:_REASON_MAX] for name in first}
         return cls(
@@ -330,7 +330,7 @@ class Outage(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def of(
         cls, since: datetime, until: datetime, delays: Mapping[str, float], dropped: Collection[str]
-    ) -> "Outage":
+    ) -> Outage:
         longest = sorted(delays, key=lambda job: (-delays[job], job))[:_HELD_UP_NAMED_MAX]
         return cls(
             since=since,
@@ -347,7 +347,7 @@ class Outages(Record, frozen=True, kw_only=True):
 
     latest: list[Outage] = []
 
-    def including(self, outage: Outage) -> "Outages":
+    def including(self, outage: Outage) -> Outages:
         others = (other for other in self.latest if other.since != outage.since)
         return Outages(latest=[outage, *others][:_OUTAGES_MAX])
 
@@ -370,10 +370,10 @@ class Deploy(Record, frozen=True, kw_only=True):
     registered: datetime
     by: str = ""
     over: int = 0
-    restored: "Deploy | None" = None
+    restored: Deploy | None = None
 
     @property
-    def deciding(self) -> "Deploy":
+    def deciding(self) -> Deploy:
         """The deploy that says which versions are admitted: the restored one, while this one stands in."""
         return self.restored or self
 
@@ -392,7 +392,7 @@ class Deploy(Record, frozen=True, kw_only=True):
             return registered > self.registered
         return version > max(self.version, self.over)
 
-    def admits(self, code: "Deploy") -> bool:
+    def admits(self, code: Deploy) -> bool:
         """Whether a beat with this `code` may install its schedule while this deploy is active."""
         return self.is_of(code.version, code.registered) or self.gives_way_to(code.version, code.registered)
 

@@ -88,7 +88,7 @@ def read_subtask(header: object, task_id: str) -> Subtask | None:
     try:
         subtask = decode(header.encode(), Subtask) if isinstance(header, str) else None
         return subtask if subtask and subtask.origin.occurrence and subtask.task_id == task_id else None
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return None
 
 

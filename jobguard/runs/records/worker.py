@@ -203,7 +203,7 @@ def call_digest(args: Any, kwargs: Any) -> str:
     """Return a digest of a call's arguments, which may be secret and so are not stored themselves."""
     try:
         said = msgspec.json.encode([list(args or ()), kwargs or {}], order="deterministic")
-    except (TypeError, ValueError, msgspec.MsgspecError):
+    except TypeError, ValueError, msgspec.MsgspecError:
         return ""
     return hashlib.sha256(said).hexdigest()[:16]
 

@@ -24,7 +24,7 @@ from jobguard.runs.subtasks.counting import SubtaskReport, added, concluded, has
 from jobguard.runs.subtasks.patience import Sight, deadlines, give_up_overdue
 from jobguard.runs.summary.job_summary import DAYS, Totals, with_retried
 from jobguard.runs.summary.setbacks import Recent
-from jobguard.runs.transaction_parts import Fence, R, Seen, Transaction, only_if, see
+from jobguard.runs.transaction_parts import Fence, Seen, Transaction, only_if, see
 
 # This many of a job's latest runs are searched for a success.
 _LATEST = 60
@@ -159,7 +159,7 @@ class _Change:
         return put_op(self.key, encode(self.record)) if self.record else delete_op(self.key)
 
 
-def _record(seen: Seen[R] | None) -> R | None:
+def _record[R: Record](seen: Seen[R] | None) -> R | None:
     return seen.record if seen else None
 
 

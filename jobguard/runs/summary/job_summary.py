@@ -131,7 +131,7 @@ class JobDays(Record, frozen=True, kw_only=True):
 
     days: list[Day] = []
 
-    def followed_by(self, days: Sequence[Day]) -> "JobDays":
+    def followed_by(self, days: Sequence[Day]) -> JobDays:
         return JobDays(days=[*self.days, *days][-DAYS:])
 
 
@@ -147,7 +147,7 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     days: list[Day] = []
     pace: Pace | None = None
 
-    def plus(self, done: Done, last_ended: datetime) -> "Totals":
+    def plus(self, done: Done, last_ended: datetime) -> Totals:
         whole = replace(done, finished=max(done.finished, last_ended))
         own_s = _seconds(done)
         total_s = _seconds(whole)

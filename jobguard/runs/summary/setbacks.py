@@ -130,7 +130,7 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         planned = period_of(run.nominal)
         return self.what != What.RERUN and first <= planned <= self.last_due and planned not in self.repeated
 
-    def and_then(self, later: "Setback") -> "Setback":
+    def and_then(self, later: Setback) -> Setback:
         return Setback(
             what=self.what,
             due=min(self.due, later.due),

@@ -9,8 +9,6 @@ none of SPECIAL_HEADERS. The app is called once the whole body has arrived.
 Invariant: answers leave a connection in the order of its requests, whether uvicorn handles them or not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -7,8 +7,6 @@ spends nothing on them, and its heartbeats never wait for their messages. Both c
 Unix sockets in the data directory, which only the node's user can open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -133,7 +131,7 @@ class GrpcProcess:
                 await self._start()
             try:
                 return await self._open(protocol)
-            except (ConnectionRefusedError, FileNotFoundError):
+            except ConnectionRefusedError, FileNotFoundError:
                 # The process is ending, or its socket was deleted.
                 await self._start()
                 return await self._open(protocol)

@@ -5,7 +5,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from enum import Enum
 from http import HTTPStatus
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -17,9 +17,6 @@ Scope = dict[str, Any]
 Receive = Callable[[], Awaitable[dict[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 ApiError = StoreError | OutcomeUnknown
-M = TypeVar("M")
-R = TypeVar("R", bound=msgspec.Struct)
-E = TypeVar("E", bound=Enum)
 
 # etcd allows 1.5 MiB for an entry of the log, and half a MiB more for the message that brings it. Ours is in
 # JSON, whose base64 takes four bytes for three.
@@ -65,7 +62,7 @@ class Exchange:
         self._counts.received += len(body)
         return body
 
-    async def messages(self, kind: type[R]) -> AsyncIterator[R]:
+    async def messages[R: msgspec.Struct](self, kind: type[R]) -> AsyncIterator[R]:
         """Decode and yield each message of a streaming request when it arrives.
 
         As in etcd's gateway, an invalid first message raises InvalidRequest, but a later one only ends the
@@ -100,7 +97,7 @@ class Exchange:
             raise Disconnected
         return message
 
-    async def while_there(self, work: Coroutine[Any, Any, M]) -> M:
+    async def while_there[M](self, work: Coroutine[Any, Any, M]) -> M:
         """Return the result of `work`. If the client leaves first, cancel `work` and raise Disconnected."""
         return await unless(self.disconnected(), work)
 
@@ -151,7 +148,7 @@ class Exchange:
         await self._send({"type": "http.response.start", "status": code, "headers": headers})
 
 
-async def unless(failure: Coroutine[Any, Any, NoReturn], work: Coroutine[Any, Any, M]) -> M:
+async def unless[M](failure: Coroutine[Any, Any, NoReturn], work: Coroutine[Any, Any, M]) -> M:
     """Return the result of `work`. If `failure` raises first, cancel `work` and raise that error."""
     tasks = failing, working = asyncio.ensure_future(failure), asyncio.ensure_future(work)
     try:
@@ -211,7 +208,7 @@ def error_line(error: ApiError) -> bytes:
 # --- requests -----------------------------------------------------------------------------------------------
 
 
-def decode(body: bytes, kind: type[R]) -> R:
+def decode[R: msgspec.Struct](body: bytes, kind: type[R]) -> R:
     """Decode a JSON request as `kind`. Raises InvalidRequest."""
     try:
         request = wire.decode_request(body, kind)
@@ -223,7 +220,7 @@ def decode(body: bytes, kind: type[R]) -> R:
     return request
 
 
-def by_name_and_number(kind: type[E]) -> dict[str | int, E]:
+def by_name_and_number[E: Enum](kind: type[E]) -> dict[str | int, E]:
     """Map each enum member's name and its number to the member, because JSON requests may use either."""
     return {key: member for member in kind for key in (member.name, member.value)}
 

@@ -307,7 +307,7 @@ async def observe(node: Node, exchange: Exchange) -> None:
     request = decode(await exchange.body(), wire.LeaderRequest)
     try:
         await exchange.while_there(_observe(node, exchange, request.name + b"/"))
-    except (InvalidAuthToken, PermissionDenied, UserEmpty):
+    except InvalidAuthToken, PermissionDenied, UserEmpty:
         # A caller that may not read the key gets an empty answer.
         await exchange.end()
 

@@ -1,7 +1,5 @@
 """Answer GET /metrics with this member's counts, under the names that dashboards for etcd query."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

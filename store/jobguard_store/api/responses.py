@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
@@ -30,7 +30,6 @@ from jobguard_store.machine.results import (
 if TYPE_CHECKING:
     from jobguard_store.node.node import Node
 
-T = TypeVar("T")
 Body = bytes | Sequence[bytes]
 GiveWay = Callable[[], Awaitable[None]]
 
@@ -147,7 +146,7 @@ def fits_in_a_slice(records: Sequence[Record]) -> bool:
     return len(records) <= SLICE_RECORDS and sum(map(record_weight, records)) <= SLICE_BYTES
 
 
-def sliced(items: Sequence[T], size_of: Callable[[T], int]) -> Iterator[Sequence[T]]:
+def sliced[T](items: Sequence[T], size_of: Callable[[T], int]) -> Iterator[Sequence[T]]:
     """Split `items` into slices that each take well under a millisecond to encode."""
     start = size = 0
     for index, item in enumerate(items):

@@ -3,8 +3,6 @@
 Errors have the form that etcd gives them. The ports for metrics serve only the pages, not the API.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -528,7 +526,7 @@ class MetricsPorts:
                     % (code, HTTPStatus(code).phrase.encode(), *kind, len(body), body)
                 )
                 await writer.drain()
-        except (OSError, EOFError, TimeoutError, ValueError, asyncio.LimitOverrunError):
+        except OSError, EOFError, TimeoutError, ValueError, asyncio.LimitOverrunError:
             # The client left, was too slow, or did not send an HTTP request.
             pass
         finally:

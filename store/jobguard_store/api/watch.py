@@ -122,7 +122,7 @@ class WatchStream:
         else:
             try:
                 watcher = self._open(self._free_id(request.watch_id), key, request)
-            except (InvalidAuthToken, PermissionDenied, UserEmpty):
+            except InvalidAuthToken, PermissionDenied, UserEmpty:
                 await self._refuse(NOT_PERMITTED, request.watch_id)
                 return
             # No await between `_open` and this: the message names the current revision, and the client
@@ -179,7 +179,7 @@ class WatchStream:
             compacted = error.compact_revision
             await self._send_about(watcher.watch_id, revision=0, canceled=True, compact_revision=compacted)
             await self._end(watcher)
-        except (InvalidAuthToken, PermissionDenied, UserEmpty):
+        except InvalidAuthToken, PermissionDenied, UserEmpty:
             await self._send_about(watcher.watch_id, canceled=True, cancel_reason=NOT_PERMITTED)
             await self._end(watcher)
 
@@ -247,7 +247,7 @@ class WatchStream:
             await asyncio.sleep(due - loop.time())
             try:
                 await self._node.read_barrier()
-            except (StoreError, OutcomeUnknown):
+            except StoreError, OutcomeUnknown:
                 # The client notices the silence, and turns to another node.
                 continue
             # A watcher that is still catching up gets revision 0, which promises nothing.

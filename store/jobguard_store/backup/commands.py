@@ -3,8 +3,6 @@
 Each prints a line or two when it succeeds, or one sentence with exit code 1 when it fails.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

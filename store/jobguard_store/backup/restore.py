@@ -8,8 +8,6 @@ Invariant: the new cluster's revision starts far beyond any that the old one can
 tokens are larger than all old ones.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ Invariant: only backups of this member and this cluster are deleted. So a store 
 replaces the backups from which the old store could be restored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

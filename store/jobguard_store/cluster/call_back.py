@@ -8,8 +8,6 @@ Invariant: the question is a RosterRequest, which a node answers without admitti
 nodes that start together would wait for each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from jobguard_store.addresses import Address
@@ -32,8 +30,8 @@ async def call_back(hello: Hello, addresses: tuple[Address, ...], tls: PeerTls) 
     calls = [asyncio.create_task(ask(where, tls, RosterRequest(), CALL_S)) for where in addresses]
     another_answers = False
     try:
-        for call in asyncio.as_completed(calls):
-            roster = await call
+        for answer in asyncio.as_completed(calls):
+            roster = await answer
             if roster is not None and roster.nonce == hello.nonce:
                 return None
             another_answers |= roster is not None

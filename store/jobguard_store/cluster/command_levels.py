@@ -11,8 +11,6 @@ level stops at this entry, and stores nothing that follows it.
 Invariant: the level never falls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

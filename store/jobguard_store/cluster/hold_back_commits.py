@@ -8,8 +8,6 @@ can delay a follower, but never harm it.
 Invariant: only a Commit is held back, and never from a peer that is known to wait for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from jobguard_store.cluster.messages import AskReply, PeerMessage

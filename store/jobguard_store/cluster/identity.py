@@ -10,8 +10,6 @@ founders' ids.
 Invariant: an identity never changes after a node's first start has stored it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ Invariant: a node without data never takes the id of a member that has run befor
 member had voted, and could vote a second time in the same term.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -263,7 +261,7 @@ async def ask(where: Address, tls: PeerTls | None, request: RosterRequest, withi
         whom = f"the member at {where.host}:{where.port}"
         log.warning("%s", explained(error, whom, "--peer-trusted-ca-file"))
         return None
-    except (OSError, EOFError, TimeoutError, BadFrame, ValueError, TypeError):
+    except OSError, EOFError, TimeoutError, BadFrame, ValueError, TypeError:
         # An impossible host name raises ValueError or TypeError.
         return None
     return answer if isinstance(answer, Roster) else None

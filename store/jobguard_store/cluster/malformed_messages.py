@@ -6,8 +6,6 @@ cannot be read again would stop all members, now and at every start.
 These checks do not ask whether a message is true. What members say of their own state is for Raft to judge.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 import msgspec

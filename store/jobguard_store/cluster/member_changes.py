@@ -15,8 +15,6 @@ replaced before the client asked. So each request first waits until this node ha
 acknowledged before (see `node.access_control`). Then it cannot send the change to such a leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -7,8 +7,6 @@ Invariant: a message's code and fields never change, because two builds read the
 New messages and fields may be added.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import IntEnum

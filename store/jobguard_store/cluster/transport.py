@@ -10,8 +10,6 @@ connection simply replaces its old one.
 A frame is a 4-byte length (of what follows), a 1-byte type code, and the message as a MessagePack map.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging
@@ -400,7 +398,7 @@ class Peer:
                 return await connection.welcomed
         except ssl.SSLError as error:
             return _tls_failure(error)
-        except (OSError, TimeoutError, ValueError, TypeError):
+        except OSError, TimeoutError, ValueError, TypeError:
             # An impossible host name raises ValueError or TypeError.
             return UNREACHABLE
 

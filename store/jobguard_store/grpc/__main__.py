@@ -5,15 +5,13 @@ JSON API, over another one. Both sockets are in the node's data directory, and o
 them. The process ends with its node, whose end closes the standard input.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing, asynccontextmanager
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import grpc
 import msgspec
@@ -22,8 +20,6 @@ from jobguard.etcd import wire
 from jobguard_store.errors import GrpcCode
 from jobguard_store.grpc import protobuf
 from jobguard_store.grpc.protobuf import CALLS, Call
-
-M = TypeVar("M", bound=wire.Message)
 
 # So many connections are kept open for the next calls.
 IDLE_MAX = 64
@@ -108,7 +104,9 @@ class JsonCalls:
         self._socket = socket
         self._idle: list[_Connection] = []
 
-    async def unary(self, path: str, request: wire.Message, kind: type[M], headers: Mapping[str, str]) -> M:
+    async def unary[M: wire.Message](
+        self, path: str, request: wire.Message, kind: type[M], headers: Mapping[str, str]
+    ) -> M:
         """Send a request and return its answer. Raises CallFailed."""
         body = wire.encode(request)
         async with self._connection() as connection:
@@ -124,7 +122,7 @@ class JsonCalls:
             raise CallFailed(*wire.read_error(answer))
         return wire.decode(answer, kind)
 
-    async def stream(
+    async def stream[M: wire.Message](
         self, path: str, requests: AsyncIterator[wire.Message], kind: type[M], headers: Mapping[str, str]
     ) -> AsyncGenerator[M]:
         """Send requests as they come, and yield each answer.

@@ -4,17 +4,13 @@ The fields have the types of the JSON messages. They are numbered from 1 in the 
 declared, with the few exceptions below.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
-from typing import Any, Literal, NamedTuple, TypeVar, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 import msgspec
 
 from jobguard.etcd import wire
-
-M = TypeVar("M", bound=wire.Message)
 
 # How a value is encoded. The number is in the last three bits of its key.
 _VARINT = 0
@@ -116,7 +112,7 @@ def _varint(number: int) -> bytearray:
     return written
 
 
-def decode(data: bytes, kind: type[M], depth: int = 0) -> M:
+def decode[M: wire.Message](data: bytes, kind: type[M], depth: int = 0) -> M:
     """Read a message. Unknown fields are ignored. Raises MalformedMessage."""
     if depth > _NESTED_MAX:
         raise MalformedMessage("messages are nested too deeply")

@@ -89,7 +89,7 @@ class Machine:
         leases: Mapping[int, int],
         alarms: Mapping[Alarm, bool],
         auth: Auth,
-    ) -> "Machine":
+    ) -> Machine:
         """Rebuild the state from stored rows. Raises KeyError if the lease of a record does not exist."""
         machine = cls()
         machine.revision = revision
@@ -100,12 +100,12 @@ class Machine:
         machine.auth = auth
         return machine
 
-    def replace_with(self, other: "Machine") -> None:
+    def replace_with(self, other: Machine) -> None:
         """Take over the state of `other`. All code that refers to this machine then sees the new state."""
         for name in self.__slots__:
             setattr(self, name, getattr(other, name))
 
-    def copy(self) -> "Machine":
+    def copy(self) -> Machine:
         """Return a machine whose keys and leases do not change with this one's."""
         machine = Machine()
         machine.replace_with(self)
@@ -141,7 +141,7 @@ class Machine:
 
     def apply_to_copy(
         self, command: Command, entry_term: int, caller: Caller = ANONYMOUS
-    ) -> tuple["Machine", Applied]:
+    ) -> tuple[Machine, Applied]:
         """Apply `command` to a copy, and return the copy and the result.
 
         So a command that takes long can run on a thread. Meanwhile, this machine may be read, but must not

@@ -197,7 +197,7 @@ class Auth:
         self.roles = roles or {}
         self._rights: dict[str, Rights] = {}
 
-    def after(self, change: AuthChange) -> "Auth":
+    def after(self, change: AuthChange) -> Auth:
         users = {**self.users, **change.users}
         roles = {**self.roles, **change.roles}
         return Auth(

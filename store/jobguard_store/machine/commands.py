@@ -146,8 +146,8 @@ class Txn(_Logged, frozen=True, tag=4):
     """
 
     compare: tuple[Compare, ...] = ()
-    success: "tuple[Op, ...]" = ()
-    failure: "tuple[Op, ...]" = ()
+    success: tuple[Op, ...] = ()
+    failure: tuple[Op, ...] = ()
 
 
 Op = Range | Put | DeleteRange | Txn
@@ -348,7 +348,7 @@ class AuthChange(msgspec.Struct, frozen=True):
     users: dict[str, User | None] = {}
     roles: dict[str, Role | None] = {}
 
-    def then(self, later: "AuthChange") -> "AuthChange":
+    def then(self, later: AuthChange) -> AuthChange:
         users = {**self.users, **later.users}
         roles = {**self.roles, **later.roles}
         return AuthChange(later.enabled, later.revision, users, roles)

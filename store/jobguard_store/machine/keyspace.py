@@ -61,7 +61,7 @@ class Keyspace:
     def __iter__(self) -> Iterator[Record]:
         return map(self._records.__getitem__, self._keys)
 
-    def copy(self) -> "Keyspace":
+    def copy(self) -> Keyspace:
         copy = Keyspace()
         copy._records, copy._keys = self._records.copy(), _copy(self._keys)
         return copy
@@ -165,7 +165,7 @@ class LeaseTable:
             if record.lease:
                 self._keys[record.lease].add(record.key)
 
-    def copy(self) -> "LeaseTable":
+    def copy(self) -> LeaseTable:
         copy = LeaseTable()
         copy._ttl, copy._keys = self._ttl.copy(), {lease: keys.copy() for lease, keys in self._keys.items()}
         return copy

@@ -102,7 +102,7 @@ class HistoricRange(_Value, frozen=True):
 class TxnResult(_Value, frozen=True):
     succeeded: bool
     # There is one response for each operation of the branch that ran.
-    responses: "tuple[OpResult, ...]"
+    responses: tuple[OpResult, ...]
 
 
 OpResult = PutResult | DeleteResult | RangeResult | HistoricRange | TxnResult
@@ -128,7 +128,7 @@ class CompactResult(_Value, frozen=True):
 
 class AlarmResult(_Value, frozen=True):
     # This is None if there was no alarm to lower.
-    alarm: "Alarm | None"
+    alarm: Alarm | None
 
 
 class AuthResult(_Value, frozen=True):

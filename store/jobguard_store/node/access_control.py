@@ -13,8 +13,6 @@ members that lag.
 Invariant: no write enters the log in the name of another user than its caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -10,8 +10,6 @@ machine in one step, so a read sees either all of a command or nothing of it.
 A node that lags too far behind gets a snapshot in place of the entries, which `Adoption` takes over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

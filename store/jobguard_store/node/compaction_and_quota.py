@@ -7,8 +7,6 @@
   on, the state machine of every member rejects writes that take more space.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 A caller sends its password once, and the token with every request after that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import secrets

@@ -7,8 +7,6 @@ once for all reads.
 Invariant: a command is sent to a second leader only if the first one has said that it did not append it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -14,8 +14,6 @@ applies the command again.
 Invariant: the writer never gets a row before the log entry that made it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -24,7 +22,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from jobguard_store.machine.results import ChangeEvent, Rows
 from jobguard_store.raft.messages import EntryId, HardState, Message, Ready, Snapshot
@@ -36,7 +34,6 @@ from jobguard_store.storage.snapshot import Staged
 from jobguard_store.storage.write_batch import Batch
 
 log = logging.getLogger("jobguard_store.writer")
-T = TypeVar("T")
 
 DISK_FULL_RETRY_S = 1.0
 # Each such flush is a commit of its own, so it must be rare while entries keep coming.
@@ -356,7 +353,7 @@ class Writer:
     def put(self, queued: QueuedBatch) -> None:
         self._queue.put(queued)
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         """Run `work` on the writer's thread, between two batches. Raises what `work` raises, and DiskFull."""
         future: asyncio.Future[T] = self._loop.create_future()
         self._queue.put(_Call(work, future))
@@ -430,14 +427,14 @@ class Writer:
                     self._notify(self._on_full, False)
                 return True
 
-    def _watched(self, work: Callable[[], T]) -> T:
+    def _watched[T](self, work: Callable[[], T]) -> T:
         self.current_write = object()
         try:
             return self._when_unlocked(work)
         finally:
             self.current_write = None
 
-    def _when_unlocked(self, work: Callable[[], T]) -> T:
+    def _when_unlocked[T](self, work: Callable[[], T]) -> T:
         """Run `work`. If another program has locked the file, try again until it is unlocked."""
         locked = False
         # This is no busy loop, because SQLite waits for the lock. Meanwhile the node behaves as if its disk

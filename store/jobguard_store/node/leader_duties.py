@@ -8,8 +8,6 @@ Invariant: the leader appends the commands for this work to its own log only, an
 leader. A new leader must decide for itself. For example, it first gives every lease its full TTL again.
 """
 
-from __future__ import annotations
-
 import logging
 
 from jobguard_store.machine.apply import Machine

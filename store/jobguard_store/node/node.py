@@ -3,8 +3,6 @@
 Requests must be valid. The API checks them before it calls a node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator

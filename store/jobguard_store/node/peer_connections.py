@@ -5,8 +5,6 @@ member's acknowledgement may be needed to commit it. Users see only `members`, t
 changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -9,8 +9,6 @@ Invariant: only `Replica` carries out a Ready, in the order of `_carry_out`, `_c
 `_durable`. A vote is on this node's disk before it is sent, and a log entry before it is acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

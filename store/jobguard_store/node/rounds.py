@@ -3,15 +3,11 @@
 Invariant: an unexpected error ends the member. Nothing that it does later is sent or written.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from jobguard_store.errors import ServerStopped
-
-T = TypeVar("T")
 
 
 class Rounds:
@@ -41,7 +37,7 @@ class Rounds:
             self._run(event, *arguments)
             self.schedule()
 
-    def in_background(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def in_background[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = self._loop.create_task(work)
         self._background.add(task)
         task.add_done_callback(self._background_done)

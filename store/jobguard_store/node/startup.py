@@ -1,7 +1,5 @@
 """Open this member's file, and check that it fits the flags."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 

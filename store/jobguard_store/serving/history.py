@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import chain, islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from jobguard_store.storage.database import Database
     from jobguard_store.storage.history import Changes, Hash
 
-T = TypeVar("T")
 READERS = 2
 
 # Weights are estimates in bytes. RECENT_WEIGHT is enough to resume a watch after a broken connection.
@@ -196,7 +195,7 @@ class History:
     def close(self) -> None:
         self._readers.shutdown(cancel_futures=True)
 
-    async def _read(self, work: Callable[[], T]) -> T:
+    async def _read[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._readers, work)
 
 

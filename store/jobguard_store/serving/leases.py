@@ -11,8 +11,6 @@ time is paused. Otherwise a lease could expire although its owner has asked in t
 Invariant: only an applied command removes a lease. This module only says when to propose such a command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Container, Iterable

@@ -10,8 +10,6 @@ an answer is lost, the next round serves those reads.
 Invariant: a read never joins a round that began before it came. Its index could be too old.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import deque

@@ -10,8 +10,6 @@ A subscription is live or behind:
 So a slow watcher costs neither other watchers nor writers anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections import deque

@@ -4,8 +4,6 @@ A peer sends a snapshot when its log has forgotten entries that this node lacks.
 database until the whole snapshot has arrived and matches its digest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

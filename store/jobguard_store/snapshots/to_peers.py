@@ -4,8 +4,6 @@ The state is first copied to a file, while the node keeps writing. The copy is s
 own. If anything fails, the next attempt begins with a new copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -15,7 +13,6 @@ from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 
 from jobguard_store.cluster.messages import (
     SnapshotEnd,
@@ -41,7 +38,6 @@ from jobguard_store.storage.database import Database
 from jobguard_store.storage.file_errors import DiskFull
 
 log = logging.getLogger("jobguard_store.departures")
-Reply = TypeVar("Reply")
 
 PART_BYTES = 256 << 10
 # A receiver that takes in nothing for so long counts as gone.
@@ -139,7 +135,7 @@ class _Rejected(Exception):
     """The peer has rejected the snapshot. The message is the peer's reason."""
 
 
-async def _expect(expected: type[Reply], reader: asyncio.StreamReader, within_s: float) -> Reply:
+async def _expect[Reply](expected: type[Reply], reader: asyncio.StreamReader, within_s: float) -> Reply:
     async with asyncio.timeout(within_s):
         message = await read_frame(reader)
     if isinstance(message, Unwelcome):

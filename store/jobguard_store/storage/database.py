@@ -129,7 +129,7 @@ class Database:
         self._meta = row
 
     @classmethod
-    def open(cls, base_path: Path) -> "Database":
+    def open(cls, base_path: Path) -> Database:
         """Lock the node's file, then check and migrate it, or create it if there is none.
 
         Each call counts as one start of the node. Raises DatabaseDamaged, DatabaseNewer, DatabaseInUse or

@@ -82,7 +82,7 @@ class IndexProgress:
         """Whether the next commit should add some waiting rows to the tables sorted by key."""
         return self.goal is not None or self.waiting >= ROUND_WEIGHT
 
-    def written(self, events: Sequence[ChangeEvent]) -> "IndexProgress":
+    def written(self, events: Sequence[ChangeEvent]) -> IndexProgress:
         if not events:
             return self
         weight = ROW_WEIGHT * len(events) + sum(len(event.record.value) for event in events)

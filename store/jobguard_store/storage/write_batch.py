@@ -49,7 +49,7 @@ class Batch:
             if rows.auth is not None:
                 self._change_auth(rows.auth)
 
-    def merge(self, later: "Batch") -> None:
+    def merge(self, later: Batch) -> None:
         self.append(later.entries)
         self.events.extend(later.events)
         self.leases.update(later.leases)

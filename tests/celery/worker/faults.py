@@ -33,7 +33,7 @@ def _is_frozen(pid: int) -> bool:
     try:
         return all(") T " in each.read_text() for each in Path(f"/proc/{pid}/task").glob("*/stat"))
     # A thread has just ended.
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

@@ -49,7 +49,7 @@ def main(name: str, neighbour: str, endpoints: str) -> None:
         try:
             # An assignment to `config` would also wait for the watch, and so hide how stale that is.
             client.put(config.key(key), "1")
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             continue
         report(name, "wrote", key)
         time.sleep(PAUSE_S)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import pytest
@@ -24,8 +24,6 @@ from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.transaction_parts import Transaction
 from jobguard_store.machine.results import ChangeEvent
 from tests.simulation.fleet.store import Store
-
-T = TypeVar("T")
 
 START = datetime(2026, 12, 1, tzinfo=UTC)
 KEYS = Keys("default")
@@ -87,11 +85,11 @@ class World:
                     there = [each for each in self.processes if each.me.nominal == done.nominal]
                     assert not any(each.stands_by and not each.over for each in there), done.reason
 
-    def ask(self, path: str, request: wire.Message, kind: type[T]) -> T | None:
+    def ask[T](self, path: str, request: wire.Message, kind: type[T]) -> T | None:
         status, body = self.store.handle(path, wire.encode(request))
         return wire.decode(body, kind) if status == 200 else None  # else a lease has ended
 
-    def send(self, step: Transaction[T]) -> T | None:
+    def send[T](self, step: Transaction[T]) -> T | None:
         """Carry out a transaction. The answer is None if it was lost, and the transaction may come later."""
         request = step.request
         if step.success and self.faults and self.random.random() < 0.1:

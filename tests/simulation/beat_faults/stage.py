@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from celery import Celery
@@ -30,8 +30,6 @@ from tests.simulation.fleet import broker, fleet, own_schedulers, store
 from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.processes import SimProcess
 from tests.simulation.fleet.records import KEYS, records
-
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -169,7 +167,7 @@ class Stage(simulated.Stage):
         logger.info("--- health of %s: %s", beat, found.summary)
         return found
 
-    def _command(self, host: Host, command: Callable[[Client], T]) -> T:
+    def _command[T](self, host: Host, command: Callable[[Client], T]) -> T:
         answers: list[T] = []
         client = partial(Client, [store.URL], username="jobguard", password="secret")
         process = self.system.start(host, "operator", lambda: answers.append(command(client())))

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from tests.simulation.cores import CORES
 from tests.simulation.days.regression import Regression
@@ -24,12 +24,11 @@ from tests.simulation.fleet import histories
 from tests.simulation.fleet.histories import Told
 from tests.simulation.fleet.partings import FAMILY
 
-Script = TypeVar("Script")  # says what happens in one history
 Play = Callable[..., Iterator[Told]]
 
 
 @dataclass(frozen=True)
-class Check(Generic[Script]):
+class Check[Script]:
     flag: str  # of `make sim`
     description: str | None
     draw: Callable[[int], Script]

@@ -37,7 +37,7 @@ class _Reader:
 
     namespace = KEYS.namespace
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
 
     def txn(self, _compare: object, reads: Iterable[wire.RequestOp]) -> wire.TxnResponse:
@@ -51,7 +51,7 @@ class _Reader:
 
 
 class Observer:
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.world = world
         self._reader: Any = _Reader(world)
         self._health = HealthCheck(self._reader)

@@ -18,7 +18,7 @@ def backup_of(machine: Machine) -> Machine:
 
 
 class Backups:
-    def __init__(self, world: "World", until: float) -> None:
+    def __init__(self, world: World, until: float) -> None:
         self.world, self.until = world, until
         self.restored = 0
 

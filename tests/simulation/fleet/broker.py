@@ -30,7 +30,7 @@ class Held:
 
     queue: str
     payload: dict[str, Any]
-    channel: "Channel"
+    channel: Channel
     owner: SimProcess
 
 

@@ -71,7 +71,7 @@ class Linked(NamedTuple):
 
 
 class Callers:
-    def __init__(self, world: "World", until: float) -> None:
+    def __init__(self, world: World, until: float) -> None:
         self.world, self.random, self.until = world, world.kernel.random, until
         self.calls: list[Call] = []
         self.messages: dict[str, dict[str, Any]] = {}  # the headers of the last message, by task id

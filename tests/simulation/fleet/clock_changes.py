@@ -32,7 +32,7 @@ def entries() -> dict[str, Any]:
     return {name: {"task": NOTE, "schedule": crontab(hour="2", minute="1")} for name in POLICIES}
 
 
-def check_clock_changes(world: "World") -> None:
+def check_clock_changes(world: World) -> None:
     """Check which runs were planned, whatever became of them."""
     if world.faults.backups.restored:
         return

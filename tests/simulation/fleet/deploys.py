@@ -45,7 +45,7 @@ class Deploys:
     If the project's own scheduler reads a table, each deploy first writes its schedule there.
     """
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.world, self.random, self.kernel = world, world.kernel.random, world.kernel
         self.schedules: dict[int, list[PlannedJob]] = {1: world.project.planned}
         self._tables: list[tuple[float, set[str]]] = []  # since when the table has had which rows
@@ -231,7 +231,7 @@ def _node(worker: SimProcess) -> str:
     return f"{worker.name}@{worker.host.name}"
 
 
-def check_schedule(world: "World") -> None:
+def check_schedule(world: World) -> None:
     """Check that the schedule of the wanted version is in force, and that no other beat sends it, too."""
     deploys = world.deploys
     if deploys.stock_beats:

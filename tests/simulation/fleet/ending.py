@@ -46,7 +46,7 @@ _NOTICES_S = 5.0  # from the first answer of a restored store until a beat knows
 class History:
     """All runs, as the changes in the store tell of them."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.world = world
         self.runs: dict[Occurrence, PlannedRun] = {}
         self._schedules: dict[str, StoredSchedule] = {}
@@ -272,7 +272,7 @@ def _offset(schedule: StoredSchedule) -> float:
     return schedule.times.offset.total_seconds() if schedule.is_from_scheduler else 0.0
 
 
-def check_ending(world: "World") -> Counter[str]:
+def check_ending(world: World) -> Counter[str]:
     """Check every run, and return how many have which verdict."""
     runs, restored = world.history.runs, world.history.restored
     for body in world.ledger.bodies:
@@ -338,7 +338,7 @@ def check_ending(world: "World") -> Counter[str]:
     return Counter(str(run.done.verdict) for run in runs.values() if run.done)
 
 
-def _kept_keys(world: "World") -> Iterator[str]:
+def _kept_keys(world: World) -> Iterator[str]:
     """Without trouble, a call gives its key up as soon as it has ended."""
     ended = {each.key.fencing_token: each.ended for each in world.project.tasks.limits.holders}
     for use in world.history.all_uses:
@@ -347,7 +347,7 @@ def _kept_keys(world: "World") -> Iterator[str]:
             yield f"{use.key} was in use until {use.ended:.3f}, and its call ended at {over:.3f}"
 
 
-def _latest_end(world: "World", run: PlannedRun, others: list[PlannedRun]) -> float:
+def _latest_end(world: World, run: PlannedRun, others: list[PlannedRun]) -> float:
     """Return until when a run may be without a verdict."""
     opened = run.open
     if opened is None:
@@ -375,17 +375,17 @@ def _latest_end(world: "World", run: PlannedRun, others: list[PlannedRun]) -> fl
     return max(run.nominal, run.planned, retry_at, turn, again) + 60
 
 
-def _is_presumed_lost(world: "World", opened: Open) -> bool:
+def _is_presumed_lost(world: World, opened: Open) -> bool:
     claim = world.store.machine.keys.get(KEYS.running(opened.occurrence))
     return bool(claim and opened.presumed_lost and opened.presumed_lost.claim == claim.mod_revision)
 
 
-def _is_gone(world: "World", opened: Open) -> bool:
+def _is_gone(world: World, opened: Open) -> bool:
     """Whether the message of a retry or rerun is neither waiting in its queue nor in a worker's care."""
     on_old_worker = (opened.occurrence, opened.n, opened.r) in world.ledger.ran_on_old_worker
     return on_old_worker or world.callers.is_gone(task_id(KEYS.namespace, opened.occurrence, opened.n))
 
 
-def _has_message(world: "World", occurrence: Occurrence) -> bool:
+def _has_message(world: World, occurrence: Occurrence) -> bool:
     headers = [read_header(held.payload["headers"].get(HEADER)) for held in world.broker.held.values()]
     return any(each is not None and each.occurrence == occurrence for each in headers)

@@ -30,7 +30,7 @@ class Faults:
     `choose` chooses the kinds. So most histories have only a few of them, and some have one kind often.
     """
 
-    def __init__(self, world: "World", until: float) -> None:
+    def __init__(self, world: World, until: float) -> None:
         self.world, self.until = world, until
         self.random, self.kernel = world.kernel.random, world.kernel
         self.seen: Counter[str] = Counter()

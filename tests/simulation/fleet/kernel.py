@@ -45,10 +45,10 @@ class Process:
     def activate(self) -> None:
         """Called before one of its strands runs, unless the strand before it was the process's, too."""
 
-    def interrupt(self, strand: "Strand") -> None:
+    def interrupt(self, strand: Strand) -> None:
         """Called when a strand goes on after a wait, if signals came meanwhile. Runs their handlers."""
 
-    def crashed(self, strand: "Strand", error: BaseException) -> None:
+    def crashed(self, strand: Strand, error: BaseException) -> None:
         """Called when an exception ends a strand."""
         raise error
 

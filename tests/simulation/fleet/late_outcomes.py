@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 STAYS_OPEN_S = 300.0
 
 
-def check_verdict(world: "World", run: PlannedRun, done: Done) -> None:
+def check_verdict(world: World, run: PlannedRun, done: Done) -> None:
     """A silent worker's run is lost for good only after five minutes, or if another run needs the job."""
     attempt = _attempt(world, done.occurrence, done.n, done.r)
     is_silent = done.verdict is Verdict.LOST and done.detail == LEASE_EXPIRED
@@ -36,7 +36,7 @@ def check_verdict(world: "World", run: PlannedRun, done: Done) -> None:
         raise Broken(f"it is lost for good, although its outcome may still arrive: {run}")
 
 
-def check_finished_work(world: "World") -> None:
+def check_finished_work(world: World) -> None:
     """The store learns of each body that has finished, unless a process was killed. It makes none up."""
     noted = [decode(record.value, LateFinish) for record in records(world.store.machine, "late-finishes")]
     finished = [body for body in world.ledger.bodies if body.how in ("returned", "Ignore")]
@@ -51,7 +51,7 @@ def check_finished_work(world: "World") -> None:
             raise Broken(f"{body} has finished, and the store only says that it was lost")
 
 
-def _must_be_known(world: "World", body: Body) -> bool:
+def _must_be_known(world: World, body: Body) -> bool:
     """Whether a body has done all its work, and its worker has lived on or has shut down in order."""
     process = body.process
     has_left_outcome = process.exited_at > max(body.ended or 0.0, process.stopped_until) + MOMENT
@@ -68,6 +68,6 @@ def _is_of(late: LateFinish, body: Body) -> bool:
     return (late.occurrence, late.pid) == (_run_of(body), body.process.pid)
 
 
-def _attempt(world: "World", run: Occurrence, n: int, r: int) -> Attempt | None:
+def _attempt(world: World, run: Occurrence, n: int, r: int) -> Attempt | None:
     record = world.store.machine.keys.get(KEYS.attempt(run, n, r))
     return decode(record.value, Attempt) if record else None

@@ -29,12 +29,12 @@ MESSAGES_MAX = 12
 _FILES = ("lease", "child", "guards", "postponed")  # a live worker has these; all others last for moments
 
 
-def check_leftovers(world: "World") -> None:
+def check_leftovers(world: World) -> None:
     for text in (*_keys(world), *_files(world), *_threads(world), *_queues(world)):
         raise Broken(f"something is left: {text}")
 
 
-def _keys(world: "World") -> Iterator[str]:
+def _keys(world: World) -> Iterator[str]:
     keys = world.store.machine.keys
     for record in keys:
         kind = kind_of(record.key)
@@ -49,14 +49,14 @@ def _keys(world: "World") -> Iterator[str]:
             yield f"{record.key.decode()}, for ever"
 
 
-def _threads(world: "World") -> Iterator[str]:
+def _threads(world: World) -> Iterator[str]:
     for process in world.system.processes.values():
         names = Counter(each.name for each in process.strands if not each.greenlet.dead)
         if process.alive and (names - _ASKING - _WRITERS).total() > THREADS_MAX:
             yield f"{process.name} has {names.total()} threads: {names}"
 
 
-def _files(world: "World") -> Iterator[str]:
+def _files(world: World) -> Iterator[str]:
     for directory in shared_files._opened.values():
         worker, files = world.system.processes[directory.main_pid], directory.files
         names = sorted(each for each in files.names() if not world.subtasks.is_recent_counter(each, files))
@@ -78,7 +78,7 @@ def _copies(queue: Iterable[bytes]) -> int:
     return len(calls) - len(set(calls))
 
 
-def _queues(world: "World") -> Iterator[str]:
+def _queues(world: World) -> Iterator[str]:
     broker, processes = world.broker, world.system.processes
     replies = [name for name in broker.queues if ".reply." in name]
     if len(replies) > len(processes):  # one that dies while it waits for an answer leaves its queue

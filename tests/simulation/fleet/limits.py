@@ -37,7 +37,7 @@ class Holder(Work):
         """Whether so few seconds have passed since it ended."""
         return now < (self.ended or now) + window_s - _CLOCKS_S
 
-    def follows(self, other: "Holder", window_s: float) -> bool:
+    def follows(self, other: Holder, window_s: float) -> bool:
         """Whether both are runs of one job, and this one was planned a whole window later."""
         if not (self.run and other.run and self.run.job == other.run.job):
             return False

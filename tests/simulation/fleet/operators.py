@@ -58,7 +58,7 @@ class Act:
 
 
 class Operators:
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.world, self.random = world, world.kernel.random
         self.acts: list[Act] = []
 
@@ -202,7 +202,7 @@ def _definition(job: PlannedJob) -> schedules.Definition:
 # --- what they were promised ----------------------------------------------------------------------
 
 
-def check_acts(world: "World") -> None:
+def check_acts(world: World) -> None:
     """Check some time after the trouble what came of the operators' acts."""
     acts = world.faults.operators.acts
     for act in acts:
@@ -211,7 +211,7 @@ def check_acts(world: "World") -> None:
     _check_no_job_is_silent(world)
 
 
-def _broken_promises(world: "World", act: Act, acts: list[Act]) -> Iterator[str]:
+def _broken_promises(world: World, act: Act, acts: list[Act]) -> Iterator[str]:
     match act.kind:
         case "trigger" | "backfill":
             for each in act.result if act.kind == "backfill" else [act.result]:
@@ -257,7 +257,7 @@ def _end_of_pause(act: Act, acts: list[Act]) -> float:
     return min(later, default=float("inf"))
 
 
-def _check_no_job_is_silent(world: "World") -> None:
+def _check_no_job_is_silent(world: World) -> None:
     for record in records(world.store.machine, "schedules"):
         schedule = decode(record.value, StoredSchedule)
         if schedule.job in world.project.jobs:
@@ -267,6 +267,6 @@ def _check_no_job_is_silent(world: "World") -> None:
                 raise Broken(f"{schedule.job} has not been planned since {planned:.3f}: {schedule}")
 
 
-def _value(world: "World", key: bytes) -> bytes | None:
+def _value(world: World, key: bytes) -> bytes | None:
     record = world.store.machine.keys.get(key)
     return record and record.value

@@ -91,7 +91,7 @@ class Hub:
 class Child:
     """A pool process, as its worker's main process knows it."""
 
-    def __init__(self, pool: "TaskPool") -> None:
+    def __init__(self, pool: TaskPool) -> None:
         self.pool = pool
         self.job: Job | None = None
         self.terminated = False  # by a revoke

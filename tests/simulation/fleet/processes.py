@@ -27,7 +27,7 @@ class Program:
     """The process-wide state of one process, which is put in place while the process runs."""
 
     common: list[Slot] = []
-    loaded: "Program | None" = None
+    loaded: Program | None = None
 
     def __init__(self, slots: list[Slot] | None = None, values: list[Any] | None = None) -> None:
         self._slots = list(self.common if slots is None else slots)
@@ -39,7 +39,7 @@ class Program:
         self._slots += slots
         self._get, self._set = _accessors(self._slots)
 
-    def fork(self) -> "Program":
+    def fork(self) -> Program:
         """Return the state of a child of the process that runs now."""
         values = zip(self._slots, self._get(), strict=True)
         return Program(self._slots, [slot.fork(value) for slot, value in values])
@@ -78,11 +78,11 @@ def _maker(names: tuple[str, ...]) -> Callable[..., Any]:
 class SimProcess(Process):
     """One simulated process. Its main strand runs `main`, and signals interrupt that strand."""
 
-    system: "System"
+    system: System
     host: Host
     name: str
     pid: int
-    parent: "SimProcess | None"
+    parent: SimProcess | None
     program: Program
     handlers: dict[int, Handler] = field(default_factory=dict)
     group: int = 0

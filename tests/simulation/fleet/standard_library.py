@@ -195,7 +195,7 @@ class _Local:
 
     __slots__ = ("__dict__", "_arguments", "_by_strand")
 
-    def __new__(cls, *args: Any, **kwargs: Any) -> "_Local":
+    def __new__(cls, *args: Any, **kwargs: Any) -> _Local:
         local = object.__new__(cls)
         object.__setattr__(local, "_arguments", (args, kwargs))
         object.__setattr__(local, "_by_strand", {_strand(): object.__getattribute__(local, "__dict__")})

@@ -45,7 +45,7 @@ class Doom:
 class Steps:
     """The steps seen so far, and the one at which the next process that takes it is struck."""
 
-    now: "Steps | None" = None  # of the present history
+    now: Steps | None = None  # of the present history
 
     def __init__(self, random: Random, until: float) -> None:
         Steps.now = self

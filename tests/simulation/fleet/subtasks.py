@@ -25,7 +25,7 @@ _COUNTER_S = 65.0
 
 
 class Subtasks:
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
         self._runs: dict[str, Occurrence] = {}  # by task id
         self._sent: dict[Occurrence, dict[str, str]] = defaultdict(

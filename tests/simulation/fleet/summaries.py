@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 _NEWEST = 200  # revisions that a beat may not have counted yet
 
 
-def check_summaries(world: "World") -> None:
+def check_summaries(world: World) -> None:
     state = world.store.machine
     mark = state.keys.get(KEYS.summarised())
     counted = decode(mark.value, Summarised).revision if mark else 0

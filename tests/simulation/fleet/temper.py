@@ -24,12 +24,12 @@ class Temper:
     every_s: int = 0
     schedulers: tuple[str, ...] = ("jobguard",)  # taken in turn; the others are in own_schedulers.py
 
-    def task(self, task: "PlannedTask") -> "PlannedTask":
+    def task(self, task: PlannedTask) -> PlannedTask:
         name = f"{task.name.partition('-')[0]}-chosen" if self.habits else task.name
         options = {**task.options, **self.options}
         return replace(task, name=name, habits=self.habits or task.habits, options=options)
 
-    def job(self, job: "PlannedJob") -> "PlannedJob":
+    def job(self, job: PlannedJob) -> PlannedJob:
         return replace(
             job,
             policy={**job.policy, **self.policy},

@@ -43,11 +43,11 @@ class Script:
         return repr(self._options() | {"steps": [*map(tuple, self.steps)]})
 
     @classmethod
-    def parse(cls, text: str) -> "Script":
+    def parse(cls, text: str) -> Script:
         found = literal_eval(text)
         return script(*found.pop("steps"), **found)
 
-    def simpler(self) -> Iterator["Script"]:
+    def simpler(self) -> Iterator[Script]:
         """Yield the scripts that lack one step or one option."""
         for step in reversed(self.steps):
             yield replace(self, steps=tuple(each for each in self.steps if each is not step))

@@ -37,12 +37,12 @@ class Send(NamedTuple):
 class Piece:
     """One subtask. It is owed from the moment at which Celery has promised it."""
 
-    run: "Run"
+    run: Run
     number: int
     task: str
     queue: str
     owed_at: float
-    after: tuple["Piece", ...] = ()  # that must succeed before it is sent
+    after: tuple[Piece, ...] = ()  # that must succeed before it is sent
     is_callback: bool = False
     sends: list[Send] = field(default_factory=list)  # a retry is another one
     expires: float = inf

@@ -3,8 +3,6 @@
 Each is planted in every member as long as its context lasts. Its docstring describes the bug.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import shutil
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from jobguard_store.config import NEW, NodeConfig
 from jobguard_store.errors import DatabaseDamaged, OutcomeUnknown, Removed, StartupError, StoreError
@@ -19,7 +19,6 @@ from tests.simulation.whole.writer import Disk
 if TYPE_CHECKING:
     from tests.simulation.whole.world import World
 
-T = TypeVar("T")
 
 STARTS_AGAIN_S = 1.0
 
@@ -148,7 +147,7 @@ class Host:
 
     # -- For clients, which wait on a loop of their own
 
-    async def ask(self, work: Callable[[Node], Awaitable[T]], within: float) -> T:
+    async def ask[T](self, work: Callable[[Node], Awaitable[T]], within: float) -> T:
         """Have the node do `work`, and return the answer. Raises REFUSED, UNKNOWN."""
         await asyncio.sleep(delay(self._world.clients.random))
         loop, node = self._loop, self.node

@@ -3,8 +3,6 @@
 A history follows from its seed alone. So one that breaks can be replayed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -258,7 +256,7 @@ class World:
         while self.busy:
             try:
                 await self.some_host().ask(work, 10.0)
-            except (MemberNotFound, PeerURLExists):
+            except MemberNotFound, PeerURLExists:
                 return True
             except (*REFUSED, *UNKNOWN) as error:
                 self.note("not changed", repr(error))

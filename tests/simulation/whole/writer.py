@@ -3,8 +3,6 @@
 Everything else is the store's own code.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

@@ -4,7 +4,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import uvloop
@@ -16,8 +16,6 @@ from tests.harness.gateway import Gateway
 from tests.harness.patience import ANSWER_S
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
-
-T = TypeVar("T")
 
 
 class Inside:
@@ -42,10 +40,10 @@ class Inside:
         self.server: Server = self.run(serve(self.node, self.config, bind(self.config)))
         eventually(lambda: self.see(lambda: self.node.has_leader), what="a leader")
 
-    def run(self, work: Coroutine[Any, Any, T], within: float = ANSWER_S) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], within: float = ANSWER_S) -> T:
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(within)
 
-    def see(self, look: Callable[[], T]) -> T:
+    def see[T](self, look: Callable[[], T]) -> T:
         """Call `look` on the node's own loop."""
 
         async def looking() -> T:

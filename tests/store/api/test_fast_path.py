@@ -35,7 +35,7 @@ class Wire:
         self.socket = socket.create_connection((parts.hostname, parts.port), timeout=15)
         self.input = self.socket.makefile("rb")
 
-    def __enter__(self) -> "Wire":
+    def __enter__(self) -> Wire:
         return self
 
     def __exit__(self, *_: object) -> None:

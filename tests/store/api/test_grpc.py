@@ -1,10 +1,8 @@
 """A node passes gRPC clients on to a process of its own, or tells them in HTTP/2 what is missing."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 import aetcd
@@ -30,8 +28,6 @@ from tests.harness.stores import eventually
 from tests.store.api.conftest import Inside
 from tests.store.api.http2 import PING, PLAIN, SETTINGS, headers, uninstall_grpcio
 from tests.store.api.raw_connections import connected, open_connections
-
-M = TypeVar("M", bound=Message)
 
 SETTINGS_ACK = b"\0\0\0\4\1\0\0\0\0"
 PING_ACK = b"\0\0\x08\6\1\0\0\0\0" + b"12345678"
@@ -130,7 +126,7 @@ def connect(inside: Inside) -> grpc.Channel:
     return grpc.insecure_channel(inside.url.removeprefix("http://"), [("grpc.use_local_subchannel_pool", 1)])
 
 
-def call(inside: Inside, method: str, request: Message, kind: type[M]) -> M:
+def call[M: Message](inside: Inside, method: str, request: Message, kind: type[M]) -> M:
     with connect(inside) as channel:
         made = channel.unary_unary(method, encode, lambda answer: decode(answer, kind))
         answer: M = made(request, timeout=ANSWER_S)

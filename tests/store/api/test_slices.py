@@ -3,7 +3,6 @@
 import asyncio
 import json
 from collections.abc import Awaitable
-from typing import TypeVar
 
 import pytest
 
@@ -14,13 +13,12 @@ from jobguard_store.machine.results import ChangeEvent, DeleteResult, RangeResul
 from tests.harness.api_requests import DELETE, RANGE, TXN, delete, put_op, range_, range_op, txn
 from tests.harness.gateway import Gateway, b64
 
-T = TypeVar("T")
 HEAD = wire.ResponseHeader(revision=int64(9))
 RECORDS = [Record(b"key-%06d" % number, b"v" * 20, 2, 3, 2, 0) for number in range(20_000)]
 LARGE = [Record(b"large-%d" % number, b"v" * 100_000, 2, 3, 2, 0) for number in range(40)]
 
 
-def turns_while(work: Awaitable[T]) -> tuple[T, int]:
+def turns_while[T](work: Awaitable[T]) -> tuple[T, int]:
     """Run `work`. Returns its result, and how many turns another task on the loop had meanwhile."""
 
     async def measured() -> tuple[T, int]:

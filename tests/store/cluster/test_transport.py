@@ -44,7 +44,7 @@ class Pair:
         other = 3 - member
         endpoint.transport.follow({other: (self.where[other],)})
 
-    async def __aenter__(self) -> "Pair":
+    async def __aenter__(self) -> Pair:
         await self.open(1)
         await self.open(2)
         return self

@@ -170,7 +170,7 @@ class Model:
 
     # --- one operation, writing at `start` + 1 -------------------------------------------------------
 
-    def _run(self, op: "Op | Chosen", start: int) -> Any:
+    def _run(self, op: Op | Chosen, start: int) -> Any:
         match op:
             case Put():
                 old = self.state().get(op.key)
@@ -230,7 +230,7 @@ class Model:
 
     # --- compares -------------------------------------------------------------------------------------
 
-    def _choose(self, txn: Txn) -> "Chosen":
+    def _choose(self, txn: Txn) -> Chosen:
         """Evaluate the compares of all levels before anything runs."""
         succeeded = all(self._holds(compare) for compare in txn.compare)
         ops = txn.success if succeeded else txn.failure

@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from jobguard_store.raft.configuration import Configuration
 from jobguard_store.raft.core import Raft, Role
@@ -21,8 +21,6 @@ from jobguard_store.raft.messages import (
     Vote,
     VoteRequest,
 )
-
-M = TypeVar("M")
 
 
 def log_of(*terms: int) -> tuple[Entry, ...]:
@@ -73,7 +71,7 @@ def tell(raft: Raft, *messages: Message) -> list[Message]:
     return sent
 
 
-def of(kind: type[M], sent: Sequence[Message]) -> list[M]:
+def of[M](kind: type[M], sent: Sequence[Message]) -> list[M]:
     return [message for message in sent if isinstance(message, kind)]
 
 

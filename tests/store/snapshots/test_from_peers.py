@@ -108,7 +108,7 @@ async def deliver(receiver: Receiver, content: bytes, *ends: object, offer: Snap
                 writer.write(each if isinstance(each, bytes) else encode_frame(each))
             answer = await soon(read_frame(reader))
         return answer
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         return None
     finally:
         writer.close()

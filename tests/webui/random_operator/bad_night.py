@@ -89,7 +89,7 @@ class Snapshot:
     values: dict[bytes, bytes]
 
     @classmethod
-    def of(cls, world: World) -> "Snapshot":
+    def of(cls, world: World) -> Snapshot:
         keys = world.keys
         logs = keys.prefix("audit"), keys.prefix("asked")
         stored = world.client.prefix(keys.prefix("audit").removesuffix(b"audit/")).kvs

@@ -22,13 +22,13 @@ class OpenForm:
     typed: Typed
 
     @classmethod
-    def on(cls, person: Person, page: Document, form: Form) -> "OpenForm":
+    def on(cls, person: Person, page: Document, form: Form) -> OpenForm:
         return cls(person, page, form, person.fill(form))
 
     def send(self) -> Document:
         return self.person.send(self.form, self.typed)
 
-    def next_step(self, answer: Document) -> "OpenForm | None":
+    def next_step(self, answer: Document) -> OpenForm | None:
         """Return the form of a preview. The answer is none if it comes from another address."""
         forms = self.person.forms(answer)
         is_preview = answer.status == 200 and answer.address.rstrip("?") == self.form.action.rstrip("?")

@@ -56,7 +56,7 @@ def put() -> ResponseReturnValue:
             why = "it is not valid JSON, as the value is now. For a string, put it in double quotes"
             return _page(key, refused=f"Nothing was set, because {why}."), 422
         put_config(store().client, key, value, actor=by_form(), revision=revision)
-    except (ValueChanged, observe.NotFound):
+    except ValueChanged, observe.NotFound:
         return _page(key), 412
     except ConfigurationError as wrong:
         return _page(key, refused=sentence(f"Nothing was set: {wrong}")), 422
@@ -69,7 +69,7 @@ def delete() -> ResponseReturnValue:
     key = request.args["key"]
     try:
         delete_config(store().client, key, actor=by_form(), revision=hidden_number(request.form, "revision"))
-    except (ValueChanged, observe.NotFound):
+    except ValueChanged, observe.NotFound:
         return _page(key, refused="Nothing was deleted, because someone else has changed the value."), 412
     flash(f"{key} is no longer set. Programs that read it get their default.", "good")
     return redirect(url_for("config.show", key=key), code=303)
@@ -83,7 +83,7 @@ def roll_back() -> ResponseReturnValue:
     revision = hidden_number(request.form, "revision")
     try:
         done = roll_back_value(store().client, key, actor=by_form(), to=to, revision=revision)
-    except (ValueChanged, observe.NotFound):
+    except ValueChanged, observe.NotFound:
         return _page(key, refused="Nothing was rolled back, because someone else has changed the value."), 412
     if done.undone:
         flash(f"{key} is rolled back.", "good")

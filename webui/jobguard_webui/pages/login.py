@@ -27,7 +27,7 @@ def open_session() -> ResponseReturnValue:
     try:
         if not auth.sign_in(form.get("token", ""), form.get("name", "")):
             return _refuse("This token is not valid here."), 403
-    except (Unavailable, OutcomeUnknown):
+    except Unavailable, OutcomeUnknown:
         return _refuse(f"{STORE_IS_DOWN} Personal tokens cannot be checked until it is back."), 503
     return redirect(safe_target(form.get("next")), code=303)
 

@@ -211,7 +211,7 @@ def _moment(text: str, zone: str) -> datetime | None:
     try:
         moment = datetime.fromisoformat(text)
         return (moment if moment.tzinfo else moment.replace(tzinfo=by_clock)).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise BadRequest(f"{text} is not a time such as 2026-12-01T06:00") from None
 
 

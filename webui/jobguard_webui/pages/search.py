@@ -1,7 +1,6 @@
 """The page that finds things by their names, and runs also by their task ids and errors."""
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from flask import Blueprint, g, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
@@ -11,8 +10,6 @@ from jobguard.observe.facts.locks import as_shown
 from jobguard.observe.facts.runs import runs_with_error, runs_with_failed_subtask
 from jobguard.observe.views.jobs import jobs_with_task, run_with_task_id
 from jobguard_webui.reading import first_page, read
-
-T = TypeVar("T")
 
 bp = Blueprint("search", __name__, url_prefix="/search")
 
@@ -62,7 +59,7 @@ def show() -> ResponseReturnValue:
     )
 
 
-def _matches(text: str, items: Iterable[T], texts: Callable[[T], tuple[str, ...]]) -> list[T]:
+def _matches[T](text: str, items: Iterable[T], texts: Callable[[T], tuple[str, ...]]) -> list[T]:
     """Return the items with `text` in one of their texts: first those whose name is it or begins with it."""
     wanted = text.casefold()
     ranked = []

@@ -106,7 +106,7 @@ class _Census:
     stored: Mapping[str, Deliveries]
 
     @classmethod
-    def of(cls, listed: Mapping[str, Worker | None], answering: Set[str], able: Set[str]) -> "_Census":
+    def of(cls, listed: Mapping[str, Worker | None], answering: Set[str], able: Set[str]) -> _Census:
         """Sort the workers that are `listed` in the store. Those that are `able` can say which messages they
         hold.
         """

@@ -37,7 +37,7 @@ class SentMessages:
     unsent: int = 0
     error: str = ""
 
-    def plus(self, error: str = "") -> "SentMessages":
+    def plus(self, error: str = "") -> SentMessages:
         return SentMessages(self.count + 1, self.unsent + bool(error), self.error or error)
 
 

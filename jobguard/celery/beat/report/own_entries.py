@@ -41,7 +41,7 @@ class _Comparison(NamedTuple):
     differences: list[str]
 
     @classmethod
-    def of(cls, job: ScheduledJob, record: StoredSchedule) -> "_Comparison":
+    def of(cls, job: ScheduledJob, record: StoredSchedule) -> _Comparison:
         names = job.definition(record.since, record.version).changed_facts(record)
         # The same times may be spelled in two ways, and other times may have the same text.
         times = [] if job.is_planned_as(record) else ["times"]

@@ -110,7 +110,7 @@ def _plain_message(name: str, entry: Any) -> PlainMessage | None:
     try:
         spelled = msgspec.json.encode([message.args, message.kwargs, message.options])
         decoded = PlainMessage(*msgspec.json.decode(spelled))
-    except (TypeError, ValueError, msgspec.MsgspecError):
+    except TypeError, ValueError, msgspec.MsgspecError:
         return None
     return message if decoded == message and len(spelled) <= MESSAGE_BYTES_MAX else None
 

@@ -86,7 +86,7 @@ class ScheduledJob:
         """How long `spread` holds back each run. A schedule that is polled about the present has no delay."""
         return timedelta() if isinstance(self.times, Polled) else delay_of(self.name, self.policy.spread)
 
-    def settled(self, stored: StoredSchedule | None, now: datetime, past: RowPast) -> "ScheduledJob":
+    def settled(self, stored: StoredSchedule | None, now: datetime, past: RowPast) -> ScheduledJob:
         """Return the job of a row with its planned times, which may depend on its `stored` definition."""
         assert self.row is not None
         before = stored.times if stored and not (stored.finished or stored.disabled) else None

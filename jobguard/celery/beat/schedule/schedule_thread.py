@@ -11,17 +11,15 @@ from contextlib import suppress
 from functools import cache, partial
 from queue import Empty, SimpleQueue
 from threading import Lock, Thread
-from typing import Any, TypeVar
+from typing import Any
 
 from jobguard.celery.scheduler_tables import close_django_connections
-
-T = TypeVar("T")
 
 IS_DUE_MAX_S = 10.0
 _IDLE_S = 0.1
 
 
-def settle(future: Future[T], function: Callable[[], T]) -> None:
+def settle[T](future: Future[T], function: Callable[[], T]) -> None:
     """Call `function` for the thread that waits for `future`, unless that has cancelled it."""
     if future.set_running_or_notify_cancel():
         try:
@@ -38,7 +36,7 @@ class ScheduleThread:
         self._is_serving = False
         self._overdue: Future[Any] | None = None
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Return what `function` returns. Raises TimeoutError if it hangs, or an earlier call still does."""
         if self._overdue is None or self._overdue.done():
             future: Future[T] = Future()

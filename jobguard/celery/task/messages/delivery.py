@@ -72,7 +72,7 @@ class Delivery:
     nonce: str = field(default_factory=lambda: secrets.token_hex(16))
 
     @classmethod
-    def read(cls, task: Task, request: Context, value: object) -> "Delivery":
+    def read(cls, task: Task, request: Context, value: object) -> Delivery:
         """Read a message's `jobguard` header. Raises Ignore if it is unreadable, as from a newer version."""
         header = read_header(value)
         if header is None:
@@ -81,7 +81,7 @@ class Delivery:
         return cls(task, request, header, header.occurrence)
 
     @classmethod
-    def of(cls, task: Task, request: Context) -> "Delivery | None":
+    def of(cls, task: Task, request: Context) -> Delivery | None:
         """Read a request in the main process. Returns None if it has no readable `jobguard` header."""
         header = read_header(getattr(request, HEADER, None))
         return cls(task, request, header, header.occurrence) if header else None
@@ -110,10 +110,10 @@ class Delivery:
         """Look up what happens to this message. `facts` are the MessageFacts that only the caller knows."""
         return decide(event, replace(self.message, **facts))
 
-    def with_header(self, **changes: Any) -> "Delivery":
+    def with_header(self, **changes: Any) -> Delivery:
         return replace(self, header=msgspec.structs.replace(self.header, **changes))
 
-    def as_own_call(self) -> "Delivery":
+    def as_own_call(self) -> Delivery:
         """Set `own_call` in a copy of this delivery, and in the request's header, which retries copy."""
         ours = self.with_header(own_call=True)
         setattr(self.request, HEADER, msgspec.to_builtins(ours.header))

@@ -183,7 +183,7 @@ class Fate:
     callers: Callers = Callers.WAIT
     header: Header | None = None
     after_s: float = 0.0
-    if_unsent: "Fate | None" = None
+    if_unsent: Fate | None = None
     waits_for_broker: bool = True
     why: str = "{}"
     postpones_expiry: bool = False

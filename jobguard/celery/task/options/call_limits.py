@@ -200,7 +200,7 @@ class LimitedCall:
             return process.send(step, time.monotonic() + process.settings.claim_timeout)
         except LeaseNotFound:
             return None
-        except (Unavailable, ServerError):
+        except Unavailable, ServerError:
             raise
         # The entry was sent, and may or may not be in the store.
         except BaseException:
@@ -251,7 +251,7 @@ class LimitedCall:
                 in_time = self._wait_for_change(line, ours, lease, give_up_at)
                 try:
                     line = self._look(lease)
-                except (Unavailable, OutcomeUnknown):
+                except Unavailable, OutcomeUnknown:
                     if in_time and self.process.holds(lease):
                         # The entry stays in the queue for as long as its lease lives.
                         continue
@@ -473,7 +473,7 @@ class LimitedCall:
             lived |= boottime() < self.process.lease().for_body(lease.id, lease.ttl, sparing).expires_at
         try:
             known = self.process.client.txn_known(step.compare, step.success, timeout=_LEAVE_S)
-        except (Unavailable, OutcomeUnknown, ServerError):
+        except Unavailable, OutcomeUnknown, ServerError:
             self.process.leave_unsent(self.nonce, step)
             return lived
         # If the step was sent twice and the entry is gone, the first send has deleted it, provided that the

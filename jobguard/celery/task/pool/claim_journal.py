@@ -43,7 +43,7 @@ class ClaimJournal:
     folder: Path
 
     @classmethod
-    def make(cls, url: str, namespace: str) -> "ClaimJournal":
+    def make(cls, url: str, namespace: str) -> ClaimJournal:
         """Make a journal that counts as in use while this process or a fork of it lives. Raises OSError."""
         store = hashlib.sha256(f"{url} {namespace}".encode()).hexdigest()[:16]
         folder = tempfile.mkdtemp(prefix=f"{_PREFIX}{store}-", dir=ROOT)
@@ -142,7 +142,7 @@ class ClaimJournal:
         with suppress(FileNotFoundError):
             shutil.rmtree(self.folder.rename(f"{self.folder}.gone"), ignore_errors=True)
 
-    def of_dead_workers(self) -> list["ClaimJournal"]:
+    def of_dead_workers(self) -> list[ClaimJournal]:
         """Return the journals that dead workers of the same store and namespace have left on this host."""
         store = self.folder.name.rpartition("-")[0]
         return [journal for journal in _abandoned() if journal.folder.name.startswith(store)]

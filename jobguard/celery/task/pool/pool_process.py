@@ -17,7 +17,6 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
-from typing import TypeVar
 
 from celery import signals
 from celery.utils.log import get_logger
@@ -54,7 +53,6 @@ from jobguard.system.with_blocks import around_block
 if IS_POSIX:
     import fcntl
 
-T = TypeVar("T")
 logger = get_logger(__name__)
 
 HOST = socket.gethostname()
@@ -259,7 +257,7 @@ class PoolProcess:
             self.report_file.take_new_incarnation()
         self._registered = 0
 
-    def send(self, step: Transaction[T], give_up_at: float) -> T:
+    def send[T](self, step: Transaction[T], give_up_at: float) -> T:
         """Send a transaction until it is answered. At `give_up_at` raises Unavailable or OutcomeUnknown."""
         try:
             return step.send(self.client, _left(give_up_at))
@@ -269,15 +267,15 @@ class PoolProcess:
                 self.directory.note_no_answer()
             raise
 
-    def send_briefly(self, nonce: str, step: Transaction[T], give_up_at: float) -> T | None:
+    def send_briefly[T](self, nonce: str, step: Transaction[T], give_up_at: float) -> T | None:
         """Send a transaction. Without an answer in time, leave it to the main process, and return None."""
         try:
             return self.send(step, give_up_at)
-        except (Unavailable, OutcomeUnknown, ServerError):
+        except Unavailable, OutcomeUnknown, ServerError:
             self.leave_unsent(nonce, step)
             return None
 
-    def send_or_leave(
+    def send_or_leave[T](
         self, nonce: str, step: Transaction[T], lease: WorkerLease, timeout_s: float = math.inf
     ) -> T | None:
         """Send a transaction. If that takes over a second, have the worker's main process send it, too.
@@ -318,17 +316,17 @@ class PoolProcess:
                 self.directory.withdraw_unsent(nonce)
             return known
 
-    def leave_unsent(self, nonce: str, step: Transaction[T]) -> None:
+    def leave_unsent[T](self, nonce: str, step: Transaction[T]) -> None:
         """Leave a transaction to the main process, which sends it until the store answers."""
         self.directory.leave_unsent(nonce, _encoded(step))
 
-    def note_ending(self, entry: JournalEntry, step: Transaction[T], *, is_given_back: bool) -> None:
+    def note_ending[T](self, entry: JournalEntry, step: Transaction[T], *, is_given_back: bool) -> None:
         """Add the step that ends a claim to its entry in the journal, before the step is sent."""
         if self.journal:
             self.journal.note(replace(entry, ending=_encoded(step), is_given_back=is_given_back))
 
 
-def _encoded(step: Transaction[T]) -> bytes:
+def _encoded[T](step: Transaction[T]) -> bytes:
     return wire.encode(step.request)
 
 

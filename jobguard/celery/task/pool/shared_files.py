@@ -25,7 +25,7 @@ REJECTED_MAX = 16
 """How many rejected deliveries wait in files at most, and how many of a worker's are kept in the store."""
 
 # The keys are values of ENVIRONMENT. A forked process inherits the open directory.
-_opened: dict[str, "WorkerDirectory"] = {}
+_opened: dict[str, WorkerDirectory] = {}
 
 
 class Rival(IntEnum):
@@ -108,7 +108,7 @@ class WorkerLease:
     def may_start(self) -> bool:
         return self.id != 0 and boottime() < self.stop_at
 
-    def for_body(self, claimed_on: int, ttl: float, sparing: Sparing) -> "WorkerLease":
+    def for_body(self, claimed_on: int, ttl: float, sparing: Sparing) -> WorkerLease:
         """Return the lease that decides when to stop a body whose claim was made on the lease `claimed_on`.
 
         A spared body gets a stand-in, which expires when its rival could start. Other bodies get this lease.
@@ -253,7 +253,7 @@ class WorkerDirectory:
         self._path = path
 
     @classmethod
-    def make(cls, *, spawns: bool = True) -> "WorkerDirectory":
+    def make(cls, *, spawns: bool = True) -> WorkerDirectory:
         """Make the directory of a booting worker. With `spawns`, its pool processes may be spawned, not
         forked.
         """
@@ -265,7 +265,7 @@ class WorkerDirectory:
         return made
 
     @classmethod
-    def announced(cls) -> "WorkerDirectory | None":
+    def announced(cls) -> WorkerDirectory | None:
         """Return the directory of the worker that this process belongs to, if any. Raises OSError."""
         address = os.environ.get(ENVIRONMENT, "")
         if address and address not in _opened:
@@ -274,7 +274,7 @@ class WorkerDirectory:
         return _opened.get(address)
 
     @classmethod
-    def opened(cls) -> "WorkerDirectory | None":
+    def opened(cls) -> WorkerDirectory | None:
         """Return the directory like `announced`, but None if it cannot be opened."""
         try:
             return cls.announced()
@@ -325,7 +325,7 @@ class WorkerDirectory:
         for pid in self.files.names("backend-"):
             try:
                 os.kill(int(pid), 0)
-            except (ProcessLookupError, PermissionError):
+            except ProcessLookupError, PermissionError:
                 self.files.remove(f"backend-{pid}")
         notes = (self.files.read(f"backend-{pid}") for pid in self.files.names("backend-"))
         return [float(since) for since in notes if since]

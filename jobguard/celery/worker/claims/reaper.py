@@ -260,5 +260,5 @@ def is_running(pid: int) -> bool:
         # Ask whether its exit status was collected by the fork server, which is its parent.
         os.kill(pid, 0)
         return True
-    except (ChildProcessError, ProcessLookupError):
+    except ChildProcessError, ProcessLookupError:
         return False

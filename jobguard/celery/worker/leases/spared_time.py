@@ -68,7 +68,7 @@ class SparedTime:
     reached_until: float = 0.0
     promises: Mapping[str, float] = field(default_factory=dict)
 
-    def after(self, event: Event) -> "SparedTime":
+    def after(self, event: Event) -> SparedTime:
         match event:
             case Regained(lease):
                 return replace(self, regained_on=lease)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache
 from operator import is_
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -50,7 +50,6 @@ from jobguard.runs.summary.job_summary import JobSummary, add
 _CHANGES_READ = 2000
 _NO_SUMMARY = JobSummary()
 _NO_CONTROL = Control()
-_OfJob = TypeVar("_OfJob", Run, Late, OpenAccount, LateFinish)
 # The health of a job at rest follows from these. The time is when the job is due next.
 _Basis = tuple[JobSummary, datetime | None, StoredSchedule | None, SubtaskSummary | None]
 
@@ -396,8 +395,8 @@ def _usual_zone(jobs: PlannedJobs) -> str:
     return max(sorted(zones), key=zones.__getitem__, default=celerys)
 
 
-def _by_job(runs: Iterable[_OfJob]) -> dict[str, list[_OfJob]]:
-    grouped: dict[str, list[_OfJob]] = {}
+def _by_job[OfJob: (Run, Late, OpenAccount, LateFinish)](runs: Iterable[OfJob]) -> dict[str, list[OfJob]]:
+    grouped: dict[str, list[OfJob]] = {}
     for run in runs:
         grouped.setdefault(run.job, []).append(run)
     return grouped

@@ -173,7 +173,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
         """Whether a repeat of the run that was `due` then is waiting or running."""
         return period_of(due) in map(period_of, self.started_by_hand)
 
-    def having(self, kind: Kind, why: str, run: Occurrence | None = None, **facts: Any) -> "JobHealth":
+    def having(self, kind: Kind, why: str, run: Occurrence | None = None, **facts: Any) -> JobHealth:
         """Return this job with a problem, whose cause may be a `run`."""
         if run:
             facts = {"run_id": run_id(run), "nominal_time": run.nominal, "since": run.nominal} | facts

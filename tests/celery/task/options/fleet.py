@@ -19,7 +19,7 @@ class Fleet:
         self.gates: list[Path] = []
         self.client = Client([bench.store.url], namespace=bench.namespace, timeout=30)
 
-    def send(self, task: str, *args: Any, **options: Any) -> "AsyncResult[Any]":
+    def send(self, task: str, *args: Any, **options: Any) -> AsyncResult[Any]:
         return self.app.send_task(task, args, **options)
 
     def gate(self) -> Path:

@@ -57,7 +57,7 @@ def _was_killed(pid: int) -> bool:
     """Whether a process has got SIGKILL. It may still need a turn of the processor to be gone."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
     pending = int(status.partition("ShdPnd:")[2].split()[0], 16)
     return bool(pending >> (signal.SIGKILL - 1) & 1) or not is_running(pid)

@@ -52,10 +52,10 @@ class Script:
         return repr(asdict(self))
 
     @classmethod
-    def parse(cls, text: str) -> "Script":
+    def parse(cls, text: str) -> Script:
         return cls(**literal_eval(text))
 
-    def simpler(self) -> Iterator["Script"]:
+    def simpler(self) -> Iterator[Script]:
         for step in reversed(self.steps):
             yield replace(self, steps=tuple(each for each in self.steps if each is not step))
 

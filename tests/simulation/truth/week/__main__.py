@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import TypeVar
 
 from tests.harness import releases
 from tests.simulation.fleet import standard_library
@@ -27,7 +26,6 @@ from tests.simulation.truth.week import team
 from tests.simulation.truth.week.judge import Score, findings, judge
 from tests.simulation.truth.week.ledger import Ledger, when
 
-T = TypeVar("T")
 SAMPLE = Path(__file__).with_name("sample.txt")
 
 
@@ -44,7 +42,7 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _in_a_fork(work: Callable[[], T]) -> T:
+def _in_a_fork[T](work: Callable[[], T]) -> T:
     """Do `work` in a process of its own, because a real process can have only one virtual time."""
     reader, writer = os.pipe()
     # Beats keep notes in the temporary folder. All simulated hosts have the same name, and would share them.
