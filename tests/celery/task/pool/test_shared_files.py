@@ -55,7 +55,7 @@ def test_a_spawned_process_reads_what_was_written(
     assert (list(tmp_path.iterdir()), os.environ.get(ENVIRONMENT)) == ([], None)
 
 
-@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="only Linux has files without a folder")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has memfd_create or /dev/shm")
 def test_a_worker_needs_no_temporary_folder(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", "/nonexistent")
     directory = WorkerDirectory.make()
