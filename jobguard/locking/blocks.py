@@ -116,6 +116,23 @@ async def in_own_thread[R](
     return outcome
 
 
+async def _wait_at_gate(wait: Wait) -> None:
+    """Return when `wait` is admitted or has timed out."""
+    import asyncio
+
+    loop = asyncio.get_running_loop()
+    admitted = loop.create_future()
+
+    # `asyncio.wrap_future` would not wake the loop from a greenlet, which runs in the loop's own thread.
+    def wake(_: object) -> None:
+        # If the loop was closed, its task no longer waits.
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(admitted.set_result, None)
+
+    wait.admitted.add_done_callback(wake)
+    await asyncio.wait([admitted], timeout=wait.left_s())
+
+
 def refuse_generator(function: Callable[..., Any]) -> None:
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{function.__qualname__} is a generator: its body runs after the call has returned")
@@ -216,12 +233,10 @@ class Block(ABC):
             )
 
     async def _wait_in_thread[R](self, take: Callable[[], R], wait: Wait, undo: Callable[[R], object]) -> R:
-        import asyncio
-
         with waiting_on_this_loop(self._client, self._queue):
             # A task needs no thread while it waits at the gate.
             if not wait.admitted.done():
-                await asyncio.wait([asyncio.wrap_future(wait.admitted)], timeout=wait.left_s())
+                await _wait_at_gate(wait)
             return await in_own_thread(take, wait, undo)
 
     def __enter__(self) -> Self:

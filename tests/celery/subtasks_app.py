@@ -18,6 +18,14 @@ if results := os.environ.get("TEST_RESULTS"):
     app.conf.update(result_backend=results, result_chord_retry_interval=0.1)
 
 
+async def send_from_a_thread(how: str) -> None:
+    sending = asyncio.create_task(asyncio.to_thread(step.delay, how))
+    # Under gevent, the end of that thread does not wake the loop, even without jobguard.
+    while not sending.done():
+        await asyncio.sleep(0.01)
+    await sending
+
+
 @app.task(name="step", bind=True)
 def step(self: Any, how: str = "works") -> object:
     match how.split():
@@ -40,7 +48,7 @@ def step(self: Any, how: str = "works") -> object:
         case ["sends", *then]:
             step.delay(" ".join(then))
         case ["awaits", *then]:
-            asyncio.run(asyncio.to_thread(step.delay, " ".join(then)))
+            asyncio.run(send_from_a_thread(" ".join(then)))
         case ["pages", "1"]:
             raise ValueError("the last page")
         case ["pages", left]:

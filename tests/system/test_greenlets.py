@@ -324,3 +324,36 @@ def test_greenlets_share_locks_semaphores_runs_and_configuration(client: Client)
     """
     command = [sys.executable, "-c", textwrap.dedent(program), client.namespace, *client.urls]
     subprocess.run(command, check=True, timeout=100)
+
+
+@pytest.mark.one_store
+def test_a_greenlet_that_leaves_the_gate_wakes_the_task_behind_it(client: Client) -> None:
+    """All greenlets see the running loop as their own, so asyncio itself would not wake it."""
+    program = """
+        from gevent import monkey
+        monkey.patch_all()
+        import asyncio, sys
+        import gevent
+        from jobguard.client import Client
+
+        client = Client(sys.argv[2:], namespace=sys.argv[1], timeout=30)
+        lock = client.lock("l")
+
+        def plain():
+            with lock:
+                pass
+
+        async def awaited():
+            async with lock:
+                pass
+
+        with gevent.Timeout(30):
+            with client.lock("l"):
+                first = gevent.spawn(plain)
+                gevent.sleep(0.2)
+                second = gevent.spawn(asyncio.run, awaited())
+                gevent.sleep(0.2)
+            gevent.joinall([first, second], raise_error=True)
+    """
+    command = [sys.executable, "-c", textwrap.dedent(program), client.namespace, *client.urls]
+    subprocess.run(command, check=True, timeout=100)
