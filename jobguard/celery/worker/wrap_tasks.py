@@ -35,7 +35,7 @@ from jobguard.celery.task.options.call_limit_option import read_option
 from jobguard.celery.task.pool import backend_waits
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
-from jobguard.errors import ConfigurationError, JobguardError
+from jobguard.errors import ConfigurationError, JobguardError, LockLost
 from jobguard.inputs.masking import error_text, kept_text
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.schedule import digest_of
@@ -172,12 +172,13 @@ def _traceback_of_body(error: Exception) -> TracebackType | None:
     """Return an error's traceback without the guard's own frames, which tell the task's author nothing.
 
     Celery copies, prints and pickles each frame. When a pool process had to reject many duplicate messages,
-    that took half of its CPU time.
+    that took half of its CPU time. And a stopped process must fit its LockLost into the pool's pipe, because
+    a main process that hangs does not read it.
     """
     whole = trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith(_NOT_THE_BODY):
         trace = trace.tb_next
-    return trace if trace is not None or isinstance(error, Ignore) else whole
+    return trace if trace is not None or isinstance(error, Ignore | LockLost) else whole
 
 
 # --- the methods of a task by which a body continues or ends its run ---
