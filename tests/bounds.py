@@ -17,7 +17,8 @@ import click
 ROOT = Path(__file__).parents[1]
 BETWEEN = {f"celery-{release}": f"celery=={release}.*" for release in ("5.4", "5.5", "5.6")}
 SETS = ("lowest", *BETWEEN, "newest")
-WITH_THE_LOWEST_CELERY = ("kombu==5.3.4", "billiard==4.2.0", "redis==5.0.1")  # as at its release
+# As at its release, except that billiard 4.2.0 does not run on our Python.
+WITH_THE_LOWEST_CELERY = ("kombu==5.3.4", "billiard==4.2.1", "redis==5.0.1")
 USERS_EXTRAS = ("store", "ui", "django", "postgres", "grpc", "certificates", "notify", "testing")
 # No extra for users names these, because an application brings its own.
 LOWEST_OF_APPLICATIONS = ("django==5.2.8", "apscheduler==3.11.0")

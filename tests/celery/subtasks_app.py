@@ -22,7 +22,7 @@ async def send_from_a_thread(how: str) -> None:
     sending = asyncio.create_task(asyncio.to_thread(step.delay, how))
     # Under gevent, the end of that thread does not wake the loop, even without jobguard.
     while not sending.done():
-        await asyncio.sleep(0.01)
+        await asyncio.wait([sending], timeout=0.01)
     await sending
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 # Each with the packages of its time, as an application has pinned them. constraints.txt has the newest.
 CELERYS = {
-    "5.3": ("celery==5.3.6", "kombu==5.3.7", "billiard==4.2.0", "amqp==5.2.0", "redis==5.0.1"),
+    "5.3": ("celery==5.3.6", "kombu==5.3.7", "billiard==4.2.1", "amqp==5.2.0", "redis==5.0.1"),
     "5.4": ("celery==5.4.0", "kombu==5.4.2", "billiard==4.2.1", "amqp==5.3.1", "redis==5.2.1"),
     "5.5": ("celery==5.5.3", "kombu==5.5.4", "billiard==4.2.1", "amqp==5.3.1", "redis==5.2.1"),
     "5.6": ("celery==5.6.3", "kombu==5.6.2", "billiard==4.2.4", "amqp==5.3.1", "redis==6.4.0"),
