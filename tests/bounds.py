@@ -17,8 +17,8 @@ import click
 ROOT = Path(__file__).parents[1]
 BETWEEN = {f"celery-{release}": f"celery=={release}.*" for release in ("5.4", "5.5", "5.6")}
 SETS = ("lowest", *BETWEEN, "newest")
-# As at its release, except that billiard 4.2.0 does not run on our Python.
-WITH_THE_LOWEST_CELERY = ("kombu==5.3.4", "billiard==4.2.1", "redis==5.0.1")
+# As at its release, except for billiard, whose older releases cannot spawn processes on our Python.
+WITH_THE_LOWEST_CELERY = ("kombu==5.3.4", "billiard==4.2.4", "redis==5.0.1")
 USERS_EXTRAS = ("store", "ui", "django", "postgres", "grpc", "certificates", "notify", "testing")
 # No extra for users names these, because an application brings its own.
 LOWEST_OF_APPLICATIONS = ("django==5.2.8", "apscheduler==3.11.0")
@@ -36,6 +36,8 @@ LEFT_OUT = {
 }
 """These folders are not run with other versions. All others are, so a new one cannot be forgotten."""
 PYTEST = ("pytest", "--tier=all", "--timeout=900", "-p", "no:cacheprovider")
+# urllib3 1.26 replaces the loader of http.client, and Python warns of that whenever it formats a traceback.
+HARMLESS = ("-W", "ignore:Module globals; __loader__:DeprecationWarning")
 SIDE_BY_SIDE = ("--numprocesses=6", "--dist=loadfile", "--no-loadscope-reorder")
 CHAOS = ("tests.celery.ledger", "--seconds=120")
 
@@ -79,7 +81,7 @@ def environment(called: str) -> Path:
 def passes(versions: str, options: tuple[str, ...], tests: tuple[str, ...]) -> bool:
     click.echo(f"Installing the {versions} versions")
     python = environment(versions)
-    commands = [(*PYTEST, *SIDE_BY_SIDE, *options, *(tests or usual_tests(versions)))]
+    commands = [(*PYTEST, *HARMLESS, *SIDE_BY_SIDE, *options, *(tests or usual_tests(versions)))]
     if versions == "lowest" and not tests:
         commands.append(CHAOS)
     codes = [subprocess.call([python, "-m", *command], cwd=ROOT) for command in commands]
