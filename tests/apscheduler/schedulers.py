@@ -2,12 +2,15 @@
 
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from threading import Event
 from typing import Any
 
 import pytest
 from apscheduler import events
+from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
 from apscheduler.schedulers.background import BackgroundScheduler
+from sqlalchemy import NullPool
 
 import jobguard
 from jobguard.apscheduler import OnceExecutor
@@ -32,6 +35,11 @@ def work(*_: object) -> str:
 
 def now() -> datetime:
     return datetime.now(UTC)
+
+
+def job_store_in(folder: Path) -> SQLAlchemyJobStore:
+    """It keeps no connection, because APScheduler 3.11.0 opens one after its shutdown and never closes it."""
+    return SQLAlchemyJobStore(f"sqlite:///{folder}/jobs.db", engine_options={"poolclass": NullPool})
 
 
 def shut_down(scheduler: BackgroundScheduler) -> None:

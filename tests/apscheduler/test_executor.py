@@ -14,7 +14,6 @@ from unittest.mock import Mock
 
 import msgspec
 import pytest
-from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 
@@ -48,6 +47,7 @@ from tests.apscheduler.schedulers import (
     fails,
     gate,
     held,
+    job_store_in,
     now,
     processes,
     shut_down,
@@ -132,8 +132,7 @@ def test_an_interval_stays_on_the_common_times_when_it_is_changed(processes: Pro
 def test_jobs_in_a_shared_job_store_get_the_anchor_and_stay_apschedulers_own(
     processes: Processes, tmp_path: Path
 ) -> None:
-    url = f"sqlite:///{tmp_path}/jobs.sqlite"
-    before = BackgroundScheduler(jobstores={"default": SQLAlchemyJobStore(url)}, timezone=UTC)
+    before = BackgroundScheduler(jobstores={"default": job_store_in(tmp_path)}, timezone=UTC)
     before.start(paused=True)
     before.add_job(work, "interval", weeks=520, id="old")
     before.add_job(work, args=["one-off"], misfire_grace_time=600)
@@ -141,7 +140,7 @@ def test_jobs_in_a_shared_job_store_get_the_anchor_and_stay_apschedulers_own(
     before.remove_jobstore("default")
     before.shutdown()
     for _ in range(2):
-        scheduler = processes.new(jobstores={"default": SQLAlchemyJobStore(url)})
+        scheduler = processes.new(jobstores={"default": job_store_in(tmp_path)})
         scheduler.start(paused=True)
     (one_off, old) = scheduler.get_jobs()
     assert f"{old.next_run_time:%T.%f}" == "00:00:00.000000"

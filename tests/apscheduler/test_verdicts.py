@@ -13,7 +13,6 @@ from unittest.mock import patch
 
 import pytest
 from apscheduler.jobstores.memory import MemoryJobStore
-from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
 from click.testing import CliRunner
 
 import jobguard
@@ -32,7 +31,7 @@ from jobguard.runs import host_runs
 from jobguard.runs.holds import Hold
 from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.records.encoding import encode
-from tests.apscheduler.schedulers import DONE, MISSED, SECOND, Processes, now, shut_down, work
+from tests.apscheduler.schedulers import DONE, MISSED, SECOND, Processes, job_store_in, now, shut_down, work
 from tests.apscheduler.schedulers import processes as processes
 from tests.harness.patience import in_time
 from tests.harness.stores import eventually
@@ -295,7 +294,7 @@ def test_a_stored_one_off_job_that_a_restart_drops_is_missed_once_for_each_date(
 ) -> None:
     first = now() - 2 * HOUR
     for run_date, count in ((first, 1), (first, 1), (first + HOUR, 2)):
-        start_after(processes, run_date, SQLAlchemyJobStore(f"sqlite:///{tmp_path}/jobs.db"), id="remind")
+        start_after(processes, run_date, job_store_in(tmp_path), id="remind")
         assert processes.verdicts() == ["missed"] * count
         job = health_of(processes.client, "remind")
         assert (job.kind, excuse(job, job.kind)) == (Kind.MISSED, None)
@@ -306,7 +305,7 @@ def test_a_past_date_is_not_missed_if_the_job_is_in_memory_or_has_no_lasting_nam
 ) -> None:
     past = now().replace(microsecond=0) - HOUR
     start_after(processes, past, MemoryJobStore(), id="launch")
-    start_after(processes, past, SQLAlchemyJobStore(f"sqlite:///{tmp_path}/jobs.db"), args=[past])
+    start_after(processes, past, job_store_in(tmp_path), args=[past])
     assert processes.verdicts() == []
 
 
