@@ -211,7 +211,8 @@ def _given(name: str, thing: Any, answers: dict[type, None]) -> Iterator[str]:
     function: Any = thing.fget if isinstance(thing, property) else thing
     try:
         answer = get_type_hints(function, PUBLIC | function.__globals__).get("return")
-    except AttributeError, NameError:  # no function, or one that gives what a library made
+    except AttributeError, NameError:
+        # `thing` is not a function, or its annotations name a library's type that only mypy imports.
         return
     waiting = [kind for kind in _parts(answer) if _is_answer(kind)]
     yield from (f"{name}() gives {kind.__name__}" for kind in waiting)
