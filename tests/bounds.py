@@ -18,8 +18,8 @@ ROOT = Path(__file__).parents[1]
 BETWEEN = {f"celery-{release}": f"celery=={release}.*" for release in ("5.4", "5.5", "5.6")}
 SETS = ("lowest", *BETWEEN, "newest")
 # As at its release, except for billiard, whose older releases cannot spawn processes on our Python.
-WITH_THE_LOWEST_CELERY = ("kombu==5.3.4", "billiard==4.2.4", "redis==5.0.1")
-USERS_EXTRAS = ("store", "ui", "django", "postgres", "grpc", "certificates", "notify", "testing")
+WITH_THE_LOWEST_CELERY = ("billiard==4.2.4", "redis==5.0.1")
+USERS_EXTRAS = ("store", "ui", "django", "postgres", "grpc", "certificates", "notify", "testing", "redis")
 # No extra for users names these, because an application brings its own.
 LOWEST_OF_APPLICATIONS = ("django==5.2.8", "apscheduler==3.11.0")
 CELERY_TESTS = ("tests/celery", "tests/doctor", "tests/jobs")

@@ -57,3 +57,11 @@ def test_the_versions_are_those_that_the_package_requires() -> None:
     assert f"| Python | {project['requires-python'].removeprefix('>=')} or newer |" in VERSIONS
     ((oldest, newest),) = re.findall(r"\| Celery \| (\S+) to 5\.(\d+) \|", VERSIONS)
     assert f"celery>={oldest},<5.{int(newest) + 1}" in project["dependencies"]
+
+
+def test_every_requirement_has_a_lower_bound() -> None:
+    """In a conflict, pip tries ever older releases, and gives up at the first that it cannot build."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    groups = [project["dependencies"], *project["optional-dependencies"].values()]
+    outside = [requirement for group in groups for requirement in group if "jobguard" not in requirement]
+    assert [requirement for requirement in outside if ">=" not in requirement] == []
