@@ -21,6 +21,15 @@ groups:
           max without (instance, state) (jobguard_schedule_trouble{state="not published"})
           and ignoring (schedule) max without (instance, kind, trouble) (jobguard_problems{kind="unreadable"})
 
+      # Hanging runs can fill the pool, so that another job's run is dropped. The hang has an alert of its own. It may
+      # also be unrelated, so it delays a new alert about that job by at most ten minutes.
+      - record: jobguard:dropped_during_hang
+        expr: >-
+          max without (instance) (jobguard_schedule_trouble{state="late"})
+          and ignoring (schedule, state) max without (instance, schedule, state) (jobguard_schedule_trouble{state="hanging"})
+          unless max without (instance) (jobguard_schedule_trouble{state="late"} offset 10m)
+          unless max without (alertname, alertstate, severity) (ALERTS{alertname="JobguardJobLate", alertstate="firing"})
+
       # No web UI answers, as during its restart. After ten minutes, only JobguardSilent is left.
       - record: jobguard:gap
         expr: >-
@@ -110,6 +119,7 @@ groups:
         expr: >-
           max without (instance) (jobguard_schedule_trouble{state="late"}) == 1
           unless ignoring (schedule, state) jobguard:nothing_is_sent
+          unless jobguard:dropped_during_hang
           or max without (alertname) (jobguard:kept{alertname="JobguardJobLate", state="late"})
         labels: { severity: warning }
         annotations:

@@ -131,6 +131,40 @@ tests:
       - expr: count by (alertname, schedule, severity) (ALERTS{alertstate="firing"})
         eval_time: 10m
 
+  - name: a hang delays the alert about a dropped run for at most ten minutes, and resolves none
+    interval: 1m
+    input_series:
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="import", state="hanging"}', values: _x2 1x20 }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="earlier", state="late"}', values: 1x22 }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", job="shop", schedule="starved", state="late"}', values: _x4 1x18 }
+      - { series: 'jobguard_schedule_trouble{instance="ui2", job="blog", schedule="feed", state="late"}', values: _x4 1x18 }
+    promql_expr_test:
+      - expr: count by (schedule) (ALERTS{alertname="JobguardJobLate", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: &not_behind_the_hang
+          - { labels: '{schedule="earlier"}', value: 1 }
+          - { labels: '{schedule="feed"}', value: 1 }
+      - expr: count by (schedule) (ALERTS{alertname="JobguardJobLate", alertstate="firing"})
+        eval_time: 13m
+        exp_samples: *not_behind_the_hang
+      - expr: count(ALERTS{alertname="JobguardJobLate", alertstate="firing", schedule="starved"})
+        eval_time: 14m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: a dropped run gets its alert as soon as the hang is over
+    interval: 1m
+    input_series:
+      - { series: 'jobguard_beat_has_leader{instance="ui1"}', values: 1x7 }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", schedule="import", state="hanging"}', values: 1x3 stale }
+      - { series: 'jobguard_schedule_trouble{instance="ui1", schedule="starved", state="late"}', values: _x2 1x5 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{ labels: '{alertname="JobguardJobHangs"}', value: 1 }]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{ labels: '{alertname="JobguardJobLate"}', value: 1 }]
+
   - name: a pause is forgotten
     interval: 1m
     input_series:
