@@ -104,6 +104,12 @@ def test_a_named_file_runs_its_earliest_tier(tmp_path: Path) -> None:
     assert "4 passed, 3 deselected" in pytest_on(tmp_path, source, "test_it.py").stdout
 
 
+def test_a_virtual_environment_is_not_searched_for_markers(tmp_path: Path) -> None:
+    (tmp_path / ".venv").mkdir()
+    (tmp_path / ".venv" / "test_of_a_package.py").write_bytes(b"# coding: latin-1\n# \xe9\n")
+    assert "2 passed" in pytest_on(tmp_path, SORTED).stdout
+
+
 @pytest.mark.parametrize("workers", [0, 1])
 def test_sigterm_leaves_no_process_behind(tmp_path: Path, workers: int) -> None:
     ran = pytest_on(tmp_path, TERMINATED, f"--numprocesses={workers}")

@@ -49,6 +49,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=(*_TIERS, "all"), help="which tests to run (default: the first tier)")
 
 
+# pytest must exclude .venv first, because each worker would take seconds to search it.
+@pytest.hookimpl(trylast=True)
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import a file or a folder whose tests are all in later tiers. Its packages may be missing."""
     tier = config.getoption("--tier") or "first"
