@@ -329,12 +329,13 @@ BEAT_IS_KILLED_LATER = (
 )
 
 GROUPS = {
-    20: (ALONE, STORE_IS_AWAY_FOR_A_MOMENT, WORKER_STOPS),
-    10: (WORKER_IS_KILLED, WORKER_HANGS, STORE_IS_AWAY, BEAT_IS_KILLED, BEAT_IS_KILLED_LATER),
+    30: (ALONE, STORE_IS_AWAY_FOR_A_MOMENT, WORKER_HANGS, STORE_IS_AWAY, WORKER_STOPS),
+    10: (WORKER_IS_KILLED, BEAT_IS_KILLED, BEAT_IS_KILLED_LATER),
 }
 """The scenarios that are played together, by the TTL of their leases in seconds.
 
-Leases are short only where a scenario waits for their end, because a busy host may lose short ones.
+Leases are short only where their holder is killed, because a busy host may lose short ones. It may also miss
+a stopped body's time to report, which is 15% of the TTL. The watchdog then kills its process.
 """
 
 TAKES_LONG = (
@@ -375,5 +376,5 @@ STOPS_WITHOUT_STORE = (
         ),
     ),
 )
-SIMULATED = {20: (*GROUPS[20], TAKES_LONG), 10: (*GROUPS[10], SPARED, NO_RUN_IS_DUE, STOPS_WITHOUT_STORE)}
+SIMULATED = {30: (*GROUPS[30], TAKES_LONG), 10: (*GROUPS[10], SPARED, NO_RUN_IS_DUE, STOPS_WITHOUT_STORE)}
 """The scenarios that are played in virtual time."""
