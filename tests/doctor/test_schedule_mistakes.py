@@ -1,6 +1,7 @@
 """`doctor` warns of the classic mistakes in a schedule, and of nothing that may be meant."""
 
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from functools import wraps
 from typing import Any
 
@@ -118,9 +119,16 @@ def test_arguments_that_the_task_cannot_take(app: Celery, task: str, arguments: 
     assert not found(app, task=task, kwargs={"to": "ann"})
 
 
-@pytest.mark.parametrize("task", ["decorated", "own sending", "stub", "elsewhere"])
+@pytest.mark.parametrize("task", ["own sending", "stub", "elsewhere"])
 def test_a_task_whose_signature_is_unknown_gets_no_warning(app: Celery, task: str) -> None:
     assert not found(app, task=task)
+
+
+def test_a_decorated_task_gets_a_warning_only_if_celery_refuses_to_send_it(app: Celery) -> None:
+    """Celery 5.6 checks the function inside the decorator. Other releases see the wrapper's `*args`."""
+    app.conf.task_always_eager = True
+    with pytest.raises(TypeError, match="'to'") if found(app, task="decorated") else nullcontext():
+        app.tasks["decorated"].apply_async()
 
 
 def test_arguments_that_cannot_be_known_get_no_warning(app: Celery) -> None:
