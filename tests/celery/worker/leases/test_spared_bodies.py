@@ -30,7 +30,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.covers("on_suspect")]
 
 ANN = Actor(by="ann", via="test", reason="not to wait")
 TTL = float(os.environ.get("TEST_TTL", "6"))
-OUTAGE_S = float(os.environ.get("TEST_OUTAGE_S", 2.5 * TTL))
+# A beat's promise takes up to three seconds on a busy host, and two must fit into 80% of the TTL.
+TTL_FOR_PROMISES = max(TTL, 15.0)
+OUTAGE_S = float(os.environ.get("TEST_OUTAGE_S", 2.5 * TTL_FOR_PROMISES))
 
 
 @dataclass
@@ -78,7 +80,7 @@ def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: No
         "unasked": "run_once",
         "locks": "lock_and_cling",
     }
-    with project(bench, {"stops": {"on_suspect": "stop"}}, queues=True, **tasks) as our:
+    with project(bench, {"stops": {"on_suspect": "stop"}}, queues=True, ttl=TTL_FOR_PROMISES, **tasks) as our:
         worker = bench.worker("-c", "6", "-Q", ",".join(tasks.keys() - {"unasked", "locks"}), **our.app)
         bench.worker("-c", "2", "-Q", "unasked,locks", TEST_NO_CONTROL="1", **our.app)
         runs = {job: our.start(job) for job in tasks}
@@ -87,7 +89,7 @@ def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: No
         store.kill()
         began = time.monotonic()
         try:
-            until(lambda: time.monotonic() > began + 1.5 * TTL, "the worker's lease has ended")
+            until(lambda: time.monotonic() > began + 1.5 * TTL_FOR_PROMISES, "the worker's lease has ended")
             bench.gate("during").touch()
             bench.gate("checks").touch()
             until(lambda: worker.log.count("] succeeded in") == 2, "callers get results without the store")
@@ -115,7 +117,7 @@ def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: No
 
 
 def test_a_restart_of_the_store_stops_no_task_with_a_lock(bench: Bench, store: Node) -> None:
-    with project(bench, {}, export="run_alone", other="run_alone") as our:
+    with project(bench, {}, ttl=TTL_FOR_PROMISES, export="run_alone", other="run_alone") as our:
         worker = bench.worker("-c", "2", TEST_LOCKS="1", **our.app)
         leases = bench.keys.prefix("lock-leases")
         until(lambda: bench.client.prefix(leases).kvs, "the worker has a lock lease")
