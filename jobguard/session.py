@@ -250,7 +250,8 @@ class Session:
         except JobguardError as error:
             text = "lease %x: renewal failed, %.1f s left: %s"
             write_log(log.warning, text, self.lease_id, self.seconds_left(), error)
-            self._next_renewal = boottime() + min(self.ttl / 20, 0.5)
+            # Count from the sending, so that a request that has timed out in a pause is repeated at once.
+            self._next_renewal = sent + min(self.ttl / 20, 0.5)
             return True
         if self._renewing_client.known_cluster_id != self._cluster_id:
             # A restored store may have this lease too, with the keys that were on it when the backup was

@@ -16,6 +16,7 @@ from jobguard.fencing import Holder
 from jobguard.hosts.command_watchdog import given_environment
 from jobguard.hosts.leased_command import CommandEnded, LeasedCommand
 from jobguard.inputs.harmful_text import escaped
+from jobguard.system.clock import boottime
 
 OUR_FAILURE = 125
 """The exit code if jobguard failed, and not the command. `env` and `timeout` use the same code."""
@@ -87,12 +88,18 @@ class Foreground:
                 command.time_out_in(self._timeout)
             while self._early:
                 command.signal(self._early.pop(0))
-            while (ended := command.wait(ttl / 15)) is None:
+            while (ended := command.wait(_look_s(until(), ttl))) is None:
                 command.extend(until())
             return ended
         finally:
             self._starting = False
             self._command = None
+
+
+def _look_s(until: float, ttl: float) -> float:
+    """Return when to look at the lease again. An overdue renewal must reach the watchdog without delay."""
+    is_overdue = until - boottime() < ttl / 2
+    return ttl / 150 if is_overdue else ttl / 15
 
 
 def _open_standard_files() -> None:

@@ -9,7 +9,8 @@ process group:
 The watchdog knows until when the lease lives, and `jobguard run` extends that time with each renewal. Say
 that the lease lasts 15 seconds, and `jobguard run` hangs right after a renewal. No further order comes, so
 the watchdog sends SIGTERM after 12 seconds, and SIGKILL shortly before the lease ends. If `jobguard run` is
-killed, the pipe of orders closes, and the watchdog stops the command at once.
+killed, the pipe of orders closes, and the watchdog stops the command at once. If the whole host was paused,
+the watchdog first waits a moment for the renewal, but its SIGKILL comes no later.
 
 Only the standard library is imported, and little of it, so the watchdog starts quickly and stays small.
 
@@ -96,6 +97,9 @@ class Group:
         self._others = others
         self._stop_early_at = self._timeout_at = self._pass_on_at = _NEVER
         self._stopping = ""
+        # This is when `stop_if_due` expects its next call at the latest.
+        self._expected_at = _NEVER
+        self._patient_until = -_NEVER
         # These processes have got SIGTERM.
         self._terminated: set[int] = set()
         # The command has begun these sessions, as `su -c` does.
@@ -173,7 +177,8 @@ class Group:
     def stop_if_due(self) -> float:
         """Stop the group if it is time. Returns after how many seconds at most to call this again."""
         now = self.now()
-        due = now >= min(self.stop_at, self._stop_early_at)
+        stop_at = min(self._lease_stop_at(now), self._stop_early_at)
+        due = now >= stop_at
         if not self._stopping and self._pass_on_at < _NEVER and (due or now >= self._pass_on_at):
             self._pass_on_sigterm(now)
         if not self._stopping and due:
@@ -184,8 +189,18 @@ class Group:
             self.cut_short |= self.status is not None
             self.signal_all(signal.SIGKILL)
         if self._stopping or self.status is not None:
-            return _LOOK_AGAIN_S
-        return min(self.stop_at - now, self._stop_early_at - now, self._pass_on_at - now, _LONGEST_SLEEP_S)
+            sleep_s = _LOOK_AGAIN_S
+        else:
+            sleep_s = min(stop_at - now, self._pass_on_at - now, _LONGEST_SLEEP_S)
+        self._expected_at = now + sleep_s
+        return sleep_s
+
+    def _lease_stop_at(self, now: float) -> float:
+        """Return when the lease makes SIGTERM due. After oversleeping, leave time for a renewal."""
+        patience_s = (self.kill_at - self.stop_at) / 2
+        if now - self._expected_at > patience_s:
+            self._patient_until = now + patience_s
+        return max(self.stop_at, min(self._patient_until, self.kill_at))
 
     def _pass_on_sigterm(self, now: float) -> None:
         """Send SIGTERM, unless its sender has signalled every process, as systemd and a shutdown do.

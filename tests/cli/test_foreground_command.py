@@ -14,8 +14,10 @@ from typing import IO
 
 import pytest
 
+from jobguard.cli.foreground_command import _look_s
 from jobguard.hosts import command_watchdog
 from jobguard.hosts.leased_command import LeasedCommand
+from jobguard.system.clock import boottime
 from tests.harness.stores import eventually
 
 PROGRAM = """
@@ -279,6 +281,39 @@ def test_the_watchdog_asks_and_then_kills_before_the_lease_ends(
     while now < until:
         now += max(group.stop_if_due(), 0.001)
     assert ttl < sent[signal.SIGTERM] < sent[signal.SIGKILL] < until
+
+
+@pytest.mark.parametrize(
+    ("wakes_at", "renewed_at", "expected"),
+    [
+        (13.5, 13.9, {}),
+        (12.0, 20.0, {signal.SIGTERM: 13.125, signal.SIGKILL: 14.25}),
+        (13.5, 20.0, {signal.SIGTERM: 14.25, signal.SIGKILL: 14.25}),
+        (14.5, 14.6, {signal.SIGTERM: 14.5, signal.SIGKILL: 14.5}),
+    ],
+)
+def test_after_a_pause_the_watchdog_waits_for_a_renewal_but_kills_no_later(
+    wakes_at: float, renewed_at: float, expected: dict[int, float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In virtual time, with a lease of 15 seconds that was last renewed at 0."""
+    now = 4.0
+    sent: dict[int, float] = {}
+    group = command_watchdog.Group(0, 0, 12.0, 14.25)
+    monkeypatch.setattr(group, "now", lambda: now)
+    monkeypatch.setattr(group, "signal_all", lambda number: sent.setdefault(number, now))
+    group.stop_if_due()
+    now = wakes_at
+    while now < 15:
+        if now >= renewed_at:
+            group.extend(renewed_at + 12, renewed_at + 14.25)
+        now += min(group.stop_if_due(), 0.1)
+    sent.pop(signal.SIGCONT, None)
+    assert sent == pytest.approx(expected, abs=0.06)
+
+
+def test_an_overdue_renewal_reaches_the_watchdog_before_its_patience_ends() -> None:
+    assert _look_s(boottime() + 1.5, 15) <= 0.1
+    assert _look_s(boottime() + 3600, 15) == 1
 
 
 @pytest.mark.slow

@@ -5,6 +5,9 @@ our own, whose handler raises RunAborted inside the body. It does so again if th
 the body still runs just before the lease expires, the watchdog kills the process. So a body is stopped in
 time even if the main process hangs. A spared body has more time: see worker/leases/spared_time.py.
 
+If the whole worker was paused, the watchdog wakes before the main process has renewed the lease. So a
+watchdog that has overslept waits a moment for that renewal. The time for the kill does not move.
+
 The process of a stopped body then retires: it lets Celery finish the task, and exits with all its threads.
 If the process is still there one TTL after the stop, the watchdog kills it.
 The main process kills the body's programs (worker/claims/reaper.py), and only then frees its claim.
@@ -155,6 +158,8 @@ class Watchdog:
         self._stopper = Stopper(signum)
         self._watched: tuple[StoppableBody, WorkerLease] | None = None
         self._wake = threading.Event()
+        self._looked_at = -inf
+        self._patient_until = -inf
         self.is_retiring = False
         self._thread: threading.Thread | None = None
 
@@ -205,9 +210,11 @@ class Watchdog:
                 body.regained_on = new
         now = boottime()
         current = self._lease_file.read().for_body(lease.id, lease.ttl, body.sparing)
+        self._note_look(now, body, patience_s=lease.grace / 2)
+        awaits_renewal = now < min(self._patient_until, current.kill_at)
         if current.id != lease.id:
             body.flag("the worker's lease was lost, so the job may start elsewhere", now)
-        elif now >= current.stop_at:
+        elif now >= current.stop_at and not awaits_renewal:
             # The body's time to stop began at `stop_at`, even if we notice later, because the body must be
             # gone before the lease expires.
             body.flag(why_late(body.sparing), current.stop_at)
@@ -224,6 +231,12 @@ class Watchdog:
         if is_overdue and (body.frame is not None or self.is_retiring):
             self._directory.note_kill(os.getpid(), body.flagged)
             kill_group(os.getpid())
+
+    def _note_look(self, now: float, body: StoppableBody, patience_s: float) -> None:
+        """If the body was not looked at for `patience_s`, give the main process as long to renew."""
+        if now - max(self._looked_at, body.began) > patience_s:
+            self._patient_until = now + patience_s
+        self._looked_at = now
 
 
 def why_late(sparing: Sparing) -> str:

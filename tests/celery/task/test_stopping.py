@@ -4,7 +4,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from threading import Event, Thread
 from typing import Any
 
@@ -171,6 +171,38 @@ def test_a_watchdog_that_looks_late_kills_before_the_lease_can_pass_on(
     watchdog._look(stoppable, lease.read())
     assert killed == [os.getpid()]
     assert directory.why_killed(os.getpid()) == stopping.NOT_RENEWED
+
+
+@pytest.mark.parametrize(
+    ("looks_at", "renewed_at", "flagged_by"),
+    [
+        pytest.param((4.75, 13.5, 13.75, 14.0, 14.25, 14.5), 13.9, None, id="renewed after the pause"),
+        pytest.param((4.75, 12.0, 12.25, 13.0, 13.25), 99, 13.25, id="not renewed within the patience"),
+        pytest.param((4.75, 13.5, 14.0, 14.25), 99, 14.25, id="the time for the kill has come"),
+        pytest.param(range(13), 99, 12, id="no pause"),
+    ],
+)
+def test_only_a_watchdog_that_has_overslept_waits_for_a_renewal(
+    directory: WorkerDirectory,
+    monkeypatch: pytest.MonkeyPatch,
+    looks_at: Iterable[float],
+    renewed_at: float,
+    flagged_by: float | None,
+) -> None:
+    now = 0.0
+    killed_at: list[float] = []
+    monkeypatch.setattr(stopping, "boottime", lambda: now)
+    monkeypatch.setattr(stopping, "kill_group", lambda _: killed_at.append(now))
+    directory.lease_file().write(lease := WorkerLease(id=7, expires_at=15, ttl=15))
+    body = StoppableBody("nonce", frame=sys._getframe(), began=now)
+    watchdog = stopping.Watchdog(directory, SIGNAL)
+    for now in looks_at:
+        assert body.flagged is None
+        if now >= renewed_at:
+            directory.lease_file().write(WorkerLease(id=7, expires_at=renewed_at + 15, ttl=15))
+        watchdog._look(body, lease)
+    assert (now if body.flagged else None) == flagged_by
+    assert killed_at == ([lease.kill_at] if flagged_by == lease.kill_at else [])
 
 
 @pytest.mark.parametrize(("stopped_s_ago", "is_killed"), [(300, False), (601, True)])
