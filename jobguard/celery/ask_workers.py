@@ -3,10 +3,14 @@
 Celery's remote control reaches every program on the broker, also beats, and workers of other projects. If a
 worker takes a message from its queue and does not know the task, it throws the message away.
 
-Invariant: every question goes through `ask`, which sends nothing where there is no remote control. On SQS, a
-question would create queues in the user's account.
+A second of silence proves nothing, because a reply may only be late. So code that draws a conclusion from a
+missing reply repeats a `Question`, which also returns the late replies to its earlier requests.
+
+Invariant: no question is sent where there is no remote control. On SQS, it would create queues in the user's
+account.
 """
 
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -18,8 +22,9 @@ from kombu.exceptions import ContentDisallowed, OperationalError
 
 from jobguard.celery.ask_broker import connection_error
 from jobguard.celery.broker_link import BrokerBlocked
-from jobguard.celery.control_links import broadcast
+from jobguard.celery.control_links import LATE_MAX_S, broadcast
 from jobguard.inputs.masking import error_text
+from jobguard.system.clock import boottime
 
 WORKER_ANSWER_S = 1.0
 """How long to wait for answers through a near broker. A worker needs longer if its main process is busy."""
@@ -156,13 +161,17 @@ def can_be_asked(app: Celery) -> bool:
     return not why_no_remote_control(app)
 
 
-def find_workers(app: Celery, listed: Collection[str], routes: Collection[TaskRoute]) -> list[WorkerNode]:
+def find_workers(
+    which_queues: Question, listed: Collection[str], routes: Collection[TaskRoute]
+) -> list[WorkerNode]:
     """Ask all workers which queues they consume, which tasks they know, and whether they guard them.
 
-    `listed` names the workers that have an entry in the store, so they guard their tasks.
+    `which_queues` is the command `active_queues`. `listed` names the workers that have an entry in the store,
+    so they guard their tasks.
     """
+    app = which_queues.app
     queues = {route.queue for route in routes}
-    answers = ask(app, "active_queues")
+    answers = which_queues.answers()
     taken = {node: queue_names(reply) for node, reply in answers.items()}
     guarding = {
         *listed,
@@ -188,10 +197,58 @@ def tasks_of_workers(app: Celery) -> frozenset[str]:
 
 
 def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **arguments: Any) -> dict[str, Any]:
-    """Send a remote-control command to these nodes, or to all workers. Return the answers by node name."""
+    """Send a remote-control command to these nodes, or to all workers. Return prompt answers by node name."""
+    return answers_by_node(_send(app, command, nodes, arguments))
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """A worker's answer to a request that was sent at `asked_at`, by `boottime`."""
+
+    answer: Any
+    asked_at: float
+
+
+class Question:
+    """A command that one thread sends again and again. A late reply is returned by a later call."""
+
+    def __init__(self, app: Celery, command: str) -> None:
+        self.app = app
+        self._command = command
+        # Any thread may append a reply here, with the time of its request.
+        self._unread = deque[tuple[float, Any]]()
+
+    def ask(self, nodes: Sequence[str] | None = None, **arguments: Any) -> dict[str, Reply]:
+        """Ask these nodes, or all workers. Return each node's newest reply since the last call."""
+        asked_at = boottime()
+
+        def note(reply: Any) -> None:
+            self._unread.append((asked_at, reply))
+
+        for reply in _send(self.app, self._command, nodes, arguments, on_late=note):
+            note(reply)
+        by_request = defaultdict[float, list[Any]](list)
+        while self._unread:
+            at, reply = self._unread.popleft()
+            if asked_at - at < LATE_MAX_S:
+                by_request[at].append(reply)
+        return {
+            node: Reply(answer, at)
+            for at in sorted(by_request)
+            for node, answer in answers_by_node(by_request[at]).items()
+        }
+
+    def answers(self) -> dict[str, Any]:
+        """Ask all workers, and return their answers by node name."""
+        return {node: reply.answer for node, reply in self.ask().items()}
+
+
+def _send(
+    app: Celery, command: str, nodes: Sequence[str] | None, arguments: dict[str, Any], **how: Any
+) -> list[Any]:
     if (nodes is not None and not nodes) or not can_be_asked(app):
-        return {}
-    answers = broadcast(
+        return []
+    replies = broadcast(
         app,
         command,
         arguments=arguments,
@@ -199,10 +256,16 @@ def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **argumen
         reply=True,
         timeout=WORKER_ANSWER_S,
         limit=len(nodes) if nodes else None,
+        **how,
     )
+    return list(replies or ())
+
+
+def answers_by_node(replies: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the answers in the replies to one request, without those that are errors."""
     by_node: dict[str, Any] = {}
     # Workers that share a node name count as one, with the queues and the tasks of all.
-    for node, answer in (item for reply in answers or () for item in reply.items()):
+    for node, answer in (item for reply in replies for item in reply.items()):
         before = by_node.get(node)
         by_node[node] = before + answer if isinstance(before, list) and isinstance(answer, list) else answer
     return {node: answer for node, answer in by_node.items() if not _is_error(answer)}

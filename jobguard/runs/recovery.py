@@ -414,7 +414,7 @@ def _unstarted_for_long(record: Open, workers: Workers) -> RecoveryStep:
 
 
 def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) -> RecoveryStep:
-    if record.unguarded or workers in (Workers.MIXED, Workers.VANISHED):
+    if record.unguarded or workers in (Workers.MIXED, Workers.VANISHED, Workers.UNSERVED):
         reason = "no guarded worker claimed it; an unguarded one may have run it"
         ground = Ground.OTHER if record.published else Ground.UNCONFIRMED
         return End(Verdict.UNCLAIMED, with_send_error(reason, record), ground=ground)
@@ -479,7 +479,8 @@ def _after_search(state: RunState, record: Open, facts: RunFacts, sent: datetime
         return End(Verdict.EXPIRED, with_send_error("its message expired before a worker started it", record))
     if is_lost and not record.own_call:
         return Publish(first=False)
-    if (is_lost or facts.is_queue_left or workers is Workers.VANISHED) and state.begun:
+    may_be_lost = workers in (Workers.VANISHED, Workers.UNSERVED)
+    if (is_lost or may_be_lost or facts.is_queue_left) and state.begun:
         return GiveWay()
     if workers is Workers.VANISHED and not record.claimed:
         return NoteUnguarded()

@@ -7,13 +7,14 @@ message in a queue that is never empty, and never gives up on one in a queue tha
 
 A message that is in neither place is lost, unless a worker without jobguard has taken it. Such a worker
 claims nothing, and only remote control reveals it. So a second message is safe only if remote control shows
-no such worker, or if the user says that there is none.
+no such worker, or if the user says that there is none. A busy worker does not reply, so a message is also not
+sent again unless its queue has a guarded consumer, or had one while the beat was looking for the message.
 
 Invariant: time alone never makes a message in a queue count as lost.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from math import inf
 
@@ -43,6 +44,8 @@ class Workers(Enum):
     GUARDED = auto()
     # The message is lost, or a worker that the beat cannot see has taken it.
     VANISHED = auto()
+    # The same, because its queue has no guarded consumer. Such a worker may still come.
+    UNSERVED = auto()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,6 +57,7 @@ class MessageSearchResult:
     - `silent`: a worker of that queue did not say what it holds.
     - `busy`: such a worker is busy, so the message may lie unread in its connection.
     - `sees_all`: there is no worker without jobguard, or the beat would know of one.
+    - `is_served`: a guarded worker consumes that queue, or the user says that all workers are guarded.
     - `length_lag_s` is for how long a new message may be missing from `length`.
     - `held_lag_s` is for how long a message may be out of its queue before it counts as held.
     """
@@ -66,6 +70,7 @@ class MessageSearchResult:
     silent: bool = False
     busy: bool = False
     sees_all: bool = True
+    is_served: bool = True
     length_lag_s: float = 0.0
     held_lag_s: float = 0.0
 
@@ -75,13 +80,14 @@ class Trail:
     """What all looks for one message add up to.
 
     The message has left its queue once the workers have taken `ahead` more messages. Since `missing_since`,
-    it was found neither in its queue nor in a worker.
+    it was found neither in its queue nor in a worker. It `was_served` if any look has said so.
     """
 
     since: float
     last: MessageSearchResult
     ahead: float = inf
     missing_since: float | None = None
+    was_served: bool = True
 
     @property
     def is_too_early(self) -> bool:
@@ -90,7 +96,8 @@ class Trail:
 
 def follow(trail: Trail | None, look: MessageSearchResult) -> Trail:
     """Add a look to the trail of a message. `trail` is None for the first look since the message was sent."""
-    begun = Trail(trail.since if trail else look.at, look)
+    was_served = look.is_served or bool(trail and trail.was_served)
+    begun = Trail(trail.since if trail else look.at, look, was_served=was_served)
     if look.held or begun.is_too_early:
         # A worker may return the message to its queue, so the count starts again.
         return begun
@@ -105,9 +112,9 @@ def follow(trail: Trail | None, look: MessageSearchResult) -> Trail:
             ahead = min(ahead, _DISORDER * trail.last.length)
     # The message may still be in its queue, unless the broker has never said how long that is.
     if ahead > 0 and (look.length is not None or ahead < inf):
-        return Trail(begun.since, look, ahead)
+        return replace(begun, ahead=ahead)
     missing_since = look.at if trail is None or trail.missing_since is None else trail.missing_since
-    return Trail(begun.since, look, ahead, missing_since)
+    return replace(begun, ahead=ahead, missing_since=missing_since)
 
 
 def whereabouts(trail: Trail) -> Workers | None:
@@ -121,6 +128,8 @@ def whereabouts(trail: Trail) -> Workers | None:
     has_just_left = trail.since < trail.missing_since == look.at
     if has_just_left or look.at - trail.missing_since < look.held_lag_s:
         return None
+    if look.sees_all and not trail.was_served:
+        return Workers.UNSERVED
     if look.silent or trail.ahead > 0:
         return Workers.PERHAPS if look.sees_all else Workers.NONE
     return Workers.GUARDED if look.sees_all else Workers.VANISHED

@@ -1,23 +1,29 @@
 """Remote control keeps its connections, and waits for a distant worker's reply."""
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import count
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
 import pytest
+import redis
 from celery import Celery
 
 from jobguard.celery import ask_workers, broker_link, control_links
-from jobguard.celery.ask_workers import ask
+from jobguard.celery.ask_workers import CLOCK, PROMISE, Question, ask
 from jobguard.celery.beat.recover.promises import Promises
 from jobguard.celery.control_links import ControlLink
+from jobguard.system.clock import boottime
 from tests.harness.clocks import HOUR_S, VirtualTime
 from tests.harness.distance import Distance, distant
-from tests.harness.patience import PATIENCE_S
+from tests.harness.patience import PATIENCE_S, in_time
+from tests.harness.stores import eventually
 
 FIREWALL_FORGETS_S = 240
 
@@ -228,3 +234,83 @@ def test_a_reply_may_be_as_much_later_as_a_connection_takes(
     with worker(app, redis_url, lambda *_: time.sleep(0.05)):
         assert control.broadcast(app, "ping", reply=True, timeout=0.01) == [{"w1": "pong"}]
     control.link.drop()
+
+
+@pytest.fixture(params=["redis_url", pytest.param("rabbitmq_url", marks=pytest.mark.slow)])
+def broker_url(request: pytest.FixtureRequest, app: Celery, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return the broker of an app whose requests hardly wait for their replies."""
+    monkeypatch.setattr(ask_workers, "WORKER_ANSWER_S", 0.01)
+    monkeypatch.setattr(control_links, "_LATER_MAX_S", 0.0)
+    monkeypatch.setattr(control_links, "SILENT_MAX_S", HOUR_S)
+    url: str = request.getfixturevalue(request.param)
+    app.conf.broker_url = url
+    return url
+
+
+def test_a_late_reply_counts_at_the_next_question_and_has_the_date_of_its_own(
+    app: Celery, broker_url: str
+) -> None:
+    may_reply = threading.Event()
+    question = Question(app, "ping")
+    with worker(app, broker_url, lambda *_: may_reply.wait(PATIENCE_S)):
+        assert question.ask() == {}
+        asked_by = boottime()
+        may_reply.set()
+        # No worker has this name, so only the first request gets a reply.
+        (reply,) = eventually(lambda: question.ask(["w2"])).values()
+    assert reply.answer == "pong"
+    assert reply.asked_at < asked_by
+
+
+def test_another_request_passes_a_late_reply_on(app: Celery, broker_url: str) -> None:
+    may_reply = threading.Event()
+    late: list[Any] = []
+    with worker(app, broker_url, lambda *_: may_reply.wait(PATIENCE_S)):
+        assert not control_links.broadcast(app, "ping", reply=True, timeout=0.01, on_late=late.append)
+        may_reply.set()
+        eventually(lambda: not ask(app, "ping", ["w2"]) and late)
+    assert late == [{"w1": "pong"}]
+
+
+def test_redis_keeps_no_queue_for_replies_that_are_no_longer_awaited(
+    app: Celery, redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bindings = f"_kombu.binding.reply.{app.conf.control_exchange}.pidbox"
+    with redis.Redis.from_url(redis_url) as admin:
+        control_links.broadcast(app, "ping", reply=True, timeout=0, on_late=pytest.fail)
+        control_links.read_late_replies(app)
+        assert admin.scard(bindings) == 1
+        later = time.monotonic() + control_links.LATE_MAX_S
+        monkeypatch.setattr(control_links, "time", SimpleNamespace(monotonic=count(later).__next__))
+        control_links.read_late_replies(app)
+        assert admin.scard(bindings) == 0
+
+
+def test_a_link_that_awaits_late_replies_is_replaced_after_a_long_silence(
+    app: Celery, distance: Distance, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ping = partial(control_links.broadcast, app, "ping", reply=True, timeout=0, on_late=pytest.fail)
+    monkeypatch.setattr(control_links, "SILENT_MAX_S", HOUR_S)
+    ping()
+    (control,) = control_links._idle_links(app)
+    assert control.link.connection.connected
+    monkeypatch.setattr(control_links, "SILENT_MAX_S", -HOUR_S)
+    ping()
+    assert not control.link.connection.connected
+
+
+def test_a_worker_gets_its_promise_although_its_reply_is_late(app: Celery, broker_url: str) -> None:
+    has_promise = threading.Event()
+    promises = Promises(app, HOUR_S, store_answers=lambda _: False, joined_at=lambda: 0.0)
+
+    def reply_late(node: Any, request: dict[str, Any]) -> None:
+        node.handlers[PROMISE] = lambda _, **promise: promise["clocks"] == {"w1": 7.0} and has_promise.set()
+        node.handlers["ping"] = lambda *_, **__: {CLOCK: 7.0}
+        if request["method"] == "ping":
+            time.sleep(5 * ask_workers.WORKER_ANSWER_S)
+
+    with worker(app, broker_url, reply_late):
+        promises.renew()
+        in_time(has_promise.wait(PATIENCE_S))
+        promises._unanswered_at = -math.inf
+        promises._pings.wait(PATIENCE_S)

@@ -86,3 +86,16 @@ def test_a_message_is_never_called_lost_if_an_unseen_worker_may_have_run_it() ->
     assert found(queue(1), queue(0), queue(0), sees_all=False) == [QUEUED, None, Workers.VANISHED]
     assert found(queue(0), sees_all=False, silent=True) == [Workers.NONE]
     assert found(queue(None), sees_all=False) == [Workers.NONE]
+
+
+def test_a_message_that_has_left_a_queue_without_a_guarded_consumer_is_not_called_lost() -> None:
+    """A worker without jobguard has that queue to itself, and is too busy to reply."""
+    assert found(*[queue(0)] * 3, is_served=False) == [Workers.UNSERVED] * 3
+    assert found(queue(None), is_served=False) == [Workers.UNSERVED]
+    assert found(queue(1), is_served=False) == [QUEUED]
+
+
+def test_a_message_is_lost_if_its_queue_had_a_guarded_consumer_or_gets_one() -> None:
+    unserved = queue(0) | {"is_served": False}
+    assert found(queue(0) | {"held": True}, unserved, unserved) == [Workers.RECEIVED, None, LOST]
+    assert found(unserved, queue(0)) == [Workers.UNSERVED, LOST]

@@ -170,8 +170,14 @@ def test_a_message_that_an_unseen_worker_may_have_run_is_not_sent_again() -> Non
     assert needs(record, 3603, workers=Workers.VANISHED) == needs(record, 3603, workers=Workers.MIXED)
 
 
+def test_a_message_from_a_queue_without_a_guarded_consumer_waits_for_one() -> None:
+    record = opened(published=1, published_at=DUE)
+    assert needs(record, 900, workers=Workers.UNSERVED) == DoNothing(after(905))
+    assert needs(record, 3603, workers=Workers.UNSERVED) == needs(record, 3603, workers=Workers.MIXED)
+
+
 def test_a_retry_that_is_gone_and_cannot_be_sent_again_gives_way_and_stays_open() -> None:
-    for own_call, workers in ((False, Workers.VANISHED), (True, Workers.GUARDED)):
+    for own_call, workers in ((False, Workers.VANISHED), (False, Workers.UNSERVED), (True, Workers.GUARDED)):
         record = opened(r=1, published=1, published_at=DUE, retry_at=after(60), own_call=own_call)
         assert needs(record, 89, workers=workers, begun=True) == DoNothing(after(90))
         assert needs(record, 90, workers=workers, begun=True) == GiveWay()

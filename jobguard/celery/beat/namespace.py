@@ -24,7 +24,7 @@ import msgspec
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.ask_workers import ask, can_be_asked, route_of
+from jobguard.celery.ask_workers import Question, ask, can_be_asked, route_of
 from jobguard.celery.beat.candidates import candidates
 from jobguard.celery.beat.leader_store import (
     LONG_AGO,
@@ -321,6 +321,7 @@ class NamespaceOwner:
         self._jobs = jobs
         self._keys = Keys(settings.namespace)
         self._asking = Probe[dict[str, Any] | None]("namespace-owner")
+        self._ping = Question(app, "ping")
         # These are the known addresses of our broker. An empty address proves nothing, so it counts as ours.
         self._broker_names = {"", self.project.broker}
         self._warned: set[str] = set()
@@ -374,7 +375,9 @@ class NamespaceOwner:
                 f"the project's data is in the namespace {former!r}, with the quotes, spaces or comment of "
                 "JOBGUARD_NAMESPACE: restart the beats and workers that started while the store was down"
             )
-        answering = self._ask("ping", wait_s=_TAKEOVER_TIMEOUT_S if may_be_foreign else _BROKER_TIMEOUT_S)
+        answering = self._answers(
+            self._ping.answers, _TAKEOVER_TIMEOUT_S if may_be_foreign else _BROKER_TIMEOUT_S
+        )
         self._met_new_store = False
         self._unsure = not answering or owner is None or client.store_time() - owner.since < _NEW_STORE
         if answering is None:
@@ -416,7 +419,7 @@ class NamespaceOwner:
             return ""
         if is_from_backup(owner.record, cluster_name(client.known_cluster_id)):
             return ""
-        answering = self._ask("ping")
+        answering = self._answers(self._ping.answers)
         if answering is None or not self._of_another_broker(client, owner.record, answering.keys()):
             return ""
         return owner.record.broker
@@ -519,19 +522,17 @@ class NamespaceOwner:
         jobs = [job for name, job in self._jobs().items() if name != CLEAN_UP]
         return {route_of(self._app, job.task, job.options).queue for job in jobs}
 
-    def _ask(
-        self,
-        command: str,
-        nodes: Sequence[str] | None = None,
-        *,
-        wait_s: float = _BROKER_TIMEOUT_S,
-        **arguments: Any,
+    def _ask(self, command: str, nodes: Sequence[str], **arguments: Any) -> dict[str, Any] | None:
+        return self._answers(lambda: ask(self._app, command, nodes, **arguments))
+
+    def _answers(
+        self, question: Callable[[], dict[str, Any]], wait_s: float = _BROKER_TIMEOUT_S
     ) -> dict[str, Any] | None:
         """Return workers' answers to a remote control command, by node name; None if the broker is silent."""
 
         def asking() -> dict[str, Any] | None:
             try:
-                return ask(self._app, command, nodes, **arguments) if can_be_asked(self._app) else None
+                return question() if can_be_asked(self._app) else None
             except Exception as error:  # noqa: BLE001 - each transport has errors of its own
                 logger.debug("jobguard: the workers could not be asked which store they use: %s", error)
                 return None

@@ -185,7 +185,7 @@ def test_a_standby_makes_promises_while_its_keep_alive_waits_for_the_broker(
         has_promised.wait(HOUR_S)
 
     monkeypatch.setattr(promises, "keep_alive", keep_alive)
-    monkeypatch.setattr(promises.Promises, "_promise", lambda _: has_promised.set())
+    monkeypatch.setattr(promises.Promises, "_keep_promising", lambda _: has_promised.set())
     monkeypatch.setattr(Loop, "_store_answers", lambda *_: not is_waiting.is_set())
     stage.term()
     beat = make_beat(worker_enable_remote_control=True, jobguard_session_ttl=15)

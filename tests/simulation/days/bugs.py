@@ -43,8 +43,8 @@ _REGRESSIONS = [
             "jobguard.celery.beat.recover.promises",
             "Promises.renew",
             r"""
--                self._promise()
-+                pass
+-            self._pings.ask(self._keep_promising)
++            pass
 """,
         ),
         "store-restart-acks-late",

@@ -18,7 +18,7 @@ from celery.backends.base import KeyValueStoreBackend
 from kombu.transport import virtual
 from kombu.utils.encoding import ensure_bytes
 
-from tests.simulation.fleet.kernel import Kernel, Strand
+from tests.simulation.fleet.kernel import Host, Kernel, Strand
 from tests.simulation.fleet.processes import SimProcess
 
 REDIS, RABBITMQ = "redis", "amqp"  # as kombu names them
@@ -43,6 +43,9 @@ class Broker:
         self.loses_answer = 0.0
         self.answers_lost = 0
         self.delays_message = 0.0
+        # A reply to remote control from this host, or from any if that is None, is so long in transit.
+        self.reply_transit_s = 0.0
+        self.slow_host: Host | None = None
         self.has_results = True  # whether the result backend can be reached
         self.delivery_limit: int | None = None  # of a quorum queue
         self.state = virtual.BrokerState()
@@ -106,6 +109,15 @@ class Broker:
         when, taken = self.kernel.now + self.kernel.random.uniform(0, 30), pickle.loads(pickle.dumps(payload))
         self.kernel.call_at(when, lambda: self._deliver_again(queue, taken))
 
+    def put_reply_in(self, seconds: float, queue: str, payload: dict[str, Any]) -> None:
+        """Let a reply arrive late. It is lost if its queue has been deleted meanwhile."""
+
+        def arrive() -> None:
+            if queue in self.queues:
+                self.put(queue, payload)
+
+        self.kernel.call_at(self.kernel.now + seconds, arrive)
+
     def connection_lost(self, owner: SimProcess) -> None:
         """Notice that a process has ended, and with it its connections."""
         if self.kind == RABBITMQ:
@@ -166,12 +178,17 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         broker, chance = self.broker, self.broker.kernel.random
         time.sleep(chance.uniform(0.0001, 0.002))
         self.check()
+        is_from_slow_host = broker.slow_host in (None, self.connection.owner.host)
+        transit_s = broker.reply_transit_s if "ticket" in message["headers"] and is_from_slow_host else 0.0
         broker.published += 1
         broker.on_publish(message)
         if chance.random() >= broker.loses_message:
             message["headers"]["published_at"] = broker.kernel.now
             late = "task" in message["headers"] and chance.random() < broker.delays_message
-            (broker.put_late if late else broker.put)(queue, message)
+            if transit_s:
+                broker.put_reply_in(transit_s, queue, message)
+            else:
+                (broker.put_late if late else broker.put)(queue, message)
         elif "task" not in message["headers"]:  # a worker's answer to a beat
             worker = self.connection.owner
             worker.hidden_until = max(worker.hidden_until, broker.kernel.now)

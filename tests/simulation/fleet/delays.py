@@ -12,7 +12,7 @@ import signal
 import tempfile
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -40,12 +40,12 @@ _PATIENCE_S = 60.0
 class Site:
     """Beats and workers on a host each. Its other methods are for a simulated operator's process."""
 
-    def __init__(self, folder: Path, seed: int, *, beats: int, workers: int) -> None:
+    def __init__(self, folder: Path, seed: int, *, beats: int, workers: int, kind: str) -> None:
         self.kernel, self.folder = Kernel(seed), folder
         self.system = standard_library.begin(self.kernel)
         self.store = store.Store(self.kernel)
         store.Connection.network = store.Network(self.store)
-        self.broker = broker.Transport.broker = broker.Broker(self.kernel)
+        self.broker = broker.Transport.broker = broker.Broker(self.kernel, kind)
         self.bodies: list[SimProcess] = []  # the process of each body that has begun
         self.aborts = 0
         self.client: Client  # the operator's
@@ -204,6 +204,8 @@ class Event(NamedTuple):
     beats: int = 1
     workers: int = 0
     tries: int = len(_MOMENTS_S)
+    moments_s: Sequence[float] = _MOMENTS_S
+    broker: str = broker.REDIS
 
 
 EVENTS = {
@@ -240,10 +242,11 @@ def try_once(event: Event, number: int, folder: Path) -> float:
     """Measure one delay in this process, which can measure no other afterwards."""
     tempfile.tempdir = str(folder)
     project.hold_at_moments(folder)
-    site, measured = Site(folder, number, beats=event.beats, workers=event.workers), []
+    site = Site(folder, number, beats=event.beats, workers=event.workers, kind=event.broker)
+    measured = []
 
     def operate() -> None:
-        time.sleep(_MOMENTS_S[number])
+        time.sleep(event.moments_s[number])
         site.client = Client([store.URL])
         measured.append(event.measure(site))
 
@@ -255,17 +258,17 @@ def try_once(event: Event, number: int, folder: Path) -> float:
     return measured[0]
 
 
-def main() -> None:
+def main(events: Mapping[str, Event] = EVENTS) -> None:
     standard_library.install_datetime("celery", "kombu", "jobguard", "billiard", "vine")
     fleet.install()
     gc.collect()
     gc.freeze()
-    tries = [(name, number) for name, event in EVENTS.items() for number in range(event.tries)]
+    tries = [(name, number) for name, event in events.items() for number in range(event.tries)]
     for name, number in tries:
         with tempfile.TemporaryDirectory(prefix="fleet-", dir=fastest()) as folder:
             if os.fork() == 0:
                 try:
-                    told = {"seconds": try_once(EVENTS[name], number, Path(folder))}
+                    told = {"seconds": try_once(events[name], number, Path(folder))}
                 except BaseException:  # noqa: BLE001 - it is printed
                     told = {"error": traceback.format_exc()}
                 print(json.dumps({"event": name, **told}), flush=True)

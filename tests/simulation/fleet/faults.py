@@ -46,6 +46,7 @@ class Faults:
             self.stand_still_at_a_step,
             self.stop_warmly,
             self.suspend,
+            self.pause_worker,
             self.cut_off_from_store,
             self.cut_off_from_broker,
             self.cut_off_host,
@@ -57,6 +58,7 @@ class Faults:
             self.lose_messages,
             self.lose_confirmations,
             self.delay_messages,
+            self.delay_replies,
             self.lose_results,
             operators.pause,
             operators.resume,
@@ -144,6 +146,16 @@ class Faults:
             process.host.suspend(self.kernel.now, until)
         for each in self.world.system.processes.values():
             if each is process or (whole and each.host is process.host):
+                each.stopped_until = max(each.stopped_until, until)
+
+    def pause_worker(self) -> None:
+        """Pause a worker with its pool for about as long as it can survive, so that its watchdogs race."""
+        process = self._some_process()
+        worker = process.parent or process
+        until = min(self.kernel.now + self.random.uniform(3, 8), self.until)
+        logger.info("--- %s is paused with its pool until %.3f", worker.name, until)
+        for each in self.world.system.processes.values():
+            if worker in (each, each.parent):
                 each.stopped_until = max(each.stopped_until, until)
 
     @property
@@ -252,13 +264,18 @@ class Faults:
         """Let messages come late and out of order, because they were first with a consumer that died."""
         self._for_a_while("delays_message", 0.5, 20)
 
+    def delay_replies(self) -> None:
+        """Let the replies to remote control be late, from one host or from all."""
+        self.world.broker.slow_host = self.random.choice((None, self._some_host()))
+        self._for_a_while("reply_transit_s", self.random.uniform(1, 4), 40)
+
     def lose_results(self) -> None:
         """Cut all hosts off from Celery's result backend."""
         broker = self.world.broker
         broker.has_results = False
         self._after(15, lambda: setattr(broker, "has_results", True))
 
-    def _for_a_while(self, name: str, chance: float, longest_s: float) -> None:
+    def _for_a_while(self, name: str, value: float, longest_s: float) -> None:
         broker = self.world.broker
-        setattr(broker, name, chance)
+        setattr(broker, name, value)
         self._after(longest_s, lambda: setattr(broker, name, 0.0))

@@ -16,7 +16,7 @@ from functools import partial
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.ask_workers import SPARED, WORKER_ANSWER_S, ask
+from jobguard.celery.ask_workers import SPARED, WORKER_ANSWER_S, Question, Reply
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.probe import Probe
@@ -27,6 +27,7 @@ from jobguard.runs import claim_endings, lock_leases
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Active
+from jobguard.system.clock import boottime
 
 logger = get_logger("jobguard.beat")
 
@@ -54,7 +55,7 @@ class CutOffWorkers:
     """Counts how long the worker of each lapsed attempt has been silent. The loop never waits for it."""
 
     def __init__(self, app: Celery, store: LeaderStore, quiet_s: Callable[[], float]) -> None:
-        self._app = app
+        self._question = Question(app, SPARED)
         self._client = store.client
         self._keys = store.keys
         self._fence = store.fence
@@ -104,15 +105,15 @@ class CutOffWorkers:
         nonces = [attempt.claim.nonce for attempt in lapsed]
         stop = [attempt.claim.nonce for attempt in lapsed if attempt.run is None]
         try:
-            answers = ask(self._app, SPARED, workers, nonces=nonces, stop=stop)
+            replies = self._question.ask(workers, nonces=nonces, stop=stop)
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
             logger.info("jobguard: cannot ask %s whether its tasks still run: %s", ", ".join(workers), error)
-            answers = {}
+            replies = {}
             weight = _IF_UNASKED
         now = time.monotonic()
         counted = []
         for asked_about in lapsed:
-            answer = answers.get(asked_about.claim.worker, {}).get(asked_about.claim.nonce)
+            answer = _answer_about(asked_about.claim, replies)
             silent_s = asked_about.silent_s + weight * min(now - asked_about.since, _SILENCE_MAX_S)
             counted.append(
                 replace(
@@ -145,6 +146,16 @@ class CutOffWorkers:
         if claim_endings.regain(keys, run, claim, lease, self._fence.holds(), unclaimed).send(client):
             text = "jobguard: %s cannot reach the store, but is still running %s of %s"
             logger.warning(text, claim.worker, run.job, run.stamp)
+
+
+def _answer_about(claim: Active, replies: dict[str, Reply]) -> str | None:
+    """Return how the claim's body has ended, "" if it still runs, or None if its worker has not said."""
+    reply = replies.get(claim.worker)
+    # An older reply is about an earlier lapse, for which this beat has held the claim already.
+    if reply is None or boottime() - reply.asked_at >= claim.spared_s:
+        return None
+    answer: str | None = reply.answer.get(claim.nonce)
+    return answer
 
 
 def _keys_written(step: wire.TxnRequest) -> Iterator[bytes]:

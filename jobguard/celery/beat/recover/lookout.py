@@ -15,7 +15,7 @@ from celery.utils.log import get_logger
 from msgspec.structs import replace
 
 from jobguard.celery.ask_broker import queue_lengths
-from jobguard.celery.ask_workers import REPORTS, ask, queue_names, why_no_remote_control
+from jobguard.celery.ask_workers import REPORTS, Question, queue_names, why_no_remote_control
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.etcd.txn import put_op
 from jobguard.observe.reader import Reader
@@ -58,6 +58,7 @@ class WorkerWatch:
 
     def __init__(self, app: Celery, store: LeaderStore, *, all_guarded: bool) -> None:
         self._app = app
+        self._which_queues = Question(app, "active_queues")
         self._store = store
         self._all_guarded = all_guarded
         self._listed = RecordsByJob(store.keys, "workers", Worker)
@@ -147,7 +148,7 @@ class WorkerWatch:
     def _answers(self) -> dict[str, Any] | None:
         """Ask all workers for their queues. Return None if there is no remote control."""
         try:
-            return None if why_no_remote_control(self._app) else ask(self._app, "active_queues")
+            return None if why_no_remote_control(self._app) else self._which_queues.answers()
         except Exception as error:
             if why_no_remote_control(self._app, error):
                 return None

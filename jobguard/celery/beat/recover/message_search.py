@@ -20,6 +20,7 @@ from jobguard.celery.ask_broker import queue_lengths, urgency
 from jobguard.celery.ask_workers import (
     SAY_ALL_GUARDED,
     UNSEEN_WORKERS,
+    Question,
     TaskRoute,
     WorkerNode,
     ask,
@@ -96,7 +97,7 @@ class _Census:
     Workers that are `stopping` count as holding nothing, even if they still answer, as they do with gevent.
     `unaskable` workers have no remote control. Those `to_ask` have answered in this search, and can say what
     they hold. `absent` ones could have answered, and have not. `stored` is what workers have listed in the
-    store.
+    store. `everyone` has all that are listed or have answered.
     """
 
     stopping: Set[str]
@@ -104,6 +105,7 @@ class _Census:
     to_ask: Set[str]
     absent: Set[str]
     stored: Mapping[str, Deliveries]
+    everyone: Set[str]
 
     @classmethod
     def of(cls, listed: Mapping[str, Worker | None], answering: Set[str], able: Set[str]) -> _Census:
@@ -121,6 +123,7 @@ class _Census:
             stored={
                 name: worker.deliveries for name, worker in staying.items() if worker and worker.deliveries
             },
+            everyone=listed.keys() | answering,
         )
 
 
@@ -132,6 +135,7 @@ class MessageSearch:
         self._client = client
         self._keys = keys
         self._routes = Routes(app)
+        self._which_queues = Question(app, "active_queues")
         self._all_guarded = all_guarded
         # The trails are replaced and never changed, because `Findings` refer to them.
         self._trails: Mapping[_CopyKey, Trail] = {}
@@ -199,7 +203,7 @@ class MessageSearch:
             self._say_once(logging.INFO, self._without_remote_control(why))
             return [], False
         try:
-            nodes = find_workers(self._app, listed, routes)
+            nodes = find_workers(self._which_queues, listed, routes)
         except Exception as error:
             if not (why := why_no_remote_control(self._app, error)):
                 raise
@@ -269,6 +273,7 @@ class MessageSearch:
             silent=bool(silent_here),
             busy=any(worker.full for worker in entries),
             sees_all=all_answer or self._all_guarded,
+            is_served=self._all_guarded or any(self._consumes(name, route) for name in census.everyone),
             # A worker needs a moment to note what it holds, or to requeue it when it shuts down.
             held_lag_s=0.0 if all_answer and not census.stopping else 2 * HELD_S,
         )
@@ -305,6 +310,13 @@ class MessageSearch:
             return self._nodes[name].takes(route)
         worker = self._listed.get(name)
         return not (worker and worker.queues) or WorkerNode(name, frozenset(worker.queues)).takes(route)
+
+    def _consumes(self, name: str, route: TaskRoute) -> bool:
+        """Whether a guarded worker reads the route's queue, or did before it began to shut down."""
+        worker = self._listed.get(name)
+        if name in self._nodes or worker is None or worker.queues is None:
+            return self._may_hold(name, route)
+        return WorkerNode(name, frozenset((*worker.queues, *worker.last_queues))).takes(route)
 
     def _warn_of_thrown_away(self, node: WorkerNode, route: TaskRoute) -> None:
         self._say_once(

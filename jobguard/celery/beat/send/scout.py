@@ -12,7 +12,7 @@ from celery.utils.log import get_logger
 
 from jobguard.celery import ask_workers
 from jobguard.celery.broker_link import BrokerLink
-from jobguard.celery.control_links import ControlLink
+from jobguard.celery.control_links import SILENT_MAX_S, ControlLink
 
 logger = get_logger("jobguard.beat")
 
@@ -32,7 +32,10 @@ class Scout:
         nodes.is_followed = True
         if not nodes.are_workers_in_doubt:
             return
-        if url := next(filter(self._has_workers, nodes.urls), None):
+        # Wait for late replies only if no node has a prompt one, because each empty node costs that wait.
+        if url := self._first_with_workers(ask_workers.WORKER_ANSWER_S) or self._first_with_workers(
+            SILENT_MAX_S
+        ):
             if url != nodes.home:
                 number = nodes.urls.index(url) + 1
                 logger.info("jobguard: sending to URL %d of the broker, where the workers listen", number)
@@ -40,7 +43,10 @@ class Scout:
             # A worker that restarts goes to the first node, so keep looking until the beat is there.
             nodes.are_workers_in_doubt = url != nodes.urls[0]
 
-    def _has_workers(self, url: str) -> bool:
+    def _first_with_workers(self, wait_s: float) -> str | None:
+        return next((url for url in self._nodes.urls if self._has_workers(url, wait_s)), None)
+
+    def _has_workers(self, url: str, wait_s: float) -> bool:
         control = ControlLink(self._app, url)
         try:
             # The link notes a failure for the order of the nodes, and the loop reports a broker that is down.
@@ -48,7 +54,6 @@ class Scout:
                 control.link.open()
                 if not ask_workers.can_be_asked(self._app):
                     return self._nodes.may_have_workers(url)
-                wait_s = ask_workers.WORKER_ANSWER_S
                 return bool(control.broadcast(self._app, "ping", reply=True, timeout=wait_s, limit=1))
             return False
         finally:

@@ -61,6 +61,11 @@ class Sparing:
         return self.rival in (Rival.RERUN, Rival.NEXT_RUN, Rival.CALL_OR_RERUN)
 
     @property
+    def needs_promises(self) -> bool:
+        """Whether the body outlives its lease only if all beats promise to start no rerun."""
+        return self.rival is Rival.RERUN or self.has_lock
+
+    @property
     def has_lock(self) -> bool:
         """Whether the body has a key on the worker's lock lease."""
         return self.rival in (Rival.CALL, Rival.CALL_OR_RERUN)

@@ -11,8 +11,9 @@ from celery.utils.log import get_logger
 from celery.worker.control import Panel, inspect_command
 
 from jobguard.celery import compat
-from jobguard.celery.ask_workers import CLOCK, PROMISE, SPARED, ask, can_be_asked
+from jobguard.celery.ask_workers import CLOCK, PROMISE, SPARED, Question, can_be_asked
 from jobguard.celery.broker_link import BrokerLink
+from jobguard.celery.control_links import read_late_replies
 from jobguard.celery.task.pool.shared_files import NOT_SPARED
 from jobguard.celery.worker.leases.spared_time import Beats, Promised, Reached
 from jobguard.celery.worker.shared import Shared
@@ -68,23 +69,24 @@ def _running(shared: Shared) -> set[str]:
 def self_check(app: Celery, shared: Shared) -> Work:
     """Answer beats from now on. Returns the work that gives spared bodies time while the lease is overdue."""
     listener = Thread()
+    question = Question(app, SPARED)
 
     def check() -> float:
         nonlocal listener
-        sent_at = boottime()
+        now = boottime()
         ttl = shared.ttl
-        is_overdue = shared.lease.expires_at - sent_at < ttl * _OVERDUE
-        if not (is_overdue and _running(shared) and can_be_asked(app)):
-            return LOOK_S
-        if shared.directory.is_shutting_down() and not listener.is_alive():
-            listener = Thread(target=_listen, args=(app, shared), name="jobguard-control", daemon=True)
-            listener.start()
-        elif shared.lease.spared_until - sent_at < ttl * _OVERDUE:
-            try:
-                if ask(app, SPARED, [shared.name], nonces=[], stop=[]):
-                    shared.events.append(Reached(sent_at + ttl))
-            except Exception as error:  # noqa: BLE001 - each transport has errors of its own
-                logger.warning("jobguard: remote control does not reach this worker either: %s", error)
+        is_overdue = shared.lease.expires_at - now < ttl * _OVERDUE
+        try:
+            if not (is_overdue and _running(shared) and can_be_asked(app)):
+                read_late_replies(app)
+            elif shared.directory.is_shutting_down() and not listener.is_alive():
+                listener = Thread(target=_listen, args=(app, shared), name="jobguard-control", daemon=True)
+                listener.start()
+            elif shared.lease.spared_until - now < ttl * _OVERDUE:
+                for reply in question.ask([shared.name], nonces=[], stop=[]).values():
+                    shared.events.append(Reached(reply.asked_at + ttl))
+        except Exception as error:  # noqa: BLE001 - each transport has errors of its own
+            logger.warning("jobguard: remote control does not reach this worker either: %s", error)
         return LOOK_S
 
     setattr(app, SPARED, shared)

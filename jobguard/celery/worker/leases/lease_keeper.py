@@ -52,6 +52,8 @@ class LeaseKeeper:
         # reasons why there is no lease.
         self._logged: set[str] = set()
         self._no_lease: set[str] = set()
+        # This is the last `no_rerun_until` for which missed promises were looked for.
+        self._missed_until = 0.0
         self.stopping = threading.Event()
         self.thread = native_thread(self._keep, "jobguard-keeper", self.stopping.set)
 
@@ -89,6 +91,7 @@ class LeaseKeeper:
             try:
                 self._publish_lease()
                 self._kill_late_bodies()
+                self._log_missed_promises()
                 end_leftovers(self._shared.directory)
             except Exception as error:  # noqa: BLE001 - without this thread pool processes would see no renewals
                 text = "jobguard: checking the lease failed; trying again"
@@ -156,6 +159,23 @@ class LeaseKeeper:
         here = (report for report in shared.reports_here() if report.sparing.rival is not Rival.NEXT_RUN)
         self.log_unstoppable(filter(is_late, here), "outlives its lease", counts=True)
         self._kill_at = {lease: at for lease, at in self._kill_at.items() if at > moment - 60}
+
+    def _log_missed_promises(self) -> None:
+        """Name the beats for lack of whose promise a body is stopped, once for each such time."""
+        lease = self._shared.lease
+        until = lease.no_rerun_until
+        stop_at = WorkerLease(expires_at=until, ttl=self._shared.ttl).stop_at
+        if boottime() < stop_at or until == self._missed_until:
+            return
+        self._missed_until = until
+        beats = self._spared.without_promise(until)
+        if beats and any(report.sparing.needs_promises for report in self._shared.reports()):
+            write_log(
+                logger.warning,
+                "jobguard: the lease is not renewed, and no promise to start no rerun has come from the beat "
+                "on %s. That beat may have the store, be down, or not reach this worker in time",
+                " or on ".join(beats),
+            )
 
     def log_unstoppable(self, reports: Iterable[ActivityReport], problem: str, counts: bool = False) -> None:
         """Log, once for each, the bodies in the main process that should stop and cannot be stopped.

@@ -16,6 +16,7 @@ neither before their rival is due (`Sparing.not_before`). `WorkerLease.for_body`
 Invariant: spared bodies get time from a new lease only after each has its claim there, or was asked to stop.
 """
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
@@ -73,14 +74,19 @@ class SparedTime:
             case Regained(lease):
                 return replace(self, regained_on=lease)
             case Reached(until):
-                return replace(self, reached_until=until)
+                return replace(self, reached_until=max(self.reached_until, until))
             case Beats(names):
                 # A store that cannot commit may still answer reads, so this may come between two promises.
                 return replace(self, promises={name: self.promises.get(name, 0.0) for name in names})
             case Promised(beat, until):
-                return (
-                    replace(self, promises={**self.promises, beat: until}) if beat in self.promises else self
-                )
+                # A late reply gets an older promise, which does not take back a newer one.
+                if until <= self.promises.get(beat, math.inf):
+                    return self
+                return replace(self, promises={**self.promises, beat: until})
+
+    def without_promise(self, until: float) -> list[str]:
+        """Return the beats that have not promised to start no rerun beyond `until`."""
+        return sorted(beat for beat, promised in self.promises.items() if promised <= until)
 
     def added_to(
         self, lease: WorkerLease, before: WorkerLease, now: float, *, failed_over: bool = False

@@ -9,12 +9,14 @@ from typing import Any
 
 import pytest
 
+from jobguard.celery.ask_workers import Question, Reply
 from jobguard.celery.beat.recover import cut_off_workers
 from jobguard.celery.beat.recover.cut_off_workers import CutOffWorkers
 from jobguard.etcd import wire
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.records.run import Attempt, Verdict
+from jobguard.system.clock import boottime
 from tests.celery.stage import Stage, job
 from tests.harness.workers import until
 
@@ -37,10 +39,15 @@ class Lapsed:
         claims.claim(stage.keys, self.run, self.attempt, lease=0).send(stage.client)
         stage.lapse(1)
         monkeypatch.setattr(cut_off_workers, "time", SimpleNamespace(monotonic=itertools.count().__next__))
-        monkeypatch.setattr(cut_off_workers, "ask", lambda *_, **__: self.answer())
+        monkeypatch.setattr(Question, "ask", lambda *_, **__: self._replies())
+        self.replies_are_late_s = 0.0
         self.quiet_s = math.inf
         self.asking = CutOffWorkers(None, self.leader.store, lambda: self.quiet_s)
         self.recovery = replace(stage.term_of(self.leader).recovery, cut_off=self.asking)
+
+    def _replies(self) -> dict[str, Reply]:
+        asked_at = boottime() - self.replies_are_late_s
+        return {worker: Reply(answer, asked_at) for worker, answer in self.answer().items()}
 
     def rounds(self, count: int) -> None:
         for _ in range(count):
@@ -149,3 +156,13 @@ def test_an_earlier_silence_does_not_count_after_the_worker_has_had_its_claim_ag
     stage.lapse(1)
     lapsed.rounds(SPARED_S)
     assert stage.done() == []
+
+
+@pytest.mark.parametrize(("late_s", "is_held"), [(3, True), (SPARED_S, False)])
+def test_a_late_reply_keeps_the_claim_unless_it_is_older_than_the_time_that_it_would_give(
+    lapsed: Lapsed, late_s: float, is_held: bool
+) -> None:
+    lapsed.answer = lambda: {"w": {"a": ""}}
+    lapsed.replies_are_late_s = late_s
+    lapsed.rounds(1)
+    assert bool(lapsed.stage.client.get(lapsed.stage.keys.active(lapsed.run))) is is_held

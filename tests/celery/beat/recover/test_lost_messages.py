@@ -100,13 +100,11 @@ def test_a_worker_says_with_its_queues_that_it_guards(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may have no lease, and die before the next question. Then no lost message was sent again."""
-
-    def ask_only_once(app: Celery, command: str, *nodes: Any, **arguments: Any) -> dict[str, Any]:
-        return ask(app, command, *nodes, **arguments) if command == "active_queues" else {}
-
-    monkeypatch.setattr(ask_workers, "ask", ask_only_once)
+    monkeypatch.setattr(ask_workers, "ask", lambda *_, **__: {})
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
-    found = until(lambda: ask_workers.find_workers(app, [], [TaskRoute(WORK, "celery")]), "it answers")
+    which_queues = ask_workers.Question(app, "active_queues")
+    routes = [TaskRoute(WORK, "celery")]
+    found = until(lambda: ask_workers.find_workers(which_queues, [], routes), "it answers")
     assert found == [WorkerNode("w1@test", TAKEN, guards=True)]
 
 
@@ -264,6 +262,21 @@ def test_a_worker_of_another_project_keeps_no_message_from_being_sent_again(
     assert "w1@test takes messages from queue theirs and does not know task ours.work" in caplog.text
 
 
+@pytest.mark.parametrize(("all_guarded", "expected"), [(False, Workers.UNSERVED), (True, Workers.GUARDED)])
+def test_a_guarded_worker_says_nothing_about_a_queue_that_it_does_not_consume(
+    bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch, all_guarded: bool, expected: Workers
+) -> None:
+    """The queue `billing` has a worker without jobguard, which is busy with the run and does not reply."""
+    nodes = [WorkerNode("w1@test", TAKEN, guards=True)]
+    monkeypatch.setattr(message_search, "find_workers", lambda *_: nodes)
+    fleet = LostMessages(app, bench.client, bench.keys, all_guarded=all_guarded)
+    bench.client.put(bench.keys.worker("w1@test"), b"{}")
+    billing = planned(queue="billing")
+    assert answered(fleet, billing) is expected
+    nodes = [WorkerNode("w1@test", frozenset({"billing"}), guards=True)]
+    assert answered(fleet, billing) is Workers.GUARDED
+
+
 def test_a_worker_can_run_a_task_that_it_receives_and_knows() -> None:
     ours, elsewhere = TaskRoute(WORK, "celery"), TaskRoute(WORK, "mail")
     node = WorkerNode("w1", TAKEN, frozenset({WORK}))
@@ -310,7 +323,7 @@ def test_a_worker_says_which_runs_it_has_received(bench: Bench, app: Celery) -> 
     until(lambda: "w2@test" in fleet._search._nodes or not answered(fleet, minute=1), "they both answer")
     worker.process.send_signal(signal.SIGSTOP)
     assert answered(fleet, minute=1) is Workers.PERHAPS
-    assert answered(fleet, planned(queue="mail"), minute=1) is Workers.GUARDED
+    assert answered(fleet, planned(queue="mail"), minute=2) is Workers.UNSERVED
     second.stop()
 
 

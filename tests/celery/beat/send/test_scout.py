@@ -20,14 +20,16 @@ class Deployment:
         self.urls = app.conf.broker_url = urls
         self.listens = urls[0]
         self.pings = 0
+        self.replies_after_s = 0.0
         self.scout = Scout(app)
         self.scout.look()
         self.link = BrokerLink(app)
         app.control.broadcast = self._broadcast
 
-    def _broadcast(self, _command: str, connection: Any, **_: object) -> list[dict[str, str]]:
+    def _broadcast(self, _command: str, connection: Any, timeout: float, **_: object) -> list[dict[str, str]]:
         self.pings += 1
-        return [{"w1": "pong"}] if f":{connection.port}/" in self.listens else []
+        is_heard = f":{connection.port}/" in self.listens and timeout > self.replies_after_s
+        return [{"w1": "pong"}] if is_heard else []
 
     def sends_to(self) -> int:
         port = self.link.open().port
@@ -67,3 +69,11 @@ def test_a_beat_follows_workers_that_have_moved_and_return(app: Celery, deployme
     deployment.listens = deployment.urls[0]
     deployment.scout.look()
     assert deployment.sends_to() == 0
+
+
+def test_a_beat_follows_workers_whose_replies_are_late(app: Celery, deployment: Deployment) -> None:
+    deployment.listens = deployment.urls[1]
+    deployment.replies_after_s = 3.0
+    assert ask(app, "ping") == {}
+    deployment.scout.look()
+    assert deployment.sends_to() == 1
