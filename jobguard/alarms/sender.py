@@ -31,6 +31,7 @@ from jobguard.etcd.txn import compare_absent, put_op
 from jobguard.locking.lock_queue import Contender
 from jobguard.observe.facts.locks import contender
 from jobguard.observe.health.jobs.lateness import GRACE, LATE
+from jobguard.observe.health.store_health import slow_disks
 from jobguard.observe.views.overview import Overview, ProblemsOnly
 from jobguard.postgres.repeats import one_look
 from jobguard.runs.keys import Keys, cluster_name
@@ -215,7 +216,8 @@ class Sender:
             logger.warning("jobguard: jobs cannot be checked for alarms: %s", error)
         patience_s = STANDBY_OUTAGE_S if self._is_standby else OUTAGE_S
         if time.monotonic() - self._failing_since >= patience_s and not self._has_reported_outage:
-            self.channel.report_store(str(error) or type(error).__name__)
+            failure = str(error) or type(error).__name__
+            self.channel.report_store(f"{slow_disks(self._client)} {failure}".lstrip())
             self._has_reported_outage = True
             self._note.leave()
 

@@ -463,6 +463,8 @@ class NodeReport(Message, frozen=True):
     file_is_gone: bool = False
     # This is the version of the node's uvicorn, if the node cannot serve gRPC with it.
     unsupported_uvicorn: str = ""
+    # If the node's disk is too slow, this is how long an fsync takes.
+    slow_fsync_s: float = 0.0
 
 
 class StatusResponse(Response, frozen=True):

@@ -645,6 +645,10 @@ class Kind(StrEnum):
         "down", STORE, URGENT, "All jobs have stopped, because the store accepts no writes", check="quorum"
     )
     SPLIT = KindRow("split", STORE, URGENT, "The store's nodes belong to different clusters", check="quorum")
+    SLOW_DISK = KindRow(
+        "slow disk", STORE, URGENT, "Jobs may have stopped, because the disk of {nodes} is too slow",
+        check="quorum",
+    )
     SLOW_STORE = _degraded("slow store", "The store is slow to answer")
     NODE_LOST = _degraded("node lost", "The store has lost {nodes}")
     DISK_FULL = _degraded("disk full", "The disk of {nodes} is full")
@@ -715,7 +719,10 @@ ROLLED_BACK = replace(
 )
 """The sentences of `lost writes` for our own store and for etcd, which do not become a new cluster alone."""
 
-WORST = (Kind.DOWN, Kind.SPLIT, Kind.EMPTIED, Kind.LOST_WRITES, Kind.NO_LEADER, Kind.NO_BROKER, Kind.RESTORED)
+WORST = (
+    *(Kind.DOWN, Kind.SLOW_DISK, Kind.SPLIT, Kind.EMPTIED, Kind.LOST_WRITES),
+    *(Kind.NO_LEADER, Kind.NO_BROKER, Kind.RESTORED),
+)
 """The problems that are listed before all others, in this order."""
 
 _WORDS = {"well": "healthy", "late": "dropped", "stopped": "no success"}

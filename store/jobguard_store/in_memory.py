@@ -67,6 +67,7 @@ class MemoryNode:
     backup_schedule = SimpleNamespace(status=lambda: None)
     disk_full = False
     disk_hangs = False
+    slow_fsync_s = 0.0
     file_is_gone = False
     unsupported_uvicorn = ""
     copying_members = ()

@@ -226,6 +226,7 @@ CASES = {
     Kind.NOT_DELIVERED: advice(Scene.is_refused, alarm=True),
     Kind.DOWN: Case(lambda s: s.nodes({"errors": ("memberID:1 alarm:NOSPACE ",)}), exit_code=6),
     Kind.SPLIT: Case(lambda s: s.nodes({}, {}, {"cluster": 7, "leader": 0})),
+    Kind.SLOW_DISK: Case(lambda s: s.nodes({"jobguard_node": wire.NodeReport(slow_fsync_s=1.5)})),
     Kind.SLOW_STORE: advice(lambda s: s.nodes({}, None, None), alarm=True),
     Kind.NODE_LOST: Case(lambda s: s.nodes({}, {}, None), exit_code=0),
     Kind.DISK_FULL: Case(

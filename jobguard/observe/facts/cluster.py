@@ -55,6 +55,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     - `empty`: it is new, and waits for the other founders.
     - `copying`: it is new and running, but announces no address until it has copied the data.
     - `file_is_gone`: its data file was deleted, moved or replaced, so a restart would lose its data.
+    - `slow_fsync_s` is how long a write to its disk takes if that is too slow, or else 0.
     - `backups` is null if it makes none.
     - `certificate_expires` is when the first of its certificates expires.
     - `certificate_errors` say why it could not start with its certificate files as they are now.
@@ -76,6 +77,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     peer_urls: list[str] = []
     disk_full: bool = False
     disk_hangs: bool = False
+    slow_fsync_s: float = 0.0
     file_is_gone: bool = False
     clock_error_s: float = 0.0
     open_urls: list[str] | None = None
@@ -323,6 +325,8 @@ def _member(listed: WireMember, answer: Answer, majority: _Majority, release: st
     clock_error_s = _clock_error_s(answer, majority)
     troubles = [_FULL if "alarm:NOSPACE" in error else error for error in errors]
     troubles = list(dict.fromkeys(troubles)) if answer.cluster_id else [EMPTY]
+    if report.slow_fsync_s:
+        troubles.append("its disk is too slow")
     if clock_error_s:
         troubles.append(f"its clock is {offset_text(clock_error_s)} the majority's")
     ends = (datetime.fromtimestamp(timestamp, UTC) for timestamp in report.certificates.values())
@@ -338,6 +342,7 @@ def _member(listed: WireMember, answer: Answer, majority: _Majority, release: st
         trouble="; ".join(troubles),
         disk_full=report.disk_full,
         disk_hangs=report.disk_hangs,
+        slow_fsync_s=report.slow_fsync_s,
         file_is_gone=report.file_is_gone,
         clock_error_s=clock_error_s,
         open_urls=None if answer.jobguard_node is None else list(report.open_urls),

@@ -23,7 +23,7 @@ from jobguard.observe.health.done_twice import concern_about
 from jobguard.observe.health.jobs.check import LooseEnds
 from jobguard.observe.health.jobs.job_health import JobHealth, need_beat
 from jobguard.observe.health.jobs.lesser_problems import failing_often
-from jobguard.observe.health.store_health import Cluster, store_concerns
+from jobguard.observe.health.store_health import Cluster, are_disks_too_slow, store_concerns
 from jobguard.observe.health.undone import undone_runs
 from jobguard.observe.problems import BEATS, RESTORE_FIRST, STORE_FIRST, WORST, Kind, Trait, has_trait
 from jobguard.observe.wording import (
@@ -171,7 +171,7 @@ def headline(concerns: Sequence[Concern], jobs: int, nothing_runs: str = "") -> 
 
 
 def _beats(beat: Leader | None, unplanned: Sequence[JobHealth], cluster: Cluster) -> Iterator[Concern]:
-    store_is_down = cluster.health == "down"
+    store_is_down = cluster.health == "down" or are_disks_too_slow(cluster.members)
     if beat is None:
         due = f" {len(unplanned)} job{'s are' if len(unplanned) > 1 else ' is'} due." if unplanned else ""
         no_leader = system_concern(

@@ -178,7 +178,20 @@ def why_unreadable(client: Client) -> list[Concern]:
             seen = cluster(asking)
     except JobguardError:
         return []
-    return list(store_concerns(seen)) if seen.health == "down" or seen.strays else []
+    is_explained = seen.health == "down" or seen.strays or are_disks_too_slow(seen.members)
+    return list(store_concerns(seen)) if is_explained else []
+
+
+def slow_disks(client: Client) -> str:
+    """Ask the nodes whether slow disks are why a write has failed. Return the sentences that name them."""
+    if not client.endpoints.kind.has_nodes:
+        return ""
+    try:
+        with client.at(client.urls, timeout=MEMBER_ANSWER_S) as asking:
+            members = survey(asking).members
+    except JobguardError:
+        return ""
+    return " ".join(_slow_disk(member) for member in members if member.slow_fsync_s)
 
 
 # --- how many members may fail --------------------------------------------------------------------
@@ -199,6 +212,8 @@ def assess(members: Sequence[Member], *, serves: bool = False) -> tuple[Health, 
         return "down", f"No leader: {counted}, {needed} must agree."
     if why := _why_writes_are_refused(members):
         return "down", f"{counted}, but {why}."
+    if are_disks_too_slow(members):
+        return "degraded", f"{counted}, but writes are slow or fail, so runs may not start."
     if serves and following < needed:
         return "degraded", f"{counted} from here: reads and writes work."
     if following < alive:
@@ -239,6 +254,16 @@ def _disk_works(member: Member) -> bool:
     return not (member.disk_full or member.disk_hangs)
 
 
+def are_disks_too_slow(members: Sequence[Member]) -> bool:
+    """Whether each write must wait for a disk that is too slow, because no majority has fast ones."""
+    has_slow_voter = any(member.slow_fsync_s and not member.learner for member in members)
+    return has_slow_voter and _spare_voters(members) < 0
+
+
+def _slow_disk(member: Member) -> str:
+    return f"The disk of {member.called} is too slow: a write takes {member.slow_fsync_s:g} s."
+
+
 def _has_leader(members: Sequence[Member]) -> bool:
     return any(member.state == "leader" for member in members)
 
@@ -252,6 +277,8 @@ def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
             yield f"The disk of {member.called} is full."
         if member.disk_hangs:
             yield f"The disk of {member.called} hangs."
+        if member.slow_fsync_s:
+            yield _slow_disk(member)
         if member.file_is_gone:
             yield f"The data file of {member.called} was deleted or moved, and a restart would lose its data."
         if member.clock_error_s:
@@ -266,7 +293,8 @@ def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
 def _spare_voters(members: Sequence[Member]) -> int:
     """Return how many more voters may fail. It is negative if too few are known to work."""
     voters = [member for member in members if not member.learner]
-    working = sum(voter.state in ("leader", "follower", "unknown") and _disk_works(voter) for voter in voters)
+    following = [voter for voter in voters if voter.state in ("leader", "follower", "unknown")]
+    working = sum(_disk_works(voter) and not voter.slow_fsync_s for voter in following)
     return working - (len(voters) // 2 + 1)
 
 
@@ -288,7 +316,7 @@ def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: boo
             'Then choose which data to keep, as in "The store is suddenly empty" in docs/operations.md'
         )
         return
-    if serves and _spare_voters(members) < 0:
+    if serves and _spare_voters(members) < 0 and not are_disks_too_slow(members):
         yield "check the CPU and the disks of the nodes, and the network from this host"
         return
     is_full = _has_alarm(members, "NOSPACE")
@@ -334,6 +362,8 @@ def _advice_on_hosts(members: Sequence[Member]) -> Iterator[str]:
             yield f"free some space on the disk of {member.called}; the node catches up by itself"
         if member.disk_hangs:
             yield f"check the disk of {member.called}, its log and the kernel's; the node then catches up"
+        if member.slow_fsync_s:
+            yield f"give {member.called} a faster disk, or stop the program that keeps it busy"
         if member.clock_error_s:
             yield f"correct the clock of {member.called} (NTP); until then jobs follow the other nodes"
         if member.copying:
@@ -505,6 +535,8 @@ def _diagnosis(store: Cluster) -> tuple[Kind | None, list[Member]]:
         return Kind.DOWN, []
     if store.strays:
         return Kind.SPLIT, []
+    if are_disks_too_slow(members):
+        return Kind.SLOW_DISK, [member for member in members if member.slow_fsync_s]
     # Too few members answer, and yet the store serves requests.
     if store.health == "degraded" and _spare_voters(members) < 0:
         return Kind.SLOW_STORE, []

@@ -142,6 +142,7 @@ def node_report(node: Node) -> wire.NodeReport:
     return wire.NodeReport(
         disk_full=node.disk_full,
         disk_hangs=node.disk_hangs,
+        slow_fsync_s=node.slow_fsync_s,
         file_is_gone=node.file_is_gone,
         unsupported_uvicorn=node.unsupported_uvicorn,
         copying_members=tuple(f"{member:x}" for member in node.copying_members),

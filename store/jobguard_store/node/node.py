@@ -134,6 +134,11 @@ class Node:
         return self._replica.disk.hangs
 
     @property
+    def slow_fsync_s(self) -> float:
+        """How long an fsync takes if the disk is too slow, or else 0."""
+        return self._replica.slow_fsync_s()
+
+    @property
     def file_is_gone(self) -> bool:
         return self._replica.file.is_gone
 

@@ -32,7 +32,7 @@ from jobguard_store.cluster.messages import (
     Reconfigured,
 )
 from jobguard_store.config import NodeConfig
-from jobguard_store.counters import Load
+from jobguard_store.counters import Load, clock
 from jobguard_store.errors import StartupError
 from jobguard_store.machine.commands import ANONYMOUS, Caller, Command
 from jobguard_store.machine.results import Applied
@@ -40,7 +40,7 @@ from jobguard_store.node.applier import Adoption, AppliedState, Applier
 from jobguard_store.node.compaction_and_quota import Space
 from jobguard_store.node.credentials import Passwords
 from jobguard_store.node.forward_to_leader import Requests
-from jobguard_store.node.hanging_disk import DiskWatch
+from jobguard_store.node.hanging_disk import DiskWatch, slow_fsync_s
 from jobguard_store.node.journal import Journal, QueuedBatch, Writer
 from jobguard_store.node.leader_duties import LeaderDuties
 from jobguard_store.node.peer_connections import PeerConnections
@@ -191,6 +191,9 @@ class Replica:
     def writing(self) -> bool:
         """Whether any caller waits for a write, at this member or at another."""
         return bool(self._requests.proposals) or self.raft.last_index > self.raft.commit_index
+
+    def slow_fsync_s(self) -> float:
+        return slow_fsync_s(self._database.latest_fsyncs, clock())
 
     def load(self) -> Load:
         machine = self.state.machine

@@ -36,6 +36,8 @@ from jobguard_store.storage.snapshot import Cut, Staged
 from jobguard_store.storage.tables import driver, transaction
 from jobguard_store.storage.write_batch import Batch
 
+LATEST_FSYNCS = 3
+
 
 class InitialMember(msgspec.Struct, frozen=True):
     id: int
@@ -103,6 +105,8 @@ class Database:
         # transactions.
         self.fsyncs = Histogram(0.001, 14)
         self.commits = Histogram(0.001, 14)
+        # These are the latest COMMITs, each with its start and its end. Any thread may read them.
+        self.latest_fsyncs: tuple[tuple[float, float], ...] = ()
         self._use(path, engine, row)
 
     def _use(self, path: Path, engine: Engine, row: Meta) -> None:
@@ -274,6 +278,7 @@ class Database:
         committed = clock()
         self.fsyncs.observe(committed - executed)
         self.commits.observe(committed - began)
+        self.latest_fsyncs = (*self.latest_fsyncs, (executed, committed))[-LATEST_FSYNCS:]
         self._meta = row
         self._last_index = last_index
         self._indexing = indexing

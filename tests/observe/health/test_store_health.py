@@ -13,12 +13,34 @@ from jobguard.doctor.store import check_store
 from jobguard.etcd import wire
 from jobguard.etcd.tls import explained
 from jobguard.observe.facts.cluster import NoStatus
+from jobguard.observe.health.store_health import slow_disks
 from tests.harness.sample_records import NOW
 from tests.observe.scene import Scene, kind, scene
 
 __all__ = ["kind", "scene"]
 
 HANGS = {"jobguard_node": wire.NodeReport(disk_hangs=True), "errors": ("its disk hangs",)}
+SLOW = {"jobguard_node": wire.NodeReport(slow_fsync_s=1.5)}
+
+
+@pytest.mark.parametrize("nodes", [[SLOW], [SLOW, SLOW, {}], [SLOW, {}, None]])
+def test_without_a_majority_of_fast_disks_the_slow_one_is_blamed_first(
+    scene: Scene, nodes: list[Any]
+) -> None:
+    scene.nodes(*nodes)
+    status = observe.status(scene.client)
+    problem = status.attention[0]
+    assert status.state == "trouble"
+    assert status.summary.startswith("Jobs may have stopped, because the disk of s1 ")
+    assert "The disk of s1 is too slow: a write takes 1.5 s." in problem.text
+    assert "give s1 a faster disk" in problem.fix
+    assert slow_disks(scene.client).startswith("The disk of s1 is too slow")
+
+
+def test_one_slow_disk_of_three_only_leaves_no_spare(scene: Scene) -> None:
+    scene.nodes({}, {}, SLOW)
+    (problem,) = observe.status(scene.client).attention
+    assert problem.text.endswith("no other may fail. The disk of s3 is too slow: a write takes 1.5 s.")
 
 
 def test_a_node_whose_disk_hangs_is_no_spare(scene: Scene) -> None:

@@ -50,6 +50,7 @@ class Store:
     lease_ttl_min = _TTL_MIN_S
     backup_schedule = SimpleNamespace(status=lambda: None)  # it makes no backups
     disk_full = disk_hangs = file_is_gone = authentication_is_on = False
+    slow_fsync_s = 0.0
     copying_members = ()
     unsupported_uvicorn = ""
     config = SimpleNamespace(listen_client_urls=(), client_tls=TlsFiles(), peer_tls=TlsFiles())

@@ -136,7 +136,7 @@ def test_every_method_of_a_node_is_guarded_or_listed_as_public() -> None:
         *("header", "has_leader", "lease_ttl_min", "members", "is_learner", "status", "load", "alarms"),
         *("counts", "traffic", "give_way", "is_writing"),
         *("authentication_is_on", "backup_schedule", "disk_full"),  # parts of the node's status
-        *("disk_hangs", "file_is_gone", "copying_members"),
+        *("disk_hangs", "slow_fsync_s", "file_is_gone", "copying_members"),
         *("authenticate", "read_barrier", "watch"),  # watch: see _watch
         *("start", "stop", "hand_over", "introduced", "failed", "fail"),  # the process's own
     }

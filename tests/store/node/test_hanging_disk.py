@@ -1,7 +1,9 @@
-"""A node says that its disk hangs, and never says so of a disk that is only slow."""
+"""A node says that its disk hangs, and tells that apart from a disk that is too slow."""
 
 import asyncio
 import threading
+from functools import partial
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -9,9 +11,10 @@ import pytest
 from jobguard_store.api.cluster import node_report
 from jobguard_store.api.health import PROBES, health
 from jobguard_store.api.metrics import metrics
+from jobguard_store.counters import clock
 from jobguard_store.errors import DiskHangs
 from jobguard_store.node import hanging_disk
-from jobguard_store.node.hanging_disk import DiskWatch
+from jobguard_store.node.hanging_disk import DiskWatch, slow_fsync_s
 from jobguard_store.node.journal import Writer
 from jobguard_store.node.node import Node
 from jobguard_store.storage.database import Database
@@ -87,3 +90,28 @@ async def test_a_node_whose_disk_hangs_is_unhealthy_but_alive(
         await waiting
         await eventually(lambda: not node.disk_hangs, "the end of the hang")
         assert (await health(node, b""))[0] == 200
+
+
+@pytest.mark.parametrize(
+    ("durations_s", "idle_s", "expected"),
+    [
+        ((1.5, 2.0, 1.5), 0, 1.5),
+        ((1.5, 1.5), 0, 0),
+        ((0.8, 0.8, 0.8), 0, 0),
+        pytest.param((0.01, 30.0, 0.01), 0, 0, id="the process was paused"),
+        pytest.param((1.5, 1.5, 1.5), 61, 0, id="long ago"),
+    ],
+)
+def test_a_disk_is_too_slow_if_each_of_its_latest_fsyncs_took_a_second(
+    durations_s: tuple[float, ...], idle_s: float, expected: float
+) -> None:
+    latest = [(100 - seconds, 100) for seconds in durations_s]
+    assert slow_fsync_s(latest, 100 + idle_s) == expected
+
+
+async def test_a_node_reports_its_slow_fsyncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with members(tmp_path, 1) as alone:
+        monkeypatch.setattr("jobguard_store.storage.database.clock", partial(next, count(clock(), 1.5)))
+        for _ in range(3):
+            await put(alone[0], "a", "1")
+        assert node_report(alone[0]).slow_fsync_s == 1.5
