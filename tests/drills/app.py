@@ -5,6 +5,7 @@ import json
 import math
 import os
 import signal
+import threading
 import time
 from dataclasses import asdict
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Any
 from celery import Celery
 from celery.beat import PersistentScheduler
 from celery.schedules import crontab
+from kombu.pidbox import Node
 
 import jobguard
 from jobguard.celery.beat.scheduler import Scheduler
@@ -77,6 +79,21 @@ def _schedule() -> dict[str, dict[str, Any]]:
         schedule[PER_TENANT] = {"task": "statement", "schedule": TENANTS_PERIOD_S, "args": [TENANTS[0], 0]}
     return schedule
 
+
+def _delay_replies(transit_s: float) -> None:
+    """Let each reply to remote control arrive late, without holding up the worker."""
+    reply = Node.reply
+
+    def reply_later(*args: Any, **kwargs: Any) -> None:
+        timer = threading.Timer(transit_s, reply, args, kwargs)
+        timer.daemon = True
+        timer.start()
+
+    Node.reply = reply_later
+
+
+if transit_s := float(os.environ["DRILL_REPLY_TRANSIT_S"]):
+    _delay_replies(transit_s)
 
 app = Celery("drills", broker=os.environ["DRILL_BROKER"], backend=os.environ["DRILL_BACKEND"])
 app.conf.broker_transport_options = json.loads(os.environ["DRILL_BROKER_OPTIONS"])

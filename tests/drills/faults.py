@@ -270,6 +270,16 @@ def frozen(actor: Actor) -> Iterator[None]:
     actor.send(signal.SIGCONT, children=True)
 
 
+def worker_paused(site: Site) -> Lasting:
+    """Pause the whole worker for eight seconds, again and again, at moments all over its lease's cycle."""
+
+    def pause() -> None:
+        with frozen(site.worker):
+            time.sleep(8)
+
+    return _repeatedly(pause, every_s=18.0)
+
+
 def tasks_hang(site: Site) -> Lasting:
     return _switched(site, Switch.TASKS_HANG)
 

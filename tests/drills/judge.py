@@ -53,8 +53,8 @@ def violations(record: Record) -> Iterator[str]:
 def _long_job(record: Record) -> Iterator[str]:
     steps = [step for step in record.successes if step.job == LONG]
     is_same_attempt = sum(start.job == LONG for start in record.starts) == 1
-    if record.all_lose_store and not (is_same_attempt and steps[-1].at > record.lasting.ended - PERIOD_S):
-        yield "a healthy task was stopped while all processes had lost the store"
+    if record.harms_no_task and not (is_same_attempt and steps[-1].at > record.lasting.ended - PERIOD_S):
+        yield "a healthy task was stopped while nothing could replace it"
 
 
 def _tenants(record: Record) -> Iterator[str]:

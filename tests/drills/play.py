@@ -47,7 +47,7 @@ def play(name: str, folder: Path, build: Build) -> Record:
             harm=drill.harm,
             due=drill.due,
             has_sender=drill.has_sender,
-            all_lose_store=drill.all_lose_store,
+            harms_no_task=drill.harms_no_task,
             brief=brief,
             lasting=lasting,
             looks=[*looks, site.look()],

@@ -104,14 +104,14 @@ class Span:
 class Record:
     """One drill, in which the same fault was first `brief`, if it can be, and then `lasting`.
 
-    `has_sender` is false if the fault leaves no process that could send an alarm. With `all_lose_store`, it
-    takes the store from all processes, and harms no task.
+    `has_sender` is false if the fault leaves no process that could send an alarm. A fault that
+    `harms_no_task` takes the store from all processes, or only pauses a worker briefly.
     """
 
     harm: Harm
     due: Due
     has_sender: bool
-    all_lose_store: bool
+    harms_no_task: bool
     brief: Span | None
     lasting: Span
     starts: list[Entry]

@@ -53,7 +53,10 @@ class Build:
 
 @dataclass(frozen=True)
 class Layout:
-    """How a site differs from the usual one. `scheduler` names a class in the module of the drills' app."""
+    """How a site differs from the usual one. `scheduler` names a class in the module of the drills' app.
+
+    Each reply to remote control is in transit for `reply_transit_s`, besides the broker's distance.
+    """
 
     store: stores.Kind = "jobguard"
     nodes: int = 1
@@ -67,6 +70,7 @@ class Layout:
     workers: int = 1
     are_workers_apart: bool = False
     worker_options: tuple[str, ...] = ()
+    reply_transit_s: float = 0.0
     app: str = "tests.drills.app"
 
 
@@ -94,6 +98,7 @@ class Site:
             "DRILL_FOLDER": str(folder),
             "DRILL_BROKER_OPTIONS": json.dumps(servers.broker_options),
             "DRILL_SCHEDULER": layout.scheduler,
+            "DRILL_REPLY_TRANSIT_S": str(layout.reply_transit_s),
             "DRILL_FREQUENT": str(int(layout.has_frequent_jobs)),
             "DRILL_NIGHT": str((time.gmtime().tm_hour + 12) % 24),
             "DRILL_BOOTED": str(time.time() - time.monotonic()),

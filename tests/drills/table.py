@@ -11,6 +11,8 @@ from tests.drills.record import Due, Harm
 from tests.drills.servers import BrokerKind
 from tests.drills.site import Layout
 
+_LATE_S = 3.0
+
 ONE_NODE = Layout()
 THREE_NODES = Layout(nodes=3)
 POSTGRESQL = Layout(store="postgres")
@@ -39,10 +41,10 @@ class Drill:
     brief_s: float = 10
     meets_tenants: bool = False
     has_sender: bool = True
-    all_lose_store: bool = False
+    harms_no_task: bool = False
 
 
-_outage: Callable[..., Drill] = partial(Drill, all_lose_store=True)
+_outage: Callable[..., Drill] = partial(Drill, harms_no_task=True)
 _stall: Callable[..., Drill] = partial(Drill, faults.redis_frozen, brief_s=25, meets_tenants=True)
 _at_night: Callable[..., Drill] = partial(Drill, layout=ONLY_NIGHTLY, due=Due.NIGHTLY)
 
@@ -62,7 +64,9 @@ DRILLS = {
     **_of_nodes("disk-full", faults.disk_full),
     "slow-disks": Drill(of_all(faults.disk_slow), THREE_NODES, Harm.NONE),
     "slow-nodes": Drill(of_all(faults.tenth_of_a_core), THREE_NODES, Harm.NONE),
-    "certificate-expires": _outage(faults.certificate_expired, Layout(has_tls=True), brief_s=0),
+    "certificate-expires": _outage(
+        faults.certificate_expired, Layout(has_tls=True, reply_transit_s=_LATE_S), brief_s=0
+    ),
     "first-sentinel-and-store-frozen": _outage(
         faults.first_sentinel_and_store_frozen, Layout(broker=BrokerKind.SENTINEL)
     ),
@@ -70,7 +74,9 @@ DRILLS = {
     "postgresql-read-only": _outage(of_all(faults.read_only), POSTGRESQL),
     "postgresql-commits-hang": _outage(of_all(faults.commits_hang), POSTGRESQL),
     "postgresql-tables-locked": _outage(faults.tables_locked, POSTGRESQL),
-    "postgresql-connections-exhausted": _outage(faults.connections_exhausted, POSTGRESQL),
+    "postgresql-connections-exhausted": _outage(
+        faults.connections_exhausted, replace(POSTGRESQL, reply_transit_s=_LATE_S)
+    ),
     "postgresql-password": Drill(faults.database_password_changed, POSTGRESQL, brief_s=0),
     "broker-killed": Drill(faults.redis_killed),
     "broker-killed-between-nights": Drill(faults.redis_killed, ONLY_NIGHTLY, due=Due.NOTHING, brief_s=100),
@@ -98,6 +104,7 @@ DRILLS = {
     "worker-killed": Drill(lambda site: killed(site.worker)),
     "worker-killed-repeatedly": Drill(faults.long_job_kills_worker, due=Due.LONG, brief_s=0),
     "worker-frozen": Drill(lambda site: frozen(site.worker)),
+    "worker-paused": Drill(faults.worker_paused, harm=Harm.NONE, harms_no_task=True),
     "worker-log-blocks": Drill(lambda site: site.worker.log_blocked()),
     # This also stands for idle connections that a firewall has forgotten.
     "worker-cut-off": Drill(faults.worker_cut_off_from_broker, SILENT_WORKER),

@@ -33,7 +33,7 @@ GOOD = Record(
     harm=Harm.JOBS_STOP,
     due=Due.FREQUENT_JOBS,
     has_sender=True,
-    all_lose_store=False,
+    harms_no_task=False,
     brief=Span(-100, -90, -10),
     lasting=Span(0, 200, 300),
     starts=RUNS,
@@ -45,7 +45,7 @@ GOOD = Record(
 NO_SPARE = {"harm": Harm.AT_RISK, "successes": ALL_RUNS}
 EARLY_ALARM = {"messages": [replace(ALARM, at=-60), ALARM, RECOVERED]}
 LONG_RUN = [Entry(LONG, -150, -150), Entry(LONG, -150, 295)]
-OUTAGE = {"all_lose_store": True, "starts": [*RUNS, LONG_RUN[0]], "successes": [*RUNS, *LONG_RUN]}
+OUTAGE = {"harms_no_task": True, "starts": [*RUNS, LONG_RUN[0]], "successes": [*RUNS, *LONG_RUN]}
 CALLS = [replace(run, job=UNSCHEDULED) for run in RUNS]
 QUIET = {"due": Due.NOTHING, "successes": CALLS}
 
