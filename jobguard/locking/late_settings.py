@@ -5,7 +5,7 @@ keep what it has read for as long as that result stays the same.
 
 A lock that was made before the Celery app keeps the environment's namespace. To move it would let old and new
 processes hold it together during an upgrade. So it stays, and refuses to be taken. A typed configuration
-stays too, and only warns.
+stays too, and only warns. So does a lock during the project's tests, which change the namespace on purpose.
 
 Invariant: this module never makes a Celery app load its configuration, and never imports that itself. During
 an import it is too early: Django's settings may be half loaded, and the handlers of `on_after_configure` that
@@ -138,6 +138,8 @@ class _Origin:
 
     settings: Settings
     agreeing: set[Hashable] = field(default_factory=set)
+    # A lock has warned of these results in the project's tests.
+    warned: set[Hashable] = field(default_factory=set)
 
 
 _origins: WeakKeyDictionary[EtcdClient, _Origin] = WeakKeyDictionary()
@@ -150,7 +152,9 @@ def note_origin(client: EtcdClient, settings: Settings) -> None:
 
 def refuse_if_made_too_early(client: EtcdClient, title: str) -> None:
     """Raise ConfigurationError if the settings now name another store or namespace than `client` uses."""
-    if difference := _late_change(client, title):
+    if isolation.is_on or in_django_tests():
+        _warn_once(client, title)
+    elif difference := _late_change(client, title):
         raise ConfigurationError(
             f"{title} {difference}, so other processes would not share it. To stay, create it from a "
             "jobguard.Client with explicit endpoints and namespace. To move, stop all its holders, and "
@@ -166,6 +170,13 @@ def warn_if_made_too_early(client: EtcdClient, title: str) -> None:
             "jobguard.client(), or set the store and the namespace in the environment",
             *(title, difference),
         )
+
+
+def _warn_once(client: EtcdClient, title: str) -> None:
+    origin = _origins.get(client)
+    if origin and _late_change(client, title) and (choice := store_choice()) not in origin.warned:
+        origin.warned.add(choice)
+        warn_if_made_too_early(client, title)
 
 
 def _late_change(client: EtcdClient, title: str) -> str:

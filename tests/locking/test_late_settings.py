@@ -18,6 +18,7 @@ from celery import Celery, _state
 
 import jobguard
 from jobguard import Client, Config, ConfigurationError, Settings
+from jobguard.locking import late_settings
 from jobguard.locking.late_settings import store_choice
 from tests.harness.stores import Cluster
 
@@ -55,6 +56,22 @@ def test_what_was_made_before_the_app_is_refused_each_time(early: Client, use: s
         with pytest.raises(ConfigurationError, match=re.escape(why) + ".*To stay, .*To move, "):
             work()
     assert early.prefix(early.key("")).count == 0
+
+
+@pytest.mark.parametrize("kind_of_tests", ["django", "isolated"])
+def test_in_the_projects_tests_a_lock_from_before_only_warns(
+    early: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, kind_of_tests: str
+) -> None:
+    lock = early.lock("x")
+    if kind_of_tests == "django":
+        monkeypatch.setattr(late_settings, "in_django_tests", lambda: True)
+    else:
+        monkeypatch.setattr(late_settings, "isolation", SimpleNamespace(is_on=True))
+    monkeypatch.setenv("JOBGUARD_NAMESPACE", f"{early.namespace}-of-a-test")
+    for _ in range(2):
+        with lock:
+            assert lock.is_valid()
+    assert caplog.text.count("but the settings now name") == 1
 
 
 def test_a_configuration_that_was_made_before_the_app_stays_readable_and_warns_once(
