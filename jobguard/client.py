@@ -17,6 +17,7 @@ from jobguard.election import Election
 from jobguard.errors import ConfigurationError
 from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient, Grant, Known
+from jobguard.etcd.http import Endpoint
 from jobguard.etcd.tls import Path
 from jobguard.etcd.txn import (
     compare_absent,
@@ -29,6 +30,7 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.inputs import config_dir
+from jobguard.inputs.urls import configured_urls, endpoints_and_login
 from jobguard.inputs.variables import variable
 from jobguard.lock import Lock
 from jobguard.locking.late_settings import note_origin
@@ -111,9 +113,14 @@ class Client(EtcdClient):
                 password_file = settings.password_file
         elif endpoints is _LOCAL_NODE and not isolation.applies():
             # To obey these variables would move the locks of programs that already run with them.
-            _refuse_to_ignore("JOBGUARD_ENDPOINTS", _LOCAL_NODE, repr(_LOCAL_NODE))
-            if namespace is _DEFAULT_NAMESPACE:
-                _refuse_to_ignore("JOBGUARD_NAMESPACE", _DEFAULT_NAMESPACE, "namespace='default'")
+            if not _is_local_node(variable("JOBGUARD_ENDPOINTS") or _LOCAL_NODE):
+                raise _not_read("JOBGUARD_ENDPOINTS", to_stay=repr(_LOCAL_NODE))
+            if namespace is _DEFAULT_NAMESPACE and variable("JOBGUARD_NAMESPACE") not in (
+                None,
+                "",
+                namespace,
+            ):
+                raise _not_read("JOBGUARD_NAMESPACE", to_stay="namespace='default'")
         super().__init__(
             endpoints,
             namespace=str(namespace) if namespace is _DEFAULT_NAMESPACE else namespace,
@@ -267,13 +274,22 @@ class Client(EtcdClient):
         return config_of(self, prefix, kind)
 
 
-def _refuse_to_ignore(name: str, default: str, to_stay: str) -> None:
+def _is_local_node(endpoints: str) -> bool:
+    """Whether a setting names only the default address, in any spelling."""
+    try:
+        urls = {Endpoint.parse(url).url for url in endpoints_and_login(configured_urls(endpoints)).urls}
+    # The setting names a database, or nothing that a client could use.
+    except ConfigurationError:
+        return False
+    return urls <= {_LOCAL_NODE, "http://localhost:2379", "http://[::1]:2379"}
+
+
+def _not_read(name: str, to_stay: str) -> ConfigurationError:
     # The variable's value stays out of the message, because it may have a password.
-    if (variable(name) or default).replace("//localhost:", "//127.0.0.1:") != default:
-        raise ConfigurationError(
-            f"jobguard.Client() does not read {name}: write jobguard.Client({to_stay}) to stay where your "
-            "locks are now, or stop all their holders and write jobguard.client() to use your settings"
-        )
+    return ConfigurationError(
+        f"jobguard.Client() does not read {name}: write jobguard.Client({to_stay}) to stay where your "
+        "locks are now, or stop all their holders and write jobguard.client() to use your settings"
+    )
 
 
 def shared() -> Client:

@@ -67,6 +67,10 @@ def test_only_a_client_without_endpoints_uses_it(folder: Path) -> None:
         ("JOBGUARD_ENDPOINTS", "postgres://shop:secret@127.0.0.8/shop", True),
         ("JOBGUARD_ENDPOINTS", "http://127.0.0.1:2379", False),
         ("JOBGUARD_ENDPOINTS", "http://localhost:2379", False),
+        ("JOBGUARD_ENDPOINTS", "http://LOCALHOST:2379/", False),
+        ("JOBGUARD_ENDPOINTS", '["127.0.0.1"]', False),
+        ("JOBGUARD_ENDPOINTS", "127.0.0.1:2379, 127.0.0.1:22379", True),
+        ("JOBGUARD_NAMESPACE", "default", False),
         ("JOBGUARD_NAMESPACE", "shop", True),
     ],
 )
