@@ -21,7 +21,7 @@ from itertools import dropwhile
 
 from celery import current_task, signals
 
-from jobguard.celery.scheduler_tables import close_django_connections
+from jobguard.celery.scheduler_tables import close_broken_django_connections, close_django_connections
 from jobguard.system.forks import PerProcess
 from jobguard.system.threads import green, start_without_signals
 
@@ -103,6 +103,8 @@ class _Writer:
             self._write_waiting()
             if stays:
                 while not self._is_closed and self._asleep.acquire(timeout=_IDLE_S):
+                    # A handler that catches its errors would keep a dead connection while lines keep coming.
+                    close_broken_django_connections()
                     self._write_waiting()
                 # Django would leave this thread's connections open until the next full garbage collection.
                 close_django_connections()

@@ -65,10 +65,23 @@ def entries_of(scheduler: Any) -> tuple[dict[str, str], bool]:
 
 def close_django_connections(*, keep_young: bool = False) -> None:
     """Close this thread's connections, if Django is in use. `keep_young` obeys `CONN_MAX_AGE`."""
-    if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
-        database = sys.modules["django.db"]
+    if database := _django_database():
         close = database.close_old_connections if keep_young else database.connections.close_all
         close()
+
+
+def close_broken_django_connections() -> None:
+    """Close those of this thread's connections that the database has closed, as it does at a restart."""
+    if database := _django_database():
+        for connection in database.connections.all(initialized_only=True):
+            if connection.connection is not None and not connection.is_usable():
+                connection.close()
+
+
+def _django_database() -> Any:
+    """Return Django's database module if Django is in use, or else None."""
+    database = sys.modules.get("django.db")
+    return database if database and sys.modules["django.conf"].settings.configured else None
 
 
 def has_django_table() -> bool:

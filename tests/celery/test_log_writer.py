@@ -107,6 +107,7 @@ def test_an_idle_thread_ends_and_closes_its_connections(
     """A firewall may forget them. The next line would then hang, and keep the handler's lock from Celery."""
     closers: list[threading.Thread] = []
     database = Mock()
+    database.connections.all.return_value = []
     database.connections.close_all = lambda: closers.append(threading.current_thread())
     monkeypatch.setitem(sys.modules, "django.db", database)
     monkeypatch.setitem(sys.modules, "django.conf", Mock())
@@ -118,6 +119,25 @@ def test_an_idle_thread_ends_and_closes_its_connections(
         until(lambda: not pipe.writers[-1].is_alive(), "the idle thread has ended")
     assert pipe.lines == ["in the evening", "in the morning"]
     assert set(pipe.writers) <= set(closers)
+
+
+def test_a_connection_that_the_database_has_closed_is_replaced_before_the_next_line(
+    pipe: Pipe, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    closed_after: list[list[str]] = []
+    connection = Mock(is_usable=lambda: True, close=lambda: closed_after.append(list(pipe.lines)))
+    database = Mock()
+    database.connections.all.return_value = [connection]
+    monkeypatch.setitem(sys.modules, "django.db", database)
+    monkeypatch.setitem(sys.modules, "django.conf", Mock())
+    monkeypatch.setattr(log_writer, "_WAIT_S", HOUR_S)
+    pipe.is_read.set()
+    logger.error("before the restart")
+    logger.error("still before it")
+    assert closed_after == []
+    connection.is_usable = lambda: bool(closed_after)
+    until(lambda: logger.error("after the restart") or closed_after, "the connection is closed")
+    assert len(closed_after) == 1
 
 
 def test_a_handler_that_raises_is_reported_and_gets_the_next_line_in_a_new_thread(
