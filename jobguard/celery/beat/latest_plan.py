@@ -5,8 +5,8 @@ The invoices go out at 02:00. Then all services are stopped, and the store's dis
 cursor had reached 02:00. So the next leader marks all cursors and open runs as a backup's, and
 runs/restore.py keeps them from starting again.
 
-Invariant: the file counts only for the same addresses, cluster and namespace, and is compared only with
-linearizable replies. If it is missing, foreign or cannot be written, the beat works as without it.
+Invariant: the file counts only for the same addresses, cluster, namespace and identity, and is compared only
+with linearizable replies. If it is missing, foreign or cannot be written, the beat works as without it.
 """
 
 import hashlib
@@ -25,10 +25,10 @@ from jobguard.client import Client
 from jobguard.etcd.revisions import Rollback
 from jobguard.etcd.txn import compare_mod, put_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.runs.keys import cluster_name
+from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.run import Open
-from jobguard.runs.records.schedule import Cursor
+from jobguard.runs.records.schedule import Cursor, Identity
 from jobguard.runs.transaction_parts import TOGETHER, only_if
 
 logger = get_logger("jobguard.beat")
@@ -43,7 +43,8 @@ def plan_file(schedule_filename: str) -> Path:
 class LatestPlan(Record, frozen=True, kw_only=True):
     """At this `revision` of the `cluster`, the cursor of `job` had reached `nominal`.
 
-    `store` is a digest of the store's addresses and the namespace.
+    `store` is a digest of the store's addresses and the namespace. `identity` is the namespace's, or empty if
+    it is not known. It tells a wiped etcd from one that was rolled back, because both keep their cluster id.
     """
 
     store: str
@@ -51,6 +52,10 @@ class LatestPlan(Record, frozen=True, kw_only=True):
     job: str
     nominal: datetime
     revision: int
+    identity: str = ""
+
+    def is_about(self, cluster: str, identity: str) -> bool:
+        return self.cluster == cluster and self.identity in ("", identity)
 
     def is_lost(self, nominal: datetime, revision: int) -> bool:
         """Whether a cursor with this time and revision shows that the store has lost the plan."""
@@ -67,20 +72,28 @@ class PlanMemory:
         self._store = hashlib.sha256(repr((sorted(client.urls), client.namespace)).encode()).hexdigest()[:32]
         self._latest = self._saved = self._read()
 
-    def note(self, job: str, cursor: Cursor, revision: int) -> None:
+    def note(self, job: str, cursor: Cursor, revision: int, identity: str) -> None:
         self._latest = LatestPlan(
-            store=self._store, cluster=cursor.cluster, job=job, nominal=cursor.nominal, revision=int(revision)
+            store=self._store,
+            cluster=cursor.cluster,
+            job=job,
+            nominal=cursor.nominal,
+            revision=int(revision),
+            identity=identity,
         )
 
     def note_as_standby(self, cursors: Mapping[str, Cursor], revisions: Mapping[str, int]) -> None:
         """Note the latest of all `cursors`, unless they lack the remembered plan. This beat may lead next."""
+        job = max(cursors, key=lambda name: cursors[name].nominal, default=None)
         known = self._latest
-        if known and known.cluster == cluster_name(self._client.known_cluster_id):
+        if job is None or (known and (known.job, known.revision) == (job, revisions[job])):
+            return
+        identity = self._identity()
+        if known and known.is_about(cluster_name(self._client.known_cluster_id), identity):
             cursor = cursors.get(known.job)
             if cursor and known.is_lost(cursor.nominal, revisions[known.job]):
                 return
-        if job := max(cursors, key=lambda name: cursors[name].nominal, default=None):
-            self.note(job, cursors[job], revisions[job])
+        self.note(job, cursors[job], revisions[job], identity)
 
     def save(self) -> None:
         latest = self._latest
@@ -95,6 +108,10 @@ class PlanMemory:
         except OSError as error:
             logger.debug("jobguard: cannot remember the latest plan: %s", error)
 
+    def _identity(self) -> str:
+        identity = first_readable([self._client.get(Keys(self._client.namespace).identity())], Identity)
+        return identity.id if identity else ""
+
     def _read(self) -> LatestPlan | None:
         try:
             plan = msgspec.json.decode(self._file.read_bytes(), type=LatestPlan) if self._file else None
@@ -106,7 +123,7 @@ class PlanMemory:
     def look_for_loss(self, store: LeaderStore, on_progress: Callable[[], None]) -> None:
         """If the store has lost the remembered plan, report that, and mark its records as a backup's."""
         known = self._latest
-        if known is None or known.cluster != store.cluster:
+        if known is None or not known.is_about(store.cluster, self._identity()):
             return
         key = store.keys.cursor(known.job)
         answer = store.client.range(key)

@@ -32,7 +32,8 @@ def schedule_file(stage: Stage, own: Client, tmp_path: Path) -> str:
     stage.at(130)
     cursor, revision = stored_cursor(stage)
     memory = PlanMemory(own, str(tmp_path / "schedule"))
-    memory.note("work", msgspec.structs.replace(cursor, nominal=START + timedelta(minutes=2)), revision + 1)
+    later = msgspec.structs.replace(cursor, nominal=START + timedelta(minutes=2))
+    memory.note("work", later, revision + 1, stage.term_of(leader).definitions.registration.identity)
     memory.save()
     return str(tmp_path / "schedule")
 
@@ -86,7 +87,7 @@ def test_a_standby_remembers_the_leaders_plans(stage: Stage, own: Client, schedu
     assert (saved.job, saved.nominal, saved.revision) == ("work", cursor.nominal, revision)
 
 
-@pytest.mark.parametrize("case", ["missing", "damaged", "store", "cluster", "rewound"])
+@pytest.mark.parametrize("case", ["missing", "damaged", "store", "cluster", "identity", "rewound"])
 def test_any_other_file_changes_nothing(stage: Stage, own: Client, schedule_file: str, case: str) -> None:
     file = plan_file(schedule_file)
     if case == "missing":
@@ -103,6 +104,15 @@ def test_any_other_file_changes_nothing(stage: Stage, own: Client, schedule_file
     assert (("02:02:00", 1, 0) in stage.sent, is_reported(own)) == (True, False)
 
 
+def test_a_file_without_an_identity_still_counts(stage: Stage, own: Client, schedule_file: str) -> None:
+    file = plan_file(schedule_file)
+    plan = decode(file.read_bytes(), LatestPlan)
+    assert plan.identity
+    file.write_bytes(encode(msgspec.structs.replace(plan, identity="")))
+    lead(stage, PlanMemory(own, schedule_file))
+    assert (stage.sent, is_reported(own)) == ([], True)
+
+
 def test_another_namespace_ignores_the_file(stage: Stage, own: Client, schedule_file: str) -> None:
     with Client(own.urls, namespace="staging") as staging:
         lead(stage, PlanMemory(staging, schedule_file))
@@ -111,7 +121,7 @@ def test_another_namespace_ignores_the_file(stage: Stage, own: Client, schedule_
 
 def test_a_beat_works_without_a_writable_folder(stage: Stage, own: Client, schedule_file: str) -> None:
     memory = PlanMemory(own, str(plan_file(schedule_file) / "below a file"))
-    memory.note("work", *stored_cursor(stage))
+    memory.note("work", *stored_cursor(stage), identity="")
     memory.save()
     lead(stage, memory)
     assert ("02:02:00", 1, 0) in stage.sent
