@@ -40,6 +40,11 @@ __all__ = ["Ended", "Once", "Turn"]
 
 log = logging.getLogger("jobguard.once")
 
+_IF_SECOND_CHANCE = (
+    "If it is meant as a second chance, give the job a period (every, or --every), or start it at another "
+    "minute and more than an hour before the next run"
+)
+
 
 class Once:
     """A job that several hosts start, and that runs once for each planned time: see `Client.once`."""
@@ -242,12 +247,14 @@ class _ClockStart(Start):
         # A job with a period may be started at any time within it.
         began = None if self.job._has_period else self.began
         is_shifted = began and host_times.is_shifted(times, self.planned, began, self.at)
-        if host_times.fits(times, self.planned, self.at) and not is_shifted:
+        fits = host_times.fits(times, self.planned, self.at)
+        if fits and not is_shifted:
             return ""
-        return (
+        misfit = (
             f"this start at {self.at:%H:%M:%S} UTC does not fit the times of {self.name!r}, "
             f"{self.times}: check them and their zone against what starts the job"
         )
+        return f"{misfit}. {_IF_SECOND_CHANCE}" if fits else misfit
 
     def _run_to_join(self, situation: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
         job_zone = situation.job.record.zone if situation.job else self.zone

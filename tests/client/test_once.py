@@ -478,6 +478,7 @@ def test_a_start_that_another_zone_has_made_early_is_not_taken_for_a_late_one(cl
     ended = client.once("backup", **times).take()
     assert ended.undone
     assert "check them and their zone" in ended.warning
+    assert "If it is meant as a second chance, give the job a period" in ended.warning
 
 
 def test_a_job_with_a_period_may_be_started_again_late_in_it(client: Client) -> None:
