@@ -30,7 +30,7 @@ _IN_MEMORY = Path("/dev/shm")
 _PREFIX = "jobguard-outcome-"
 _NAME = re.compile(rf"{_PREFIX}(?P<written>\d+)-(?P<store>\w+)-\w+(?P<draft>\..*)?")
 # A run stays open for as long as the store is down, so the files must outlast a long outage.
-_KEPT_S = 3 * 86_400.0
+KEPT_S = 3 * 86_400.0
 
 
 def folder() -> Path:
@@ -56,12 +56,9 @@ class LeftOutcomes:
                 self._own[request] = self._write(request)
 
     def _write(self, request: bytes) -> Path | None:
-        name = f"{_PREFIX}{int(time.time())}-{self._store()}-{_digest(request)}"
+        name = f"{_PREFIX}{int(time.time())}-{store_digest(self._client)}-{_digest(request)}"
         try:
-            descriptor, draft = tempfile.mkstemp(prefix=f"{name}.", dir=folder())
-            with open(descriptor, "wb") as file:
-                file.write(request)
-            return Path(draft).rename(folder() / name)
+            return write_privately(name, request)
         except OSError as error:
             logger.warning("jobguard: an unsent outcome cannot be kept for the next worker: %s", error)
             return None
@@ -73,19 +70,27 @@ class LeftOutcomes:
             # Another worker may send and delete the file at any moment.
             with suppress(FileNotFoundError):
                 name = _NAME.fullmatch(path.name)
-                if name is None or path in own or not _is_of_this_user(path):
+                if name is None or path in own or not is_of_this_user(path):
                     continue
-                if int(name["written"]) < time.time() - _KEPT_S:
+                if int(name["written"]) < time.time() - KEPT_S:
                     path.unlink()
-                elif name["store"] == self._store() and not name["draft"]:
+                elif name["store"] == store_digest(self._client) and not name["draft"]:
                     yield path, path.read_bytes()
 
-    def _store(self) -> str:
-        client = self._client
-        return _digest(f"{min(client.urls)} {client.known_cluster_id} {client.namespace}".encode())
+
+def write_privately(name: str, content: bytes) -> Path:
+    """Write a whole file that only this user can read. Raises OSError."""
+    descriptor, draft = tempfile.mkstemp(prefix=f"{name}.", dir=folder())
+    with open(descriptor, "wb") as file:
+        file.write(content)
+    return Path(draft).rename(folder() / name)
 
 
-def _is_of_this_user(path: Path) -> bool:
+def store_digest(client: Client) -> str:
+    return _digest(f"{min(client.urls)} {client.known_cluster_id} {client.namespace}".encode())
+
+
+def is_of_this_user(path: Path) -> bool:
     """Any user can write to the folder, and a file's transaction is sent with this worker's login."""
     status = path.lstat()
     is_private = not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
