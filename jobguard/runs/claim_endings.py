@@ -19,6 +19,7 @@ from datetime import datetime
 import msgspec
 
 from jobguard.etcd.txn import (
+    compare_absent,
     compare_created,
     compare_mod,
     compare_value,
@@ -329,6 +330,16 @@ def abandon(keys: Keys, occurrence: Occurrence, *, token: int, attempt: Attempt)
         failure=(_without_lease(keys, occurrence, attempt.as_active().as_attempt(), lost),),
         read=lambda answer: answer.succeeded,
     )
+
+
+def confirm_death(keys: Keys, run: Occurrence, claim: Active, why: str, at: datetime) -> Transaction[bool]:
+    """Record a lapsed attempt as lost, because its worker is known to be dead and has left no outcome.
+
+    Returns False if the attempt is not lapsed any more, or not yet.
+    """
+    lost = claim.as_attempt(outcome=Outcome.LOST, ended=at, error=why)
+    is_lapsed = compare_absent(keys.active(run)), *_undecided(keys, run, claim.as_attempt())
+    return only_if(is_lapsed, *put_attempt(keys, run, lost))
 
 
 def confirm_loss(keys: Keys, state: RunState) -> Transaction[bool]:

@@ -9,6 +9,7 @@ An attempt is lost in these cases, and `_lost` decides what follows:
     its body is stopped or interrupted           `abandon` in celery/task/guard.py
     its pool process dies                        `free_claim` in celery/worker/claims/dead_claims.py
     no process of its worker runs it             `_free_abandoned` in celery/worker/claims/claim_audit.py
+    a later worker on its host finds it dead     celery/worker/dead_neighbours.py
     its worker's lease expires                   `phase` in state.py
 
 In the last case, the worker may only be cut off. So if no rerun follows, the step is `PresumeLost`, and `End`

@@ -21,6 +21,7 @@ from jobguard.celery.worker.claims.claim_audit import compare_claims, regain_cla
 from jobguard.celery.worker.claims.claim_replay import ClaimReplay
 from jobguard.celery.worker.claims.reaper import Reaper, end_leftovers
 from jobguard.celery.worker.claims.unclaimed_runs import UnclaimedRuns
+from jobguard.celery.worker.dead_neighbours import DeadNeighbours
 from jobguard.celery.worker.leases.lease_keeper import LeaseKeeper
 from jobguard.celery.worker.leases.lock_lease import LockLeaseKeeper
 from jobguard.celery.worker.leases.spared_time import Beats, Regained
@@ -51,6 +52,7 @@ class MainProcess:
         # This is the lease that has the claims of all spared bodies.
         self._regained_on = 0
         self.outbox = WorkerOutbox(shared)
+        self._neighbours = DeadNeighbours(shared)
         self.unclaimed_runs = UnclaimedRuns(shared)
         self.entry = WorkerEntry(shared, worker, self.unclaimed_runs)
         self.replay = ClaimReplay(shared) if shared.client.endpoints.kind.may_lose_writes else None
@@ -97,7 +99,8 @@ class MainProcess:
             self._prepare_for_outage(lease)
             self._regained_on = lease
             self.shared.events.append(Regained(lease))
-            self.outbox.send_left()
+            self._neighbours.leave_file()
+            self._look_after_predecessors()
         return LOOK_S
 
     def _audit(self) -> float:
@@ -107,8 +110,12 @@ class MainProcess:
             self._prepare_for_outage(lease)
             if self.replay:
                 self.replay.keep_up()
-            self.outbox.send_left()
+            self._look_after_predecessors()
         return self.shared.settings.session_ttl / 3
+
+    def _look_after_predecessors(self) -> None:
+        self.outbox.send_left()
+        self._neighbours.confirm_deaths()
 
     def _prepare_for_outage(self, lease: int) -> None:
         """Note the store's clock, and which beats must promise to start no rerun during an outage.
@@ -150,4 +157,5 @@ class MainProcess:
             self.replay.close()
         for session in filter(None, (self.shared.lock_session, self.shared.session)):
             session.close(_STOP_TIMEOUT_S)
+        self._neighbours.remove_file()
         self.shared.directory.remove()

@@ -163,6 +163,17 @@ def death_in_body(site: Site, *, of_worker: bool = False, after_s: float = 0.0) 
     return site.wait_for(lambda: len(site.bodies) == 2)
 
 
+def restart_after_death(site: Site) -> float:
+    """Return the seconds until a run that gets no rerun has its verdict."""
+    site.add(at=NEVER)
+    schedules.trigger(site.client, "job", actor=ANN)
+    site.wait_for(lambda: site.bodies)
+    (worker,) = site.workers
+    site.kill(worker.pid)
+    fleet.start_worker(site.system, worker.host, worker.name, site.make_app)
+    return site.wait_for(lambda: site.client.prefix(Keys().prefix("done")).kvs)
+
+
 def death_with_lock(site: Site) -> float:
     """Return the seconds until the task's key is free."""
     site.make_app().send_task("locked")
@@ -226,6 +237,7 @@ EVENTS = {
     "a worker is killed just after the beat's start": Event(
         partial(death_in_body, of_worker=True), workers=2
     ),
+    "a worker is killed, and restarts on its host": Event(restart_after_death, workers=1),
     "a worker hangs": Event(partial(lease_ends, hangs=True, deaf=False), workers=1, tries=1),
     "a worker hangs, and a body ignores RunAborted": Event(
         partial(lease_ends, hangs=True, deaf=True), workers=1, tries=1

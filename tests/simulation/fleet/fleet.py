@@ -240,10 +240,12 @@ def _stop_warmly(_signum: int, _frame: object) -> None:
 
 
 def _end_children(system: System, worker: SimProcess) -> None:
-    """Kill the pool processes of a dead worker, as the kernel does by PR_SET_PDEATHSIG."""
+    """Kill the pool processes of a dead worker, as the kernel does by PR_SET_PDEATHSIG. Init reaps them all."""
+    worker.reaped = True
     for each in system.processes.values():
         if each.parent is worker:
             each.signal(signal.SIGKILL)
+            each.reaped = True
 
 
 def start_beat(

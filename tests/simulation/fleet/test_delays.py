@@ -24,6 +24,8 @@ LIMITS_S = {
     "a pool process is killed with a lock": 1,
     "a worker is killed": 17,  # its lease has 15 seconds
     "a worker is killed just after the beat's start": 21,  # the beat first asks it for three seconds
+    # Its lease has 15 seconds, and the new worker looks every five.
+    "a worker is killed, and restarts on its host": 21,
     # These four count from the end of the worker's lease, by which the body's process must have ended.
     "a worker hangs": 0,
     "a worker hangs, and a body ignores RunAborted": 0,
