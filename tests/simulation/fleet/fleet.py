@@ -240,7 +240,7 @@ def _stop_warmly(_signum: int, _frame: object) -> None:
 
 
 def _end_children(system: System, worker: SimProcess) -> None:
-    """Kill the pool processes of a dead worker, as the kernel does by PR_SET_PDEATHSIG. Init reaps them all."""
+    """Kill the pool processes of a dead worker, as the kernel does by PR_SET_PDEATHSIG, and reap all."""
     worker.reaped = True
     for each in system.processes.values():
         if each.parent is worker:
