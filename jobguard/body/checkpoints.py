@@ -36,7 +36,8 @@ class StoredProgress:
     `check` raises LockLost if the claim may be gone. The run was created at the revision `opened`, and has
     `lost` so many attempts before this one. `found` is what earlier attempts have stored, and `revision` is
     that of the checkpoint's key, or 0 if there is none. A body that `is_spared` may outlive its lease.
-    `was_refused` says that a checkpoint was not stored because the claim is gone.
+    `was_refused` says that a checkpoint was not stored because the claim is gone. If the attempt
+    `yields_to_holds`, `is_held` says whether a deploy held the jobs at its latest resumable checkpoint.
     """
 
     client: EtcdClient
@@ -59,6 +60,8 @@ class StoredProgress:
     may_resume: bool = True
     was_read: bool = False
     was_refused: bool = False
+    yields_to_holds: bool = False
+    is_held: bool = False
 
     def __post_init__(self) -> None:
         self._latest = self.found
@@ -110,7 +113,13 @@ class StoredProgress:
         """Try to write a checkpoint. While the store is unreachable, `check` limits how often."""
         self.check()
         step = checkpoints.store(
-            self.keys, self.run, new, claim=self.claim, token=self.token, revision=self.revision
+            self.keys,
+            self.run,
+            new,
+            claim=self.claim,
+            token=self.token,
+            revision=self.revision,
+            reads_hold=self.yields_to_holds and new.resumable,
         )
         try:
             answer = step.send(self.client, _ASK_S)
@@ -118,7 +127,8 @@ class StoredProgress:
             return False
         if not isinstance(answer, NotWritten):
             self._latest = new
-            self.revision = answer.mod_revision
+            self.revision = answer.revision
+            self.is_held = answer.hold.active(self.client.store_time()) is not None
             return True
         if not answer.holds and (token := self.token_now(answer.claim)):
             self.token = token

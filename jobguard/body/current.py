@@ -18,7 +18,7 @@ from jobguard.system.with_blocks import around_block
 
 
 class HandedOver(BaseException):
-    """Raised by `checkpoint` to end a resumable body, because its worker is shutting down."""
+    """Raised by `checkpoint` to end a resumable body, because of a shutdown or a deploy's hold."""
 
 
 class Progress(Protocol):

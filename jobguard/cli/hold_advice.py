@@ -31,12 +31,23 @@ class GaveUp(NotHeld):
 
     @classmethod
     def waiting_for(cls, timeout: timedelta, awaited: Sequence[UnfinishedWork]) -> Self:
-        words = "--yes", "--reason", "a deploy must go out", "--"
-        runs = [work.run for work in awaited if not work.is_of_subtasks]
-        stopping = [as_pasted("runs", "stop", *words, run.job, run.stamp) for run in runs]
+        runs = [work for work in awaited if not work.is_of_subtasks]
         of_subtasks = ". To get past subtasks, first stop their workers: the rest then waits in its queue"
         advice = "Or first stop these runs, which leaves their work undone:"
-        return cls(timeout, advice, stopping, of_subtasks if len(runs) < len(awaited) else "")
+        if any(work.is_resumable for work in runs):
+            advice = (
+                "Or stop these runs while the next hold is waiting. With --then rerun, a run resumes at its "
+                "checkpoint after the hold. Without it, its work is left undone:"
+            )
+        return cls(
+            timeout, advice, list(map(_stopping, runs)), of_subtasks if len(runs) < len(awaited) else ""
+        )
+
+
+def _stopping(work: UnfinishedWork) -> str:
+    then = ("--then", "rerun") if work.is_resumable else ()
+    words = "--yes", *then, "--reason", "a deploy must go out", "--"
+    return as_pasted("runs", "stop", *words, work.run.job, work.run.stamp)
 
 
 def as_pasted(*words: str) -> str:

@@ -3,7 +3,7 @@
 There is one rule: a hold waits for what a connected process is running, or is about to run despite the hold.
 Workers start no attempt and no retry during a hold, so a message that merely waits does not count. Subtasks
 are ordinary tasks, which need no claim. So they count while one is running, or while those that are due
-are making progress.
+are making progress. A resumable Celery run ends the wait itself, by handing over at its next checkpoint.
 """
 
 from collections.abc import Collection, Iterator
@@ -15,6 +15,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.observe.facts.workers import route
 from jobguard.observe.reader import KeyValues, Reader
 from jobguard.observe.wording import clock, why_open
+from jobguard.runs import checkpoints
 from jobguard.runs.holds import is_parked
 from jobguard.runs.host_runs import OnceHolder
 from jobguard.runs.keys import Occurrence
@@ -42,6 +43,7 @@ class UnfinishedWork:
     why: str
     is_awaited: bool
     is_of_subtasks: bool = False
+    is_resumable: bool = False
 
     def __str__(self) -> str:
         return f"{self.run.job} of {self.run.stamp}: {self.why}"
@@ -69,7 +71,19 @@ def unfinished_work(reader: Reader, parts: Collection[KeyValues], now: datetime)
     ]
     claimed = {keys.occurrence(kv.key) for kv in active}
     unended = {run: state for run, state in states.items() if run not in waiting or run in claimed}
-    return [*filter(None, with_subtasks), *of_runs(unended, claimed, workers), *_of_hosts(reader, hosts)]
+    of_workers = of_runs(unended, claimed, workers, _resumable(reader, unended))
+    return [*filter(None, with_subtasks), *of_workers, *_of_hosts(reader, hosts)]
+
+
+def _resumable(reader: Reader, states: dict[Occurrence, RunState]) -> set[Occurrence]:
+    """Return the running runs that another attempt would continue at a checkpoint."""
+    opened = {run: state.open.create_revision for run, state in states.items() if state.open and state.active}
+    stored = reader.read_each(map(reader.keys.checkpoint, opened))
+    return {
+        run
+        for (run, revision), kvs in zip(opened.items(), stored, strict=True)
+        if any((checkpoint := checkpoints.of_run(kv, revision)) and checkpoint.resumable for kv in kvs)
+    }
 
 
 def of_subtasks(
@@ -110,7 +124,10 @@ def _spread_until(tally: Tally, now: datetime) -> datetime | None:
 
 
 def of_runs(
-    states: dict[Occurrence, RunState], claimed: Collection[Occurrence], workers: Collection[Worker]
+    states: dict[Occurrence, RunState],
+    claimed: Collection[Occurrence],
+    workers: Collection[Worker],
+    resumable: Collection[Occurrence],
 ) -> Iterator[UnfinishedWork]:
     """Judge the open runs. Those that are `claimed` are running, even if their records cannot be read."""
 
@@ -123,9 +140,8 @@ def of_runs(
         if state.open is None:
             yield UnfinishedWork(run, "Its record cannot be read.", is_awaited=run in claimed)
         elif state.active:
-            yield UnfinishedWork(
-                run, why_open(state.open.record, Phase.RUNNING, state.active.record), is_awaited=True
-            )
+            why = why_open(state.open.record, Phase.RUNNING, state.active.record)
+            yield UnfinishedWork(run, why, is_awaited=True, is_resumable=run in resumable)
         elif state.was_claimed:
             yield UnfinishedWork(run, "Its worker has died, or has lost the store.", is_awaited=False)
         elif is_parked(record := state.open.record):

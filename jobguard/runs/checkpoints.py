@@ -21,12 +21,15 @@ from jobguard.etcd.txn import (
     compare_mod,
     delete_op,
     get_op,
+    get_prefix_op,
     keys_read,
     put_op,
+    ranges_read,
 )
 from jobguard.etcd.wire import KeyValue, TxnResponse
 from jobguard.inputs.harmful_text import TOO_DEEP, is_too_deep
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.holds import NO_HOLD, HoldState
+from jobguard.runs.keys import HOLD, Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Checkpoint
 from jobguard.runs.transaction_parts import Fence, Seen, Transaction, nested, only_if, see
@@ -102,26 +105,45 @@ class NotWritten:
     claim: KeyValue | None
 
 
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """The checkpoint was written at `revision`. Its transaction may also have read the `hold`."""
+
+    revision: int
+    hold: HoldState = NO_HOLD
+
+
 def store(
-    keys: Keys, run: Occurrence, checkpoint: Checkpoint, *, claim: bytes, token: int, revision: int
-) -> Transaction[Seen[Checkpoint] | NotWritten]:
+    keys: Keys,
+    run: Occurrence,
+    checkpoint: Checkpoint,
+    *,
+    claim: bytes,
+    token: int,
+    revision: int,
+    reads_hold: bool = False,
+) -> Transaction[Stored | NotWritten]:
     """Replace the checkpoint that was written at `revision`, if the key `claim` still has this `token`.
 
     Comparing the revision keeps a delayed request from moving the checkpoint back.
     """
     key = keys.checkpoint(run)
+    of_hold = (get_prefix_op(keys.prefix(HOLD)),) if reads_hold else ()
 
-    def read(answer: TxnResponse) -> Seen[Checkpoint] | NotWritten:
+    def read(answer: TxnResponse) -> Stored | NotWritten:
         if answer.succeeded:
-            return Seen(checkpoint, answer.revision)
+            hold = HoldState.of(keys, ranges_read(answer)[-1]) if reads_hold else NO_HOLD
+            return Stored(answer.revision, hold)
         claim_kv, stored = keys_read(answer)
         there = see(stored, Checkpoint)
         holds = claim_kv is not None and claim_kv.create_revision == token
-        return there if holds and there and there.record == checkpoint else NotWritten(holds, there, claim_kv)
+        if holds and there and there.record == checkpoint:
+            return Stored(there.mod_revision)
+        return NotWritten(holds, there, claim_kv)
 
     return Transaction(
         compare=(compare_created(claim, token), compare_mod(key, revision)),
-        success=(put_op(key, encode(checkpoint)),),
+        success=(put_op(key, encode(checkpoint)), *of_hold),
         failure=(get_op(claim), get_op(key)),
         read=read,
     )

@@ -31,7 +31,7 @@ class How(Enum):
     """How a task's body ended.
 
     IGNORED includes `self.replace`, and RAISED includes Retry and the soft time limit. A body is HANDED_BACK
-    by `Reject(requeue=True)`, and HANDED_OVER at a checkpoint when its worker shuts down. jobguard has
+    by `Reject(requeue=True)`, and HANDED_OVER at a checkpoint in a shutdown or a hold. jobguard has
     STOPPED it if its lease or claim is gone. With gevent, it has TIMED_OUT at the hard time limit, or its
     greenlet was KILLED. SHUT_DOWN means that the worker ends, and EXITED is any other BaseException, such as
     the SystemExit of a signal handler.

@@ -59,7 +59,8 @@ logger = get_logger(__name__)
 # A body begins within this time after its claim, unless the process was frozen.
 _SOON_S = 1.0
 _ASK_S = 1.0
-_LEAVING = "its worker is shutting down"
+_SHUTTING_DOWN = "its worker is shutting down"
+_HELD = "a deploy holds the jobs"
 
 
 class TaskGuard:
@@ -180,6 +181,7 @@ class ClaimedRun:
     unsent_name: str
     in_batch: bool = False
     progress: StoredProgress | None = None
+    _why_leaving: str = ""
     output: BodyOutput = field(default_factory=BodyOutput)
 
     @classmethod
@@ -238,7 +240,8 @@ class ClaimedRun:
             found=checkpoints.of_run(claim.checkpoint, claim.opened.create_revision),
             revision=claim.checkpoint.mod_revision if claim.checkpoint else 0,
             may_resume=not self.in_batch,
-            after_resumable=partial(_leave_if_shutting_down, process, self.delivery),
+            after_resumable=self._leave_if_asked_to,
+            yields_to_holds=True,
             on_read=partial(process.expect_rerun, claim.stoppable),
             is_spared=claim.stoppable.sparing.keeps_claim,
             token_now=partial(_token_now, process, claim),
@@ -249,6 +252,23 @@ class ClaimedRun:
         logged = self.output.collected(process, claim.attempt.nonce)
         with current.within(current.RUN, run), readable, logged, watched:
             return claim.stoppable.call(body)
+
+    def _leave_if_asked_to(self) -> None:
+        """Raise HandedOver at a checkpoint if the worker is shutting down, or a deploy holds the jobs."""
+        delivery = self.delivery
+        body = notes_of(delivery.request).body
+        # The next attempt is the call in the schedule, so it cannot continue a retry with other arguments.
+        is_other_call = delivery.header.own_call and delivery.r > 0
+        if is_other_call or body.retry_at:
+            return
+        if self.process.directory.is_shutting_down():
+            self._why_leaving = _SHUTTING_DOWN
+        elif self.progress and self.progress.is_held:
+            self._why_leaving = _HELD
+        else:
+            return
+        body.asked_to_leave = True
+        raise current.HandedOver(self._why_leaving)
 
     # --- outcomes ---
 
@@ -302,7 +322,7 @@ class ClaimedRun:
         answer = self._send(step)
         if isinstance(answer, claim_endings.ClaimGone):
             raise self.abandon(CLAIM_TAKEN) from None
-        why = f"{_LEAVING}; attempt {claim.attempt.n + 1} continues at its checkpoint"
+        why = f"{self._why_leaving}; attempt {claim.attempt.n + 1} continues at its checkpoint"
         self._log_end(datetime.now(UTC), Outcome.HANDED_OVER, why)
         resend.carry_out(self.delivery, self.delivery.fate(NotRun.OVER), why)
         raise Revoked(why) from None
@@ -466,15 +486,6 @@ def _token_now(process: PoolProcess, claim: Claim, stored: KeyValue | None) -> i
     if stored is None:
         return claim.token
     return stored.create_revision if decode(stored.value, Active) == claim.attempt.as_active() else 0
-
-
-def _leave_if_shutting_down(process: PoolProcess, delivery: Delivery) -> None:
-    body = notes_of(delivery.request).body
-    # The next attempt is the call in the schedule, so it cannot continue a retry with other arguments.
-    is_other_call = delivery.header.own_call and delivery.r > 0
-    if process.directory.is_shutting_down() and not is_other_call and not body.retry_at:
-        body.asked_to_leave = True
-        raise current.HandedOver(_LEAVING)
 
 
 def verdict_of(opened: Open, claim: Active, token: int, verdict: Verdict, **how: Any) -> Done:

@@ -198,7 +198,7 @@ class Outcome(StrEnum):
     - LOST: its process died, or its lease expired. The leading beat decides what follows.
     - RELEASED: an operator took the run from its worker.
     - RETRY: the task asked for a retry. That is no loss and no verdict.
-    - HANDED_OVER: it stopped at a checkpoint, because its worker was shutting down. That is no loss either.
+    - HANDED_OVER: it stopped at a checkpoint, because of its worker's shutdown or a hold. That is no loss.
     - RETURNED: the run now waits for its subtasks.
     - REPLACED: the run now waits for the workflow that replaced its task.
     """

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from threading import current_thread
 from typing import Any
@@ -29,10 +29,11 @@ from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, LockLost, OutcomeUnknown, Unavailable
 from jobguard.observe.ids import run_id
-from jobguard.runs.keys import Occurrence, task_id
-from jobguard.runs.records.encoding import decode
+from jobguard.runs.holds import Hold, is_parked
+from jobguard.runs.keys import HOLD, Occurrence, task_id
+from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import HEADER, header
-from jobguard.runs.records.run import Checkpoint, Verdict
+from jobguard.runs.records.run import Checkpoint, Open, Verdict
 from tests.harness.workers import Bench
 
 
@@ -273,6 +274,46 @@ def test_a_resumable_body_hands_over_at_each_checkpoint_of_a_worker_that_shuts_d
     assert (steps, done.verdict, done.n, done.lost) == ([1, 2, 3], Verdict.RAN, 4, 0)
     assert attempt.outcome == "handed over"
     assert worker.task.AsyncResult(attempt.task_id).state == "REVOKED"
+
+
+def put_hold(bench: Bench, *, ends_in: timedelta = timedelta(hours=1), ended: bool = False) -> None:
+    now = datetime.now(UTC)
+    hold = Hold(id="1", by="ann", since=now, covers_from=now, until=now + ends_in, ended=ended)
+    bench.client.put(bench.keys.key(HOLD, "record"), encode(hold))
+
+
+def test_a_resumable_body_hands_over_in_a_hold_and_continues_after_it(bench: Bench, worker: Worker) -> None:
+    occurrence = bench.plan("digest", "t")
+    steps: list[int] = []
+
+    def held_at_once(run: jobguard.Run) -> None:
+        put_hold(bench)
+        count_to_three(steps, run)
+
+    with pytest.raises(Ignore, match="a deploy holds the jobs; attempt 2 continues"):
+        worker.deliver(occurrence, held_at_once)
+    (kv,) = bench.client.range(bench.keys.open(occurrence)).kvs
+    assert (steps, is_parked(decode(kv.value, Open))) == ([1], True)
+    put_hold(bench, ended=True)
+    worker.deliver(occurrence, partial(count_to_three, steps), 2)
+    done = bench.verdict(occurrence)
+    assert (steps, done.verdict, done.lost) == ([1, 2, 3], Verdict.RAN, 0)
+
+
+@pytest.mark.parametrize("case", ["the hold has expired", "checkpoints only show progress"])
+def test_a_hold_does_not_end_a_body_needlessly(bench: Bench, worker: Worker, case: str) -> None:
+    occurrence = bench.plan("digest", "t")
+
+    def body(run: jobguard.Run) -> None:
+        if case == "the hold has expired":
+            put_hold(bench, ends_in=-timedelta(hours=1))
+            count_to_three([], run)
+        else:
+            put_hold(bench)
+            run.checkpoint(1)
+
+    worker.deliver(occurrence, body)
+    assert (bench.verdict(occurrence).verdict, bench.verdict(occurrence).n) == (Verdict.RAN, 1)
 
 
 @pytest.mark.parametrize(("batches", "attempts"), [([[1], [2], [3]], 2), ([[1, 2, 3]], 1)])
