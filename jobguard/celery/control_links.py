@@ -95,7 +95,9 @@ class ControlLink:
             if replies:
                 self._note_reply()
             elif how.get("reply") and self._unanswered_since < math.inf:
-                self._note_silence(has_waited=how["timeout"] > 0)
+                # The workers may be on another node.
+                self.link.nodes.are_workers_in_doubt |= how["timeout"] > 0
+                self._replace_if_silent()
         return replies
 
     def listen(self, wait_s: float) -> None:
@@ -108,6 +110,7 @@ class ControlLink:
             while (left_s := until - time.monotonic()) > 0:
                 self._read(left_s)
             self._forget_finished()
+            self._replace_if_silent()
 
     def stop_listening(self) -> None:
         """Await no more replies, and delete their queue, which Redis would keep."""
@@ -137,13 +140,11 @@ class ControlLink:
         self.answered_at = time.monotonic()
         self._unanswered_since = math.inf
 
-    def _note_silence(self, *, has_waited: bool) -> None:
-        """Replace the connection, which a firewall may have forgotten, unless replies may be late."""
-        if has_waited:
-            # The workers may be on another node.
-            self.link.nodes.are_workers_in_doubt = True
+    def _replace_if_silent(self) -> None:
+        """Replace the connection, which a firewall may have forgotten, unless replies may only be late."""
         silent_s = time.monotonic() - self._unanswered_since
-        if not self._requests or silent_s >= SILENT_MAX_S + self._later_s():
+        patience_s = SILENT_MAX_S + self._later_s() if self._requests else 0.0
+        if silent_s >= patience_s:
             self.link.nodes.are_workers_in_doubt = True
             self._unanswered_since = math.inf
             self.stop_listening()
@@ -289,7 +290,8 @@ def keep_alive(app: Celery, wait_s: float) -> None:
     expects_workers = not control.link.connection.connected and unanswered_s < _RESTART_S
     if expects_workers or control.link.idle_s >= _KEEP_ALIVE_S:
         # Redis reads replies on a second connection, which only a request with a reply uses.
-        broadcast(app, "ping", reply=True, timeout=wait_s)
+        # A reply that is late must not cost the link.
+        broadcast(app, "ping", reply=True, timeout=wait_s, on_late=lambda _: None)
 
 
 def _idle_links(app: Celery) -> deque[ControlLink]:

@@ -262,6 +262,15 @@ def test_a_late_reply_counts_at_the_next_question_and_has_the_date_of_its_own(
     assert reply.asked_at < asked_by
 
 
+def test_a_late_reply_to_the_keep_alive_does_not_cost_the_connection(app: Celery, broker_url: str) -> None:
+    """The next promise would first have to connect, which takes two seconds at a distance."""
+    assert control_links.broadcast(app, "ping", reply=True, timeout=0.01) == []
+    (control,) = control_links._idle_links(app)
+    assert not control.link.connection.connected
+    control_links.keep_alive(app, 0.01)
+    assert control.link.connection.connected
+
+
 def test_another_request_passes_a_late_reply_on(app: Celery, broker_url: str) -> None:
     may_reply = threading.Event()
     late: list[Any] = []
