@@ -12,9 +12,10 @@ import pytest
 from tests.harness.missing import MissingHistory
 
 ROOT = Path(__file__).parents[2]
-LATEST = "fd7b47f9"
+LATEST = "fb239a42"
 """The only release whose processes can run beside this build."""
-SINCE_1_3 = (LATEST,)
+SINCE_1_4 = (LATEST,)
+SINCE_1_3 = ("fd7b47f9", *SINCE_1_4)
 SINCE_1_2 = ("233e80d3", *SINCE_1_3)
 SINCE_1_1 = ("c0f79744", *SINCE_1_2)
 SINCE_1_0 = ("443a1041", *SINCE_1_1)

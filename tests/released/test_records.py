@@ -4,7 +4,6 @@ import json
 import lzma
 import subprocess
 import sys
-import tarfile
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from pathlib import Path
@@ -15,11 +14,13 @@ import psycopg
 import pytest
 
 from jobguard import Client, observe, schedules
+from jobguard.celery.beat.latest_plan import LatestPlan
 from jobguard.celery.task.messages.saved_results import decode_result, kept_result
 from jobguard.celery.task.pool.claim_journal import ClaimJournal
+from jobguard.etcd import wire
 from jobguard.operate.holds import hold_state
 from jobguard.runs.backlog import backlog_of
-from jobguard.runs.call_limits import Completed
+from jobguard.runs.call_limits import Completed, DroppedCalls
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.periods import RunKind, kind_of
@@ -33,9 +34,11 @@ from jobguard.runs.records.alarm import (
     Silence,
 )
 from jobguard.runs.records.clash import OwnEntries
+from jobguard.runs.records.config_readers import ReaderReport
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import Header
-from jobguard.runs.records.run import Attempt, Done, Ground, Open
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Attempt, Done, Ground, LateFinish, Open
 from jobguard.runs.records.schedule import Deploy, Gone, StoredSchedule
 from jobguard.runs.records.subtasks import (
     Cause,
@@ -63,9 +66,11 @@ from tests.harness.releases import (
     SINCE_1_1,
     SINCE_1_2,
     SINCE_1_3,
+    SINCE_1_4,
 )
 from tests.harness.stores import Cluster, Kind, make
 from tests.released.readings import FLAGS, keys_of, readings
+from tests.released.recordings import node_on, unpack
 
 HERE = Path(__file__).parent
 
@@ -73,12 +78,6 @@ HERE = Path(__file__).parent
 @pytest.fixture(scope="module", params=RELEASES)
 def recorded(request: pytest.FixtureRequest) -> Path:
     return HERE / str(request.param)
-
-
-def unpack(archive: Path, folder: Path) -> Path:
-    with tarfile.open(archive) as packed:
-        packed.extractall(folder)
-    return folder
 
 
 @pytest.fixture(scope="module", params=[False, True], ids=["its file", "its backup"])
@@ -190,6 +189,43 @@ def test_a_backlog_is_read_whole_and_in_its_order(client: Client) -> None:
     runs = [each for each, _ in backlog_of(Keys("night"), "bill").send(client).runs]
     assert [kind_of(each) for each in runs[:4]] == 2 * [RunKind.REPEAT] + 2 * [RunKind.REGULAR]
     assert all(each.takes_turns for each in runs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recorded", SINCE_1_4, indirect=True)
+@pytest.mark.parametrize("restored", [False], indirect=True, ids=["its file"])
+def test_readers_reports_and_a_rollback_of_the_configuration_are_read_whole(client: Client) -> None:
+    assert_read_whole(client, Keys("late"), {"config-readers": ReaderReport, "audit": Audit})
+    with Client(client.urls, namespace="late", timeout=30) as late:
+        readers = [reader for _, reader in observe.config_status(late).readers]
+    assert sorted((reader.prefix, reader.state) for reader in readers) == [("db", "rejected"), ("mail", "applied")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recorded", SINCE_1_4, indirect=True)
+def test_late_outcomes_and_dropped_calls_are_read_whole(client: Client) -> None:
+    kinds = {"late-finishes": LateFinish, "open": Open, "dropped-calls": DroppedCalls}
+    assert_read_whole(client, Keys("late"), kinds)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", SINCE_1_4)
+def test_an_outcome_that_a_worker_has_left_ends_its_run(release: str, tmp_path: Path) -> None:
+    """The next worker on the host sends it, if the store was down during the upgrade."""
+    step = wire.decode((HERE / release / "left-outcome.json").read_bytes(), wire.TxnRequest)
+    with (
+        node_on(HERE / release / "records.tar.xz", tmp_path) as node,
+        Client(node.url, namespace="late", timeout=30) as client,
+    ):
+        client.txn(step.compare, step.success, step.failure)
+        assert [run.verdict for run in observe.runs(client).items if run.job == "digest"] == ["ran"]
+
+
+@pytest.mark.parametrize("release", SINCE_1_4)
+def test_a_beats_latest_plan_is_read_whole(release: str) -> None:
+    stored = (HERE / release / "latest-plan.json").read_bytes()
+    before = json.loads(stored)
+    assert without_more(json.loads(encode(decode(stored, LatestPlan))), before) == before
 
 
 @pytest.mark.slow

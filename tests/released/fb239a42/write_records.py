@@ -4,7 +4,7 @@
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py postgres   # a dump, in FOLDER/postgres
 
 FOLDER is where this file is. The records name the path of CHECKOUT, so put that in /tmp.
-CHECKOUT is one of fd7b47f9, so the imports below are those of that commit. Its beat, worker and library write
+CHECKOUT is one of fb239a42, so the imports below are those of that commit. Its beat, worker and library write
 the records; only verdicts that take a disaster are written here, with the library's record types.
 For the next release, move this file into its folder, and add what that release stores.
 """
@@ -34,20 +34,25 @@ from readings import FLAGS, keys_of, readings  # noqa: E402
 
 from jobguard import Client, Config, observe, schedules  # noqa: E402
 from jobguard.apscheduler import OnceExecutor  # noqa: E402
+from jobguard.celery.beat.latest_plan import plan_file  # noqa: E402
 from jobguard.celery.beat.report.further_messages import FurtherMessages, SentMessages  # noqa: E402
 from jobguard.celery.task.pool.claim_journal import ROOT  # noqa: E402
+from jobguard.etcd import wire  # noqa: E402
 from jobguard.jobs.policy import Policy  # noqa: E402
 from jobguard.operate import people  # noqa: E402
 from jobguard.operate.acknowledge import acknowledge, close  # noqa: E402
-from jobguard.operate.config import put_config  # noqa: E402
+from jobguard.operate.config import put_config, roll_back_config  # noqa: E402
 from jobguard.operate.holds import KeptHold  # noqa: E402
+from jobguard.runs import claim_endings  # noqa: E402
+from jobguard.runs.call_limits import count_drop  # noqa: E402
 from jobguard.runs.holds import staying  # noqa: E402
 from jobguard.runs.keys import Keys, Occurrence, cluster_name  # noqa: E402
 from jobguard.runs.records.alarm import Alarm, RolledBack  # noqa: E402
 from jobguard.runs.records.clash import OwnEntries  # noqa: E402
+from jobguard.runs.records.config_readers import ReaderReport  # noqa: E402
 from jobguard.runs.records.encoding import decode, encode  # noqa: E402
 from jobguard.runs.records.failover import JournalEntry  # noqa: E402
-from jobguard.runs.records.run import Attempt, Ground, Open, Verdict  # noqa: E402
+from jobguard.runs.records.run import Attempt, Done, Ground, Open, PresumedLost, Verdict  # noqa: E402
 from jobguard.runs.records.schedule import Deploy  # noqa: E402
 from jobguard.runs.records.worker import Worker, task_digests  # noqa: E402
 from tests.harness import postgres, redis_broker  # noqa: E402
@@ -185,6 +190,23 @@ def bill(self):
 """
 """A project with a job that fails, and with one that a deploy removes."""
 
+READER = """
+import dataclasses, os, signal, sys, jobguard
+
+@dataclasses.dataclass(frozen=True)
+class Database:
+    host: str = ""
+    port: int = 5432
+
+client = jobguard.Client(sys.argv[1], namespace=sys.argv[2])
+database, mail = client.config("db", Database), jobguard.Config("mail", client=client)
+mail.on_change(lambda *_: None)
+database.value, mail.get("sender")
+sys.stdin.read()
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+"""A program that follows the live configuration with a type and without, and is then killed."""
+
 
 def write(kind: str, folder: Path, target: Path) -> None:
     journal = folder / "journal"
@@ -197,11 +219,13 @@ def write(kind: str, folder: Path, target: Path) -> None:
         Client(store.endpoints, namespace="night", timeout=30) as night,
         Client(store.endpoints, namespace="site", timeout=30) as site,
         Client(store.endpoints, namespace="copy", timeout=30) as copy,
+        Client(store.endpoints, namespace="late", timeout=30) as late,
     ):
         with project("app", folder, TEST_STORE=store.endpoints[0], TEST_JOURNAL=str(journal)):
             eventually(
                 lambda: journal.exists() and len(journal.read_text().splitlines()) > 8, 60, "some bodies"
             )
+        shutil.copy(plan_file(str(folder / "beat")), target / "latest-plan.json")
         with_django(shop, folder)
         with_subtasks(mail, folder)
         shutil.copy(folder / "headers.txt", target)
@@ -211,9 +235,11 @@ def write(kind: str, folder: Path, target: Path) -> None:
         by_programs(client)
         disasters(client)
         after_a_restore(copy)
+        late_outcomes(late, target)
+        with_readers(late)
         leftovers(client, store.endpoints[0])
         eventually(lambda: only_long_leases_are_left(client), 60, "the end of the beat's and worker's leases")
-        record(target, client, shop, mail, night, copy)
+        record(target, client, shop, mail, night, copy, late)
         if kind == "postgres":
             (target / "records.sql.xz").write_bytes(lzma.compress(dump(store.endpoints[0])))
             return
@@ -527,6 +553,64 @@ def after_a_restore(client: Client) -> None:
     job = SimpleNamespace(task="copy.bill", policy=Policy())
     further.note(Occurrence("tenants", later), job, SentMessages(3, 2, "the broker is down"))
     further.store(client)
+
+
+def late_outcomes(client: Client, target: Path) -> None:
+    """Runs of a worker that was cut off, and calls that their limit has dropped.
+
+    One run has finished after it was given up. The other is presumed lost, and its outcome is in a file.
+    """
+    keys = Keys(client.namespace)
+    client.put(keys.deploy(), encode(Deploy(registered=FIRST, by="late-1 pid 7")))
+
+    def cut_off(job: str) -> tuple[Open, Attempt, int, wire.TxnRequest]:
+        lease = client.grant(MONTHS_S).id
+        run = run_of(client, job, lease=lease)
+        opened = decode(client.get(keys.open(run)).value, Open)
+        attempt = decode(client.get(keys.attempt(run, 1)).value, Attempt)
+        token = int(client.get(keys.active(run)).create_revision)
+        client.revoke(lease)
+        done = opened.ended(Verdict.RAN, nonce="x", finished=datetime.now(UTC), token=token)
+        step = claim_endings.finish(
+            keys, run, token=token, done=done, attempt=attempt, counts_late=True, is_complete=True
+        )
+        return opened, attempt, token, step.request
+
+    def lost(opened: Open) -> Done:
+        return opened.ended(Verdict.LOST, nonce="beat", finished=datetime.now(UTC), reason="as told")
+
+    opened, attempt, _, finish = cut_off("export")
+    run = opened.occurrence
+    client.put(keys.attempt(run, 1), encode(msgspec.structs.replace(attempt, outcome="lost")))
+    client.put(keys.done(run), encode(lost(opened)))
+    for key in (keys.open(run), keys.running(run)):
+        client.delete(key)
+    client.txn(finish.compare, finish.success, finish.failure)
+
+    opened, _, token, finish = cut_off("digest")
+    mark = PresumedLost(done=lost(opened), until=datetime(2199, 1, 1, tzinfo=UTC), claim=token)
+    client.put(keys.open(opened.occurrence), encode(msgspec.structs.replace(opened, presumed_lost=mark)))
+    (target / "left-outcome.json").write_bytes(wire.encode(finish))
+
+    client.txn(success=[count_drop(keys, "late.thumbnail", FIRST, client.grant(MONTHS_S).id)])
+
+
+def with_readers(client: Client) -> None:
+    """The reports of two readers, of which one refuses a value. Also a rollback of the configuration."""
+
+    def reports() -> list[ReaderReport]:
+        stored = client.prefix(Keys(client.namespace).prefix("config-readers")).kvs
+        return [decode(kv.value, ReaderReport) for kv in stored]
+
+    put_config(client, "db/host", "db1", actor=ANN)
+    for sender in ("digest@example.org", "a mistake"):
+        put_config(client, "mail/sender", sender, actor=ANN)
+    roll_back_config(client, "mail/sender", actor=ANN)
+    command = [sys.executable, "-c", READER, client.urls[0], client.namespace]
+    with subprocess.Popen(command, stdin=subprocess.PIPE):
+        eventually(lambda: sum(report.count for report in reports()) == 2, 60, "both reports")
+        put_config(client, "db/port", "many", actor=ANN)
+        eventually(lambda: any(report.failure for report in reports()), 60, "the refusal")
 
 
 def leftovers(client: Client, url: str) -> None:
