@@ -63,7 +63,7 @@ _CHANGES_MAX = 10_000
 _FIXED = {(3, 4): 42, (3, 5): 32, (3, 6): 12}
 """The first patch of each series without known faults in leases and revisions, by etcd's changelog."""
 
-_OLDEST_BESIDE = (1, 3)
+_OLDEST_BESIDE = (1, 4)
 """The oldest release whose processes can run beside this one."""
 
 NO_BEAT_NEEDED = passed("beats", "no beat leads, and none is needed: hosts start all jobs themselves")

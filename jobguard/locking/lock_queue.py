@@ -96,11 +96,10 @@ def root(client: EtcdClient, kind: Kind, name: str) -> str:
 
 
 class Contender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The value of a contender's key, for people and the web UI. Fields are only added, never removed.
+    """The value of a contender's key, for people and the web UI.
 
     `since` is when it got its turn, or began to wait for it. If a task waits for its turn, `worker` is
-    Celery's node name. `most` contenders may hold at the same time. `level` is 2 in an election, because
-    the previous release refuses a hold while a beat has a lower one.
+    Celery's node name. `most` contenders may hold at the same time.
     """
 
     kind: Kind = "lock"
@@ -112,7 +111,6 @@ class Contender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     value: str = ""
     worker: str = ""
     most: int = 1
-    level: int = 0
 
     @classmethod
     def ours(cls, kind: Kind, name: str, value: str = "", most: int = 1) -> Contender:
@@ -126,7 +124,6 @@ class Contender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             since=_now(),
             value=value,
             most=most,
-            level=2 if kind == "election" else 0,
         )
 
 

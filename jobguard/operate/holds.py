@@ -94,7 +94,6 @@ class KeptHold:
             covers_from=state.latest.covers_from if state.latest and state.excuses(now) else now - MARGIN,
             until=now + lasts,
             renewed_until=now + self.ttl,
-            stops_begun_runs=True,
         )
         writes = (
             put_op(keys.key(HOLD, "record"), encode(self.hold)),

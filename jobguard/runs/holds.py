@@ -59,7 +59,6 @@ class Hold(Record, frozen=True, kw_only=True):
     - `ended` is set if its deploy or an operator has ended it. Otherwise it expires.
     - `old_workers` keep the hold going after its command has succeeded. The leading beat ends it when they
       are replaced.
-    - `stops_begun_runs` is always set, because the previous release lets retries and reruns start without it.
     """
 
     id: str
@@ -71,7 +70,6 @@ class Hold(Record, frozen=True, kw_only=True):
     renewed_until: datetime | None = None
     ended: bool = False
     old_workers: tuple[str, ...] = ()
-    stops_begun_runs: bool = False
 
     @property
     def who(self) -> str:

@@ -176,12 +176,12 @@ def test_an_endpoint_that_is_away_and_a_missing_leader(bench: Bench) -> None:
 
 
 def test_a_worker_that_is_too_old_to_run_beside_this_build_is_named(bench: Bench) -> None:
-    for name, release in {"old@test": "1.2.0", "previous@test": "1.3.0", "later@test": "1.10.0"}.items():
+    for name, release in {"old@test": "1.3.0", "previous@test": "1.4.0", "later@test": "1.10.0"}.items():
         entry = replace(advertisement(name, "prefork", 1), version=release)
         bench.client.put(bench.keys.worker(name), encode(entry))
     with Client([bench.store.url], namespace=bench.namespace) as client:
         (finding,) = (it for it in check_store(client) if (it.check, it.status) == ("versions", "fail"))
-    assert finding.text.startswith("jobguard on old@test is older than 1.3,")
+    assert finding.text.startswith("jobguard on old@test is older than 1.4,")
 
 
 @pytest.mark.of_nodes
@@ -189,7 +189,7 @@ def test_so_is_such_a_node(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr("jobguard.observe.facts.cluster.build", lambda *_: "jobguard 0.8.0")
     (finding,) = (it for it in check_store(bench.client) if it.check == "versions")
     assert finding.status == "fail"
-    assert "is older than 1.3," in finding.text
+    assert "is older than 1.4," in finding.text
 
 
 def test_events_that_the_webhooks_receiver_does_not_take(bench: Bench) -> None:

@@ -137,11 +137,11 @@ class Shop(Stage):
     def _contend(
         self, parts: tuple[str, ...], host: str, *, lease: int, since: datetime, value: str = ""
     ) -> None:
-        holder = {"host": host, "pid": 3114, "since": since.isoformat(), "value": value, "level": 1}
+        holder = {"host": host, "pid": 3114, "since": since.isoformat(), "value": value}
         self.client.put(self.keys.key(*parts, f"{lease:x}", host), json.dumps(holder), lease)
 
     def _start_processes(self) -> None:
-        leader = {"host": "app1", "pid": 3114, "since": BEGIN.isoformat(), "level": 1}
+        leader = {"host": "app1", "pid": 3114, "since": BEGIN.isoformat()}
         self.client.put(self._planner.store.fence.key, json.dumps(leader), self._lease)
         self._contend(("elections", "beat"), "app2", lease=self._lease, since=BEGIN)
         self._contend(("elections", NOTIFY), "app1", lease=self._lease, since=BEGIN, value="beat mailto")

@@ -58,7 +58,7 @@ class Scene:
         return CliRunner(env=environment).invoke(main, shlex.split(line)[1:], catch_exceptions=False)
 
     def beat(self, host: str, scheduler: str = "") -> int:
-        value = json.dumps({"host": host, "value": scheduler, "level": 1})
+        value = json.dumps({"host": host, "value": scheduler})
         return int(self.client.put(self.client.key("elections", "beat", "1", host), value).revision)
 
     def without_beats(self, *hosts: str) -> None:

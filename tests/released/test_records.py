@@ -170,7 +170,10 @@ def test_holds_silences_and_setbacks_are_read_whole(client: Client) -> None:
     stored = client.get(keys.key(HOLD, "record"))
     assert hold
     assert stored
-    assert json.loads(encode(hold)) == json.loads(stored.value)
+    before = json.loads(stored.value)
+    # Only releases before 1.4.0 acted on this field.
+    before.pop("stops_begun_runs", None)
+    assert without_more(json.loads(encode(hold)), before) == before
 
 
 @pytest.mark.slow
@@ -179,7 +182,7 @@ def test_a_hold_until_a_restart_still_waits_for_its_old_worker(client: Client) -
     with Client(client.urls, namespace="night", timeout=30) as night:
         hold = hold_state(night).active(night.store_time())
     assert hold
-    assert (len(hold.old_workers), hold.stops_begun_runs) == (1, True)
+    assert len(hold.old_workers) == 1
 
 
 @pytest.mark.slow
@@ -198,7 +201,10 @@ def test_readers_reports_and_a_rollback_of_the_configuration_are_read_whole(clie
     assert_read_whole(client, Keys("late"), {"config-readers": ReaderReport, "audit": Audit})
     with Client(client.urls, namespace="late", timeout=30) as late:
         readers = [reader for _, reader in observe.config_status(late).readers]
-    assert sorted((reader.prefix, reader.state) for reader in readers) == [("db", "rejected"), ("mail", "applied")]
+    assert sorted((reader.prefix, reader.state) for reader in readers) == [
+        ("db", "rejected"),
+        ("mail", "applied"),
+    ]
 
 
 @pytest.mark.slow

@@ -253,9 +253,6 @@ def advertisement(hostname: str, pool: str, concurrency: int, app: Celery | None
         pool=pool,
         # Celery reports the number of CPUs even for the pool `solo`.
         concurrency=1 if pool == "solo" else concurrency,
-        turns=True,
-        stacks=True,
-        obeys_holds=True,
         remaps_sigterm=os.environ.get("REMAP_SIGTERM") == "SIGQUIT",
         answers=remote_control.COMMANDS if answers else (),
         broker=remote_control.asked_at(app) if app else "",

@@ -35,7 +35,6 @@ class Worker(Record, frozen=True, kw_only=True):
 
     - `worker` is Celery's node name.
     - `incarnation` is a random name of its process.
-    - `turns`, `stacks` and `obeys_holds` are always set, because the previous release checks them.
     - `answers` lists the remote-control commands of jobguard that it knows.
     - `escaping` names the tasks whose bodies were seen to bypass the guard.
     - `broker` is an address as in `Identity`. It is empty if the worker answers no questions there.
@@ -58,9 +57,6 @@ class Worker(Record, frozen=True, kw_only=True):
     incarnation: str = ""
     pool: str = ""
     concurrency: int = 0
-    turns: bool = False
-    stacks: bool = False
-    obeys_holds: bool = False
     answers: tuple[str, ...] = ()
     escaping: tuple[str, ...] = ()
     broker: str = ""

@@ -36,7 +36,7 @@ class Hello:
     `disk` is drawn at random when the sender's database is created, `boot` counts the starts with that
     database, and `nonce` is drawn at each start. The receiver connects back to `peer_urls` if its log does
     not name the sender yet. The sender can read log commands up to `level`. Its Roster has this `nonce`
-    (see `cluster.call_back`). `can_be_called_back` is always set, because the previous release checks it.
+    (see `cluster.call_back`).
     """
 
     cluster_id: int
@@ -48,7 +48,6 @@ class Hello:
     disk: int = 0
     peer_urls: tuple[str, ...] = ()
     level: int = FIRST_LEVEL
-    can_be_called_back: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

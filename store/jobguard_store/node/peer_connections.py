@@ -75,7 +75,6 @@ class PeerConnections:
             disk=loaded.disk,
             peer_urls=config.initial_advertise_peer_urls,
             level=config.level,
-            can_be_called_back=True,
         )
         self.transport = Transport(
             hello,

@@ -14,7 +14,7 @@ from jobguard_store.cluster.messages import Hello, Roster
 from jobguard_store.tls import PeerTls
 from tests.harness.members import eventually, get, members, put, soon
 
-HELLO = Hello(cluster_id=1, sender=2, to=1, boot=3, nonce=9, name="s2", can_be_called_back=True)
+HELLO = Hello(cluster_id=1, sender=2, to=1, boot=3, nonce=9, name="s2")
 ITSELF = Roster(cluster_id=1, configuration=b"", nonce=9)
 ANSWERS = {"itself": ITSELF, "another": replace(ITSELF, nonce=8), "older": replace(ITSELF, nonce=0)}
 

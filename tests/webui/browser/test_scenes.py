@@ -117,7 +117,7 @@ def night(client: Client) -> None:
     idle = Worker(
         worker="celery@w1", host="w1", pid=1, since=NOW, queues=("celery",), tasks=task_digests(["t"])
     )
-    put(client, keys.worker(idle.worker), msgspec.structs.replace(idle, stacks=True))
+    put(client, keys.worker(idle.worker), idle)
     put(client, keys.open(waiting.occurrence), waiting)
     today = datetime.now(UTC).date()
     days = [

@@ -27,7 +27,7 @@ from tests.harness.workers import Bench, until
 def hold(stage: Stage, until_s: float, **how: Any) -> None:
     end = START + timedelta(seconds=until_s)
     record = Hold(id="1", by="ann", since=stage.now, covers_from=stage.now - MARGIN, until=end)
-    record = replace(record, **{"stops_begun_runs": True} | how)
+    record = replace(record, **how)
     stage.client.put(stage.keys.key(HOLD, "record"), encode(record))
 
 
