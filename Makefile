@@ -40,7 +40,7 @@ help:
 	@echo "  make docs          write docs/api.md, and build the manual in build/site"
 	@echo "  make test-slow     run the tests that start processes or take long, as CI does"
 	@echo "  make test-all      run all three tiers of tests, which takes over an hour"
-	@echo "  make release       run them, the drills and the bounds, and build the packages in dist"
+	@echo "  make release       run them, the drills and the lowest versions, and build the packages in dist"
 	@echo "  make clean         remove .venv and the caches"
 	@echo ""
 	@echo "CONTRIBUTING.md has the simulations, the chaos tests and the benchmarks."

@@ -1,9 +1,13 @@
 """Test with the lowest and with the newest version of each dependency that pyproject.toml allows.
 
-The releases of Celery between these two are tested, too. Each set of versions gets a virtual environment
-of its own, below that of development.
+Each of these two sets gets a virtual environment below that of development, and runs the first and the slow
+tier. The release tier only adds seeds, stores and endurance, which do not depend on a library's version.
+
+The releases of Celery between the two run the first tier of the plugin's tests, with the packages of their
+time. `make setups` plays them on real processes, with each pool and broker.
 """
 
+import os
 import re
 import subprocess
 import sys
@@ -14,8 +18,10 @@ from pathlib import Path
 
 import click
 
+from tests.celery.setups.table import CELERYS, packages_of
+
 ROOT = Path(__file__).parents[1]
-BETWEEN = {f"celery-{release}": f"celery=={release}.*" for release in ("5.4", "5.5", "5.6")}
+BETWEEN = {f"celery-{release}": release for release in [*CELERYS][1:-1]}
 SETS = ("lowest", *BETWEEN, "newest")
 # As at its release, except for billiard, whose older releases cannot spawn processes on our Python.
 WITH_THE_LOWEST_CELERY = ("billiard==4.2.4", "redis==5.0.1")
@@ -35,7 +41,7 @@ LEFT_OUT = {
     "systemd": "They need root, and install their own versions.",
 }
 """These folders are not run with other versions. All others are, so a new one cannot be forgotten."""
-PYTEST = ("pytest", "--tier=all", "--timeout=900", "-p", "no:cacheprovider")
+PYTEST = ("pytest", "--timeout=900", "-p", "no:cacheprovider")
 # urllib3 1.26 replaces the loader of http.client, and Python warns of that whenever it formats a traceback.
 HARMLESS = ("-W", "ignore:Module globals; __loader__:DeprecationWarning")
 SIDE_BY_SIDE = ("--numprocesses=6", "--dist=loadfile", "--no-loadscope-reorder")
@@ -54,12 +60,10 @@ def lowest() -> Iterator[str]:
     yield from LOWEST_OF_APPLICATIONS
 
 
-def usual_tests(versions: str) -> tuple[str, ...]:
-    if versions in BETWEEN:
-        return CELERY_TESTS
+def tested_folders() -> list[str]:
+    """Return the folders whose tests depend on the versions of libraries."""
     folders = {file.relative_to(ROOT).parts[1] for file in ROOT.glob("tests/*/**/test_*.py")}
-    chosen = [f"tests/{folder}" for folder in sorted(folders - LEFT_OUT.keys())]
-    return ("tests/released/test_surface.py", *chosen)
+    return [f"tests/{folder}" for folder in sorted(folders - LEFT_OUT.keys())]
 
 
 def environment(called: str) -> Path:
@@ -71,7 +75,7 @@ def environment(called: str) -> Path:
         for programs in ("debian", "helm", "bin/redis-server"):
             (folder / programs).symlink_to(Path(sys.prefix) / programs)
     constraints = folder / "constraints.txt"
-    constraints.write_text("\n".join(lowest()) if called == "lowest" else BETWEEN.get(called, ""))
+    constraints.write_text("\n".join(lowest()) if called == "lowest" else "")
     pip = [str(python), "-m", "pip", "--quiet", "--disable-pip-version-check", "install", "--upgrade"]
     options = ["--upgrade-strategy", "eager", "--constraint", str(constraints), "--editable", ".[dev]"]
     subprocess.run([*pip, *options], cwd=ROOT, check=True)
@@ -80,12 +84,31 @@ def environment(called: str) -> Path:
 
 def passes(versions: str, options: tuple[str, ...], tests: tuple[str, ...]) -> bool:
     click.echo(f"Installing the {versions} versions")
-    python = environment(versions)
-    commands = [(*PYTEST, *HARMLESS, *SIDE_BY_SIDE, *options, *(tests or usual_tests(versions)))]
-    if versions == "lowest" and not tests:
-        commands.append(CHAOS)
-    codes = [subprocess.call([python, "-m", *command], cwd=ROOT) for command in commands]
+    if versions in BETWEEN:
+        python = Path(sys.executable)
+        variables = {"PYTHONPATH": str(packages_of(BETWEEN[versions]))}
+    else:
+        python = environment(versions)
+        variables = {}
+    codes = [
+        subprocess.call([python, "-m", *command], cwd=ROOT, env=os.environ | variables)
+        for command in commands(versions, options, tests)
+    ]
     return not any(codes)
+
+
+def commands(versions: str, options: tuple[str, ...], tests: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    """Yield the modules to run with one set of versions, each with its arguments."""
+    pytest = (*PYTEST, *HARMLESS, *SIDE_BY_SIDE, *options)
+    if tests:
+        yield *pytest, "--tier=all", *tests
+    elif versions in BETWEEN:
+        yield *pytest, "--tier=first", *CELERY_TESTS
+    else:
+        for tier in ("first", "slow"):
+            yield *pytest, f"--tier={tier}", "tests/released/test_surface.py", *tested_folders()
+        if versions == "lowest":
+            yield CHAOS
 
 
 @click.command()
@@ -93,7 +116,7 @@ def passes(versions: str, options: tuple[str, ...], tests: tuple[str, ...]) -> b
 @click.option("--pytest", "options", multiple=True, help="An option for pytest.")
 @click.argument("tests", nargs=-1)
 def main(only: str | None, options: tuple[str, ...], tests: tuple[str, ...]) -> None:
-    """Run TESTS. By default, run all that lean on dependencies, and the chaos test on the oldest Celery."""
+    """Run all tiers of TESTS. By default, run the usual tests, and the chaos test on the oldest Celery."""
     chosen = [only] if only else SETS
     failed = [versions for versions in chosen if not passes(versions, options, tests)]
     if failed:

@@ -1,7 +1,7 @@
 """Remember each attempt at a part of `make release`, and list all that has failed.
 
-Say that a drill fails, and passes when its part is run again. The release then continues, but its report
-still names that drill. A check that fails by chance has a cause, which may be in the product.
+Say that a drill fails, and passes when a person runs `make release` again. The packages are then built, but
+the report still names that drill. A check that fails by chance has a cause, which may be in the product.
 """
 
 import os
@@ -20,7 +20,7 @@ from tests.harness import failures
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """One run of a part. It can pass in spite of `failures`, if those were timeouts that were repeated."""
+    """One run of a part. `failures` is empty if it has passed, or if a whole command has failed."""
 
     part: str
     commit: str
@@ -57,7 +57,7 @@ def report(root: Path) -> str:
     attempts = msgspec.json.Decoder(Attempt).decode_lines(journal.read_bytes()) if journal.exists() else []
     lines = []
     for position, attempt in enumerate(attempts):
-        if attempt.failures or not attempt.has_passed:
+        if not attempt.has_passed:
             outcome = _outcome(attempt, attempts[position + 1 :])
             lines.append(f"  {attempt.part} at {attempt.commit}, {attempt.began:%F %R} UTC: {outcome}")
             lines += (f"    {name}" for name in attempt.failures)
@@ -67,8 +67,6 @@ def report(root: Path) -> str:
 
 
 def _outcome(attempt: Attempt, later: list[Attempt]) -> str:
-    if attempt.has_passed:
-        return "passed only because these tests were repeated"
     for repetition in later:
         if repetition.part == attempt.part and repetition.has_passed:
             where = "the same commit" if repetition.commit == attempt.commit else repetition.commit

@@ -5,6 +5,7 @@ import os
 import shutil
 import tempfile
 import time
+from collections.abc import Sequence
 from multiprocessing.pool import AsyncResult
 from pathlib import Path
 
@@ -25,11 +26,20 @@ _NAMES = [*DAYS, *DRILLS]
 _SIDE_BY_SIDE = 11
 
 
+def chosen_by(words: Sequence[str]) -> list[str]:
+    chosen: set[str] = set()
+    for word in words:
+        matches = [word] if word in _NAMES else [name for name in _NAMES if word in name]
+        if not matches:
+            raise click.UsageError(f"No drill has {word!r} in its name.")
+        chosen.update(matches)
+    return [name for name in _NAMES if name in chosen or not words]
+
+
 @click.command(epilog=f"The drills: {', '.join(_NAMES)}.")
 @click.argument("words", nargs=-1)
 @click.option("--release", metavar="COMMIT", help="Drill that build instead of this one.")
 @click.option("--celery", type=click.Choice(list(CELERYS)), default="5.5", show_default=True)
-@click.option("--part", type=click.IntRange(1, 2), help="Play only that half of the drills.")
 @click.option(
     "--side-by-side",
     type=click.IntRange(1),
@@ -38,19 +48,12 @@ _SIDE_BY_SIDE = 11
     help="Play at most this many at once. A busy machine plays fewer.",
 )
 @click.option("--keep", is_flag=True, help="Keep the logs even if all drills pass.")
-def main(
-    words: tuple[str, ...], release: str | None, celery: str, part: int | None, side_by_side: int, keep: bool
-) -> None:
-    """Play the drills that have one of the WORDS in their names, or all.
+def main(words: tuple[str, ...], release: str | None, celery: str, side_by_side: int, keep: bool) -> None:
+    """Play the drills that have one of the WORDS in their names, or all. A whole name chooses only its drill.
 
     A fault or an upgrade takes about ten minutes, and an ordinary day 25.
     """
-    for word in words:
-        if not any(word in name for name in _NAMES):
-            raise click.UsageError(f"No drill has {word!r} in its name.")
-    names = [name for name in _NAMES if not words or any(word in name for word in words)]
-    if part:
-        names = names[part - 1 :: 2]
+    names = chosen_by(words)
     build = Build(release, celery)
     # These fetch and build their programs once, which the drills would otherwise do side by side.
     redis_program.program()
@@ -68,7 +71,7 @@ def main(
         failed = [name for name, play in plays.items() if not play.get()]
         pool.close()
         pool.join()
-    note_failures(failed)
+    note_failures(f"make drills ARGS={name}" for name in failed)
     minutes = (time.monotonic() - began) / 60
     click.echo(f"{len(names) - len(failed)} of {len(names)} drills have passed, in {minutes:.0f} minutes.")
     if failed:

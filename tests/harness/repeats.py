@@ -2,7 +2,8 @@
 
 Repair a test that is named twice, because a repetition can hide a real race.
 
-Invariant: nothing is repeated in the first tier, or if any test has failed for another reason.
+Invariant: nothing is repeated in the first tier, in `make release`, or if any test has failed for another
+reason.
 """
 
 import subprocess
@@ -11,7 +12,7 @@ from collections.abc import Generator
 
 import pytest
 
-from tests.harness.failures import note_failures
+from tests.harness.failures import is_release_run, note_failures
 from tests.harness.patience import OutOfTime
 
 _OUT_OF_TIME = ("out of time", True)
@@ -55,7 +56,9 @@ def _note_if_failed(report: pytest.TestReport | pytest.CollectReport) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_cmdline_main(config: pytest.Config) -> Generator[None, int, int]:
     exit_code = yield
-    may_repeat = config.getoption("--tier") in ("slow", "release") and not hasattr(config, "workerinput")
+    if is_release_run() or hasattr(config, "workerinput"):
+        return exit_code
+    may_repeat = config.getoption("--tier") in ("slow", "release")
     tests = sorted({each.nodeid for each in _failures})
     if not may_repeat or exit_code != pytest.ExitCode.TESTS_FAILED or not 0 < len(tests) <= _REPEATS_MAX:
         return exit_code

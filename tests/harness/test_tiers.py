@@ -140,11 +140,11 @@ def test_only_a_timeout_outside_the_first_tier_is_repeated(
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_a_release_learns_of_a_test_that_passes_when_it_is_repeated(
+def test_a_release_learns_of_a_timeout_and_does_not_repeat_the_test(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, workers: int
 ) -> None:
     named = tmp_path / "failures"
     monkeypatch.setenv(failures.VARIABLE, str(named))
     source = FAILS_ONCE.format(marker="slow", error="OutOfTime")
     ran = pytest_on(tmp_path, source, "--tier=slow", f"--numprocesses={workers}")
-    assert (ran.returncode, named.read_text()) == (0, "test_it.py::test_once\n"), ran.stdout + ran.stderr
+    assert (ran.returncode, named.read_text()) == (1, "test_it.py::test_once\n"), ran.stdout + ran.stderr

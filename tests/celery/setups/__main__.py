@@ -88,9 +88,10 @@ def main(at_once: int, values: tuple[str, ...]) -> None:
             brokers["sqs"] = stack.enter_context(sqs.running()).url
         with ThreadPoolExecutor(at_once) as threads:
             held = list(threads.map(partial(play, brokers), chosen, folders, stores))
-    note_failures(str(setup) for setup, has_passed in zip(chosen, held, strict=True) if not has_passed)
+    failed = [setup for setup, has_passed in zip(chosen, held, strict=True) if not has_passed]
+    note_failures(f'make setups ARGS="{setup}"' for setup in failed)
     print(f"{sum(held)} of {len(held)} set-ups passed")
-    if not all(held):
+    if failed:
         sys.exit(f"Their logs are in {root}")
     shutil.rmtree(root)
 
