@@ -145,6 +145,7 @@ SHARED_WITH_THE_STORE = (
     "jobguard.etcd.tls",
     "jobguard.inputs.variables",
     "jobguard.inputs.config_dir",
+    "jobguard.inputs.secret_files",
     "jobguard.inputs.urls",
 )
 

@@ -13,6 +13,7 @@ from jobguard.cli import provision
 from jobguard.cli.command import YES, Invocation, command, confirm, print_fix, print_table
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd import wire
+from jobguard.inputs.secret_files import read_secret
 from jobguard.operate import members, users
 from jobguard.operate.make_room import make_room
 from jobguard.postgres.schema import schema_sql
@@ -357,11 +358,12 @@ def _password_in(file: Path) -> str:
     with explained():
         if not file.exists():
             create_file(file, f"{secrets.token_urlsafe(32)}\n".encode())
-        content = file.read_bytes()
-    try:
-        password = content.decode().rstrip("\r\n")
-    except UnicodeDecodeError:
-        password = ""
+        try:
+            password = read_secret(file)
+        except UnicodeDecodeError:
+            password = ""
+        except ValueError as error:
+            raise ConfigurationError(f"the password file {file} cannot be read: {error}") from None
     if not password.strip():
         raise ConfigurationError(f"{file} holds no password: write one into it as UTF-8, or name a new file")
     return password

@@ -15,7 +15,6 @@ import os
 import threading
 from collections.abc import Callable
 from copy import copy
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -23,6 +22,7 @@ import msgspec
 from jobguard.errors import ConfigurationError
 from jobguard.etcd import wire
 from jobguard.etcd.http import HttpAnswer, NotConnected
+from jobguard.inputs.secret_files import read_secret
 
 AUTHENTICATE = "/v3/auth/authenticate"
 
@@ -115,8 +115,8 @@ class Login:
             return self._password
         assert self._file is not None
         try:
-            return Path(self._file).read_text().rstrip("\r\n")
-        except (OSError, UnicodeDecodeError) as error:
+            return read_secret(self._file)
+        except (OSError, ValueError) as error:
             raise ConfigurationError(f"the password file {self._file} cannot be read: {error}") from None
 
 

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from jobguard.errors import ConfigurationError
 from jobguard.inputs import config_dir
+from jobguard.inputs.secret_files import read_secret
 from jobguard.inputs.variables import variable
 
 
@@ -32,10 +33,10 @@ def configured_token(folder: str | None) -> Token | None:
         return None
     path = config_dir.absolute(folder) / config_dir.WEB_TOKEN_FILE
     try:
-        value = path.read_text().strip()
+        value = read_secret(path).strip()
     except FileNotFoundError:
         return None
-    except (OSError, UnicodeDecodeError) as error:
+    except (OSError, ValueError) as error:
         raise ConfigurationError(f"the token file {path} cannot be read: {error}") from None
     return Token(value, str(path)) if value else None
 

@@ -19,6 +19,7 @@ from click.core import ParameterSource
 
 from jobguard.etcd import wire
 from jobguard.etcd.tls import Certificates, explained
+from jobguard.inputs.secret_files import read_secret
 from jobguard.inputs.urls import UrlLogin, split_login
 from jobguard.inputs.variables import variable
 from jobguard_store import config as defaults
@@ -152,8 +153,8 @@ def _password(file: Path | None, given: str | None) -> str:
     if file is None:
         return given or ""
     try:
-        return file.read_text().rstrip("\r\n")
-    except (OSError, UnicodeDecodeError) as error:
+        return read_secret(file)
+    except (OSError, ValueError) as error:
         raise StartupError(f"the password file {file} cannot be read: {error}.") from None
 
 
