@@ -3,14 +3,16 @@
 import os
 import re
 import subprocess
+import tomllib
 from pathlib import Path
 
+import gunicorn.config
 import pytest
 from click.testing import CliRunner
 
 from jobguard.cli import main
 from jobguard_webui.shared_token import Token, configured_token
-from tests.harness.forked import JOBGUARD
+from tests.harness.forked import JOBGUARD, ROOT
 from tests.harness.gateway import Gateway
 from tests.harness.ports import REFUSING
 
@@ -52,3 +54,14 @@ def test_the_variable_comes_before_the_folders_token(tmp_path: Path, monkeypatch
     assert configured_token(str(tmp_path)) == Token("jg_folder", str(tmp_path / "web-token"))
     monkeypatch.setenv("JOBGUARD_WEB_TOKEN", "jg_variable")
     assert configured_token(str(tmp_path)) == Token("jg_variable", "JOBGUARD_WEB_TOKEN")
+
+
+def test_a_gunicorn_that_is_too_old_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    known = [setting for setting in gunicorn.config.KNOWN_SETTINGS if "control_socket" not in setting.name]
+    monkeypatch.setattr(gunicorn.config, "KNOWN_SETTINGS", known)
+    monkeypatch.setattr(gunicorn, "version_info", (23, 0, 0))
+    done = CliRunner(env={"JOBGUARD_WEB_TOKEN": 32 * "a"}).invoke(main, ["web", "--endpoints", REFUSING])
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    (needed,) = re.findall(r"gunicorn>=([\d.]+)", " ".join(project["optional-dependencies"]["ui"]))
+    assert done.exit_code == 1
+    assert f"jobguard web needs gunicorn {needed} or newer, but found 23.0.0: " in done.stderr

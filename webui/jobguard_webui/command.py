@@ -4,6 +4,7 @@ import re
 from typing import Any
 
 import click
+import gunicorn
 from flask import Flask
 from gunicorn.app.base import BaseApplication
 from gunicorn.arbiter import Arbiter
@@ -11,10 +12,13 @@ from gunicorn.arbiter import Arbiter
 from jobguard.cli.options import read_settings, store_options
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.variables import variable
+from jobguard.system.extras import OWN_VENV, install_command
 from jobguard_webui.app import alarm_senders, build, client_for, send_alarms
 from jobguard_webui.shared_token import configured_token, generate_token
 
 THREADS = 8
+# An application's own, older gunicorn stays installed if jobguard was added without the extra `ui`.
+_OLDEST_GUNICORN = (25, 1)
 
 
 def _check_address(_context: click.Context, _option: click.Parameter, address: str) -> str:
@@ -22,6 +26,15 @@ def _check_address(_context: click.Context, _option: click.Parameter, address: s
     if match is None or int(match[1]) > 65535:
         raise click.BadParameter(f"{address!r} is not of the form HOST:PORT, such as 0.0.0.0:8000")
     return address
+
+
+def _check_gunicorn() -> None:
+    if gunicorn.version_info < _OLDEST_GUNICORN:
+        needed, found = (".".join(map(str, numbers)) for numbers in (_OLDEST_GUNICORN, gunicorn.version_info))
+        raise click.ClickException(
+            f"jobguard web needs gunicorn {needed} or newer, but found {found}: {install_command('ui')}\n"
+            f"{OWN_VENV}"
+        )
 
 
 @click.command(epilog="Example: jobguard web --bind 0.0.0.0:8000")
@@ -36,6 +49,7 @@ def _check_address(_context: click.Context, _option: click.Parameter, address: s
 @store_options
 def web(bind: str, **options: str | None) -> None:
     """Serve the web UI and the REST API until SIGTERM."""
+    _check_gunicorn()
     try:
         settings = read_settings(options)
         if configured := configured_token(settings.config_dir):
