@@ -7,6 +7,7 @@ Invariant: no redirect is followed. So a request goes only to the address in the
 """
 
 import logging
+import ssl
 from base64 import b64encode
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -16,6 +17,8 @@ from urllib.parse import unquote_to_bytes, urlsplit
 
 import urllib3
 from urllib3.exceptions import HTTPError
+
+from jobguard.etcd import tls
 
 CALL_TIMEOUT_S = 10.0
 _BODY_READ = 32
@@ -86,6 +89,8 @@ def _retry_after(answer: urllib3.BaseHTTPResponse) -> float:
 
 def _reason(error: Exception) -> str:
     cause = error.__context__ if isinstance(error.__context__, OSError) else error
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        return tls.explained(cause, trust="SSL_CERT_FILE")
     return getattr(cause, "strerror", None) or type(error).__name__
 
 

@@ -168,6 +168,8 @@ def _load_chain(context: ssl.SSLContext, cert: Path, key: Path) -> None:
 # OpenSSL's numbers for an expired certificate, and for a chain that ends with an unknown authority.
 _EXPIRED = 10
 _UNKNOWN_AUTHORITY = frozenset({2, 18, 19, 20, 21})
+# Only a strict check, which is Python's default, refuses a certificate with these numbers.
+_NOT_BY_RFC_5280 = range(78, 95)
 _NO_TLS = frozenset({"HTTP_REQUEST", "WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"})
 
 
@@ -182,6 +184,12 @@ def explained(error: ssl.SSLError, whom: str = "it", trust: str = "") -> str:
             return f"{certificate} is not trusted: {error.verify_message}{hint}"
         if error.verify_code == _EXPIRED:
             return f"{certificate} has expired"
+        if error.verify_code in _NOT_BY_RFC_5280:
+            return (
+                f"{certificate} or its authority's is refused: {error.verify_message}; "
+                "issue that certificate again with the extensions of RFC 5280, "
+                "such as keyUsage=critical,keyCertSign for an authority"
+            )
         return f"{certificate} is refused: {error.verify_message.rstrip('.')}"
     if error.reason in _NO_TLS:
         return f"{whom} does not speak TLS"

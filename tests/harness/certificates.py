@@ -8,6 +8,9 @@ from functools import cached_property
 from pathlib import Path
 
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 
 @dataclass(frozen=True)
@@ -30,6 +33,21 @@ class Authority:
         self._ca = trustme.CA(organization_name=name)
         self.cacert = directory / f"{name}.pem"
         self._ca.cert_pem.write_to_path(str(self.cacert))
+
+    def drop_key_usage(self) -> None:
+        """Replace `cacert` with a certificate like that of `openssl req -x509`, which has no key usage."""
+        old = x509.load_pem_x509_certificate(self.cacert.read_bytes())
+        key = load_pem_private_key(self._ca.private_key_pem.bytes(), None)
+        new = x509.CertificateBuilder(
+            issuer_name=old.issuer,
+            subject_name=old.subject,
+            public_key=old.public_key(),
+            serial_number=old.serial_number,
+            not_valid_before=old.not_valid_before_utc,
+            not_valid_after=old.not_valid_after_utc,
+            extensions=[kept for kept in old.extensions if not isinstance(kept.value, x509.KeyUsage)],
+        )
+        self.cacert.write_bytes(new.sign(key, SHA256()).public_bytes(Encoding.PEM))
 
     def issue(
         self,

@@ -1,5 +1,6 @@
 """A real HTTP receiver on loopback, which a test can take away for a while."""
 
+import ssl
 import threading
 import time
 from collections.abc import Iterator
@@ -8,6 +9,7 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from tests.harness.ports import free_ports
+lazy from tests.harness.certificates import Pair
 
 
 @dataclass(frozen=True)
@@ -30,11 +32,12 @@ class Receiver:
     location: str = ""
     retry_after: str = ""
     free: threading.Semaphore | None = None  # if set, each answer waits for it
+    certificate: Pair | None = None
     requests: list[Request] = field(default_factory=list)
 
     @property
     def url(self) -> str:
-        return f"http://127.0.0.1:{self.port}"
+        return f"{'https' if self.certificate else 'http'}://127.0.0.1:{self.port}"
 
     @contextmanager
     def listening(self) -> Iterator[None]:
@@ -64,6 +67,10 @@ class Receiver:
                 """Say nothing."""
 
         server = ThreadingHTTPServer(("127.0.0.1", self.port), Handler)
+        if self.certificate:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(self.certificate.cert, self.certificate.key)
+            server.socket = context.wrap_socket(server.socket, server_side=True)
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:

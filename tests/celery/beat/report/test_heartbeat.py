@@ -2,6 +2,7 @@
 
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -10,8 +11,9 @@ from jobguard.celery.beat.report import heartbeat
 from jobguard.celery.beat.report.heartbeat import Heartbeat
 from jobguard.doctor.store import _check_heartbeat
 from tests.harness.beats import beats
+from tests.harness.certificates import Authority
 from tests.harness.clocks import HOUR_S
-from tests.harness.ports import REFUSING
+from tests.harness.ports import REFUSING, free_ports
 from tests.harness.receiver import Receiver, receiver
 from tests.harness.workers import Bench, until
 
@@ -40,6 +42,21 @@ def test_the_doctor_notices_a_check_that_healthchecks_does_not_know(
     service.body = body
     Heartbeat(service.url, lambda: 1, bench.client).look()
     assert ("does not know this check" in _check_heartbeat(bench.client, []).text) is (b"not found" in body)
+
+
+def test_the_error_about_an_authority_without_key_usage_names_the_remedy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority = Authority(tmp_path)
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.cacert))
+    service = Receiver(*free_ports(1), certificate=authority.issue("service"))
+    with service.listening():
+        call(service.url)
+        # The remedy is the reverse of this: the authority's key and the service's certificate stay.
+        authority.drop_key_usage()
+        with pytest.raises(NotTaken, match=r"key usage.*issue that certificate again.*keyCertSign"):
+            call(service.url)
+    assert len(service.requests) == 1
 
 
 def test_no_redirect_is_followed(service: Receiver) -> None:
