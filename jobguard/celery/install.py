@@ -14,6 +14,7 @@ import os
 import re
 import signal
 import time
+from importlib import import_module
 from threading import Thread
 from typing import Any
 
@@ -26,6 +27,9 @@ STEPS = frozenset(("jobguard.celery.worker.boot:GuardTasks", "jobguard.celery.wo
 _SPAWNED = "jobguard.celery.spawned"
 _PARENT_LOOK_S = 1.0
 _SECRET_SETTINGS = "|JOBGUARD_(?:NOTIFY|WEBHOOK|HEARTBEAT|ENDPOINTS)"
+
+# Celery registers its own tasks by an import that it never uses, which PYTHON_LAZY_IMPORTS=all leaves out.
+import_module("celery.app.builtins")
 
 
 def install(app: Celery) -> None:

@@ -28,6 +28,7 @@ _DJANGO_PROJECTS = {
     "tests.celery.kept_scheduler.projects.with_django",
     "tests.celery.old_schedules_app",
 }
+_READ_AT_START = ("LD_PRELOAD", "PYTHONPATH", "PYTHON_LAZY_IMPORTS")
 _UNDERSTOOD = {"cwd", "env", "process_group", "start_new_session", "stderr", "stdin", "stdout", "text"}
 _OF_POPEN = signature(subprocess.Popen._execute_child)  # type: ignore[attr-defined]
 _ASKING = threading.Lock()  # a request has two parts, which another thread must not come between
@@ -42,7 +43,7 @@ def popen(command: Command, **how: Any) -> Process:
     Only tests fork. Benchmarks measure processes as users start them.
     """
     env = how.get("env") or os.environ
-    is_alike = all(env.get(name) == os.environ.get(name) for name in ("LD_PRELOAD", "PYTHONPATH"))
+    is_alike = all(env.get(name) == os.environ.get(name) for name in _READ_AT_START)
     forks = "PYTEST_VERSION" in os.environ and is_alike and how.keys() <= _UNDERSTOOD and _prepared(command)
     return (Forked if forks else subprocess.Popen)(command, **how)
 

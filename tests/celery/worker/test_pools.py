@@ -192,3 +192,9 @@ def test_a_greenlet_that_took_too_long_has_a_verdict(bench: Bench, worker: Worke
     done = bench.run(bench.plan("limited", "limited"), "limited", str(bench.gate("never")))
     assert (done.verdict, done.reason) == (Verdict.FAILED, "hard time limit: 1 second")
     assert is_running(worker.process.pid)
+
+
+def test_a_worker_whose_imports_are_all_lazy_runs_a_job(bench: Bench) -> None:
+    bench.worker(PYTHON_LAZY_IMPORTS="all")
+    occurrence = bench.plan("report", "spin")
+    assert bench.run(occurrence, "spin", 0).verdict is Verdict.RAN
