@@ -6,6 +6,7 @@ without one, and call_limits.py for the key of a call.
 
 import inspect
 import os
+import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
@@ -166,6 +167,7 @@ def run(process: PoolProcess, body: Callable[[], Any], record: Callable[[BodyEnd
     try:
         result = body()
     except BaseException as error:
+        _free_memory(error)
         with process.recording():
             record(BodyEnd(how_of(error), error, in_pool_process=process.report_file is not None))
         raise
@@ -188,6 +190,7 @@ def failing_at_exit(body: Callable[[], Any]) -> Any:
     try:
         return body()
     except BaseException as error:
+        _free_memory(error)
         is_signal = isinstance(error, KeyboardInterrupt) or is_from_signal_handler(error)
         # A process that the body has forked ends like this, too.
         if how_of(error) is not How.EXITED or is_signal or os.getpid() != pid:
@@ -196,6 +199,14 @@ def failing_at_exit(body: Callable[[], Any]) -> Any:
             raise TaskExited(f"the task ended with {error_text(error)}") from error
         code = "" if error.code is None else repr(error.code)
         raise TaskExited(f"the task called sys.exit({code}): let it return, or raise an error") from error
+
+
+def _free_memory(error: BaseException | None) -> None:
+    """Drop the variables of a body that has run out of memory, or none would be left to record its end."""
+    while isinstance(error, MemoryError):
+        # The first frame is still running, and the attempt to clear it would need memory for an error.
+        traceback.clear_frames(error.__traceback__ and error.__traceback__.tb_next)
+        error = error.__context__
 
 
 def how_of(error: BaseException) -> How:

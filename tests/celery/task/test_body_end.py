@@ -8,6 +8,7 @@ from contextlib import nullcontext
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
+from weakref import WeakSet
 
 import gevent
 import pytest
@@ -237,3 +238,38 @@ def test_a_run_with_a_claim_ends_as_the_table_says(
 ) -> None:
     monkeypatch.setattr(guard, "revoked", {"revoked"})
     assert {how: ending(bench, task, how, fact) for how in How} == TABLE[fact]
+
+
+@pytest.mark.parametrize("is_scheduled", [False, True])
+def test_the_memory_of_a_body_that_has_run_out_of_it_is_free_when_its_end_is_recorded(
+    is_scheduled: bool,
+) -> None:
+    remaining: WeakSet[Timeout] = WeakSet()
+    seen = []
+
+    def fill() -> None:
+        rows = Timeout()
+        remaining.add(rows)
+        raise MemoryError
+
+    def body() -> None:
+        # The interpreter may need memory to handle the first error, and then raises another.
+        try:
+            fill()
+        finally:
+            raise MemoryError
+
+    process: Any = SimpleNamespace(recording=nullcontext, report_file=None)
+
+    def note(_end: BodyEnd | None = None) -> None:
+        seen.append(len(remaining))
+
+    def inside_the_guards_blocks() -> None:
+        try:
+            body_end.failing_at_exit(body)
+        finally:
+            note()
+
+    with pytest.raises(MemoryError):
+        body_end.run(process, inside_the_guards_blocks if is_scheduled else body, note)
+    assert set(seen) == {0}
