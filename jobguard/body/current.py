@@ -6,15 +6,13 @@ the run, too.
 Invariant: nothing here imports Celery, and only a run's `progress` makes network calls.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from contextvars import ContextVar
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Protocol
 
 from jobguard.errors import NotGuarded
-from jobguard.system.with_blocks import around_block
+from jobguard.system.block_variables import BlockVariable
 
 
 class HandedOver(BaseException):
@@ -125,28 +123,17 @@ class Held:
         self.check_held()
 
 
-RUN: ContextVar[Run] = ContextVar("jobguard_run")
-HELD: ContextVar[Held] = ContextVar("jobguard_held")
-
-
-@around_block
-def within[T](variable: ContextVar[T], value: T) -> Iterator[None]:
-    token = variable.set(value)
-    try:
-        yield
-    finally:
-        # A block may end in another context, as FastAPI's dependencies do.
-        with suppress(ValueError):
-            variable.reset(token)
+RUN = BlockVariable[Run]("jobguard_run")
+HELD = BlockVariable[Held]("jobguard_held")
 
 
 def current() -> Run:
     """Return the scheduled run that the calling code belongs to: a Celery task's, or one of `client.once`.
 
-    Raises NotGuarded elsewhere: in a plain or eager call, in a task that was not scheduled, and in any
-    thread but the body's.
+    Raises NotGuarded elsewhere: in a plain or eager call, in a task that was not scheduled, after the
+    body has ended, and in a thread that has no copy of the body's context.
     """
-    run = RUN.get(None)
+    run = RUN.get()
     # It does not return None, because code that needs a fencing token must not continue without one.
     if run is None:
         raise NotGuarded(
@@ -161,7 +148,7 @@ def held() -> Held:
 
     Raises NotGuarded if it holds none, as in a plain or eager call.
     """
-    key = HELD.get(None)
+    key = HELD.get()
     if key is None:
         raise NotGuarded("this code is not the body of a task with a jobguard option, run by a worker")
     return key

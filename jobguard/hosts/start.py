@@ -29,7 +29,7 @@ from threading import Event
 import msgspec
 
 from jobguard.body.checkpoints import StoredProgress
-from jobguard.body.current import RUN, Run, within
+from jobguard.body.current import RUN, Run
 from jobguard.errors import (
     Compacted,
     ConfigurationError,
@@ -421,8 +421,8 @@ class Turn:
             check_held=self.check,
             progress=self.progress,
         )
-        outer = RUN.get(run)
-        with within(RUN, run if isinstance(outer, _OwnRun) else outer):
+        outer = RUN.get() or run
+        with RUN.set_to(run if isinstance(outer, _OwnRun) else outer):
             yield
 
     def lose(self) -> None:

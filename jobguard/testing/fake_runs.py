@@ -111,5 +111,5 @@ def fake_run(
     held = current.Held(
         name=job, fencing_token=run.fencing_token, cluster_id=run.cluster_id, check_held=check_held
     )
-    with current.within(current.RUN, run), current.within(current.HELD, held):
+    with current.RUN.set_to(run), current.HELD.set_to(held):
         yield run

@@ -128,3 +128,20 @@ def test_a_failed_function_is_called_again_as_the_manual_says(client: Client) ->
     job.again = True
     assert job(inspect.unwrap(report))(1) == 1
     assert [run.verdict for run in runs(client).items] == ["ran"]
+
+
+def test_a_lasting_thread_that_inherits_the_context_keeps_no_ended_run(client: Client) -> None:
+    """With `-X thread_inherit_context=1`, each new thread gets such a copy."""
+    with client.once("report", **YEARLY):
+        inherited = copy_context()
+        assert inherited.run(jobguard.current) is jobguard.current()
+    inherited.run(outside)
+
+
+@pytest.mark.usefixtures("client")
+def test_nor_does_it_keep_the_key_of_an_ended_call() -> None:
+    with fake_run("digest"):
+        inherited = copy_context()
+        assert inherited.run(jobguard.held) is jobguard.held()
+    with pytest.raises(NotGuarded):
+        inherited.run(jobguard.held)

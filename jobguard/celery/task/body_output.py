@@ -12,17 +12,16 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from contextvars import ContextVar
 
 from celery.exceptions import SoftTimeLimitExceeded
 from msgspec.structs import replace
 
-from jobguard.body.current import within
 from jobguard.celery.task.pool.pool_process import PoolProcess
 from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.celery.task.pool.stacks import process_with
 from jobguard.inputs.masking import error_text, kept_text, value_text
 from jobguard.runs.records.run import Attempt, Verdict
+from jobguard.system.block_variables import BlockVariable
 from jobguard.system.memory_files import MemoryFiles
 from jobguard.system.with_blocks import around_block
 
@@ -64,7 +63,7 @@ class BodyOutput:
         _listen_to_handlers()
         _collecting[nonce] = self
         try:
-            with within(_OUTPUT, self):
+            with _OUTPUT.set_to(self):
                 yield
         finally:
             _collecting.pop(nonce, None)
@@ -100,7 +99,7 @@ class BodyOutput:
                 self._files.write(f"log-{self._pid}", b"%s %s" % (self._nonce, lines))
 
 
-_OUTPUT: ContextVar[BodyOutput] = ContextVar("jobguard_output")
+_OUTPUT = BlockVariable[BodyOutput]("jobguard_output")
 # This has the output of each body that runs in this process, by the nonce of its claim.
 _collecting: dict[str, BodyOutput] = {}
 
@@ -130,7 +129,7 @@ def _listen_to_handlers() -> None:
 
 
 def _collect(record: logging.LogRecord) -> bool:
-    if output := _OUTPUT.get(None):
+    if output := _OUTPUT.get():
         output.add(record)
     return True
 

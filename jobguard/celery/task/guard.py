@@ -250,7 +250,7 @@ class ClaimedRun:
         watched = process.watched(claim.stoppable, claim.lease, may_stop=claim.may_stop)
         readable = stacks.readable(process, claim.stoppable)
         logged = self.output.collected(process, claim.attempt.nonce)
-        with current.within(current.RUN, run), readable, logged, watched:
+        with current.RUN.set_to(run), readable, logged, watched:
             return claim.stoppable.call(body)
 
     def _leave_if_asked_to(self) -> None:

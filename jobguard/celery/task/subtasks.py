@@ -7,8 +7,7 @@ Invariant: nothing here talks to the store, and no fault here keeps a task from 
 """
 
 import secrets
-from collections.abc import Iterator
-from contextvars import ContextVar
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -19,7 +18,7 @@ from celery.states import SUCCESS
 from celery.utils.log import get_logger
 from msgspec.structs import replace
 
-from jobguard.body.current import RUN, ParentRun, within
+from jobguard.body.current import RUN, ParentRun
 from jobguard.celery import compat
 from jobguard.celery.ask_workers import queue_of_message
 from jobguard.celery.compat import Context, Task
@@ -46,8 +45,8 @@ from jobguard.runs.records.subtasks import (
     read_subtask,
 )
 from jobguard.runs.subtasks.counting import DROPPED, NOT_PUBLISHED, SubtaskEnd, latest
+from jobguard.system.block_variables import BlockVariable
 from jobguard.system.struct_types import build_decoders
-from jobguard.system.with_blocks import around_block
 
 logger = get_logger(__name__)
 
@@ -55,7 +54,7 @@ _SECOND = timedelta(seconds=1)
 # These failures count unless a chord's callback is published. The keys are the ids of the sending tasks.
 _unpublished: dict[str, SubtaskEnd] = {}
 # This holds the request of a run or a subtask for as long as its task is running.
-_SENDER: ContextVar[list[Context | None]] = ContextVar("jobguard_sender")
+_SENDER = BlockVariable[Context]("jobguard_sender")
 
 
 class Counter(Record, frozen=True, kw_only=True):
@@ -90,25 +89,18 @@ def parent_run() -> ParentRun:
     if subtask := request and read_subtask(getattr(request, SUBTASK, None), request.id):
         run = subtask.origin.occurrence
         return ParentRun(job=run.job, nominal_time=run.nominal, key=run_key(subtask.origin.ns, run))
-    if own := RUN.get(None):
+    if own := RUN.get():
         return ParentRun(job=own.job, nominal_time=own.nominal_time, key=own.key)
     raise NotGuarded("no scheduled run has sent this task: catch NotGuarded if it is also called by hand")
 
 
-@around_block
-def sending() -> Iterator[None]:
+def sending() -> AbstractContextManager[None]:
     """Also count what the task sends under `async_to_sync` or `asyncio.to_thread`, which copy its context."""
-    sender = [_sender()]
-    try:
-        with within(_SENDER, sender):
-            yield
-    finally:
-        # A thread or a coroutine may keep its copy of the context, and later work for other tasks.
-        sender[0] = None
+    return _SENDER.set_to(_sender())
 
 
 def _sender() -> Context | None:
-    return compat.delivered_request() or _SENDER.get([None])[0]
+    return compat.delivered_request() or _SENDER.get()
 
 
 def follow_sent_tasks() -> None:

@@ -61,7 +61,7 @@ class RunWithoutStore:
         # If the process dies now, the main process knows that the body had begun.
         self._process.report(Activity.UNSTOPPABLE, self._delivery.nonce, 0)
         run = self._delivery.as_run(0, 0, lambda: None, _UnstoredProgress(self._process, self._delivery))
-        with current.within(current.RUN, run):
+        with current.RUN.set_to(run):
             return body()
 
     def record(self, end: BodyEnd) -> None:

@@ -632,7 +632,7 @@ class _HeldRun:
             cluster_id=process.client.cluster_id(),
             check_held=partial(process.check, self.call, self.stoppable, self.held.lease),
         )
-        with current.within(current.HELD, held):
+        with current.HELD.set_to(held):
             # The guard already watches the body of a scheduled run.
             if claimed := notes_of(self.call.request).claimed:
                 _, lease = claimed
