@@ -9,7 +9,6 @@ from jobguard import observe
 from jobguard.alarms.explanation import explain
 from jobguard.cli.command import Invocation, command, one_line, page_options, print_table, utc
 from jobguard.cli.health_json import health_json
-from jobguard.jobs.policy import Unchosen, as_chosen
 from jobguard.jobs.preview import by_the_clock
 from jobguard.observe.facts.beats import schedulers
 from jobguard.observe.facts.runs import shown_as
@@ -138,11 +137,11 @@ def _last_runs(call: Invocation, jobs: list[JobHealth]) -> dict[str, str]:
 
 
 def _policy(schedule: observe.Schedule) -> str:
-    policy = as_chosen(schedule.policy, fail_chosen=schedule.fail_chosen)
-    return ", ".join(
-        f"{name}={value}{' unless resumable' if value is Unchosen.FAIL else ''}"
-        for name, value in policy.items()
-    )
+    policy = {
+        name: "fail unless resumable" if (name, value) == ("on_lost", None) else value
+        for name, value in schedule.policy.items()
+    }
+    return ", ".join(f"{name}={value}" for name, value in policy.items() if value is not None)
 
 
 def _times(schedule: observe.Schedule) -> str:

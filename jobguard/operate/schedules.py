@@ -504,15 +504,13 @@ def definition_of(record: StoredSchedule) -> Definition:
 def sent_back(definition: Definition, before: Definition) -> Definition:
     """Return the definition that a user means whose `policy` may be a copy of the job's JSON.
 
-    That JSON shows the default of `on_lost` as "fail", has a null and `dst` in the policy, and has `spread`
-    outside of it. A policy counts as a copy if it has all the keys that the JSON always has.
+    That JSON has nulls for defaults and `dst` in the policy, and has `spread` outside of it.
+    A policy counts as a copy if it has all the keys that the JSON always has.
     """
     if not definition.policy.keys() >= {"on_lost", "overlap", "catch_up"}:
         return definition
     policy = {name: value for name, value in definition.policy.items() if value is not None}
     dst = policy.pop("dst", "")
-    if policy.get("on_lost") == before.policy.get("on_lost") == "fail":
-        policy["on_lost"] = before.policy["on_lost"]
     policy.setdefault("spread", before.policy.get("spread", 0.0))
     dst = definition.dst or (dst if definition.cron else "")
     return msgspec.structs.replace(definition, policy=policy, dst=dst)

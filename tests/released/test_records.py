@@ -142,7 +142,15 @@ def assert_says_as_much(told: list[str], released: list[str]) -> None:
     assert len(told) == len(released)
     for before, now in zip(released, told, strict=True):
         (kind, item), (kind_now, item_now) = before.split(" ", 1), now.split(" ", 1)
-        assert (kind_now, without_more(json.loads(item_now), json.loads(item))) == (kind, json.loads(item))
+        expected = as_shown_today(kind, json.loads(item))
+        assert (kind_now, without_more(json.loads(item_now), expected)) == (kind, expected)
+
+
+def as_shown_today(kind: str, item: dict[str, Any]) -> dict[str, Any]:
+    """Up to 1.4.0, the default of `on_lost` was shown as "fail". The changelog has the upgrade step."""
+    if kind == "schedules" and item["policy"].get("on_lost") == "fail" and not item.get("fail_chosen"):
+        return item | {"policy": item["policy"] | {"on_lost": None}}
+    return item
 
 
 @pytest.mark.slow

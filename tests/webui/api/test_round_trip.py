@@ -57,9 +57,22 @@ def test_a_round_trip_changes_nothing(client: Client, api: FlaskClient, fields: 
 
 
 @pytest.mark.parametrize(
-    "policy", [{"on_lost": "fail"}, {"on_lost": {"rerun": 0}, "overlap": "skip", "catch_up": "last"}]
+    "policy",
+    [
+        {"on_lost": "fail"},
+        {"on_lost": "fail", "overlap": "skip", "catch_up": "last"},
+        {"on_lost": {"rerun": 0}, "overlap": "skip", "catch_up": "last"},
+    ],
 )
 def test_reruns_can_still_be_forbidden(client: Client, api: FlaskClient, policy: dict[str, Any]) -> None:
     add(client)
     put(api, policy)
     assert choices(api)["fail_chosen"]
+
+
+def test_the_default_of_on_lost_is_null_and_can_be_chosen_again(client: Client, api: FlaskClient) -> None:
+    add(client, policy={"on_lost": "fail"})
+    chosen = choices(api)["policy"]
+    assert chosen["on_lost"] == "fail"
+    put(api, chosen | {"on_lost": None})
+    assert (choices(api)["policy"]["on_lost"], choices(api)["fail_chosen"]) == (None, False)

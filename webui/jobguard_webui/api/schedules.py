@@ -153,8 +153,7 @@ def change(id: Id, revision: Revision, wanted: ChangedSchedule, dry_run: DryRun 
     """Replace a schedule that was created at run time. `If-Match` names the revision that you saw.
 
     Secrets are masked when you read them. A mask that you send back leaves the secret as it is. A whole
-    `policy` that you send back keeps `spread` and `fail_chosen`. To forbid all reruns, set its `on_lost` to
-    `{"rerun": 0}`.
+    `policy` that you send back keeps `spread`.
     """
     job = observe.job_of(id)
     definition = partial(sent_back, wanted.definition())
