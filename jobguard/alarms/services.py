@@ -6,12 +6,14 @@ On-call services such as PagerDuty also get the incident's name, so that the all
 Invariant: no text that comes from Apprise is passed on, because it may contain a part of the URL.
 """
 
+import hashlib
 import logging
 import re
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from inspect import signature
 from typing import Any
 
@@ -53,6 +55,7 @@ class UnusableService:
     name: str
     tags: Sequence[str]
     has_incidents = False
+    url_digest = ""
 
     def deliver(self, message: Message) -> None:
         raise NotTaken(UNUSABLE, is_final=True)
@@ -114,6 +117,13 @@ class Service:
     def has_incidents(self) -> bool:
         """Whether this is an on-call service, in which an incident stays open until it is resolved."""
         return self._on_call is not None
+
+    @cached_property
+    def url_digest(self) -> str:
+        """Tells this destination from others of its scheme. It is stored, so no secret goes into it."""
+        with libraries_silenced():
+            shown = self._plugin.url(privacy=True)
+        return hashlib.sha256(shown.encode(errors="replace")).hexdigest()[:12]
 
     def by_recipient(self) -> list[Service]:
         """Return a service for each recipient to which Apprise sends a request of its own.

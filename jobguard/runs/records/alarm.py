@@ -46,6 +46,7 @@ class Alarm(Record, frozen=True, kw_only=True):
     - `runs` is a digest that stored alarms may have. No decision uses it.
     - `jobs` must succeed before the alarm is over.
     - `receivers` have got the alarm.
+    - `urls` has a digest for each receiver of the settings, by its name when the alarm was written.
     - `incident` is its name at on-call services. Several alarms may share one.
     - `acknowledged_at` is the time of the acknowledgement that the receivers know of.
     """
@@ -60,6 +61,7 @@ class Alarm(Record, frozen=True, kw_only=True):
     runs: str = ""
     jobs: dict[str, Sighting] = {}
     receivers: list[str] = []
+    urls: dict[str, str] = {}
     incident: str = ""
     acknowledged_at: datetime | None = None
     # The schedule entries that the alarm has named, if no beat sends them, or their runs are unguarded.
