@@ -23,7 +23,7 @@ from jobguard.runs.periods import present_after, speaks_for_job
 from jobguard.runs.records.encoding import Record
 from jobguard.runs.records.run import NOT_STARTED, Done, Ground, Verdict
 from jobguard.runs.summary.hours import Hours, counted
-from jobguard.runs.summary.setbacks import Recent, after_verdict
+from jobguard.runs.summary.setbacks import Recent, What, after_verdict
 from jobguard.system.struct_types import build_decoders, structs_in
 
 LATEST = 15
@@ -40,6 +40,7 @@ _PEAKS_KEPT = timedelta(days=35)
 # A `Pace` needs this many days with runs, both in the week and in the month.
 _ENOUGH = 3
 _Date = date
+_LEFT_OUT = (What.MISSED, What.PAUSED, What.HELD)
 
 
 class Day(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -227,6 +228,28 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         retried=with_retried(summary.retried, done.retried_s) if ran else summary.retried,
         blocked=None,
     )
+
+
+def without_left_out_after(summary: JobSummary, now: datetime) -> JobSummary:
+    """Return the summary without the runs that a beat has left out while its clock was ahead of `now`.
+
+    `ended` keeps them, because it is a counter of the metrics, which must never fall.
+    """
+    if summary.last and summary.last.verdict is Verdict.MISSED and summary.last.finished > now:
+        summary = replace(summary, last=None, bad=0, bad_since=None)
+    if summary.recent is None:
+        return summary
+    setbacks = summary.recent.setbacks
+    wrong = [setback for setback in setbacks if setback.at > now and setback.what in _LEFT_OUT]
+    if today := summary.today:
+        missed = sum(
+            setback.runs
+            for setback in wrong
+            if (setback.what, setback.at.date()) == (What.MISSED, today.date)
+        )
+        today = replace(today, bad=max(today.bad - missed, 0))
+    kept = [setback for setback in setbacks if setback not in wrong]
+    return replace(summary, today=today, recent=replace(summary.recent, setbacks=kept))
 
 
 def _recent(summary: JobSummary) -> Recent | None:

@@ -8,9 +8,13 @@ from click.testing import CliRunner
 
 from jobguard import observe
 from jobguard.cli import main
+from jobguard.history import summarise
 from jobguard.observe.problems import Kind
-from jobguard.runs.records.encoding import encode
+from jobguard.observe.reader import Reader
+from jobguard.observe.views.accounts import Period, accounts
+from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.summary.job_summary import JobSummary
 from tests.celery.stage import START, Stage, concerns, job, operators, pause, work
 
 TWO_HOURS_S = 7200
@@ -75,6 +79,31 @@ def test_after_a_rewind_each_time_that_has_not_run_is_sent_once(stage: Stage, ev
     assert len(stage.sent) == len(coming_s)
     missed = [done.nominal for done in stage.done() if done.verdict is Verdict.MISSED]
     assert bool(missed) is (every_s < 700), "the times that have really passed stay missed"
+
+
+@pytest.mark.parametrize("is_counted", [False, True], ids=["not in the summary yet", "in the summary"])
+@pytest.mark.parametrize(("every_s", "missed"), [(60, 11), (600, 1), (3600, 0)])
+def test_after_a_rewind_only_the_times_that_have_passed_count_as_missed(
+    stage: Stage, every_s: int, missed: int, is_counted: bool
+) -> None:
+    leader = stage.term(job(every_s=every_s, start_deadline=30))
+    stage.at(TWO_HOURS_S + 45)
+    leader.plan_due()
+    stage.at(700)
+    with operators(stage) as client:
+        if is_counted:
+            summarise._count_stored(client, lambda: True)
+        rewind(stage)
+        summarise._count_stored(client, lambda: True)
+        report, _ = accounts(Reader(client), Period(START, START + timedelta(days=1)), lambda _: True)
+        (stored,) = client.prefix(stage.keys.prefix("summaries")).kvs or [None]
+    summary = decode(stored.value, JobSummary) if stored else JobSummary()
+    setbacks = summary.recent.setbacks if summary.recent else []
+    assert sum(setback.runs for setback in setbacks) == missed
+    assert all(setback.last_due < stage.now for setback in setbacks)
+    assert (summary.bad, summary.today.bad if summary.today else 0) == (missed, missed)
+    assert sum(account.undone for account in report) == missed
+    assert any("missed" in concern.text + concern.headline for concern in concerns(stage)) is bool(missed)
 
 
 def test_a_job_that_was_paused_during_the_jump_resumes_too(stage: Stage) -> None:
