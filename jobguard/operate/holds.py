@@ -66,7 +66,9 @@ class Standstill:
 class KeptHold:
     """A hold that this process has begun. It ends `ttl_s` after the last `renew`, unless it is detached."""
 
-    def __init__(self, client: Client, actor: Actor, *, lasts: timedelta, ttl_s: float) -> None:
+    def __init__(
+        self, client: Client, actor: Actor, *, lasts: timedelta, ttl_s: float, given_id: str = ""
+    ) -> None:
         """Begin the hold. Raises AlreadyHeld if there is another one.
 
         A hold that only waits for its old workers is `taken_over`, and comes back when this one ends.
@@ -74,6 +76,7 @@ class KeptHold:
         self._client = client
         self._keys = Keys(client.namespace)
         self._actor = actor
+        self._given_id = given_id
         while not self._begin(lasts, ttl_s):
             pass
 
@@ -88,6 +91,7 @@ class KeptHold:
         self._lease, self.ttl = lease.id, timedelta(seconds=lease.ttl)
         self.hold = Hold(
             id=secrets.token_hex(8),
+            given_id=self._given_id,
             by=self._actor.by,
             why=self._actor.reason[:_WHY_MAX],
             since=now,
@@ -200,10 +204,11 @@ def hold_state(client: Client) -> HoldState:
     return HoldState.of(reader.keys, reader.read_one(reader.part(HOLD)))
 
 
-def end_hold(client: Client, *, actor: Actor, only: str = "") -> HoldState:
+def end_hold(client: Client, *, actor: Actor, only: str = "", given_id: str = "") -> HoldState:
     """End the latest hold, even an expired one, and return its state before that.
 
-    With `only`, end it only if it has this id and is still active.
+    With `only`, end it only if it has this id and is still active. With `given_id`, raise NotHeld instead
+    of ending a hold that was begun without it.
     """
     keys = Keys(client.namespace)
     while True:
@@ -212,6 +217,8 @@ def end_hold(client: Client, *, actor: Actor, only: str = "") -> HoldState:
         hold = state.active(now) if only else state.latest
         if hold is None or hold.phase is HoldPhase.ENDED or only not in ("", hold.id):
             return state
+        if given_id not in ("", hold.given_id):
+            raise NotHeld(f"the latest hold, by {hold.who}, is not {given_id}, so it was not ended")
         if commit(
             client, actor.audit("end hold", "all jobs"), [state.unchanged(keys)], state.ending(keys, now)
         ):

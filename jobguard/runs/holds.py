@@ -45,7 +45,7 @@ class HoldPhase(Enum):
     COMMAND = auto()
     # A pipeline has begun it with `--for`, and ends it in a later step.
     BETWEEN_STEPS = auto()
-    # Its command has succeeded. The leading beat ends it when the old workers are replaced.
+    # Its command has succeeded. A beat that has started since ends it when the old workers are replaced.
     AWAITS_RESTART = auto()
     ENDED = auto()
 
@@ -53,15 +53,17 @@ class HoldPhase(Enum):
 class Hold(Record, frozen=True, kw_only=True):
     """An operator's order that no run starts.
 
+    - `id` is random. `given_id` is the one that a pipeline has chosen, so that it ends no other hold.
     - `covers_from`: the hold explains the runs that were due from then on.
     - `until` is when it ends at the latest.
     - `renewed_until` is when it ends if it needs a process, and that has died.
     - `ended` is set if its deploy or an operator has ended it. Otherwise it expires.
-    - `old_workers` keep the hold going after its command has succeeded. The leading beat ends it when they
-      are replaced.
+    - `old_workers` keep the hold going after its command has succeeded. A leading beat that has started
+      since ends it when they are replaced.
     """
 
     id: str
+    given_id: str = ""
     by: str
     why: str = ""
     since: datetime

@@ -235,7 +235,7 @@ def deploy_while_a_job_runs(team: Team) -> None:
     (shop / "slow").unlink()
     team.run("wait $!")
     assert shows(log.read_text(), [*HOLD.splitlines(), "Applying shop.0003_coupon... OK"])
-    team.wait_for("honcho run jobguard status", "until the workers have restarted")
+    team.wait_for("honcho run jobguard status", "until the beats and workers have restarted")
     assert "Ran on" not in team.shell.run("honcho run jobguard runs list --job welcome")[1]
     team.shell.run("kill $(jobs -p); wait")
     team.run(*START)

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 SECTION = (ROOT / "examples" / "README.md").read_text().partition("## Flask")[2].partition("\n## ")[0]
 (_, _, PYTEST), (*EXPORTS, (RELEASE,), (START,)) = map(steps, blocks(SECTION, "console"))
 NEW_MODEL = "\n\nclass Coupon(db.Model):\n    id = db.Column(db.Integer, primary_key=True)\n"
-WAITS = "the hold stays until you have restarted the workers"
+WAITS = "the hold stays until you have restarted the beats and workers"
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ def held_jobs(state: HoldState, now: datetime, workers: Callable[[], Iterable[Wo
     awaits_restart = state.phase is HoldPhase.AWAITS_RESTART
     is_recent = now - state.end < _MENTIONED_FOR
     if hold := state.active(now):
-        end = f"the workers have restarted, or {end}" if awaits_restart else end
+        end = f"the beats and workers have restarted, or {end}" if awaits_restart else end
         yield system_concern(Kind.HELD, since=hold.since, by=hold.by, who=hold.who, end=end)
     elif (hold := state.expired(now)) and is_recent:
         why = "its time was up" if state.end == hold.until else "its process had died or lost the store"

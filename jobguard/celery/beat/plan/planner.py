@@ -44,7 +44,7 @@ from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Wr
 
 logger = get_logger("jobguard.beat")
 
-_RESTARTED = "the workers have restarted"
+_RESTARTED = "the beats and workers have restarted"
 _TICK = 1000
 """One tick plans at most this many jobs. Ten thousand may be due after a downtime, and a leader whose tick
 takes too long resigns.
@@ -145,12 +145,15 @@ class Planner:
             logger.info("jobguard: %s holds all jobs, so no new run starts", hold.who)
 
     def end_hold_after_restart(self) -> None:
-        """End a hold that only waits for its old workers, once new ones have replaced them."""
+        """End a hold that only waits for a restart, once this beat and all workers are new."""
         store = self.store
         keys = self.store.keys
         state = self.definitions.hold
         hold = state.active(store.clock())
         if hold is None or hold.phase is not HoldPhase.AWAITS_RESTART:
+            return
+        # A beat with the old code would send the waiting runs with their old tasks and arguments.
+        if self.definitions.registration.registered < hold.since:
             return
         if not hold.are_replaced(readable(store.client.prefix(keys.prefix("workers")).kvs, Worker)):
             return

@@ -23,6 +23,8 @@ from tests.harness.beats import beats
 from tests.harness.forked import JOBGUARD, popen
 from tests.harness.workers import Bench, until
 
+RESTART = START + timedelta(seconds=1)
+
 
 def hold(stage: Stage, until_s: float, **how: Any) -> None:
     end = START + timedelta(seconds=until_s)
@@ -142,7 +144,7 @@ def test_the_leader_ends_a_hold_when_the_last_old_worker_has_gone(stage: Stage) 
     connect("w1", "old 1")
     connect("w2", "old 2")
     hold(stage, 300, old_workers=("old 1", "old 2"))
-    leader = stage.term()
+    leader = stage.term(registered=RESTART)
     stage.at(60)
     for name, planned in ("w1", 0), ("w2", 1):
         connect(name, f"new {name}")
@@ -150,13 +152,30 @@ def test_the_leader_ends_a_hold_when_the_last_old_worker_has_gone(stage: Stage) 
         leader.plan_due()
         assert len(stage.open()) == planned
     last = decode(stage.client.prefix(stage.keys.prefix("audit")).kvs[-1].value, Audit)
-    assert (last.action, last.reason) == ("end hold", "the workers have restarted")
+    assert (last.action, last.reason) == ("end hold", "the beats and workers have restarted")
+
+
+def test_if_the_workers_restart_first_the_new_beat_sends_the_waiting_run(stage: Stage) -> None:
+    old_beat = stage.term(registered=START - timedelta(days=1))
+    hold(stage, 300, old_workers=("old",))
+    old_beat.read_hold()
+    entry = Worker(worker="w1", host="h", pid=1, since=START, incarnation="new")
+    stage.client.put(stage.keys.worker("w1"), encode(entry))
+    stage.at(60)
+    stage.recover(old_beat)
+    old_beat.plan_due()
+    assert stage.sent == []
+
+    new_beat = stage.term(registered=stage.now)
+    stage.recover(new_beat)
+    new_beat.plan_due()
+    assert stage.sent == [("02:01:00", 1, 0)]
 
 
 def test_the_hold_stays_until_a_new_worker_is_there(stage: Stage) -> None:
     """Otherwise a run's `expires` and its deadline would pass in the gap."""
     hold(stage, 300, old_workers=("old",))
-    leader = stage.term()
+    leader = stage.term(registered=RESTART)
     stage.at(60)
     stage.recover(leader)
     leader.plan_due()
@@ -170,7 +189,7 @@ def test_the_hold_does_not_stay_for_an_old_worker_that_only_finishes_its_tasks(s
         )
         stage.client.put(stage.keys.worker(name), encode(entry))
     hold(stage, 300, old_workers=("old",))
-    leader = stage.term()
+    leader = stage.term(registered=RESTART)
     stage.at(60)
     stage.recover(leader)
     leader.plan_due()
