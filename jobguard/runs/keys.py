@@ -192,6 +192,9 @@ class Keys:
     def attempt(self, occurrence: Occurrence, n: int, r: int = 0) -> bytes:
         return self.key("attempts", occurrence.job, occurrence.stamp, f"{n}.{r}" if r else str(n))
 
+    def sending(self, occurrence: Occurrence) -> bytes:
+        return self.key("sending", occurrence.job, occurrence.stamp)
+
     def late_finish(self, occurrence: Occurrence, nonce: str) -> bytes:
         return self.key("late-finishes", occurrence.job, occurrence.stamp, nonce)
 

@@ -26,7 +26,7 @@ from jobguard.celery.beat.recover.subtask_watch import SubtaskWatch
 from jobguard.celery.beat.report import heartbeat, overdue_log
 from jobguard.celery.beat.report.acknowledgements import EndedAcknowledgements
 from jobguard.celery.beat.report.clash import ClashReport, LeasedRecord
-from jobguard.celery.beat.report.further_messages import FurtherMessages
+from jobguard.celery.beat.report.further_messages import MARKS_LOOK_S, FurtherMessages
 from jobguard.celery.beat.report.leftovers import Leftovers
 from jobguard.celery.beat.report.own_entries import OwnEntriesReport
 from jobguard.celery.beat.role import BeatAction, Role
@@ -113,7 +113,11 @@ class Services:
 
         # This client is not the loop's, because a service may read thousands of keys and would hold it up.
         client = Client.from_settings(settings)
-        report_unsent = partial(further_messages.store, Client.from_settings(settings))
+        further_messages.client = of_messages = Client.from_settings(settings)
+        messages = BackgroundWork("messages").every(1.0, partial(further_messages.store, of_messages))
+        messages.every(
+            MARKS_LOOK_S, self._as_leader(lambda _: further_messages.report_interrupted(of_messages))
+        )
         callers = CallerNotifier(app)
         subtasks = SubtaskWatch(app, all_guarded=settings.all_workers_guarded)
         alarms = senders(settings, BEAT, may_send=lambda: status().role.state != "stands back")
@@ -121,7 +125,7 @@ class Services:
             watchdog(election, status),
             BackgroundWork("promises").every(1.0, self.promises.renew, first_s=0.0),
             BackgroundWork("keep-alive").every(10.0, self.promises.stay_ready, first_s=0.0),
-            BackgroundWork("messages").every(1.0, report_unsent),
+            messages,
             BackgroundWork("broker").every(BROKER_TEST_S, self.broker.test),
             self._store_work(settings, client, alarms, memory),
             BackgroundWork("disk").every(1.0, memory.save),

@@ -6,7 +6,7 @@ Invariant: a leader changes the stored schedule only by a reading that began aft
 has one, it plans the jobs as they are stored.
 """
 
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import replace
 from functools import partial
@@ -158,7 +158,8 @@ def _send(source: AnyScheduler, producers: Producers, report: FurtherMessages, m
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         return SendResult(Sent.NO, stored_error(error))
     producers.begin_run()
-    seen = _apply_entry(source, entry, producers.make(), message)
+    seen = _apply_entry(source, entry, producers.make(), message, partial(report.mark, message))
+    report.unmark(record.occurrence)
     if seen is None:
         return SendResult(Sent.NOT_YET)
     if _is_partly_out(seen, producers):
@@ -187,7 +188,13 @@ def _sent_messages(seen: Departure, error: Exception | None) -> SentMessages:
     return SentMessages(count, count - seen.has_left - seen.further_left, why)
 
 
-def _apply_entry(source: AnyScheduler, entry: Any, producer: Any, message: RunToSend) -> Departure | None:
+def _apply_entry(
+    source: AnyScheduler,
+    entry: Any,
+    producer: Any,
+    message: RunToSend,
+    before_further: Callable[[], None] = lambda: None,
+) -> Departure | None:
     """Call the scheduler's `apply_entry`. Return what has left, or None if another leader has the run.
 
     Its methods may choose the task id, replace the options, write rows of their own, or send nothing at all.
@@ -195,7 +202,12 @@ def _apply_entry(source: AnyScheduler, entry: Any, producer: Any, message: RunTo
     """
     scheduler = source.scheduler
     own_apply_async = source.scheduler.apply_async
-    out = Outgoing(source.app, entry.task, message.header | {"own_call": True})
+    out = Outgoing(
+        source.app,
+        entry.task,
+        message.header | {"own_call": True},
+        before_further=before_further,
+    )
     is_overtaken = None
 
     def apply_async(*args: Any, **kwargs: Any) -> Any:

@@ -4,22 +4,31 @@ Only the run's first message has a claim, so its verdict says nothing about the 
 counts the messages as subtasks of the run, which have succeeded once they are sent. So they get the problem
 and the alarm of failed subtasks, and a later run that sends all its messages ends that problem.
 
-Invariant: a run whose messages have all left writes nothing, unless its job has a problem to end.
+A beat that dies midway cannot report that. So it marks the run in the store while it sends further messages,
+and the leader reports a mark that stays.
+
+Invariant: a run whose messages have all left leaves no record, unless its job has a problem to end.
 """
 
 import secrets
 from collections import deque
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.schedule.job import ScheduledJob, occurrence_text
+from jobguard.celery.beat.send.sending import RunToSend
 from jobguard.client import Client
+from jobguard.errors import JobguardError
+from jobguard.etcd.txn import compare_mod, delete_op, put_op
+from jobguard.etcd.wire import RequestOp
 from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.subtasks import Cause, Origin, Series, Subtask
 from jobguard.runs.subtasks import transactions
 from jobguard.runs.subtasks.counting import SubtaskEnd, SubtaskReport
+from jobguard.runs.transaction_parts import only_if
 
 logger = get_logger("jobguard.beat")
 
@@ -27,6 +36,21 @@ _WAITING_MAX = 10_000
 _LEFT_BEHIND = (
     "it went to another server of the broker, from which no worker had taken the run's first message"
 )
+_INTERRUPTED = "it ended while it was sending, so any number of the run's further messages may be missing"
+# The messages wait this long for a store that does not answer, and then leave without a mark.
+_MARK_S = 1.0
+
+MARKS_LOOK_S = 60.0
+MARK_STAYS = timedelta(minutes=2)
+"""A beat that has lost its leadership, but not its life, has sent its remaining messages after this time."""
+
+
+class Sending(Record, frozen=True, kw_only=True):
+    """Marks a run whose further messages a beat is sending, stored under sending/<job>/<nominal>."""
+
+    origin: Origin
+    task: str
+    since: datetime
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,13 +74,63 @@ class _Noted:
 
 
 class FurtherMessages:
-    """Any thread may `note` a run. A service stores it, even if this beat no longer leads by then."""
+    """Any thread may `note` a run. A service stores it, even if this beat no longer leads by then.
+
+    The `client` is for the marks. Without one, no run is marked.
+    """
 
     def __init__(self, namespace: str) -> None:
+        self.client: Client | None = None
         self._keys = Keys(namespace)
+        # These are the keys of our marks, and of those that could not be deleted yet.
+        self._marked: set[bytes] = set()
+        self._outdated: deque[bytes] = deque(maxlen=_WAITING_MAX)
         self._waiting: deque[_Noted] = deque(maxlen=_WAITING_MAX)
         # By job, this has its latest run with further messages, their number, and the server that has them.
         self._latest: dict[str, tuple[Occurrence, int, str]] = {}
+
+    def mark(self, message: RunToSend) -> None:
+        """Call this before a run's second message."""
+        if self.client is None or message.header.get("without_store"):
+            return
+        run = message.record.occurrence
+        key = self._keys.sending(run)
+        self._marked.add(key)
+        # No failure is tolerated, because the number of missing messages will not be known.
+        origin = Origin(ns=self._keys.namespace, job=run.job, nominal=run.stamp)
+        sending = Sending(origin=origin, task=message.job.task, since=self.client.store_time())
+        self._write_briefly(put_op(key, encode(sending)))
+
+    def unmark(self, run: Occurrence) -> None:
+        """Call this when the scheduler has tried all messages of a run."""
+        if (key := self._keys.sending(run)) in self._marked:
+            # Do not leave this to the service, because a deploy may stop the beat at once.
+            if not self._write_briefly(delete_op(key)):
+                self._outdated.append(key)
+            self._marked.discard(key)
+
+    def _write_briefly(self, write: RequestOp) -> bool:
+        assert self.client
+        try:
+            self.client.txn(success=[write], timeout=_MARK_S)
+        except JobguardError as error:
+            logger.info("jobguard: the mark of a run with several messages is not written: %s", error)
+            return False
+        return True
+
+    def report_interrupted(self, client: Client) -> None:
+        """Turn each mark that another beat has left into a failure of its run."""
+        for kv in client.prefix(self._keys.prefix("sending")).kvs:
+            mark = first_readable([kv], Sending)
+            is_ours = kv.key in self._marked or kv.key in self._outdated
+            if mark is None or is_ours or client.store_time() - mark.since < MARK_STAYS:
+                continue
+            # If this beat dies in between, the next one must not count the failure again under another name.
+            noted = _Noted(mark.origin, mark.task, SentMessages(2, 1, _INTERRUPTED), f"{kv.mod_revision:x}")
+            if self._store(client, noted):
+                name = occurrence_text(mark.origin.occurrence)
+                logger.error("jobguard: %s: a former beat has not sent all messages: %s", name, _INTERRUPTED)
+                only_if([compare_mod(kv.key, kv.mod_revision)], delete_op(kv.key)).send(client)
 
     def note_sent(self, run: Occurrence, job: ScheduledJob, messages: SentMessages, server: str) -> None:
         self._latest[run.job] = run, messages.count, server
@@ -88,6 +162,9 @@ class FurtherMessages:
             )
 
     def store(self, client: Client) -> None:
+        while self._outdated:
+            client.delete(self._outdated[0])
+            self._outdated.popleft()
         while self._waiting and self._store(client, self._waiting[0]):
             self._waiting.popleft()
 

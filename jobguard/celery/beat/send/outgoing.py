@@ -6,7 +6,7 @@ to what Celery really publishes.
 """
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Self
 
 from celery.signals import after_task_publish, before_task_publish
@@ -43,13 +43,23 @@ class Outgoing:
 
     If the `task_id` is known, the run's message is the one with that id or with our header. Otherwise it is
     the first one for the `task`. Other messages, such as one for each tenant, stay ordinary calls.
+    `before_further` is called before the first of those.
     """
 
-    def __init__(self, app: Any, task: str, header: dict[str, Any], task_id: str = "") -> None:
+    def __init__(
+        self,
+        app: Any,
+        task: str,
+        header: dict[str, Any],
+        task_id: str = "",
+        *,
+        before_further: Callable[[], None] = lambda: None,
+    ) -> None:
         self._app = app
         self._task = task
         self._header = header
         self._task_id = task_id
+        self._before_further = before_further
         self._thread = threading.get_ident()
         self.seen = Departure()
 
@@ -99,6 +109,8 @@ class Outgoing:
         elif threading.get_ident() == self._thread:
             # With Celery's header and without ours, workers would report a beat without jobguard.
             headers.pop(BEAT_HEADER, None)
+            if sender == self._task and not self.seen.further:
+                self._before_further()
             self.seen = self.seen._replace(further=self.seen.further + (sender == self._task))
 
     def _after(self, sender: str, headers: dict[str, Any], **_: Any) -> None:

@@ -155,6 +155,7 @@ class Publisher:
             scheduler.apply_entry(entry, producer=scheduler.producer)
         finally:
             self._sending = None
+        self.further_messages.unmark(record.occurrence)
         result = sending.result
         server = scheduler.broker_link.nodes.data_at
         if sending.further.count:
@@ -182,6 +183,8 @@ class Publisher:
             # If the run's own message is surely unsent, further messages leave when it is sent again.
             if not is_run and (sending.is_repeat or not sending.result.may_be_out):
                 return None
+            if sending.calls == 2:
+                self.further_messages.mark(sending.message)
             entry = copy.copy(entry)
             # Add the run's options only now, because hooks may have changed the entry's options until here.
             entry.options = self._options(sending.message, entry.options, is_run=is_run)

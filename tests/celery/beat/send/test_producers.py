@@ -5,7 +5,7 @@ import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
-from itertools import pairwise
+from itertools import count, pairwise
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -23,6 +23,7 @@ from jobguard.celery.beat.send.producers import PATIENCE_S, Producers
 from jobguard.celery.beat.send.sending import RunToSend, SendResult, Sent
 from jobguard.celery.broker_link import BROKER_ANSWER_S, BrokerLink
 from jobguard.celery.kept_scheduler.kept_jobs import _send
+from jobguard.errors import Unavailable
 from jobguard.observe.problems import Kind
 from jobguard.runs.records.header import header
 from jobguard.system.beat_pulse import STALLED_S
@@ -41,11 +42,14 @@ class Broker:
     clock: VirtualTime
     failures: dict[str, float] = field(default_factory=dict)
     stalls: bool = False
+    beat_ends_at: str = ""
     queued: list[str] = field(default_factory=list)
     timeouts: list[float] = field(default_factory=list)
 
     def push(self, client: redis.Redis, message: str) -> None:
         tenant = json.loads(message)["headers"]["tenant"]
+        if tenant == self.beat_ends_at:
+            raise SystemExit
         self.timeouts.append(client.connection_pool.connection_kwargs["socket_timeout"])
         if self.failures.get(tenant, 0) > 0:
             self.failures[tenant] -= 1
@@ -86,6 +90,7 @@ Send = Callable[[int], bool]
 def send(request: pytest.FixtureRequest, app: Celery, stage: Stage) -> Send:
     """Return a function that sends the run of a minute, stores the report, and says if the run is sent."""
     report = FurtherMessages(stage.keys.namespace)
+    report.client = stage.client
     ours = PerTenant(app)
     ours._loop.publisher.further_messages = report
     kept = KeptPerTenant(app)
@@ -94,13 +99,12 @@ def send(request: pytest.FixtureRequest, app: Celery, stage: Stage) -> Send:
 
     def send(minute: int) -> bool:
         run = record(nominal=START + timedelta(minutes=minute))
-        if request.param == "jobguard's scheduler":
-            has_left = publish(ours, run).has_left
-        else:
-            message = RunToSend(run, job(), header(stage.keys.namespace, run.occurrence, 1, "skip"), "")
-            has_left = _send(source, kept_producers, report, message).has_left
-        with pytest.MonkeyPatch.context() as patching:
-            patching.setattr(stage.client, "store_time", lambda: stage.now)
+        with patch.object(stage.client, "store_time", lambda: stage.now):
+            if request.param == "jobguard's scheduler":
+                has_left = publish(ours, run).has_left
+            else:
+                message = RunToSend(run, job(), header(stage.keys.namespace, run.occurrence, 1, "skip"), "")
+                has_left = _send(source, kept_producers, report, message).has_left
             report.store(stage.client)
         return has_left
 
@@ -278,7 +282,50 @@ def test_an_unsent_message_fails_status_until_a_run_sends_all(
     assert not failures(stage)
 
 
-def test_a_run_that_sends_all_its_messages_writes_nothing(send: Send, broker: Broker, stage: Stage) -> None:
+def next_leader_looks(stage: Stage, seconds: float) -> None:
+    stage.at(seconds)
+    with patch.object(stage.client, "store_time", lambda: stage.now):
+        FurtherMessages(stage.keys.namespace).report_interrupted(stage.client)
+
+
+def test_the_next_leader_reports_a_run_whose_beat_has_ended_between_two_tenants(
+    send: Send, broker: Broker, stage: Stage
+) -> None:
+    leader = stage.term(job(every_s=3600))
+    stage.at(3600)
+    leader.plan_due()
+    finish(stage, stage.claim(60))
+    broker.beat_ends_at = "west"
+    with pytest.raises(SystemExit):
+        send(60)
+    assert broker.queued == ["north", "south"]
+    next_leader_looks(stage, 3660)
+    assert not failures(stage), "the former leader may still be sending"
+    next_leader_looks(stage, 3720)
+    (concern,) = failures(stage)
+    assert "any number of the run's further messages may be missing" in concern.text
+    assert not stage.client.prefix(stage.keys.prefix("sending")).kvs
+
+
+@pytest.mark.parametrize("failed_write", [0, 1], ids=["the mark", "its deletion"])
+def test_a_store_that_does_not_answer_stops_no_message_and_causes_no_report(
+    send: Send, broker: Broker, stage: Stage, failed_write: int
+) -> None:
+    writes = count()
+    txn = stage.client.txn
+
+    def failing_once(*args: Any, **how: Any) -> Any:
+        if next(writes) == failed_write:
+            raise Unavailable("the store is down")
+        return txn(*args, **how)
+
+    with patch.object(stage.client, "txn", failing_once):
+        assert send(1)
+    assert broker.queued == TENANTS
+    assert not stage.client.prefix(stage.keys.prefix()).kvs
+
+
+def test_a_run_that_sends_all_its_messages_leaves_nothing(send: Send, broker: Broker, stage: Stage) -> None:
     assert send(1)
     assert not stage.client.prefix(stage.keys.prefix("subtasks")).kvs
 
