@@ -4,33 +4,20 @@ Values are stored as JSON. Anything else, such as bare text written with `etcdct
 may be a path such as "db/host".
 """
 
-import re
 from collections.abc import Callable, Hashable, Iterator, MutableMapping
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote
 
-import msgspec
-
 from jobguard.client import Client, shared
-from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import segment
 from jobguard.etcd.wire import KeyValue
-from jobguard.inputs.harmful_text import TooDeep, encode_json, read_json
+from jobguard.live_config.config_mirror import ConfigMirror
+from jobguard.live_config.reader import Subscription
+from jobguard.live_config.storage import explained_limits, root_key, trimmed_prefix
+from jobguard.live_config.values import read_value, write_value
 from jobguard.locking.late_settings import store_choice
-from jobguard.mirror import ConfigMirror
-from jobguard.mirroring.config_reader import Subscription
 from jobguard.runs.keys import Keys
-from jobguard.typed_config import explained_limits, read_value, root_key, trimmed_prefix
-
-_JSON_FOR_PYTHON = {"True": "true", "False": "false", "None": "null"}
-# This finds a code fence, an open quote, an object or a list, or a value with a comma or a comment after it.
-# It leaves texts such as "[shop] Your order", "[::1]:80" and "{name} has paid" alone.
-_MEANT_AS_JSON = re.compile(
-    r"""```|\{\s*(["'/#]|\w+:\s)|\[\s*(["'/#{\[]|(-?[\d.]+|true|false|null|none)\s*([,\]]|$))"""
-    r"""|("[^"]*"|-?[\d.]+|true|false|null|\[]|\{})(\s*[,;]$|,?\s+(//|/\*|#))|"[^"]*$""",
-    re.IGNORECASE,
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,58 +140,3 @@ class Config(MutableMapping[str, Any]):
 
 
 _CLIENT_OF_SETTINGS = Config.client
-
-
-def write_value(value: Any) -> bytes:
-    """Encode a value for the store. Raises TypeError if JSON cannot express it."""
-    return encode_json(value)
-
-
-def editable_text(value: Any) -> str:
-    """Return a value as text that a person can edit, and that `read_value` turns back into the same value.
-
-    A string has quotes only if it would otherwise be read as another value, as "5" or " a " would, or
-    be refused, as "False" would.
-    """
-    text = value.strip().replace("\r", "") if isinstance(value, str) else ""
-    if text and text == value == read_value(text.encode()) and not _mistake(text):
-        return text
-    return msgspec.json.format(write_value(value), indent=2).decode()
-
-
-def typed_value(text: str) -> Any:
-    """Read a value that an operator has typed. If it is not JSON, it is taken as text.
-
-    Raises ConfigurationError for a text that was probably meant as another value.
-    """
-    try:
-        return read_json(text.encode())
-    except UnicodeEncodeError:
-        raise ConfigurationError("the value must be valid UTF-8: check your terminal's encoding") from None
-    except msgspec.DecodeError:
-        if mistake := _mistake(text.strip()):
-            raise ConfigurationError(mistake) from None
-        return text
-
-
-def _mistake(text: str) -> str:
-    """Say what is wrong with a text that is not JSON, or nothing if it is ordinary text."""
-    if json_word := _JSON_FOR_PYTHON.get(text):
-        return (
-            f"{text} would be stored as text, which counts as true in Python. For the value {text}, write "
-            f'{json_word}. For the text, write "{text}" with the double quotes, or \'"{text}"\' in a shell'
-        )
-    if _MEANT_AS_JSON.match(text):
-        return (
-            "the value is not valid JSON, which needs double quotes, and allows no comment and no comma at "
-            'the end. To store it as text, put it in double quotes, and write \\" for each one within'
-        )
-    return ""
-
-
-def operators_value(stored: bytes) -> Any:
-    """Decode a stored value for operators. A value that is nested too deeply for that is shown as text."""
-    try:
-        return read_json(stored)
-    except msgspec.DecodeError, UnicodeDecodeError, TooDeep:
-        return stored.decode(errors="replace")

@@ -4,12 +4,12 @@ Threads do not survive a fork, so a `Mirror` has a follower for each process. A 
 with the parent's copy. It starts at the child's first read, or a second after the fork if the program has
 added callbacks.
 
-mirroring/follower.py says how a follower keeps its copy, also in an outage. mirroring/uwsgi_follower.py has
-what differs under uWSGI.
+live_config/follower.py says how a follower keeps its copy, also in an outage.
+live_config/uwsgi_follower.py has what differs under uWSGI.
 """
 
 import logging
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from weakref import WeakValueDictionary, finalize
@@ -18,11 +18,10 @@ from jobguard.errors import JobguardError
 from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
-from jobguard.mirroring.callbacks import OnChange
-from jobguard.mirroring.config_reader import ConfigReader, Subscription
-from jobguard.mirroring.follower import Follower
-from jobguard.mirroring.uwsgi_follower import UwsgiFollower, catch_up
-from jobguard.runs.keys import Keys
+from jobguard.live_config.callbacks import OnChange
+from jobguard.live_config.follower import Follower
+from jobguard.live_config.reader import ConfigReader
+from jobguard.live_config.uwsgi_follower import UwsgiFollower, catch_up
 from jobguard.system import uwsgi
 from jobguard.system.event_loops import AwaitedCallback
 from jobguard.system.forks import after_fork, this_process
@@ -142,50 +141,6 @@ class Mirror(Mapping[bytes, KeyValue]):
         follower = self._follower()
         stored = self._client.prefix(self._prefix)
         follower.wait_for_callbacks({kv.key: kv for kv in stored.kvs}, stored.revision)
-
-
-class ConfigMirror(Mirror):
-    """The mirror of a live configuration. Each process that follows it is listed as a reader."""
-
-    def __init__(self, client: EtcdClient, prefix: str, subscription: Subscription) -> None:
-        super().__init__(client, prefix)
-        self._subscription = subscription
-
-    def _new_reader(self, parent: Follower | None) -> ConfigReader:
-        return ConfigReader(
-            self._subscription, Keys(self._client.namespace), parent.reader if parent else None
-        )
-
-    def reported(self, callback: Callable[..., object]) -> Callable[..., None]:
-        """Return a function that calls a program's callback, and has its outcome reported.
-
-        That function takes a topic, and then the callback's arguments. See outcomes.py for topics.
-        """
-        awaited = AwaitedCallback(callback)
-        self._subscription.has_callbacks = True
-        if reader := self._reader():
-            reader.reporter.notify()
-
-        def call(topic: Hashable, *args: object) -> None:
-            if reader := self._reader():
-                awaited(*args, ended=reader.outcomes.begin((awaited, topic)))
-            else:
-                awaited(*args)
-
-        return call
-
-    def is_kept(self, key: bytes) -> bool:
-        """Whether this process has the key only from a store that an empty one has replaced."""
-        reader = self._reader()
-        return reader is not None and key in reader.kept.items
-
-    def wait_until_deleted(self, key: bytes, timeout: float) -> None:
-        follower = self._follower()
-        follower.wait_until(lambda: key not in follower.items, timeout)
-
-    def _reader(self) -> ConfigReader | None:
-        follower = self._followers.get(this_process())
-        return follower.reader if follower else None
 
 
 # A mapping cannot be hashed, so the mirrors are kept by their ids.

@@ -21,25 +21,28 @@ import os
 import secrets
 import socket
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, get_origin
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import msgspec
 
-from jobguard.errors import ConfigurationError, JobguardError, ServerError
+from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_mod, name_of, put_op, segment
 from jobguard.etcd.wire import KeyValue
-from jobguard.etcd.workers_copy import WorkersCopy
 from jobguard.inputs.harmful_text import encode_json
 from jobguard.inputs.masking import kept_text
+from jobguard.live_config.config_mirror import ConfigMirror
+from jobguard.live_config.field_types import forbids_other_keys, is_usable, stored_names
+from jobguard.live_config.reader import Subscription
+from jobguard.live_config.storage import explained_limits, root_key, trimmed_prefix
+from jobguard.live_config.values import read_value
+from jobguard.live_config.workers_copy import WorkersCopy
 from jobguard.locking.late_settings import warn_if_made_too_early
-from jobguard.mirror import ConfigMirror
-from jobguard.mirroring.config_reader import Subscription
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit, RefusedConfig
@@ -50,19 +53,6 @@ from jobguard.system.forks import this_process
 from jobguard.system.struct_types import build_decoders
 
 log = logging.getLogger("jobguard.config")
-
-
-_TOO_MANY = "one change can have 64 values, and a type that uses `update` 127 fields. Change fewer at a time"
-_TOO_LARGE = (
-    "the values of one change can have about 450 kB, because the history keeps the old and the new ones. "
-    "jobguard.Config keeps no history, and can write or delete a value of 1.5 MB"
-)
-# The store's refusals have no codes of their own. Their texts are part of etcd's API.
-_LIMITS = {
-    "etcdserver: too many operations": _TOO_MANY,
-    "etcdserver: request is too large": _TOO_LARGE,
-    "message larger than max": _TOO_LARGE,
-}
 
 
 class TypedConfig[T]:
@@ -90,13 +80,13 @@ class TypedConfig[T]:
         self.kind = kind
         self._client = client
         self._root = root_key(client, self.prefix)
-        self._stored_names = _stored_names(kind)
+        self._stored_names = stored_names(kind)
         subscription = Subscription(
             self.prefix,
             type=kind.__name__,
             fields=tuple(self._stored_names.values()),
             check=self._refusal,
-            forbids_other_keys=_forbids_other_keys(kind),
+            forbids_other_keys=forbids_other_keys(kind),
         )
         self._mirror = ConfigMirror(client, self._root, subscription)
         self._follows = False
@@ -133,7 +123,7 @@ class TypedConfig[T]:
         returns, `value` has the change. After Unavailable or OutcomeUnknown it is safe to write the same
         again.
         """
-        given = {} if new is None else {name: getattr(new, name) for name in _stored_names(type(new))}
+        given = {} if new is None else {name: getattr(new, name) for name in stored_names(type(new))}
         given |= fields
         if unknown := given.keys() - self._stored_names.keys():
             raise ConfigurationError(f"{self.kind.__name__} has no field {min(unknown)!r}")
@@ -302,62 +292,9 @@ class TypedConfig[T]:
         return (self._root + segment(name)).encode()
 
 
-def _is_usable(kind: object) -> bool:
-    plain = get_origin(kind) or kind
-    if not isinstance(plain, type):
-        return False
-    options = getattr(plain, "__dataclass_params__", None)
-    return issubclass(plain, msgspec.Struct) or bool(options and options.frozen)
-
-
-def _stored_names(kind: Any) -> dict[str, str]:
-    """Return the name in the store for each field of a type. A Struct may rename its fields."""
-    plain = get_origin(kind) or kind
-    if dataclasses.is_dataclass(plain):
-        return {field.name: field.name for field in dataclasses.fields(plain)}
-    return {field.name: field.encode_name for field in msgspec.structs.fields(kind)}
-
-
-def _forbids_other_keys(kind: Any) -> bool:
-    plain = get_origin(kind) or kind
-    return issubclass(plain, msgspec.Struct) and plain.__struct_config__.forbid_unknown_fields
-
-
 def _contents(value: Any) -> object:
     """Return what to compare. A dataclass's own `==` may ignore a field, such as a password."""
     return dataclasses.astuple(value) if dataclasses.is_dataclass(type(value)) else value
-
-
-@contextmanager
-def explained_limits(what: str) -> Iterator[None]:
-    """Explain why a change is too large. The store decides that, because its limits can be raised."""
-    try:
-        yield
-    except ServerError as error:
-        for refusal, limit in _LIMITS.items():
-            if refusal in error.text:
-                raise ServerError(error.code, f"{what} was not changed: {limit}") from error
-        raise
-
-
-def trimmed_prefix(prefix: str) -> str:
-    """Return the prefix without slashes around it. Raises ConfigurationError if it is no text."""
-    if not isinstance(prefix, str):
-        raise ConfigurationError(f"the prefix of a configuration must be a string, not {prefix!r}")
-    return prefix.strip("/")
-
-
-def root_key(client: EtcdClient, prefix: str) -> str:
-    """Return what the keys of all values below `prefix` begin with."""
-    return client.key("config", *(prefix.split("/") if prefix else ())) + "/"
-
-
-def read_value(stored: bytes) -> Any:
-    """Decode a stored value. Bytes that are not JSON are returned as text."""
-    try:
-        return msgspec.json.decode(stored)
-    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
-        return stored.decode(errors="replace")
 
 
 _configs: WeakKeyDictionary[EtcdClient, dict[tuple[str, type[Any]], TypedConfig[Any]]] = WeakKeyDictionary()
@@ -365,7 +302,7 @@ _configs: WeakKeyDictionary[EtcdClient, dict[tuple[str, type[Any]], TypedConfig[
 
 def config_of[T](client: EtcdClient, prefix: str, kind: type[T]) -> TypedConfig[T]:
     """Return the client's only TypedConfig for these values, so that asking for it again costs nothing."""
-    if not _is_usable(kind):
+    if not is_usable(kind):
         raise ConfigurationError(
             f"the configuration {prefix!r} needs a subclass of msgspec.Struct or a frozen dataclass as its "
             f"type, not {kind!r}"

@@ -40,8 +40,9 @@ jobguard.observe
 jobguard.config
 jobguard.client
 jobguard.typed_config
+jobguard.live_config.config_mirror
 jobguard.mirror
-jobguard.mirroring
+jobguard.live_config
 jobguard.election jobguard.once jobguard.semaphore
 jobguard.hosts
 jobguard.lock jobguard.history

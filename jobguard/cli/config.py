@@ -9,9 +9,9 @@ import click
 from jobguard import observe
 from jobguard.cli.command import REASON, Invocation, by_cli, command, one_line, page_options, print_table, utc
 from jobguard.cli.config_status import ReaderWait, dismiss, status, wait_options
-from jobguard.config import typed_value
 from jobguard.errors import JobguardError
 from jobguard.etcd.wire import Event
+from jobguard.live_config.values import typed_value
 from jobguard.observe import ConfigEntry, to_json
 from jobguard.observe.facts.config import ShownDifference, config_entry, config_key
 from jobguard.observe.facts.config_readers import unknown_key

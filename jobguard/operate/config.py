@@ -6,12 +6,13 @@ from msgspec.structs import replace
 
 from jobguard import observe
 from jobguard.client import Client
-from jobguard.config import operators_value, write_value
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.harmful_text import TooDeep, is_too_deep
 from jobguard.inputs.masking import UNCLEAR_MASK, is_masked, is_secret_setting, restored
+from jobguard.live_config.storage import explained_limits
+from jobguard.live_config.values import operators_value, write_value
 from jobguard.observe.facts.config import ShownDifference, config_key, latest_change
 from jobguard.observe.facts.config_readers import read_reports
 from jobguard.observe.reader import Reader
@@ -19,7 +20,6 @@ from jobguard.operate.audited import Actor, commit, commit_all
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import NAME_BYTES_MAX
-from jobguard.typed_config import explained_limits
 
 
 class ValueChanged(JobguardError):

@@ -346,7 +346,7 @@ class Keys:
         return int(key.split(b"/")[-2])
 
     def config_origin(self) -> bytes:
-        """Return the key that tells a restored store from an empty one. See mirroring/kept_values.py."""
+        """Return the key that tells a restored store from an empty one. See live_config/kept_values.py."""
         return self.key("config-origin")
 
     def config_deleted(self, value_key: bytes) -> bytes:

@@ -11,11 +11,12 @@ from typing import Self
 from weakref import WeakValueDictionary
 
 from jobguard.client import Client, shared
-from jobguard.config import Config, write_value
+from jobguard.config import Config
 from jobguard.errors import NotHolder
 from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.inputs.django_tests import TEST_PREFIX
+from jobguard.live_config.values import write_value
 from jobguard.locking.lock_queue import Contender, Kind, Place, root
 from jobguard.mirror import Mirror, followed_mirrors
 from jobguard.session import Session, close_spare, end_lease, renewed_sessions

@@ -18,8 +18,8 @@ from click.testing import Result
 
 from jobguard import Client, Config, observe
 from jobguard.errors import NotPermitted, ServerError
-from jobguard.mirroring import reporter
-from jobguard.mirroring.kept_values import KeptValues
+from jobguard.live_config import reporter
+from jobguard.live_config.kept_values import KeptValues
 from jobguard.observe.facts.config_readers import ReaderStatus, Scope
 from jobguard.operate import config_readers
 from jobguard.runs.keys import Keys

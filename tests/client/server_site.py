@@ -23,7 +23,7 @@ from wsgiref.simple_server import WSGIServer, make_server
 import msgspec
 
 import jobguard
-from jobguard.mirroring import follower, uwsgi_follower
+from jobguard.live_config import follower, uwsgi_follower
 
 FOLDER = Path(os.environ["SITE_FOLDER"])
 LOADED_BY = os.getpid()

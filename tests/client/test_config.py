@@ -159,7 +159,7 @@ def test_in_an_outage_only_the_first_read_waits(
     ):
         monkeypatch.setattr(far, "prefix", load := Mock(wraps=far.prefix))
         if then == "write":
-            monkeypatch.setattr("jobguard.mirroring.follower.answers", lambda *_: False)
+            monkeypatch.setattr("jobguard.live_config.follower.answers", lambda *_: False)
         network.freeze()
         assert not any(is_readable() for _ in range(4))
         assert load.call_count == 1

@@ -12,8 +12,8 @@ import pytest
 from jobguard.client import Client, delete_op, put_op
 from jobguard.errors import Compacted, Unavailable
 from jobguard.etcd.wire import Event
+from jobguard.live_config import follower
 from jobguard.mirror import Mirror
-from jobguard.mirroring import follower
 from jobguard.system.forks import PerProcess
 from jobguard.watch import PulsedWatch
 from tests.client.conftest import also_over_tls
@@ -318,7 +318,7 @@ def test_a_callback_that_calls_exit_does_not_stop_the_mirror(
 
 
 def test_a_mirror_without_references_ends(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobguard.mirroring.follower._ABANDONED_S", 0.1)
+    monkeypatch.setattr("jobguard.live_config.follower._ABANDONED_S", 0.1)
 
     def following() -> set[threading.Thread]:
         return {thread for thread in threading.enumerate() if thread.name == "jobguard-mirror"}
@@ -349,7 +349,7 @@ def test_waiting_for_the_first_read_takes_no_longer_than_a_call(
 
 def test_a_closed_mirror_leaves_no_thread(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "jobguard.mirroring.follower._ABANDONED_S", HOUR_S
+        "jobguard.live_config.follower._ABANDONED_S", HOUR_S
     )  # so only `close` can end the thread's wait
     before = set(threading.enumerate())  # other tests of this process may have left some
     mirror = Mirror(client, client.key("m", ""))

@@ -15,13 +15,13 @@ from jobguard import runs
 from jobguard.etcd import wire
 from jobguard.etcd.endpoints import read_error_answer
 from jobguard.etcd.http import HttpAnswer
+from jobguard.live_config.values import read_value
 from jobguard.lock import Seat
 from jobguard.observe.facts.locks import contender
 from jobguard.runs.records.encoding import Record, decode
 from jobguard.runs.records.header import read_header
 from jobguard.runs.records.run import Active
 from jobguard.runs.records.schedule import Cursor
-from jobguard.typed_config import read_value
 from tests.fuzz.garbage import ODD_VALUES, damaged, fuzzed, odd_documents
 
 ANSWERS = [each for each in wire.Response.__subclasses__() if each is not wire.Response]

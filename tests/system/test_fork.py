@@ -130,7 +130,7 @@ def test_a_site_reads_its_own_writes_while_uwsgi_loads_it(
     client: Client, uwsgi: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No thread follows the store then, and an ordinary read asks it only once in RETRY_S."""
-    monkeypatch.setattr("jobguard.mirroring.follower.RETRY_S", HOUR_S)
+    monkeypatch.setattr("jobguard.live_config.follower.RETRY_S", HOUR_S)
     config = jobguard.Config("db", client)
     assert "host" not in config
     config["host"] = "db1"
@@ -147,7 +147,7 @@ def test_uwsgi_never_forks_beside_a_thread_of_the_configuration(
     own_hook = Mock()
     uwsgi.post_fork_hook = own_hook
     monkeypatch.setattr("jobguard.mirror._AFTER_FORK_S", 0.0)
-    monkeypatch.setattr("jobguard.mirroring.follower.RETRY_S", 0.0)
+    monkeypatch.setattr("jobguard.live_config.follower.RETRY_S", 0.0)
     threads = set(threading.enumerate())
     config = jobguard.Config("db", client)
     hosts: list[str] = []
@@ -384,9 +384,9 @@ def test_only_the_workers_of_uwsgi_report_that_they_refuse_a_configuration(
 def changed_config(client: Client, uwsgi: Any, monkeypatch: pytest.MonkeyPatch) -> jobguard.Config:
     """A configuration whose host is "db1" in uWSGI's master, although a worker has seen "db2"."""
     monkeypatch.setattr("jobguard.mirror._AFTER_FORK_S", 3600.0)
-    monkeypatch.setattr("jobguard.mirroring.follower.CATCH_UP_S", 30.0)
-    monkeypatch.setattr("jobguard.mirroring.uwsgi_follower._CALLBACKS_S", 30.0)
-    monkeypatch.setattr("jobguard.mirroring.follower.RETRY_S", 3600.0)
+    monkeypatch.setattr("jobguard.live_config.follower.CATCH_UP_S", 30.0)
+    monkeypatch.setattr("jobguard.live_config.uwsgi_follower._CALLBACKS_S", 30.0)
+    monkeypatch.setattr("jobguard.live_config.follower.RETRY_S", 3600.0)
     monkeypatch.setattr("jobguard.mirror._with_callbacks", {})
     config = jobguard.Config("db", client)
     config["host"] = "db1"
@@ -422,7 +422,7 @@ def test_a_new_uwsgi_worker_calls_back_before_it_serves(
 def test_a_new_uwsgi_worker_serves_although_a_callback_hangs(
     changed_config: jobguard.Config, uwsgi: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jobguard.mirroring.uwsgi_follower._CALLBACKS_S", 0.1)
+    monkeypatch.setattr("jobguard.live_config.uwsgi_follower._CALLBACKS_S", 0.1)
     serves = threading.Event()
     was_serving: list[bool] = []
     changed_config.on_change(lambda name, value: was_serving.append(serves.wait(30)))
@@ -455,7 +455,7 @@ def test_a_new_uwsgi_worker_does_not_follow_before_gevent_has_patched_it(
 def test_the_first_read_of_a_child_has_what_has_changed_since_the_fork(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jobguard.mirroring.follower.CATCH_UP_S", 30.0)
+    monkeypatch.setattr("jobguard.live_config.follower.CATCH_UP_S", 30.0)
     config = jobguard.Config("db", client)
     config["host"] = "db1"
 
@@ -585,9 +585,9 @@ def test_a_new_worker_waits_once_for_a_silent_store(
     client.put(client.key("config", "db", "host"), "db1")
 
     def worker() -> None:
-        monkeypatch.setattr("jobguard.mirroring.follower.CATCH_UP_S", 0.01)
+        monkeypatch.setattr("jobguard.live_config.follower.CATCH_UP_S", 0.01)
         assert first["host"] == "db1"
-        monkeypatch.setattr("jobguard.mirroring.follower.CATCH_UP_S", HOUR_S)
+        monkeypatch.setattr("jobguard.live_config.follower.CATCH_UP_S", HOUR_S)
         assert second["host"] == "db1"
 
     with (
@@ -606,7 +606,7 @@ def test_in_an_outage_a_new_uwsgi_worker_calls_back_before_it_serves(
 ) -> None:
     """Otherwise its first requests read the new host, but use a connection to the old one."""
     monkeypatch.setattr("jobguard.mirror._AFTER_FORK_S", HOUR_S)
-    monkeypatch.setattr("jobguard.mirroring.uwsgi_follower._CALLBACKS_S", 30.0)
+    monkeypatch.setattr("jobguard.live_config.uwsgi_follower._CALLBACKS_S", 30.0)
     monkeypatch.setattr("jobguard.mirror._with_callbacks", {})
     hosts: list[str] = []
 
@@ -615,7 +615,7 @@ def test_in_an_outage_a_new_uwsgi_worker_calls_back_before_it_serves(
         cache["host"] = "cache2"
 
     def next_worker() -> None:
-        monkeypatch.setattr("jobguard.mirroring.follower.CATCH_UP_S", 0.01)
+        monkeypatch.setattr("jobguard.live_config.follower.CATCH_UP_S", 0.01)
         uwsgi.post_fork_hook()
         assert sorted(hosts) == ["cache2", "db2"]
 

@@ -12,13 +12,13 @@ from markupsafe import Markup
 from msgspec.structs import replace
 from werkzeug.wrappers import Response
 
-from jobguard.config import editable_text
 from jobguard.inputs.excerpts import first_line
 from jobguard.inputs.harmful_text import escaped, without_controls
 from jobguard.inputs.masking import MASK
 from jobguard.jobs.policy import ABOUT
 from jobguard.jobs.preview import by_the_clock
 from jobguard.jobs.time_zones import zone_called, zone_name
+from jobguard.live_config.values import editable_text
 from jobguard.observe import Concern, ConfigEntry, Overview, Run, Schedule, job_id, to_json
 from jobguard.observe.differences import policy_in_words
 from jobguard.observe.facts.schedules import about_facts

@@ -10,10 +10,10 @@ from datetime import datetime
 import msgspec
 
 from jobguard.client import Client
-from jobguard.config import editable_text, operators_value
 from jobguard.etcd.wire import RangeRequest
 from jobguard.inputs.masking import is_secret_setting, masked_setting, value_text
 from jobguard.jobs.preview import by_the_clock
+from jobguard.live_config.values import editable_text, operators_value, read_value
 from jobguard.observe.differences import described, differences
 from jobguard.observe.ids import opaque
 from jobguard.observe.paging import Page, cursor_text
@@ -22,7 +22,6 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode_if_readable, first_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Control, StoredSchedule
-from jobguard.typed_config import read_value
 
 # The audit entries of these actions contain a schedule.
 _DEFINING = frozenset(("install", "withdraw", "add", "change", "remove"))

@@ -14,10 +14,10 @@ from typing import Any, Self
 import msgspec
 
 from jobguard.client import Client
-from jobguard.config import operators_value
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.inputs.masking import masked_setting
+from jobguard.live_config.values import operators_value
 from jobguard.observe.facts.audit import first_entries, latest_entries, shown_value
 from jobguard.observe.ids import NotFound, opaque
 from jobguard.observe.paging import Page, cursor_text, cut

@@ -9,14 +9,13 @@ import pytest
 from flask.testing import FlaskClient
 
 from jobguard import Client, observe
-from jobguard.config import editable_text
 from jobguard.inputs.masking import MASK
+from jobguard.live_config.values import editable_text, read_value
 from jobguard.operate.audited import Actor
 from jobguard.operate.config import delete_config, put_config
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import Audit, RefusedConfig
-from jobguard.typed_config import read_value
 from tests.harness.config_readers import silent_reader
 from tests.harness.sample_records import NOW
 from tests.webui.conftest import OURS

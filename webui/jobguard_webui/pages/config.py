@@ -5,8 +5,8 @@ from flask.typing import ResponseReturnValue
 from werkzeug.exceptions import BadRequest
 
 from jobguard import observe
-from jobguard.config import typed_value
 from jobguard.errors import ConfigurationError
+from jobguard.live_config.values import typed_value
 from jobguard.observe.facts.config import value_with_history
 from jobguard.operate.config import ValueChanged, delete_config, put_config, roll_back_value
 from jobguard_webui.auth import by_form

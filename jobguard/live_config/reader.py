@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.inputs.masking import error_text
-from jobguard.mirroring.callbacks import Items
-from jobguard.mirroring.kept_values import KeptValues
-from jobguard.mirroring.outcomes import Outcomes
-from jobguard.mirroring.reporter import Reporter
+from jobguard.live_config.callbacks import Items
+from jobguard.live_config.kept_values import KeptValues
+from jobguard.live_config.outcomes import Outcomes
+from jobguard.live_config.reporter import Reporter
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.config_readers import ReaderReport
 from jobguard.system import uwsgi

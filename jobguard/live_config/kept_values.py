@@ -20,7 +20,7 @@ from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_absent, get_op, keys_read, name_of, put_op
 from jobguard.etcd.wire import RangeResponse
-from jobguard.mirroring.callbacks import Items
+from jobguard.live_config.callbacks import Items
 from jobguard.runs.keys import Keys
 
 log = logging.getLogger("jobguard.config")

@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterable
 
 from jobguard.errors import JobguardError
 from jobguard.etcd.client import EtcdClient
-from jobguard.etcd.workers_copy import WorkersCopy
-from jobguard.mirroring import follower
-from jobguard.mirroring.callbacks import Items, OnChange
-from jobguard.mirroring.config_reader import ConfigReader
-from jobguard.mirroring.follower import Follower, answers
+from jobguard.live_config import follower
+from jobguard.live_config.callbacks import Items, OnChange
+from jobguard.live_config.follower import Follower, answers
+from jobguard.live_config.reader import ConfigReader
+from jobguard.live_config.workers_copy import WorkersCopy
 from jobguard.system import uwsgi
 from jobguard.system.threads import is_half_green
 

@@ -22,8 +22,8 @@ from collections.abc import Callable
 from jobguard.errors import Compacted, JobguardError, Unavailable
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
-from jobguard.mirroring.callbacks import ChangeCallbacks, Items, OnChange
-from jobguard.mirroring.config_reader import ConfigReader
+from jobguard.live_config.callbacks import ChangeCallbacks, Items, OnChange
+from jobguard.live_config.reader import ConfigReader
 from jobguard.system.forks import PerProcess, this_process
 from jobguard.system.threads import is_half_green
 from jobguard.watch import Batch, PulsedWatch, Watch

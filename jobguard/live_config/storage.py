@@ -1,0 +1,43 @@
+"""Say where the store keeps a configuration's values, and how large a change may be."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from jobguard.errors import ConfigurationError, ServerError
+from jobguard.etcd.client import EtcdClient
+
+_TOO_MANY = "one change can have 64 values, and a type that uses `update` 127 fields. Change fewer at a time"
+_TOO_LARGE = (
+    "the values of one change can have about 450 kB, because the history keeps the old and the new ones. "
+    "jobguard.Config keeps no history, and can write or delete a value of 1.5 MB"
+)
+# The store's refusals have no codes of their own. Their texts are part of etcd's API.
+_LIMITS = {
+    "etcdserver: too many operations": _TOO_MANY,
+    "etcdserver: request is too large": _TOO_LARGE,
+    "message larger than max": _TOO_LARGE,
+}
+
+
+@contextmanager
+def explained_limits(what: str) -> Iterator[None]:
+    """Explain why a change is too large. The store decides that, because its limits can be raised."""
+    try:
+        yield
+    except ServerError as error:
+        for refusal, limit in _LIMITS.items():
+            if refusal in error.text:
+                raise ServerError(error.code, f"{what} was not changed: {limit}") from error
+        raise
+
+
+def trimmed_prefix(prefix: str) -> str:
+    """Return the prefix without slashes around it. Raises ConfigurationError if it is no text."""
+    if not isinstance(prefix, str):
+        raise ConfigurationError(f"the prefix of a configuration must be a string, not {prefix!r}")
+    return prefix.strip("/")
+
+
+def root_key(client: EtcdClient, prefix: str) -> str:
+    """Return what the keys of all values below `prefix` begin with."""
+    return client.key("config", *(prefix.split("/") if prefix else ())) + "/"

@@ -1,1 +1,0 @@
-"""The parts of `jobguard.Mirror`. Read follower.py first."""
