@@ -28,6 +28,16 @@ ENDS = {
         "signal.signal(15, print); hook(); signal.signal(15, signal.SIG_DFL); signal.raise_signal(15)",
         -signal.SIGTERM,
     ),
+    "a child of multiprocessing, beside a program's own os._exit": (
+        "import multiprocessing; os._exit = lambda code, end=os._exit: end(code); call_before_end(int); "
+        "child = multiprocessing.get_context('fork').Process(target=hook); child.start(); child.join()",
+        0,
+    ),
+    "a process of Celery's pool, beside a program's own os._exit": (
+        "from celery.concurrency.prefork import process_destructor; "
+        "os._exit = lambda code, end=os._exit: end(code); hook(); process_destructor(1, 0); os._exit(7)",
+        7,
+    ),
     "an ignored SIGTERM": (f"signal.signal(15, signal.SIG_IGN); hook(); {TERMINATE}", 0),
 }
 
@@ -43,6 +53,14 @@ def test_a_program_without_a_handler_takes_no_step_after_sigterm() -> None:
     command = [sys.executable, "-c", f"{START}hook(); {TERMINATE}; os.write(1, b'next step')"]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert (ended.returncode, ended.stdout) == (-signal.SIGTERM, ""), ended.stderr
+
+
+@pytest.mark.parametrize("function", ["os._exit", "os.execv", "signal.raise_signal"])
+def test_a_function_that_the_program_has_replaced_stays_replaced(function: str) -> None:
+    program = f"{START}{function} = print; call_before_end(int); assert {function} is print"
+    command = [sys.executable, "-c", program]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert (ended.returncode, ended.stderr) == (0, "")
 
 
 def test_no_module_is_imported_for_the_hook() -> None:
