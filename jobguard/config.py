@@ -51,6 +51,10 @@ class Config(MutableMapping[str, Any]):
     def __repr__(self) -> str:
         return f"Config({self.prefix!r})"
 
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy in another process follows the store by itself, and has no callbacks."""
+        return vars(self) | {"_by_store_and_root": {}, "_by_choice": {}}
+
     @property
     def client(self) -> Client:
         """The client that was passed in, or else `jobguard.client()`."""

@@ -13,6 +13,8 @@ read and write. They do not know the type, so they may write a value that does n
 the last good object, and `jobguard config get` names them.
 
 Invariant: an object has the values of one revision, so never half of a change.
+Invariant: no lock is held while the type's own code runs, which may import modules or take locks. So two
+threads may build an object of the same values, and the first one counts.
 """
 
 import dataclasses
@@ -35,8 +37,8 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_mod, name_of, put_op, segment
 from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.harmful_text import encode_json
-from jobguard.inputs.masking import kept_text
-from jobguard.live_config.config_mirror import ConfigMirror
+from jobguard.inputs.masking import error_text, kept_text
+from jobguard.live_config.config_mirror import ConfigMirror, withdraw_reports
 from jobguard.live_config.field_types import forbids_other_keys, is_usable, stored_names
 from jobguard.live_config.reader import Subscription
 from jobguard.live_config.storage import explained_limits, root_key, trimmed_prefix
@@ -53,6 +55,15 @@ from jobguard.system.forks import this_process
 from jobguard.system.struct_types import build_decoders
 
 log = logging.getLogger("jobguard.config")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Checked[T]:
+    """The stored `items` that were checked last, why they do not fit, and the last object that did."""
+
+    items: Mapping[bytes, KeyValue] | None = None
+    refusal: str = ""
+    value: T | None = None
 
 
 class TypedConfig[T]:
@@ -90,20 +101,23 @@ class TypedConfig[T]:
         )
         self._mirror = ConfigMirror(client, self._root, subscription)
         self._follows = False
-        # This is the last object that fitted the type.
-        self._value: T | None = None
+        # The program's thread builds the first object, because it may be importing what the type needs.
+        self._has_built = False
+        self._checked: _Checked[T] = _Checked()
         self._workers_last_good = WorkersCopy() if uwsgi.is_loading_site() else None
         self._after_fork()
 
     def __repr__(self) -> str:
         return f"TypedConfig({self.prefix!r}, {self.kind.__name__})"
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy in another process follows the store by itself, and has no callbacks."""
+        return config_of, (self._client, self.prefix, self.kind)
+
     def _after_fork(self) -> None:
-        # This mutex is held while the object is replaced.
-        self._taking = threading.Lock()
-        # `_seen` has the stored values that were checked last. `_refused` says why they do not fit.
-        self._seen: Mapping[bytes, KeyValue] | None = None
-        self._refused = ""
+        # A signal handler may read while its thread holds this mutex.
+        self._replacing = threading.RLock()
+        self._checked = _Checked(value=self._checked.value)
         self._report = _Report(self._client, self.prefix, self.kind.__name__)
         # This comes last, so that no other thread uses the parent's mutex.
         self._pid = this_process()
@@ -113,7 +127,7 @@ class TypedConfig[T]:
         """The current object, or the last good one. Raises ConfigurationError if there was none yet."""
         value = self._latest()
         if value is None:
-            raise ConfigurationError(f"{self._title} cannot be used: {self._refused}")
+            raise ConfigurationError(f"{self._title} cannot be used: {self._checked.refusal}")
         return value
 
     def update(self, new: T | None = None, /, **fields: Any) -> None:
@@ -133,6 +147,7 @@ class TypedConfig[T]:
             pass
         if revision:
             self._mirror.wait_for(revision, self._client.timeout)
+            self._latest()
 
     def on_change[R](self, callback: Callable[[T], R]) -> Callable[[T], R]:
         """Call `callback(value)` after each change by any host, once for values that changed together.
@@ -173,69 +188,80 @@ class TypedConfig[T]:
             warn_if_made_too_early(self._client, self._title)
             # Check each change at once, so that a refusal is reported even if the program does not read.
             self._mirror._while_followed(self._check_change)
-        if self._mirror.snapshot() is not self._seen:
-            self._take(self._mirror.snapshot)
-        return self._value
+        checked = self._checked
+        if self._mirror.snapshot() is not checked.items:
+            checked = self._take(self._mirror.snapshot, Exception)
+        if not self._has_built:
+            self._has_built = True
+            self._mirror.update_report()
+        return checked.value
 
     def _check_change(self, key: bytes, kv: KeyValue | None) -> None:
-        self._latest()
+        self._refusal(self._mirror.snapshot)
 
-    def _refusal(self, newest: Callable[[], Mapping[bytes, KeyValue]]) -> str:
-        """Return why the newest values do not fit the type, or nothing if they do."""
+    def _refusal(self, newest: Callable[[], Mapping[bytes, KeyValue]]) -> str | None:
+        """Check the newest values in one of our own threads. See `reader.Check`."""
+        if not self._has_built:
+            return None
         if self._pid != this_process():
             self._after_fork()
-        self._take(newest)
-        with self._taking:
-            return self._refused and f"the values do not fit its type {self.kind.__name__}: {self._refused}"
+        # Signal handlers do not run in this thread, so even a SystemExit comes from the type.
+        refusal = self._take(newest, BaseException).refusal
+        return refusal and f"the values do not fit its type {self.kind.__name__}: {refusal}"
 
-    def _take(self, newest: Callable[[], Mapping[bytes, KeyValue]]) -> None:
-        """Replace the object if the stored values have changed and fit the type."""
-        with self._taking:
-            # Read under the mutex, so that an older state never replaces a newer one.
+    def _take(
+        self, newest: Callable[[], Mapping[bytes, KeyValue]], refusing: type[BaseException]
+    ) -> _Checked[T]:
+        """Check the stored values if they have changed. An error of the kind `refusing` is a refusal."""
+        while True:
+            # In this order, older values never replace newer ones.
+            before = self._checked
             items = newest()
-            if items is self._seen:
-                return
-            before = self._refused
-            self._refused = ""
-            try:
-                self._replace_value(items)
-                if self._workers_last_good:
-                    self._workers_last_good.keep(items)
-            except ConfigurationError as error:
-                self._refused = kept_text(str(error))
-                if self._seen is None:
-                    self._inherit_last_good()
-            self._seen = items
-        if self._refused and self._refused != before and self._value is not None:
-            log.warning("%s keeps its last good values: %s", self._title, self._refused)
+            if items is before.items:
+                return before
+            after = self._check(items, before, refusing)
+            with self._replacing:
+                if self._checked is before:
+                    self._checked = after
+                    break
+        if self._workers_last_good and not after.refusal:
+            self._workers_last_good.keep(items)
+        if after.refusal and after.refusal != before.refusal and after.value is not None:
+            log.warning("%s keeps its last good values: %s", self._title, after.refusal)
         # uWSGI's master does not follow the store, so its report would never end.
         if not uwsgi.is_loading_site():
-            self._report.say(self._refused)
+            self._report.say(after.refusal)
+        return after
 
-    def _replace_value(self, items: Mapping[bytes, KeyValue]) -> None:
+    def _check(
+        self, items: Mapping[bytes, KeyValue], before: _Checked[T], refusing: type[BaseException]
+    ) -> _Checked[T]:
+        try:
+            return _Checked(items, "", self._object_of(items, before.value))
+        except refusing as error:
+            last_good = self._inherited(before.value) if before.items is None else before.value
+            return _Checked(items, _reason(error), last_good)
+
+    def _object_of(self, items: Mapping[bytes, KeyValue], present: T | None) -> T | None:
+        """Return the `present` object if it is equal, because a new one would make `on_change` call back."""
         value = self._validated(self._read(items))
-        # An equal object is not replaced, because a new object would make `on_change` call back.
-        if _contents(value) != _contents(self._value):
-            self._value = value
+        return present if _contents(value) == _contents(present) else value
 
     def _forget(self) -> None:
-        if self._seen is None:
+        if self._checked.items is None:
             return
         self._report.end()
-        with self._taking:
-            self._seen = None
-            try:
-                self._replace_value({})
-            except ConfigurationError:
-                self._value = None
+        defaults = self._check({}, self._checked, Exception)
+        self._checked = _Checked(value=None if defaults.refusal else defaults.value)
 
-    def _inherit_last_good(self) -> None:
-        """Take the last good values of uWSGI's other workers. The master's are as old as the deploy."""
+    def _inherited(self, masters: T | None) -> T | None:
+        """Return the last good values of uWSGI's other workers. The master's are as old as the deploy."""
         items = self._workers_last_good.read() if self._workers_last_good else None
         if items is not None:
             # The type's own check may refuse them by now, for example because a file is gone.
-            with suppress(ConfigurationError):
-                self._replace_value(items)
+            with suppress(Exception):
+                return self._object_of(items, masters)
+        return masters
 
     def _read(self, items: Mapping[bytes, KeyValue]) -> dict[str, Any]:
         """Return the values by their names, without those of longer paths such as db/replica/host."""
@@ -243,10 +269,7 @@ class TypedConfig[T]:
         return {name_of(name): read_value(kv.value) for name, kv in named.items() if "/" not in name}
 
     def _validated(self, values: Mapping[str, Any]) -> T:
-        try:
-            return msgspec.json.decode(encode_json(values), type=self.kind)
-        except (msgspec.ValidationError, RecursionError) as error:
-            raise ConfigurationError(str(error)) from None
+        return msgspec.json.decode(encode_json(values), type=self.kind)
 
     # --- writing ---
 
@@ -257,8 +280,8 @@ class TypedConfig[T]:
         new = {name: read_value(value) for name, value in wanted.items()}
         try:
             self._validated(stored | new)
-        except ConfigurationError as error:
-            raise ConfigurationError(f"{self._title} was not changed: {error}") from None
+        except Exception as error:  # noqa: BLE001 - a type's own check may raise anything
+            raise ConfigurationError(f"{self._title} was not changed: {_reason(error)}") from None
         changed = [name for name in wanted if name not in stored or stored[name] != new[name]]
         if not changed:
             return 0
@@ -292,6 +315,10 @@ class TypedConfig[T]:
         return (self._root + segment(name)).encode()
 
 
+def _reason(error: BaseException) -> str:
+    return kept_text(str(error)) if isinstance(error, msgspec.ValidationError) else error_text(error)
+
+
 def _contents(value: Any) -> object:
     """Return what to compare. A dataclass's own `==` may ignore a field, such as a password."""
     return dataclasses.astuple(value) if dataclasses.is_dataclass(type(value)) else value
@@ -313,7 +340,9 @@ def config_of[T](client: EtcdClient, prefix: str, kind: type[T]) -> TypedConfig[
 
 
 def close_configs(client: EtcdClient) -> None:
-    for config in list(_configs.get(client, {}).values()):
+    configs = list(_configs.get(client, {}).values())
+    withdraw_reports(config._mirror for config in configs)
+    for config in configs:
         config.close()
 
 

@@ -1,10 +1,11 @@
 """The mirror behind `Config` and `TypedConfig`, which gives each process's follower a reader."""
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 
 from jobguard.etcd.client import EtcdClient
 from jobguard.live_config.follower import Follower
 from jobguard.live_config.reader import ConfigReader, Subscription
+from jobguard.live_config.reporter import close_together
 from jobguard.mirror import Mirror
 from jobguard.runs.keys import Keys
 from jobguard.system.event_loops import AwaitedCallback
@@ -30,8 +31,7 @@ class ConfigMirror(Mirror):
         """
         awaited = AwaitedCallback(callback)
         self._subscription.has_callbacks = True
-        if reader := self._reader():
-            reader.reporter.notify()
+        self.update_report()
 
         def call(topic: Hashable, *args: object) -> None:
             if reader := self._reader():
@@ -40,6 +40,10 @@ class ConfigMirror(Mirror):
                 awaited(*args)
 
         return call
+
+    def update_report(self) -> None:
+        if reader := self._reader():
+            reader.reporter.notify()
 
     def is_kept(self, key: bytes) -> bool:
         """Whether this process has the key only from a store that an empty one has replaced."""
@@ -53,3 +57,7 @@ class ConfigMirror(Mirror):
     def _reader(self) -> ConfigReader | None:
         follower = self._followers.get(this_process())
         return follower.reader if follower else None
+
+
+def withdraw_reports(mirrors: Iterable[ConfigMirror]) -> None:
+    close_together([reader.reporter for mirror in mirrors if (reader := mirror._reader())])

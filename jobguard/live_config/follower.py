@@ -24,6 +24,7 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
 from jobguard.live_config.callbacks import ChangeCallbacks, Items, OnChange
 from jobguard.live_config.reader import ConfigReader
+from jobguard.postgres.config_readers import as_reader
 from jobguard.system.forks import PerProcess, this_process
 from jobguard.system.threads import is_half_green
 from jobguard.watch import Batch, PulsedWatch, Watch
@@ -43,7 +44,8 @@ CATCH_UP_S = 1.0
 def answers(client: EtcdClient, key: str | bytes) -> bool:
     """Whether the store answers a read, if only with a refusal."""
     try:
-        client.get(key)
+        with as_reader(in_background=False):
+            client.get(key)
     except JobguardError as error:
         return not isinstance(error, Unavailable)
     return True
@@ -74,6 +76,8 @@ class Follower:
         self.items: Items = parent.items if parent else {}
         # The revision is 0 while there is no copy.
         self._revision: int = parent._revision if parent else 0
+        # This is False of a PostgreSQL database without our schema, which answers as an empty store.
+        self._store_exists = True
         # This says why the first read has failed, for as long as the store stays silent.
         self.outage = ""
         # This is set once the copy is this process's own.
@@ -110,6 +114,8 @@ class Follower:
             return
         if not self._revision:
             self._load_or_fail_fast()
+        # This thread does it, because a forked child is listed while its callbacks catch up.
+        self._announce()
         catch_up_s = self._catch_up_s()
         thread = threading.Thread(
             target=self._follow, args=(catch_up_s,), name="jobguard-mirror", daemon=True
@@ -188,12 +194,15 @@ class Follower:
             # This is a real thread, which cannot use the sockets of the program's greenlets.
             self._client = self._client.at(self._client.urls)
         if not self._has_loaded.is_set():
-            # A forked child is listed while its callbacks catch up.
-            self._announce()
             self._reload()
         while self._is_wanted:
             self._note_progress()
             self._announce()
+            if not self._store_exists:
+                # A watch would replay the history of a backup that is restored meanwhile.
+                self._closed.wait(RETRY_S)
+                self._reload()
+                continue
             with PulsedWatch(self._client, self._prefix, start_revision=self._revision + 1) as watch:
                 self._watch = watch
                 try:
@@ -209,8 +218,8 @@ class Follower:
             self.reader.reporter.close()
 
     def _announce(self) -> None:
-        if self.reader:
-            self.reader.announce(self._client)
+        if self.reader and self._store_exists:
+            self.reader.announce(self._client, lambda: self._is_wanted)
 
     def _note_progress(self) -> None:
         if self.reader and self._is_wanted:
@@ -219,7 +228,8 @@ class Follower:
     def _read(self, watch: Watch) -> None:
         while self._is_wanted:
             kept = self.reader.kept if self.reader and self.reader.kept.items else None
-            batch = watch.poll(RETRY_S if kept else _ABANDONED_S)
+            with as_reader(in_background=True):
+                batch = watch.poll(RETRY_S if kept else _ABANDONED_S)
             if batch is not None and self._pid == this_process():
                 self._apply(_changes_of(batch), batch.revision)
             if kept and self._is_wanted and (deleted := kept.deleted(self._client)):
@@ -237,12 +247,14 @@ class Follower:
                 self._closed.wait(RETRY_S)
 
     def _read_all(self) -> None:
-        answer = self._client.prefix(self._prefix)
-        if self.reader:
-            items = self.reader.kept.merged(self._client, answer, self.items, self._revision)
-            self.reader.reporter.doubt()
-        else:
-            items = {kv.key: kv for kv in answer.kvs}
+        with as_reader(in_background=self._has_loaded.is_set()):
+            answer = self._client.prefix(self._prefix)
+            if self.reader:
+                items = self.reader.kept.merged(self._client, answer, self.items, self._revision)
+                self.reader.reporter.doubt()
+            else:
+                items = {kv.key: kv for kv in answer.kvs}
+        self._store_exists = bool(answer.cluster_id)
         if not (self._revision and self._callbacks.functions):
             self._callbacks.reported = items
         self._publish(items, answer.revision)

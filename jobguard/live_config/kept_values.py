@@ -21,6 +21,7 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_absent, get_op, keys_read, name_of, put_op
 from jobguard.etcd.wire import RangeResponse
 from jobguard.live_config.callbacks import Items
+from jobguard.postgres.config_readers import as_reader
 from jobguard.runs.keys import Keys
 
 log = logging.getLogger("jobguard.config")
@@ -118,8 +119,10 @@ class KeptValues:
         if not self.items:
             return []
         try:
-            notes = {kv.key for kv in client.prefix(self._keys.prefix("config-deleted"), keys_only=True).kvs}
+            with as_reader(in_background=True):
+                answer = client.prefix(self._keys.prefix("config-deleted"), keys_only=True)
         except JobguardError as error:
             log.debug("it is unknown whether kept values were deleted: %s", error)
             return []
+        notes = {kv.key for kv in answer.kvs}
         return [key for key in self.items if self._keys.config_deleted(key) in notes]

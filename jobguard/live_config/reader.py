@@ -8,6 +8,7 @@ Invariant: a report names a revision only when its values are readable, and all 
 
 import os
 import socket
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -16,7 +17,6 @@ from msgspec.structs import replace
 
 from jobguard.etcd import isolation
 from jobguard.etcd.client import EtcdClient
-from jobguard.inputs.masking import error_text
 from jobguard.live_config.callbacks import Items
 from jobguard.live_config.kept_values import KeptValues
 from jobguard.live_config.outcomes import Outcomes
@@ -24,9 +24,13 @@ from jobguard.live_config.reporter import Reporter
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.config_readers import ReaderReport
 from jobguard.system import uwsgi
+from jobguard.system.forks import forked_at
 
-Check = Callable[[Callable[[], Items]], str]
-"""Gets a function that returns the newest values. Returns why they do not fit the type, or nothing."""
+Check = Callable[[Callable[[], Items]], str | None]
+"""Gets a function that returns the newest values. Returns why they do not fit the type, or an empty text.
+
+It returns None while the program is still building its first object.
+"""
 
 
 @dataclass(slots=True)
@@ -41,16 +45,28 @@ class Subscription:
     has_callbacks: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class _Progress:
+    """A state that the follower has dealt with. `refusal` is the result of the subscription's check."""
+
+    report: ReaderReport
+    newest: Callable[[], Items]
+    refusal: str | None
+
+
 class ConfigReader:
     """The companion of one process's follower. `parent` is the reader from before a fork."""
 
     def __init__(self, subscription: Subscription, keys: Keys, parent: ConfigReader | None) -> None:
         self._subscription = subscription
         self.kept: KeptValues = KeptValues(keys, parent.kept if parent else None)
-        self.reporter = Reporter(self._describe, self.kept.note_origin)
+        # A forked child owes its callbacks from the fork on, although it begins to follow only later.
+        since = forked_at() if parent and subscription.has_callbacks else time.monotonic()
+        self.reporter = Reporter(self._describe, self.kept.note_origin, since)
         self.outcomes: Outcomes = Outcomes(parent.outcomes if parent else None, self.reporter.notify)
         # The follower has dealt with the state of `_reached`. For `_confirmed`, async callbacks have, too.
-        self._reached = self._confirmed = ReaderReport(
+        self._reached: _Progress | None = None
+        self._confirmed = ReaderReport(
             prefix=subscription.prefix,
             host=socket.gethostname(),
             pid=os.getpid(),
@@ -64,35 +80,34 @@ class ConfigReader:
     def _is_isolated(self) -> bool:
         return self.kept.cluster == isolation.CLUSTER_ID
 
-    def announce(self, client: EtcdClient) -> None:
+    def announce(self, client: EtcdClient, is_followed: Callable[[], bool]) -> None:
         """Have this process listed, unless it belongs to an isolated test."""
         # uWSGI's master serves no request, and reloads without telling Python.
         if not (self._is_isolated or uwsgi.is_master()):
-            self.reporter.start(client)
+            self.reporter.start(client, is_followed)
 
     def note_progress(self, revision: int, items: Callable[[], Items]) -> None:
         """Note that the values of `revision` are readable, and that their callbacks have been called."""
         if self._is_isolated:
             return
-        self._reached = replace(
-            self._reached,
+        report = replace(
+            self._confirmed,
             cluster=self.kept.cluster,
             revision=revision,
             count=len(items()) - len(self.kept.items),
-            failure=self._refusal(items),
             kept=self.kept.names,
         )
+        self._reached = _Progress(report, items, self._refusal(items))
         self.reporter.notify()
 
-    def _refusal(self, items: Callable[[], Items]) -> str:
-        try:
-            return self._subscription.check(items) if self._subscription.check else ""
-        except Exception as error:  # noqa: BLE001 - a type's own check may raise anything
-            return f"the check of its type raised {error_text(error)}"
+    def _refusal(self, items: Callable[[], Items]) -> str | None:
+        return self._subscription.check(items) if self._subscription.check else ""
 
     def _describe(self) -> ReaderReport:
         # Read this first. All its callbacks have begun, so they have ended if none is running afterwards.
         reached = self._reached
-        if not self.outcomes.is_running:
-            self._confirmed = replace(reached, failure=reached.failure or self.outcomes.failure)
+        if reached and not self.outcomes.is_running:
+            refusal = self._refusal(reached.newest) if reached.refusal is None else reached.refusal
+            if refusal is not None:
+                self._confirmed = replace(reached.report, failure=refusal or self.outcomes.failure)
         return replace(self._confirmed, has_callbacks=self._subscription.has_callbacks)

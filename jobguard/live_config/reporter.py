@@ -1,6 +1,7 @@
 """Keep one reader's report in the store, from a thread of its own, so that the program never waits for it.
 
-A report is written only when it changes. Its lease lasts a day, so a frozen process stays listed. A process
+The first report waits a second, unless it has a failure, so a brief reader writes nothing. After that, a
+report is written only when it changes. Its lease lasts a day, so a frozen process stays listed. A process
 that stops following, or ends in an orderly way, withdraws its report. One that dies of a signal cannot, so
 the next reader that starts on its host does that for it.
 
@@ -10,7 +11,7 @@ Invariant: no report is written after its withdrawal. A report needs its lease, 
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
@@ -19,8 +20,9 @@ from msgspec.structs import replace
 from jobguard.errors import JobguardError, LeaseNotFound, NotPermitted, ServerError
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import put_op
+from jobguard.postgres.config_readers import as_reader
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.config_readers import READER_TTL_S, WITHDRAWN, ReaderReport
+from jobguard.runs.records.config_readers import FIRST_REPORT_S, READER_TTL_S, WITHDRAWN, ReaderReport
 from jobguard.runs.records.encoding import encode
 from jobguard.system.clock import boottime
 from jobguard.system.forks import PerProcess, this_process
@@ -44,28 +46,38 @@ _active: PerProcess[set[Reporter]] = PerProcess(set)
 
 
 class Reporter:
-    """Writes what `describe` returns. Its thread calls `prepare` before each write."""
+    """Writes what `describe` returns. Its thread calls `prepare` before each write.
 
-    def __init__(self, describe: Callable[[], ReaderReport], prepare: Callable[[EtcdClient], None]) -> None:
+    `since` is the time from which the process counts as following.
+    """
+
+    def __init__(
+        self, describe: Callable[[], ReaderReport], prepare: Callable[[EtcdClient], None], since: float
+    ) -> None:
         self._describe = describe
         self._prepare = prepare
+        self._due_at = since + FIRST_REPORT_S
         self._pid = this_process()
         self._pid_space = pid_space()
         self._client: EtcdClient | None = None
+        self._is_followed: Callable[[], bool] = lambda: True
         self._thread: threading.Thread | None = None
         self._news = threading.Event()
         self._has_ended = False
         self._is_outdated = False
         # The other attributes are set only by the thread.
+        self._is_granting = False
+        self._was_listed = False
         self._lease = 0
         self._renew_at = 0.0
         self._written: ReaderReport | None = None
 
-    def start(self, client: EtcdClient) -> None:
-        if self._thread is None and not self._has_ended:
+    def start(self, client: EtcdClient, is_followed: Callable[[], bool]) -> None:
+        if self._client is None and not self._has_ended:
             self._client = client
+            self._is_followed = is_followed
             _active.get().add(self)
-            call_before_end(_withdraw_all)
+            call_before_end(_withdraw_active)
             thread = threading.Thread(target=self._run, args=(client,), name="jobguard-reader", daemon=True)
             thread.start()
             self._thread = thread
@@ -80,25 +92,22 @@ class Reporter:
 
     def close(self) -> None:
         """Withdraw the report, and end the thread."""
-        self._has_ended = True
-        self._news.set()
-        self.withdraw()
-        if self._thread is not None:
-            self._thread.join(WITHDRAW_S)
+        close_together([self])
 
-    def withdraw(self) -> bool:
+    def _withdraw(self) -> bool:
         """Delete the report. Returns False if the store did not answer. A signal handler may call this."""
-        self._has_ended = True
+        if self._is_granting and (thread := self._thread):
+            # The thread revokes the lease that it is waiting for.
+            thread.join(WITHDRAW_S)
+            if thread.is_alive():
+                return False
         try:
             if self._client is not None and (lease := self._lease):
-                with _in_this_thread(self._client) as client:
+                with as_reader(in_background=False), _in_this_thread(self._client) as client:
                     _delete(client, self._key(client, lease), lease)
         except JobguardError as error:
             write_log(log.info, "this process stays listed as a reader of the configuration: %s", error)
             return False
-        finally:
-            self._lease = 0
-            _active.get().discard(self)
         return True
 
     def _key(self, client: EtcdClient, lease: int) -> bytes:
@@ -109,30 +118,39 @@ class Reporter:
     @property
     def _is_wanted(self) -> bool:
         # Under gevent, the parent's thread is a greenlet, which survives a fork.
-        return not self._has_ended and self._pid == this_process()
+        return not self._has_ended and self._pid == this_process() and self._is_followed()
 
     def _run(self, shared: EtcdClient) -> None:
+        self._await_first_report()
+        with as_reader(in_background=True), _in_this_thread(shared) as client:
+            self._keep_reporting(client)
+
+    def _await_first_report(self) -> None:
+        while (left_s := self._due_at - time.monotonic()) > 0:
+            self._news.clear()
+            if not self._is_wanted or self._describe().failure:
+                return
+            self._news.wait(left_s)
+
+    def _keep_reporting(self, client: EtcdClient) -> None:
         retry_s = _RETRY_MIN_S
-        was_listed = False
         while self._is_wanted:
             self._news.clear()
             try:
-                with _in_this_thread(shared) as client:
-                    if self._pid_space and not was_listed:
-                        _withdraw_dead(client, self._pid_space)
-                    self._report(client)
+                if self._pid_space and not self._was_listed:
+                    _withdraw_dead(client, self._pid_space)
+                self._report(client)
             except JobguardError as error:
                 # A listed reader never gives up, because it would vanish with whatever it lacks.
-                if _is_denied(error) and not was_listed:
+                if _is_denied(error) and not self._was_listed:
                     log.info("this process is not listed as a reader of the configuration: %s", error)
-                    self.withdraw()
+                    _withdraw_together([self])
                     return
                 log.debug("the report of a configuration's reader is postponed: %s", error)
                 self._written = None
                 self._pause(retry_s)
                 retry_s = min(2 * retry_s, _RETRY_MAX_S)
             else:
-                was_listed = True
                 retry_s = _RETRY_MIN_S
                 self._pause(self._renew_at - boottime())
 
@@ -167,18 +185,27 @@ class Reporter:
             self._write(client)
 
     def _write(self, client: EtcdClient) -> None:
-        if not self._lease and self._is_wanted:
-            self._lease = client.grant(READER_TTL_S).id
-            self._renew_at = boottime() + RENEW_S
-        lease = self._lease
-        # `withdraw` sets its flag and then reads the lease, so one of the two threads sees the other.
-        if lease and self._is_wanted:
+        if not self._lease:
+            self._grant(client)
+        if (lease := self._lease) and self._is_wanted:
             report = self._describe()
             stored = encode(replace(report, at=datetime.now(UTC)))
             client.put(self._key(client, lease), stored, lease)
             self._written = report
-        elif lease and self._pid == this_process():
-            client.revoke(lease)
+            self._was_listed = True
+
+    def _grant(self, client: EtcdClient) -> None:
+        # A withdrawal sets its flag and then reads this one, so one of the two threads sees the other.
+        self._is_granting = True
+        try:
+            if self._is_wanted:
+                self._lease = lease = client.grant(READER_TTL_S).id
+                self._renew_at = boottime() + RENEW_S
+                if not self._is_wanted and self._pid == this_process():
+                    client.revoke(lease)
+                    self._lease = 0
+        finally:
+            self._is_granting = False
 
 
 def _is_denied(error: JobguardError) -> bool:
@@ -217,9 +244,28 @@ def _in_this_thread(client: EtcdClient) -> Iterator[EtcdClient]:
         yield client
 
 
-def _withdraw_all() -> None:
+def close_together(reporters: Sequence[Reporter]) -> None:
+    """Withdraw these reports, and end their threads. A silent store delays this only once."""
+    threads = [reporter._thread for reporter in reporters if reporter._thread and not reporter._has_ended]
+    _withdraw_together(reporters)
+    for reporter in reporters:
+        reporter.notify()
+    deadline = time.monotonic() + WITHDRAW_S
+    for thread in threads:
+        thread.join(max(deadline - time.monotonic(), 0.0))
+
+
+def _withdraw_together(reporters: Sequence[Reporter]) -> None:
+    for reporter in reporters:
+        reporter._has_ended = True
     silent_stores = set()
-    for reporter in list(_active.get()):
+    for reporter in _active.get().intersection(reporters):
         assert reporter._client is not None
-        if reporter._client.urls not in silent_stores and not reporter.withdraw():
+        if reporter._client.urls not in silent_stores and not reporter._withdraw():
             silent_stores.add(reporter._client.urls)
+        reporter._lease = 0
+        _active.get().discard(reporter)
+
+
+def _withdraw_active() -> None:
+    _withdraw_together(list(_active.get()))

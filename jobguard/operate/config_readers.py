@@ -3,6 +3,8 @@
 A wait reads the readers' reports, and then watches them. A process that ends, and an operator who dismisses
 one, first overwrite its report with `WITHDRAWN`. A report that goes without that has expired.
 
+A new reader reports only after a second. So a wait first outlasts those that began before it.
+
 Invariant: a wait stops counting a reader only if its report is withdrawn, and not if that report expires.
 """
 
@@ -28,10 +30,12 @@ from jobguard.observe.facts.config_readers import (
 from jobguard.observe.reader import Reader
 from jobguard.observe.wording import named
 from jobguard.operate.audited import Actor, commit
-from jobguard.runs.records.config_readers import WITHDRAWN, ReaderReport
+from jobguard.runs.records.config_readers import FIRST_REPORT_S, WITHDRAWN, ReaderReport
 from jobguard.runs.transaction_parts import TOGETHER
 from jobguard.watch import PulsedWatch
 
+SHORTEST_WAIT_S = FIRST_REPORT_S + 1.0
+"""By this time, a reader that was new when the wait began has written its first report."""
 _RETRY_S = 0.2
 
 
@@ -90,26 +94,31 @@ def is_enough(status: ConfigStatus, min_hosts: int) -> bool:
 
 
 def await_readers(client: Client, scope: Scope, *, timeout_s: float, min_hosts: int = 1) -> ConfigStatus:
-    """Return the status once it `is_enough`, or else after `timeout_s`."""
-    deadline = time.monotonic() + timeout_s
+    """Return the status once it `is_enough`, or else after `timeout_s`. It takes `SHORTEST_WAIT_S`."""
+    earliest = time.monotonic() + SHORTEST_WAIT_S
+    deadline = max(time.monotonic() + timeout_s, earliest)
     known = _KnownReaders(Reader(client), scope)
     while True:
         try:
             # After a compaction, begin again with the readers that are known.
             with suppress(Compacted):
-                return _follow(client, known, deadline, min_hosts)
+                return _follow(client, known, earliest, deadline, min_hosts)
         except Unavailable:
             if time.monotonic() >= deadline:
                 raise
             time.sleep(_RETRY_S)
 
 
-def _follow(client: Client, known: _KnownReaders, deadline: float, min_hosts: int) -> ConfigStatus:
+def _follow(
+    client: Client, known: _KnownReaders, earliest: float, deadline: float, min_hosts: int
+) -> ConfigStatus:
     reports = Reader(client).keys.prefix("config-readers")
     with PulsedWatch(client, reports, start_revision=known.read_all() + 1) as watch:
         while True:
-            left_s = deadline - time.monotonic()
-            if is_enough(known.status(), min_hosts) or left_s <= 0:
+            now = time.monotonic()
+            is_early = now < earliest
+            left_s = (earliest if is_early else deadline) - now
+            if (is_enough(known.status(), min_hosts) and not is_early) or left_s <= 0:
                 # The watch may not have told of a new reader yet, or may be cut off.
                 known.read_all()
                 status = known.status()

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 
+from jobguard.postgres.config_readers import is_of_reader
 from jobguard.postgres.schema import APPLY, EDITION, InstalledSchema
 
 WAIT_S = 30.0
@@ -78,4 +79,4 @@ def create_only_for_writes(url: str) -> None:
 
 
 def only_reads(url: str, *, is_plain_read: bool) -> bool:
-    return bool(_readers) or (is_plain_read and url in _visited)
+    return bool(_readers) or is_of_reader.get() or (is_plain_read and url in _visited)

@@ -8,6 +8,8 @@ Two requests are served at a time, in the order of their arrival. The third conn
 not wait behind them, such as the renewal of a lease. Under gevent, a body that computes may keep the
 greenlets that have the other two from running.
 
+The polls and reports of a configuration's readers first wait for each other, so they need one connection.
+
 Invariant: no lock is shared. A signal handler may send a request while its thread is in the middle of another
 one, and under gevent real threads cannot wait for the locks of greenlets.
 """
@@ -21,6 +23,7 @@ from functools import partial
 from weakref import finalize
 
 from jobguard.etcd.http import NotConnected
+from jobguard.postgres.config_readers import is_in_background
 from jobguard.postgres.link import Failed, Link, Parameters
 from jobguard.postgres.login import PendingLogin, connect_timeout
 from jobguard.postgres.refusals import Refusals, StillLoggingIn
@@ -48,8 +51,9 @@ class Pool:
     """Up to three connections, which are opened when they are needed."""
 
     def __init__(self) -> None:
-        # Each operation on these lists is atomic. `_line` has a lock for each request, to wake it.
+        # Each operation on these lists is atomic. A line has a lock for each request, to wake it.
         self._line: list[threading.Lock] = []
+        self._background_line: list[threading.Lock] = []
         self._idle: deque[Link] = deque()
         # This has one item for each connection that may still be opened.
         self._unopened = deque([None] * CONNECTIONS_MAX)
@@ -73,7 +77,11 @@ class Pool:
         """
         # Real threads and greenlets cannot wait for each other's locks.
         skips_line = urgent or is_beside_greenlets() or is_half_green()
-        with nullcontext() if skips_line else self._turn(deadline):
+        takes_turns = is_in_background.get() and not skips_line
+        with (
+            self._turn(self._background_line, 1, deadline) if takes_turns else nullcontext(),
+            nullcontext() if skips_line else self._turn(self._line, CONNECTIONS_MAX - 1, deadline),
+        ):
             link = self._take(parameters, deadline)
             try:
                 if link.is_read_only and not only_reads:
@@ -133,19 +141,19 @@ class Pool:
                 self._idle.popleft().close()
 
     @contextmanager
-    def _turn(self, deadline: float) -> Iterator[None]:
+    def _turn(self, line: list[threading.Lock], at_once: int, deadline: float) -> Iterator[None]:
         """Wait in line. With a semaphore, two busy threads could keep all others waiting."""
         asleep = threading.Lock()
         asleep.acquire()
         try:
-            self._line.append(asleep)
-            while asleep not in self._line[: CONNECTIONS_MAX - 1]:
+            line.append(asleep)
+            while asleep not in line[:at_once]:
                 if not asleep.acquire(timeout=max(deadline - time.monotonic(), 0.0)):
                     raise NotConnected(self._refusals.recent or _BUSY)
             yield
         finally:
-            self._line.remove(asleep)
-            for waiting in self._line[: CONNECTIONS_MAX - 1]:
+            line.remove(asleep)
+            for waiting in line[:at_once]:
                 # The request may be awake already.
                 with suppress(RuntimeError):
                     waiting.release()

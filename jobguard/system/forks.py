@@ -28,6 +28,7 @@ DELAY_MAX_S = 0.5
 _pid = os.getpid()
 # This counts the forks that have led to this process. A pid would not do, as it may be a dead ancestor's.
 _generation = 0
+_forked_at = time.monotonic()
 _after_fork: list[Callable[[], None]] = []
 
 
@@ -36,14 +37,21 @@ _after_fork: list[Callable[[], None]] = []
 
 def this_process() -> int:
     """Return the pid. In a new process, the first call runs the functions of `after_fork`."""
-    global _pid, _generation
+    global _pid, _generation, _forked_at
     pid = os.getpid()
     if pid != _pid:
         _generation += 1
+        _forked_at = time.monotonic()
         _pid = pid
         for function in _after_fork:
             function()
     return pid
+
+
+def forked_at() -> float:
+    """Return when this process was noticed to be new, by the monotonic clock."""
+    this_process()
+    return _forked_at
 
 
 def _this_generation() -> int:

@@ -186,6 +186,19 @@ def test_a_wait_ends_when_the_last_silent_reader_is_dismissed(
         assert waiting.result().is_applied
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("real_timeouts")
+def test_a_wait_outlasts_the_silence_of_a_new_reader(client: Client, run: Run) -> None:
+    may_end = threading.Event()
+    with closing(Config("db", client)) as young:
+        young.on_change(lambda *_: may_end.wait(PATIENCE_S))
+        run("config", "set", "db/host", "db2")
+        silent_reader(client, "web4")
+        answer = run("config", "status", "db", *LOOK)
+        may_end.set()
+    assert (answer.exit_code, f"pid {os.getpid()}" in answer.stderr) == (9, True)
+
+
 def test_the_confirmation_of_another_value_is_no_success(
     client: Client, run: Run, has_begun: threading.Event
 ) -> None:
@@ -242,7 +255,7 @@ def test_an_async_callback_must_have_finished(client: Client, plain: Config) -> 
         await has_started.wait()
         reader = plain._values().mirror._own_follower().reader
         assert reader is not None
-        await asyncio.to_thread(eventually, lambda: reader._reached.count == 1)
+        await asyncio.to_thread(eventually, lambda: reader._reached.report.count == 1)
         assert reader._describe().count == 0
         may_end.set()
         await asyncio.to_thread(await_states, client, "rejected")

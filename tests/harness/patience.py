@@ -25,6 +25,9 @@ _TIMEOUTS = {
     # A leader ends its round early after these, and would plan or recover less than the test expects.
     "jobguard.celery.beat.plan.planner._TICK_S": HOUR_S,
     "jobguard.celery.beat.recover.recovery._ROUND_S": HOUR_S,
+    # Each test with a reader of the configuration would wait for these.
+    "jobguard.live_config.reporter.FIRST_REPORT_S": 0.0,
+    "jobguard.operate.config_readers.SHORTEST_WAIT_S": 0.0,
 }
 
 

@@ -7,6 +7,9 @@ from jobguard.runs.records.encoding import Record
 READER_TTL_S = 24 * 3600
 """A report outlives its process by this long at most, if that was killed, frozen or cut off."""
 
+FIRST_REPORT_S = 1.0
+"""A reader without a failure reports only after so long, because many processes end sooner."""
+
 WITHDRAWN = b""
 """This replaces a report just before it is deleted on purpose. So a watcher can tell that from an expiry."""
 
