@@ -23,11 +23,12 @@ from jobguard.inputs.masking import masked
 from jobguard.operate.audited import Actor
 from jobguard.operate.config import put_config
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.config_readers import refusal_text
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.records.operator import RefusedConfig
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.summary.job_summary import JobSummary, add
 from jobguard_webui import create_app
+from tests.harness.config_readers import silent_reader
 from tests.harness.stores import running
 
 GROWTH_MAX = 12
@@ -113,13 +114,9 @@ def fail_jobs(client: Client, scale: int) -> None:
 
 def refuse_keys(client: Client, scale: int) -> None:
     keys = Keys(client.namespace)
-    refusal = RefusedConfig(
-        prefix="shop", type="Shop", host="web", pid=1, since=datetime.now(UTC), why="no int"
-    )
     write(client, [(keys.key("config", "shop", str(number)), b"1") for number in range(1000 * scale)])
-    write(
-        client, [(keys.key("refused-config", str(number)), encode(refusal)) for number in range(20 * scale)]
-    )
+    for pid in range(20 * scale):
+        silent_reader(client, "web", "shop", pid, type="Shop", failure=refusal_text("Shop", "no int"))
 
 
 def write(client: Client, values: Sequence[tuple[bytes, bytes]]) -> None:

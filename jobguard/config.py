@@ -13,6 +13,7 @@ from jobguard.client import Client, shared
 from jobguard.etcd.txn import segment
 from jobguard.etcd.wire import KeyValue
 from jobguard.live_config.config_mirror import ConfigMirror
+from jobguard.live_config.outcomes import Topic
 from jobguard.live_config.reader import Subscription
 from jobguard.live_config.storage import explained_limits, root_key, trimmed_prefix
 from jobguard.live_config.values import read_value, write_value
@@ -105,10 +106,11 @@ class Config(MutableMapping[str, Any]):
         runs on the event loop that added it. `on_change` can be used as a decorator.
         """
         values = self._values()
-        call = values.mirror.reported(callback)
+        awaited = values.mirror.reported(callback)
 
         def changed(key: bytes, kv: KeyValue | None) -> None:
-            call(key, values.name(key), None if kv is None else read_value(kv.value))
+            topic = Topic(awaited, values.mirror.whole_key(key))
+            values.mirror.call(topic, values.name(key), None if kv is None else read_value(kv.value))
 
         values.mirror.on_change(changed)
         return callback

@@ -10,7 +10,7 @@
 
 Each field is a value of its own, the same one that `jobguard.Config`, `jobguard config`, the pages and REST
 read and write. They do not know the type, so they may write a value that does not fit it. Programs then keep
-the last good object, and `jobguard config get` names them.
+the last good object, and `jobguard config status` names them.
 
 Invariant: an object has the values of one revision, so never half of a change.
 Invariant: no lock is held while the type's own code runs, which may import modules or take locks. So two
@@ -31,8 +31,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from jobguard.errors import ConfigurationError, JobguardError
-from jobguard.etcd import isolation
+from jobguard.errors import ConfigurationError
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_mod, name_of, put_op, segment
 from jobguard.etcd.wire import KeyValue
@@ -40,16 +39,16 @@ from jobguard.inputs.harmful_text import encode_json
 from jobguard.inputs.masking import error_text, kept_text
 from jobguard.live_config.config_mirror import ConfigMirror, withdraw_reports
 from jobguard.live_config.field_types import forbids_other_keys, is_usable, stored_names
+from jobguard.live_config.outcomes import Topic
 from jobguard.live_config.reader import Subscription
 from jobguard.live_config.storage import explained_limits, root_key, trimmed_prefix
 from jobguard.live_config.values import read_value
 from jobguard.live_config.workers_copy import WorkersCopy
 from jobguard.locking.late_settings import warn_if_made_too_early
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import encode
-from jobguard.runs.records.operator import Audit, RefusedConfig
+from jobguard.runs.records.config_readers import refusal_text
+from jobguard.runs.records.operator import Audit
 from jobguard.runs.transaction_parts import audited_change
-from jobguard.session import Session
 from jobguard.system import uwsgi
 from jobguard.system.forks import this_process
 from jobguard.system.struct_types import build_decoders
@@ -118,7 +117,6 @@ class TypedConfig[T]:
         # A signal handler may read while its thread holds this mutex.
         self._replacing = threading.RLock()
         self._checked = _Checked(value=self._checked.value)
-        self._report = _Report(self._client, self.prefix, self.kind.__name__)
         # This comes last, so that no other thread uses the parent's mutex.
         self._pid = this_process()
 
@@ -157,14 +155,19 @@ class TypedConfig[T]:
         loop that added it. `on_change` can be a decorator.
         """
         reported = self._latest()
-        call = self._mirror.reported(callback)
+        tried = self._checked.items
+        topic = Topic(self._mirror.reported(callback), "")
 
         def changed(key: bytes, kv: KeyValue | None) -> None:
-            nonlocal reported
+            nonlocal reported, tried
             value = self._latest()
-            if value is not None and value is not reported:
+            checked = self._checked
+            # An operator who has fixed the cause of a failure saves the same value again.
+            is_retry = checked.items is not tried and not checked.refusal and self._mirror.has_failed(topic)
+            tried = checked.items
+            if value is not None and (value is not reported or is_retry):
                 reported = value
-                call(self.prefix, value)
+                self._mirror.call(topic, value)
 
         self._mirror.on_change(changed)
         return callback
@@ -172,7 +175,6 @@ class TypedConfig[T]:
     def close(self) -> None:
         """Stop following the store until the next use."""
         self._mirror.close()
-        self._report.say("")
 
     # --- reading ---
 
@@ -207,7 +209,7 @@ class TypedConfig[T]:
             self._after_fork()
         # Signal handlers do not run in this thread, so even a SystemExit comes from the type.
         refusal = self._take(newest, BaseException).refusal
-        return refusal and f"the values do not fit its type {self.kind.__name__}: {refusal}"
+        return refusal and refusal_text(self.kind.__name__, refusal)
 
     def _take(
         self, newest: Callable[[], Mapping[bytes, KeyValue]], refusing: type[BaseException]
@@ -228,9 +230,6 @@ class TypedConfig[T]:
             self._workers_last_good.keep(items)
         if after.refusal and after.refusal != before.refusal and after.value is not None:
             log.warning("%s keeps its last good values: %s", self._title, after.refusal)
-        # uWSGI's master does not follow the store, so its report would never end.
-        if not uwsgi.is_loading_site():
-            self._report.say(after.refusal)
         return after
 
     def _check(
@@ -240,7 +239,7 @@ class TypedConfig[T]:
             return _Checked(items, "", self._object_of(items, before.value))
         except refusing as error:
             last_good = self._inherited(before.value) if before.items is None else before.value
-            return _Checked(items, _reason(error), last_good)
+            return _Checked(items, self._reason(error, items), last_good)
 
     def _object_of(self, items: Mapping[bytes, KeyValue], present: T | None) -> T | None:
         """Return the `present` object if it is equal, because a new one would make `on_change` call back."""
@@ -250,7 +249,6 @@ class TypedConfig[T]:
     def _forget(self) -> None:
         if self._checked.items is None:
             return
-        self._report.end()
         defaults = self._check({}, self._checked, Exception)
         self._checked = _Checked(value=None if defaults.refusal else defaults.value)
 
@@ -271,6 +269,12 @@ class TypedConfig[T]:
     def _validated(self, values: Mapping[str, Any]) -> T:
         return msgspec.json.decode(encode_json(values), type=self.kind)
 
+    def _reason(self, error: BaseException, *states: Mapping[bytes, KeyValue]) -> str:
+        """Say why the type refuses some values, without the secrets of these states."""
+        if isinstance(error, msgspec.ValidationError):
+            return kept_text(self._mirror.masked(str(error), *states))
+        return error_text(error, lambda text: self._mirror.masked(text, *states))
+
     # --- writing ---
 
     def _write(self, wanted: Mapping[str, bytes]) -> int | None:
@@ -281,7 +285,9 @@ class TypedConfig[T]:
         try:
             self._validated(stored | new)
         except Exception as error:  # noqa: BLE001 - a type's own check may raise anything
-            raise ConfigurationError(f"{self._title} was not changed: {_reason(error)}") from None
+            given = {self._key(name): KeyValue(value=value) for name, value in wanted.items()}
+            why = self._reason(error, by_key, given)
+            raise ConfigurationError(f"{self._title} was not changed: {why}") from None
         changed = [name for name in wanted if name not in stored or stored[name] != new[name]]
         if not changed:
             return 0
@@ -313,10 +319,6 @@ class TypedConfig[T]:
 
     def _key(self, name: str) -> bytes:
         return (self._root + segment(name)).encode()
-
-
-def _reason(error: BaseException) -> str:
-    return kept_text(str(error)) if isinstance(error, msgspec.ValidationError) else error_text(error)
 
 
 def _contents(value: Any) -> object:
@@ -351,55 +353,3 @@ def forget_values(is_meant: Callable[[EtcdClient], bool]) -> None:
     for client in filter(is_meant, list(_configs)):
         for config in list(_configs[client].values()):
             config._forget()
-
-
-class _Report:
-    """Reports to operators that this process refuses the current values, for as long as it does."""
-
-    def __init__(self, client: EtcdClient, prefix: str, type: str) -> None:
-        self._client = client
-        self._prefix = prefix
-        self._type = type
-        self._why = ""
-        self._session: Session | None = None
-        self._writing = threading.Lock()
-
-    def say(self, why: str) -> None:
-        """Report `why`, or end the report if it is empty. A thread does it, so readers do not wait."""
-        if why != self._why:
-            self._why = why
-            threading.Thread(
-                target=isolation.kept(self._write), name="jobguard-config-report", daemon=True
-            ).start()
-
-    def end(self) -> None:
-        """End the report, and wait for that."""
-        self._why = ""
-        self._write()
-
-    def _write(self) -> None:
-        with self._writing:
-            session = self._session
-            self._session = None
-            if session is not None:
-                # Closing the session deletes the last report.
-                session.close()
-            if not (why := self._why):
-                return
-            try:
-                self._session = session = Session(self._client)
-                record = RefusedConfig(
-                    prefix=self._prefix,
-                    type=self._type,
-                    why=why,
-                    host=socket.gethostname(),
-                    pid=os.getpid(),
-                    since=datetime.now(UTC),
-                )
-                key = Keys(self._client.namespace).refused_config(session.lease_id)
-                self._client.put(key, encode(record), session.lease_id)
-                session.on_lost(self._write)
-            except JobguardError as error:
-                # Forget the reason, so that the next change is reported again.
-                self._why = ""
-                log.warning("operators cannot see which process rejects %r: %s", self._prefix, error)

@@ -11,10 +11,11 @@ from jobguard.cli.command import REASON, Invocation, by_cli, command, one_line, 
 from jobguard.cli.config_status import ReaderWait, dismiss, status, wait_options
 from jobguard.errors import JobguardError
 from jobguard.etcd.wire import Event
+from jobguard.live_config.storage import config_key
 from jobguard.live_config.values import typed_value
 from jobguard.observe import ConfigEntry, to_json
-from jobguard.observe.facts.config import ShownDifference, config_entry, config_key
-from jobguard.observe.facts.config_readers import unknown_key
+from jobguard.observe.facts.config import ShownDifference, config_entry
+from jobguard.observe.facts.config_readers import ReaderState, keys_status
 from jobguard.operate.config import delete_config, put_config, roll_back_config
 from jobguard.postgres.channel import POLL_MAX_S
 from jobguard.runs.keys import Keys
@@ -118,7 +119,7 @@ def put(call: Invocation, key: str, value: str, reason: str, wait: ReaderWait | 
     audit = put_config(call.client, key, stored, actor=by_cli(reason))
     call.answer(lambda: observe.config_value(call.client, key), f"{key} = {audit.after}")
     try:
-        if unknown := unknown_key(call.client, key):
+        for unknown in keys_status(call.client, key).unknown_keys:
             click.echo(one_line(f"Warning: {unknown.text}"), err=True)
         # A script that sets many values would wait for each of them.
         if _stderr_is_terminal() and not wait:
@@ -133,11 +134,15 @@ def _stderr_is_terminal() -> bool:
     return sys.stderr.isatty()
 
 
-def _wait_for_refusals(call: Invocation, key: str) -> None:
+def _wait_for_refusals(call: Invocation, *keys: str) -> None:
     """Give programs a moment to refuse the value. Unlike `--wait`, this does not wait for a frozen one."""
     seen_after_s = 0.0 if call.client.endpoints.kind.has_nodes else POLL_MAX_S
     sleep(seen_after_s + _REFUSAL_S)
-    _warn_of_refusals([observe.config_value(call.client, key)])
+    for host, reader in keys_status(call.client, *keys).readers:
+        if reader.state is ReaderState.REJECTED:
+            click.echo(
+                one_line(f"Warning: {host} pid {reader.pid} rejects the change: {reader.why}"), err=True
+            )
 
 
 config.add_command(put, "set")

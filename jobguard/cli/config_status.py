@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from jobguard import observe
 from jobguard.cli.command import REASON, Invocation, by_cli, command, one_line, print_table, utc
 from jobguard.cli.schedule_options import read_duration
-from jobguard.observe.facts.config_readers import ConfigStatus, ReaderStatus, Scope
+from jobguard.observe.facts.config_readers import ConfigStatus, ReaderState, ReaderStatus, Scope
 from jobguard.observe.wording import named
 from jobguard.operate.config_readers import (
     NotApplied,
@@ -25,6 +25,7 @@ from jobguard.operate.config_readers import (
 )
 
 _TIMEOUT_S = 60.0
+_UNREAD_NAMED = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +55,12 @@ class ReaderWait:
         self.conclude(status, ". The change stays written")
 
     def conclude(self, status: ConfigStatus, after_failure: str = "") -> None:
-        click.echo(_summary(status), err=True)
+        _print_summary(status)
         if is_enough(status, self.min_hosts):
             return
-        if status.lacking:
+        if any(reader.state is ReaderState.USES_DEFAULTS for _, reader in status.lacking):
+            why = "no stored key has a reader"
+        elif status.lacking:
             lacking = named({f"{host} pid {reader.pid}" for host, reader in status.lacking})
             why = f"the values are not applied by {lacking}"
         elif status.hosts:
@@ -106,7 +109,7 @@ def wait_options(function: Callable[..., None]) -> Callable[..., None]:
 def status(call: Invocation, prefix: str, wait: ReaderWait | None) -> None:
     """List the processes that follow PREFIX, and whether they have applied its current values.
 
-    Programs with jobguard 1.3 or older, or with read-only credentials, are not listed.
+    Programs with read-only credentials are not listed.
     """
     if wait and call.stale:
         raise click.UsageError("--wait cannot rely on --stale data")
@@ -119,7 +122,7 @@ def status(call: Invocation, prefix: str, wait: ReaderWait | None) -> None:
     if wait:
         wait.conclude(readers)
     elif readers.hosts:
-        click.echo(_summary(readers), err=True)
+        _print_summary(readers)
 
 
 def _print_readers(status: ConfigStatus) -> None:
@@ -147,11 +150,19 @@ def _counted(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
+def _print_summary(status: ConfigStatus) -> None:
+    if status.unread_keys:
+        click.echo(one_line(f"No known reader reads {named(status.unread_keys, _UNREAD_NAMED)}."), err=True)
+    if any(reader.state is not ReaderState.USES_DEFAULTS for _, reader in status.readers):
+        click.echo(_summary(status), err=True)
+
+
 def _summary(status: ConfigStatus) -> str:
     total = len(status.readers)
+    applied = "The other keys are applied" if status.unread_keys else "Applied"
     hosts = one_line(", ".join(host.host for host in status.hosts))
     text = (
-        f"Applied by {total - len(status.lacking)} of {_counted(total, 'reader')} on "
+        f"{applied} by {total - len(status.lacking)} of {_counted(total, 'reader')} on "
         f"{_counted(len(status.hosts), 'host')}{hosts and ': '}{hosts}."
     )
     if without := sum(not reader.has_callbacks for _, reader in status.readers):
@@ -161,23 +172,24 @@ def _summary(status: ConfigStatus) -> str:
     return text
 
 
-@command(reads=False, epilog="Example: jobguard config dismiss web3 --reason 'switched off'")
+@command(reads=False, epilog="Example: jobguard config dismiss web3 2210 --reason killed")
 @click.argument("host", required=False)
+@click.argument("pid", required=False, type=int)
 @click.option(
     "--silent", is_flag=True, help="Dismiss all readers that have not confirmed the current values."
 )
 @REASON
-def dismiss(call: Invocation, host: str | None, silent: bool, reason: str) -> None:
-    """Stop waiting for the readers on HOST, or for all silent ones.
+def dismiss(call: Invocation, host: str | None, pid: int | None, silent: bool, reason: str) -> None:
+    """Stop waiting for the process PID on HOST, for all readers on HOST, or for all silent ones.
 
-    Make sure that they have ended. A process that is still running is listed again with its next report.
+    Make sure that they have ended. A process that is still running lists itself again within seconds.
     """
     if silent == (host is not None):
         raise click.UsageError("name a HOST, or add --silent")
     if host is None:
         dismissed = dismiss_silent(call.client, actor=by_cli(reason))
-    elif not (dismissed := dismiss_host(call.client, host, actor=by_cli(reason))):
-        raise observe.NotFound(f"no reader on {host} is known")
+    else:
+        dismissed = dismiss_host(call.client, host, pid, actor=by_cli(reason))
     text = f"Dismissed {_counted(len(dismissed), 'reader')}: {processes(dismissed)}."
     readers = [{"host": report.host, "pid": report.pid, "prefix": report.prefix} for report in dismissed]
     call.answer({"dismissed": readers}, one_line(text) if dismissed else "No reader is silent.")

@@ -280,13 +280,16 @@ def is_masked(value: Any) -> bool:
     return False
 
 
-def error_text(error: BaseException) -> str:
-    """Return an error's type and text, with secrets masked, and cut to the length that is stored."""
+def error_text(error: BaseException, mask_known: Callable[[str], str] = str) -> str:
+    """Return an error's type and text, with secrets masked, and cut to the length that is stored.
+
+    `mask_known` masks the secrets that the caller knows.
+    """
     try:
         text = str(error)
     except Exception:  # noqa: BLE001 - its `__str__` may raise anything, and the verdict must still be written
         text = "(its text cannot be shown)"
-    return kept_text(f"{type(error).__name__}: {text}")
+    return kept_text(f"{type(error).__name__}: {mask_known(text)}")
 
 
 def kept_text(text: str, longest: int = ERROR_TEXT_MAX) -> str:

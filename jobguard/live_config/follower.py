@@ -98,6 +98,11 @@ class Follower:
         # Under gevent, the parent's thread is a greenlet, which survives a fork.
         return not (self._closed.is_set() or self.abandoned) and self._pid == this_process()
 
+    @property
+    def former_items(self) -> Items:
+        """During the callbacks for a change, the items from before it."""
+        return self._callbacks.finished or {}
+
     def start(self) -> None:
         if self._thread is not None:
             return

@@ -1,16 +1,23 @@
 """Remember which calls of a configuration's callbacks are running, and which have failed.
 
 A callback that reconnects to `db/host` raises. A later call for `db/timeout` succeeds, but the program is
-still connected to the old host. So a failure stays until the same callback succeeds for the same topic.
+still connected to the old host. So a failure stays until the same callback succeeds for the same key.
 """
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
+from typing import NamedTuple
 
-from jobguard.inputs.masking import error_text
-from jobguard.system.event_loops import Ended
+from jobguard.system.event_loops import AwaitedCallback, Ended
 
 _FAILURE_MAX = 500
 _FORKED = "it was forked while an on_change callback was running"
+
+
+class Topic(NamedTuple):
+    """What a call is about. `key` is empty for a typed configuration, whose callbacks get all values."""
+
+    callback: AwaitedCallback
+    key: str
 
 
 class Outcomes:
@@ -18,8 +25,8 @@ class Outcomes:
 
     def __init__(self, parent: Outcomes | None, notify: Callable[[], None]) -> None:
         self._notify = notify
-        self._running: dict[object, Hashable] = {}
-        self._failures: dict[Hashable, str] = {}
+        self._running: dict[object, Topic] = {}
+        self._failures: dict[Topic, str] = {}
         if parent is not None:
             self._failures = parent._failures | dict.fromkeys(list(parent._running.values()), _FORKED)
 
@@ -28,11 +35,17 @@ class Outcomes:
         return bool(self._running)
 
     @property
-    def failure(self) -> str:
-        """The oldest failure that no success has made up for, or nothing."""
-        return next(iter(list(self._failures.values())), "")
+    def failures(self) -> dict[str, str]:
+        """For each key, the oldest failure that no success has made up for."""
+        by_key: dict[str, str] = {}
+        for topic, failure in self._failures.copy().items():
+            by_key.setdefault(topic.key, failure)
+        return by_key
 
-    def begin(self, topic: Hashable) -> Ended:
+    def has_failed(self, topic: Topic) -> bool:
+        return topic in self._failures
+
+    def begin(self, topic: Topic, text_of: Callable[[BaseException], str]) -> Ended:
         """Note that a call begins. Returns the function that notes its end."""
         call = object()
         self._running[call] = topic
@@ -41,7 +54,7 @@ class Outcomes:
             if error is None:
                 self._failures.pop(topic, None)
             else:
-                self._failures[topic] = f"an on_change callback raised {error_text(error)}"[:_FAILURE_MAX]
+                self._failures[topic] = f"an on_change callback raised {text_of(error)}"[:_FAILURE_MAX]
             # This comes last, so that a call never looks ended before its failure is known.
             del self._running[call]
             self._notify()

@@ -26,6 +26,8 @@ from jobguard.runs.records.config_readers import ReaderReport
 from jobguard.system import uwsgi
 from jobguard.system.forks import forked_at
 
+_FAILED_KEYS_MAX = 20
+
 Check = Callable[[Callable[[], Items]], str | None]
 """Gets a function that returns the newest values. Returns why they do not fit the type, or an empty text.
 
@@ -109,5 +111,14 @@ class ConfigReader:
         if reached and not self.outcomes.is_running:
             refusal = self._refusal(reached.newest) if reached.refusal is None else reached.refusal
             if refusal is not None:
-                self._confirmed = replace(reached.report, failure=refusal or self.outcomes.failure)
+                self._confirmed = _with_failures(reached.report, refusal, self.outcomes.failures)
         return replace(self._confirmed, has_callbacks=self._subscription.has_callbacks)
+
+
+def _with_failures(report: ReaderReport, refusal: str, failures: dict[str, str]) -> ReaderReport:
+    is_about_all = bool(refusal) or "" in failures or len(failures) > _FAILED_KEYS_MAX
+    return replace(
+        report,
+        failure=refusal or next(iter(failures.values()), ""),
+        failed_keys={} if is_about_all else failures,
+    )

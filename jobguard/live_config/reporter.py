@@ -3,7 +3,9 @@
 The first report waits a second, unless it has a failure, so a brief reader writes nothing. After that, a
 report is written only when it changes. Its lease lasts a day, so a frozen process stays listed. A process
 that stops following, or ends in an orderly way, withdraws its report. One that dies of a signal cannot, so
-the next reader that starts on its host does that for it.
+the other readers of its host do that for it, whenever they have reported.
+
+An operator may dismiss a reader that is still running. So a reader watches its report, and writes it again.
 
 Invariant: no report is written after its withdrawal. A report needs its lease, which the withdrawal revokes.
 """
@@ -29,6 +31,7 @@ from jobguard.system.forks import PerProcess, this_process
 from jobguard.system.neighbours import has_ended, pid_space
 from jobguard.system.process_end import call_before_end
 from jobguard.system.threads import has_green_sockets, write_log
+from jobguard.watch import PulsedWatch, Watch
 
 log = logging.getLogger("jobguard.config")
 
@@ -37,12 +40,16 @@ BETWEEN_REPORTS_S = 0.2
 """A burst of changes gets one report in this time."""
 WITHDRAW_S = 1.0
 """How long an ending process waits for each answer of the store."""
+_LOOK_S = 2.0
+"""How often the thread takes what its watch has received."""
 _RETRY_MIN_S = 0.5
 _RETRY_MAX_S = 30.0
 _PERMISSION_DENIED = 7
 _UNKNOWN_PID_SPACE = "unknown"
 
 _active: PerProcess[set[Reporter]] = PerProcess(set)
+# For each store and namespace, this has the revision at which the process last looked for dead readers.
+_swept: PerProcess[dict[tuple[tuple[str, ...], str], int]] = PerProcess(dict)
 
 
 class Reporter:
@@ -71,6 +78,8 @@ class Reporter:
         self._lease = 0
         self._renew_at = 0.0
         self._written: ReaderReport | None = None
+        self._written_at = 0
+        self._watch: Watch | None = None
 
     def start(self, client: EtcdClient, is_followed: Callable[[], bool]) -> None:
         if self._client is None and not self._has_ended:
@@ -123,7 +132,10 @@ class Reporter:
     def _run(self, shared: EtcdClient) -> None:
         self._await_first_report()
         with as_reader(in_background=True), _in_this_thread(shared) as client:
-            self._keep_reporting(client)
+            try:
+                self._keep_reporting(client)
+            finally:
+                self._end_watch()
 
     def _await_first_report(self) -> None:
         while (left_s := self._due_at - time.monotonic()) > 0:
@@ -137,9 +149,9 @@ class Reporter:
         while self._is_wanted:
             self._news.clear()
             try:
-                if self._pid_space and not self._was_listed:
-                    _withdraw_dead(client, self._pid_space)
                 self._report(client)
+                self._await_news()
+                retry_s = _RETRY_MIN_S
             except JobguardError as error:
                 # A listed reader never gives up, because it would vanish with whatever it lacks.
                 if _is_denied(error) and not self._was_listed:
@@ -148,21 +160,39 @@ class Reporter:
                     return
                 log.debug("the report of a configuration's reader is postponed: %s", error)
                 self._written = None
+                self._end_watch()
                 self._pause(retry_s)
                 retry_s = min(2 * retry_s, _RETRY_MAX_S)
-            else:
-                retry_s = _RETRY_MIN_S
-                self._pause(self._renew_at - boottime())
 
-    def _pause(self, longest_s: float) -> None:
-        """Wait for news, but for `BETWEEN_REPORTS_S` at least."""
+    def _await_news(self) -> None:
+        """Wait until the report has changed, has been removed, or needs a renewal."""
+        while self._is_wanted and not self._pause(_LOOK_S) and boottime() < self._renew_at:
+            if self._was_removed():
+                self._written = None
+                return
+
+    def _pause(self, longest_s: float) -> bool:
+        """Wait for news, but for `BETWEEN_REPORTS_S` at least. Returns whether there is any."""
         earliest = time.monotonic() + BETWEEN_REPORTS_S
-        if self._is_wanted:
-            self._news.wait(longest_s)
-        while self._is_wanted and (left_s := earliest - time.monotonic()) > 0:
+        has_news = self._is_wanted and self._news.wait(longest_s)
+        while has_news and (left_s := earliest - time.monotonic()) > 0:
             self._news.clear()
-            if self._is_wanted:
-                self._news.wait(left_s)
+            if not self._is_wanted:
+                break
+            self._news.wait(left_s)
+        return has_news
+
+    def _was_removed(self) -> bool:
+        """Whether another process has changed the report since this one wrote it."""
+        while self._is_wanted and self._watch and (batch := self._watch.poll(0)):
+            if batch.revision > self._written_at:
+                return True
+        return False
+
+    def _end_watch(self) -> None:
+        if self._watch:
+            self._watch.close()
+            self._watch = None
 
     def _report(self, client: EtcdClient) -> None:
         if self._is_outdated:
@@ -171,8 +201,6 @@ class Reporter:
         if self._lease and boottime() >= self._renew_at:
             if not client.keepalive(self._lease):
                 self._lease = 0
-            elif not _is_listed(client, self._key(client, self._lease)):
-                self._written = None
             self._renew_at = boottime() + RENEW_S
         if self._lease and self._describe() == self._written:
             return
@@ -183,16 +211,22 @@ class Reporter:
             # The lease has expired, or belongs to a former store.
             self._lease = 0
             self._write(client)
+        if self._pid_space and self._written and self._is_wanted:
+            _withdraw_dead(client, self._pid_space, self._written.revision)
 
     def _write(self, client: EtcdClient) -> None:
         if not self._lease:
+            self._end_watch()
             self._grant(client)
         if (lease := self._lease) and self._is_wanted:
             report = self._describe()
             stored = encode(replace(report, at=datetime.now(UTC)))
-            client.put(self._key(client, lease), stored, lease)
+            key = self._key(client, lease)
+            self._written_at = client.put(key, stored, lease).revision
             self._written = report
             self._was_listed = True
+            if self._watch is None:
+                self._watch = PulsedWatch(client, key, prefix=False, start_revision=self._written_at + 1)
 
     def _grant(self, client: EtcdClient) -> None:
         # A withdrawal sets its flag and then reads this one, so one of the two threads sees the other.
@@ -213,14 +247,12 @@ def _is_denied(error: JobguardError) -> bool:
     return isinstance(error, ServerError) and error.code == _PERMISSION_DENIED
 
 
-def _is_listed(client: EtcdClient, key: bytes) -> bool:
-    """An operator may have dismissed a process that is still running."""
-    stored = client.get(key)
-    return stored is not None and stored.value != WITHDRAWN
-
-
-def _withdraw_dead(client: EtcdClient, space: str) -> None:
-    """Withdraw the reports of this host's processes that have ended."""
+def _withdraw_dead(client: EtcdClient, space: str, revision: int) -> None:
+    """Withdraw the reports of this host's processes that have ended. One reader of a process does it."""
+    swept = _swept.get()
+    if swept.get((client.urls, client.namespace)) == revision:
+        return
+    swept[client.urls, client.namespace] = revision
     keys = Keys(client.namespace)
     for report in client.prefix(keys.prefix("config-readers", space), keys_only=True).kvs:
         if has_ended(keys.pid_of_config_reader(report.key)):

@@ -5,6 +5,8 @@ from contextlib import contextmanager
 
 from jobguard.errors import ConfigurationError, ServerError
 from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.wire import KeyValue
+from jobguard.runs.keys import Keys
 
 _TOO_MANY = "one change can have 64 values, and a type that uses `update` 127 fields. Change fewer at a time"
 _TOO_LARGE = (
@@ -41,3 +43,16 @@ def trimmed_prefix(prefix: str) -> str:
 def root_key(client: EtcdClient, prefix: str) -> str:
     """Return what the keys of all values below `prefix` begin with."""
     return client.key("config", *(prefix.split("/") if prefix else ())) + "/"
+
+
+def config_key(keys: Keys, key: str) -> bytes:
+    return keys.key("config", *key.split("/"))
+
+
+def group_key(keys: Keys, prefix: str) -> bytes:
+    """Return what the keys of all values below `prefix` begin with."""
+    return config_key(keys, f"{prefix}/") if prefix else keys.prefix("config")
+
+
+def config_name(keys: Keys, kv: KeyValue) -> str:
+    return "/".join(keys.parts(kv.key)[1:])

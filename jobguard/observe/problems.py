@@ -626,9 +626,17 @@ class Kind(StrEnum):
     # --- the live configuration
     REFUSED_CONFIG = KindRow(
         "refused config", CONFIG, ADVICE, "Programs refuse the configuration {prefix!r}",
-        text="Its values do not fit the type {type} in {programs}: {why}. Running programs keep their last "
-        "good values, and new ones get an error.",
-        fix="correct the value. To see what was changed:\n  jobguard config history {quoted}",
+        text="Its values are not applied by {programs}: {why}.",
+        fix="correct the value, or set it again after you have fixed the cause. To see what was changed:\n"
+        "  jobguard config history {quoted}\n"
+        "to list the programs, and find any that have ended and can be dismissed:\n"
+        "  jobguard config status {quoted}",
+    )
+    LOST_CONFIG = KindRow(
+        "lost config", CONFIG, ADVICE, "The store has lost values of the configuration {prefix!r}",
+        text="The store was emptied. The values of {keys} are kept only by {programs}, and new processes get "
+        "the defaults.",
+        fix="set or delete each value. To see which programs keep any:\n  jobguard config status {quoted}",
     )
 
     # --- the alarms

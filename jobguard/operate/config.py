@@ -11,9 +11,9 @@ from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.harmful_text import TooDeep, is_too_deep
 from jobguard.inputs.masking import UNCLEAR_MASK, is_masked, is_secret_setting, restored
-from jobguard.live_config.storage import explained_limits
+from jobguard.live_config.storage import config_key, explained_limits
 from jobguard.live_config.values import operators_value, write_value
-from jobguard.observe.facts.config import ShownDifference, config_key, latest_change
+from jobguard.observe.facts.config import ShownDifference, latest_change
 from jobguard.observe.facts.config_readers import read_reports
 from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, commit, commit_all

@@ -16,17 +16,20 @@ from jobguard.client import Client
 from jobguard.errors import Compacted, JobguardError, Unavailable
 from jobguard.etcd.txn import compare_mod, put_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.observe.facts.config import config_key
+from jobguard.live_config.storage import config_key
 from jobguard.observe.facts.config_readers import (
     ConfigStatus,
     Scope,
+    ScopeKeys,
     StoredReport,
     StoredValues,
     has_followed,
+    read_keys,
     read_reports,
     read_stored,
     status_of,
 )
+from jobguard.observe.ids import NotFound
 from jobguard.observe.reader import Reader
 from jobguard.observe.wording import named
 from jobguard.operate.audited import Actor, commit
@@ -37,6 +40,7 @@ from jobguard.watch import PulsedWatch
 SHORTEST_WAIT_S = FIRST_REPORT_S + 1.0
 """By this time, a reader that was new when the wait began has written its first report."""
 _RETRY_S = 0.2
+_HAS_REPORTED = "nothing was dismissed, because the reader has reported again meanwhile"
 
 
 class NotApplied(JobguardError):
@@ -44,7 +48,7 @@ class NotApplied(JobguardError):
 
 
 class Superseded(JobguardError):
-    """A value was changed again while the operator waited for its readers."""
+    """A value or a report has changed since the operator saw or wrote it."""
 
 
 class _KnownReaders:
@@ -57,6 +61,7 @@ class _KnownReaders:
         self._revisions: dict[bytes, int] = {}
         self._withdrawn: set[bytes] = set()
         self._stored: dict[str, StoredValues] = {}
+        self._keys: ScopeKeys | None = None
 
     def read_all(self) -> int:
         """Read all reports. Returns the store's revision."""
@@ -86,7 +91,8 @@ class _KnownReaders:
     def status(self) -> ConfigStatus:
         prefixes = {report.record.prefix for report in self._reports.values()}
         self._stored |= read_stored(self._reader, prefixes - self._stored.keys())
-        return status_of(self._reports.values(), self._stored, self._scope)
+        self._keys = self._keys or read_keys(self._reader, self._scope)
+        return status_of(self._reports.values(), self._stored, self._scope, self._keys)
 
 
 def is_enough(status: ConfigStatus, min_hosts: int) -> bool:
@@ -152,10 +158,28 @@ def await_change(
     return status
 
 
-def dismiss_host(client: Client, host: str, *, actor: Actor) -> list[ReaderReport]:
-    """Take a host's readers off the list. One that is still running returns with its next report."""
+def dismiss_host(client: Client, host: str, pid: int | None = None, *, actor: Actor) -> list[ReaderReport]:
+    """Take the readers of a host, or of one of its processes, off the list. Raises NotFound.
+
+    A reader that is still running lists itself again.
+    """
     reports = read_reports(Reader(client))
-    return _dismiss(client, [report for report in reports if report.record.host == host], actor)
+    meant = [report for report in reports if report.record.host == host and pid in (None, report.record.pid)]
+    if not meant:
+        raise NotFound(f"no reader on {host}{'' if pid is None else f' with the pid {pid}'} is known")
+    if not (dismissed := _dismiss(client, meant, actor)):
+        raise Superseded(_HAS_REPORTED)
+    return dismissed
+
+
+def dismiss_reader(client: Client, id: str, *, actor: Actor, revision: int | None = None) -> ReaderReport:
+    """Take one reader off the list. Raises NotFound, or Superseded if its report is not at `revision`."""
+    report = next((report for report in read_reports(Reader(client)) if report.id == id), None)
+    if report is None:
+        raise NotFound("this reader is not listed")
+    if revision not in (None, report.kv.mod_revision) or not _withdraw(client, [report], actor):
+        raise Superseded(_HAS_REPORTED)
+    return report.record
 
 
 def dismiss_silent(client: Client, *, actor: Actor) -> list[ReaderReport]:

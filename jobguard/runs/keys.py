@@ -336,9 +336,6 @@ class Keys:
     def audit(self, at: datetime, nonce: str) -> bytes:
         return self.key("audit", f"{at.astimezone(UTC):%Y-%m-%dT%H:%M:%S.%fZ}-{nonce}")
 
-    def refused_config(self, lease: int) -> bytes:
-        return self.key("refused-config", f"{lease:x}")
-
     def config_reader(self, pid_space: str, pid: int, lease: int) -> bytes:
         return self.key("config-readers", pid_space, str(pid), f"{lease:x}")
 

@@ -55,7 +55,8 @@ def test_it_warns_while_a_running_program_refuses_the_value(
 
 @pytest.mark.usefixtures("terminal")
 def test_an_outage_after_the_change_is_no_failure(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(observe, "config_value", Mock(side_effect=Unavailable("no node answers")))
+    outage = Mock(side_effect=Unavailable("no node answers"))
+    monkeypatch.setattr(import_module("jobguard.cli.config"), "keys_status", outage)
     answer = run("config", "set", "a", "1")
     assert answer.exit_code == 0
     assert "a was set, but it is unknown" in answer.stderr

@@ -44,6 +44,7 @@ class Database:
 @pytest.fixture(autouse=True)
 def prompt_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reporter, "BETWEEN_REPORTS_S", 0)
+    monkeypatch.setattr(reporter, "_LOOK_S", 0.05)
 
 
 @pytest.fixture
@@ -237,6 +238,101 @@ def test_a_failed_callback_counts_until_it_succeeds_for_that_key(
     await_states(client, "rejected")
     assert readers(client)[0].why.endswith("raised OSError: no route to postgres://shop:••••••@nowhere")
     assert run("config", "set", "db/host", "db2", *WAIT).exit_code == 0
+
+
+def test_a_failed_callback_is_shown_only_for_its_key(client: Client, plain: Config, run: Run) -> None:
+    plain.on_change(lambda name, _: name == "a" and 1 / 0)
+    plain["a"] = 1
+    assert run("config", "set", "db/b", "1", *WAIT).exit_code == 0
+    assert "ZeroDivisionError" in run("config", "status", "db/a").stdout
+    assert "ZeroDivisionError" in run("config", "status", "db").stdout
+
+
+def test_saving_the_same_value_repeats_only_a_failed_callback(client: Client, run: Run) -> None:
+    connect = Mock(side_effect=[OSError("no route"), None])
+    database = client.config("db", Database)
+    database.on_change(connect)
+    database.update(host="db2", port=1)
+    await_states(client, "rejected")
+    assert connect.call_count == 1
+    for _ in range(2):
+        assert run("config", "set", "db/host", "db2", *WAIT).exit_code == 0
+        assert connect.call_count == 2
+
+
+def test_the_overview_has_the_failures_of_the_current_values(client: Client, plain: Config, run: Run) -> None:
+    plain.on_change(lambda _, value: value == "nowhere" and 1 / 0)
+    plain["host"] = "nowhere"
+    await_states(client, "rejected")
+    assert "callback raised ZeroDivisionError" in run("status").stdout
+    silent_reader(client, "web3", failure="it has died since")
+    plain["host"] = "db2"
+    await_states(client, "applied", "not-confirmed")
+    assert "are not applied" not in run("status").stdout
+
+
+def test_a_reader_writes_one_report_of_a_refusal(client: Client, run: Run) -> None:
+    assert client.config("db", Database).value
+    run("config", "set", "db/port", "many")
+    eventually(lambda: observe.config_value(client, "db/port").refused_by)
+    stored = client.prefix(Keys(client.namespace).key() + b"/").kvs
+    assert len([kv for kv in stored if kv.lease]) == 1
+
+
+def test_a_note_quotes_no_secret(client: Client, plain: Config) -> None:
+    @dataclass(frozen=True)
+    class Login:
+        password: str = ""
+
+        def __post_init__(self) -> None:
+            if self.password.startswith("new"):
+                raise ValueError(f"{self.password!r} is too weak")
+
+    def connect(_: str, password: object) -> None:
+        if password != "old-hunter":
+            raise OSError(f"db2 refuses old-hunter, {password} and s3cr@t of {vault['stripe']}")
+
+    with closing(Config("secrets", client)) as vault:
+        vault["stripe"] = "sk_live_1"
+        plain["url"] = "postgres://shop:s3cr%40t@db2/shop"
+        plain["password"] = "old-hunter"
+        assert client.config("db", Login).value
+        plain.on_change(connect)
+        plain["password"] = "new\\hunter"
+        await_states(client, "applied", "rejected", "rejected")
+        assert {reader.why.rpartition(": ")[2] for reader in readers(client)} == {
+            "",
+            "'••••••' is too weak",
+            "db2 refuses ••••••, •••••• and •••••• of ••••••",
+        }
+
+
+@pytest.mark.usefixtures("plain")
+def test_one_process_is_dismissed_and_a_running_one_returns(client: Client, run: Run) -> None:
+    host = socket.gethostname()
+    silent_reader(client, "web3", pid=7)
+    silent_reader(client, "web3", pid=8)
+    assert run("config", "dismiss", "web3", "7").stdout == "Dismissed 1 reader: web3 pid 7.\n"
+    assert run("config", "dismiss", "web3", "7").exit_code == 3
+    for _ in range(2):
+        assert run("config", "dismiss", host).exit_code == 0
+        eventually(lambda: {reader.pid for reader in readers(client)} == {8, os.getpid()})
+
+
+@pytest.mark.parametrize("unread", ["db", "/db/host", "db/hots"])
+def test_a_wait_names_unread_keys_and_fails_if_there_are_no_others(
+    client: Client, run: Run, unread: str
+) -> None:
+    run("config", "set", unread, "db2")
+    assert client.config("db", Database).value
+    eventually(lambda: [reader.state for reader in readers(client)] == ["uses-defaults"])
+    for asked in ("db", unread):
+        alone = run("config", "status", asked, *LOOK)
+        assert (alone.exit_code, "applied" in (alone.stdout + alone.stderr).lower()) == (9, False)
+        assert f"No known reader reads {unread}." in alone.stderr
+    run("config", "set", "db/port", "1")
+    with_others = run("config", "status", "db", *WAIT)
+    assert (with_others.exit_code, f"No known reader reads {unread}." in with_others.stderr) == (0, True)
 
 
 def test_an_async_callback_must_have_finished(client: Client, plain: Config) -> None:

@@ -55,7 +55,7 @@ def started(part: str, folder: Path, environment: dict[str, str]) -> Iterator[su
 @pytest.mark.parametrize(
     "store_kind", ["jobguard", "postgres", pytest.param("etcd-now", marks=pytest.mark.release)]
 )
-def test_a_wait_names_the_five_that_lack_the_change(
+def test_a_wait_names_the_four_that_lack_the_change(
     store_kind: Kind, stores: Callable[[Kind], Cluster], tmp_path: Path
 ) -> None:
     (url,) = stores(store_kind).endpoints
@@ -93,9 +93,9 @@ def test_a_wait_names_the_five_that_lack_the_change(
             cut_off.pid: "not-confirmed",
             programs["rejects"].pid: "rejected",
             programs["raises"].pid: "rejected",
-            programs["killed"].pid: "not-confirmed",
         }
-        others = dict.fromkeys(states().keys() - lacking.keys(), "applied")
+        # The other readers of this host withdraw the killed one when they report the change.
+        others = dict.fromkeys(states().keys() - lacking.keys() - {programs["killed"].pid}, "applied")
         assert len(others) == 4
         assert config("set", "db/host", "db2", "--wait", "--timeout", "1s").exit_code == 9
         eventually(lambda: states() == lacking | others, PATIENCE_S, "the reports of the others")
@@ -111,8 +111,6 @@ def test_a_wait_names_the_five_that_lack_the_change(
         link.cut()
         config("set", "db/host", "db3")
         eventually(lambda: list(states().values()).count("applied") == 8, PATIENCE_S, "all living readers")
-        assert config("status", "db", "--wait", "--timeout", "0.1s").exit_code == 9
-        assert f"pid {programs['killed'].pid}." in config("dismiss", "--silent").stdout
         assert config("set", "db/host", "db4", *WAIT).exit_code == 0
         assert [(tmp_path / f"{pid}.host").read_text() for pid in states()] == ["db4"] * 8
 
@@ -126,7 +124,7 @@ def test_a_wait_names_the_five_that_lack_the_change(
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells which processes share their pids")
 @pytest.mark.parametrize("store_kind", ["jobguard", "postgres"])
-def test_a_new_reader_withdraws_the_dead_ones_of_its_host_and_no_others(
+def test_a_reader_withdraws_the_dead_ones_of_its_host_and_no_others(
     store_kind: Kind, stores: Callable[[Kind], Cluster], tmp_path: Path
 ) -> None:
     (url,) = stores(store_kind).endpoints
@@ -153,5 +151,9 @@ def test_a_new_reader_withdraws_the_dead_ones_of_its_host_and_no_others(
         silent_reader(client, "web3", pid=elsewhere)
 
         successor = stack.enter_context(started("successor", tmp_path, environment))
-        eventually(lambda: successor.pid in listed(), PATIENCE_S, "the successor")
-        assert listed() == {frozen.pid, elsewhere, successor.pid}
+        eventually(lambda: listed() == {frozen.pid, elsewhere, successor.pid}, PATIENCE_S, "the successor")
+
+        frozen.kill()
+        frozen.wait()
+        client.put(client.key("config", "db", "host"), "db3")
+        eventually(lambda: listed() == {elsewhere, successor.pid}, PATIENCE_S, "the next change")

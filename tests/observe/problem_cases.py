@@ -20,13 +20,13 @@ from jobguard.runs.host_runs import OnceRun
 from jobguard.runs.keys import HOLD, cluster_name
 from jobguard.runs.records.alarm import Emptied
 from jobguard.runs.records.clash import Clash, OwnEntries
-from jobguard.runs.records.operator import RefusedConfig
 from jobguard.runs.records.run import Retries, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, Gone, Obstacle, Outage, Outages, Unfit, Unsent
 from jobguard.runs.records.subtasks import Failing, RetryingSubtask
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, RefusedLogin, Worker
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.summary.job_summary import JobSummary, Pace, add
+from tests.harness.config_readers import silent_reader
 from tests.harness.sample_records import NOW, done, ended, occurrence
 from tests.observe.scene import HOUR, HOURLY, Scene, after
 
@@ -217,12 +217,8 @@ CASES = {
     Kind.UNREADABLE_RECORDS: Case(lambda s: s.client.put(s.keys.schedule("digest"), b'{"v":2}')),
     Kind.UNKNOWN_TIMES: advice(lambda s: s.host_job("cron 0 2 * * * Mars/Olympus once")),
     Kind.SHARED_NAME: Case(lambda s: (s.host_job(), s.job("backup")), urgent=False),
-    Kind.REFUSED_CONFIG: advice(
-        lambda s: s.put(
-            s.keys.refused_config(1),
-            RefusedConfig(prefix="db", type="Database", why="Expected `int`", host="s1", pid=7, since=NOW),
-        )
-    ),
+    Kind.REFUSED_CONFIG: advice(lambda s: silent_reader(s.client, "s1", failure="a callback raised OSError")),
+    Kind.LOST_CONFIG: advice(lambda s: silent_reader(s.client, "s1", kept=("db/host",))),
     Kind.NOT_DELIVERED: advice(Scene.is_refused, alarm=True),
     Kind.DOWN: Case(lambda s: s.nodes({"errors": ("memberID:1 alarm:NOSPACE ",)}), exit_code=6),
     Kind.SPLIT: Case(lambda s: s.nodes({}, {}, {"cluster": 7, "leader": 0})),

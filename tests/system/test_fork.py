@@ -19,6 +19,7 @@ import msgspec
 import pytest
 
 import jobguard
+from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import LeaseExpired, NotHolder
 from jobguard.etcd.http import _open
@@ -367,8 +368,7 @@ def test_only_the_workers_of_uwsgi_report_that_they_refuse_a_configuration(
     assert set(threading.enumerate()) <= threads_before
 
     def refusing_pids() -> list[int]:
-        reports = client.prefix(Keys(client.namespace).key("refused-config")).kvs
-        return [msgspec.json.decode(report.value)["pid"] for report in reports]
+        return [reader.pid for _, reader in observe.config_status(client).readers if reader.why]
 
     def worker() -> None:
         with pytest.raises(jobguard.ConfigurationError, match="host"):

@@ -17,15 +17,17 @@ from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.inputs.masking import masked_setting
+from jobguard.live_config.storage import config_key, config_name, group_key
 from jobguard.live_config.values import operators_value
 from jobguard.observe.facts.audit import first_entries, latest_entries, shown_value
+from jobguard.observe.facts.config_readers import troubled_reports
 from jobguard.observe.ids import NotFound, opaque
 from jobguard.observe.paging import Page, cursor_text, cut
 from jobguard.observe.reader import Reader, under
 from jobguard.observe.wording import to_json
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import readable
-from jobguard.runs.records.operator import Audit, RefusedConfig
+from jobguard.runs.records.operator import Audit
 
 _JSON_TYPES = {
     str: "string",
@@ -89,12 +91,12 @@ def config(
     root = group_key(reader.keys, below)
     if limit and not containing:
         return _next_values(reader, root, limit, cursor)
-    snapshot = reader.read(under(root), reader.part("refused-config"))
-    values, refused = snapshot.ranges
+    snapshot = reader.read(under(root), reader.part("config-readers"))
+    values, reports = snapshot.ranges
     by_key = {config_name(reader.keys, kv): kv for kv in values}
     matching = sorted(key for key in by_key if (containing or "").casefold() in key.casefold())
     shown, following = cut(matching, str, limit or len(matching), cursor)
-    refusals = _by_prefix(refused)
+    refusals = _refusals(reader, reports)
     entries = [config_entry(reader.keys, by_key[key], refusals) for key in shown]
     return reader.page(entries, snapshot.revision, following)
 
@@ -103,9 +105,9 @@ def _next_values(reader: Reader, root: bytes, limit: int, cursor: str | None) ->
     """Read no more values than the page has, because an open page asks every two seconds."""
     start = root + cursor_text(cursor).encode() + b"\0" if cursor else root
     wanted = RangeRequest(key=start, range_end=prefix_end(root), limit=int64(limit + 1), uncounted=True)
-    snapshot = reader.read(wanted, reader.part("refused-config"))
-    values, refused = snapshot.ranges
-    refusals = _by_prefix(refused)
+    snapshot = reader.read(wanted, reader.part("config-readers"))
+    values, reports = snapshot.ranges
+    refusals = _refusals(reader, reports)
     entries = [config_entry(reader.keys, kv, refusals) for kv in values[:limit]]
     following = opaque(values[limit - 1].key.removeprefix(root).decode()) if values[limit:] else None
     return reader.page(entries, snapshot.revision, following)
@@ -115,19 +117,29 @@ def config_value(client: Client, key: str, *, stale: bool = False) -> ConfigEntr
     """Return one value. Raises NotFound, which names the values below `key` if there are any."""
     reader = Reader(client, stale)
     keys = reader.keys
-    stored, refused = reader.read(config_key(keys, key), reader.part("refused-config")).ranges
+    stored, reports = reader.read(config_key(keys, key), reader.part("config-readers")).ranges
     if not stored:
         lower = reader.read_one(under(config_key(keys, f"{key}/"), keys_only=True))
         below = [config_name(keys, kv) for kv in lower[:3]]
         others = f", but {', '.join(below)} {'are' if below[1:] else 'is'}" if below else ""
         raise NotFound(f"{key} is not set{others}")
-    return config_entry(keys, stored[0], _by_prefix(refused))
+    return config_entry(keys, stored[0], _refusals(reader, reports))
 
 
-def _by_prefix(refused: Iterable[KeyValue]) -> dict[str, list[ConfigRefusal]]:
+def _refusals(reader: Reader, reports: Iterable[KeyValue]) -> dict[str, list[ConfigRefusal]]:
+    """Return the refusals of the current values, by prefix."""
     refusals: dict[str, list[ConfigRefusal]] = {}
-    for record in readable(refused, RefusedConfig):
-        refusals.setdefault(record.prefix, []).append(ConfigRefusal(**msgspec.structs.asdict(record)))
+    for report in troubled_reports(reader, reports):
+        if why := report.refusal:
+            refusal = ConfigRefusal(
+                prefix=report.prefix,
+                type=report.type,
+                host=report.host,
+                pid=report.pid,
+                since=report.at,
+                why=why,
+            )
+            refusals.setdefault(report.prefix, []).append(refusal)
     return refusals
 
 
@@ -142,19 +154,6 @@ def config_entry(
         revision=int(kv.mod_revision),
         refused_by=refusals.get(above, []) if refusals else [],
     )
-
-
-def config_key(keys: Keys, key: str) -> bytes:
-    return keys.key("config", *key.split("/"))
-
-
-def group_key(keys: Keys, prefix: str) -> bytes:
-    """Return what the keys of all values below `prefix` begin with."""
-    return config_key(keys, f"{prefix}/") if prefix else keys.prefix("config")
-
-
-def config_name(keys: Keys, kv: KeyValue) -> str:
-    return "/".join(keys.parts(kv.key)[1:])
 
 
 # --- earlier values -------------------------------------------------------------------------------
@@ -201,9 +200,9 @@ def value_with_history(
     """Return a value, or None if it is not set, and its latest changes. They share the first request."""
     reader = Reader(client, stale)
     keys = reader.keys
-    snapshot = reader.read(first_entries(keys, limit), config_key(keys, key), reader.part("refused-config"))
-    _, stored, refused = snapshot.ranges
-    entry = config_entry(keys, stored[0], _by_prefix(refused)) if stored else None
+    snapshot = reader.read(first_entries(keys, limit), config_key(keys, key))
+    _, stored = snapshot.ranges
+    entry = config_entry(keys, stored[0]) if stored else None
     wanted = partial(_change_of, key, below=False, longest=longest)
     return entry, latest_entries(reader, wanted, limit, begun=snapshot).items
 

@@ -24,6 +24,8 @@ class ReaderReport(Record, frozen=True, kw_only=True):
     - `cluster` and `revision` name the state of the store whose callbacks have all ended. 0 stands for none.
     - `count` is the number of values in that state. It reveals a deletion, which leaves no revision behind.
     - `failure` says why the values do not fit the type, or what a callback has raised.
+    - `failed_keys` has the failure for each key whose callback has raised. If it is empty, `failure` is about
+      all keys.
     - `kept` names the values that the process has kept from a store which an empty one has replaced.
     """
 
@@ -40,3 +42,15 @@ class ReaderReport(Record, frozen=True, kw_only=True):
     count: int = 0
     failure: str = ""
     kept: tuple[str, ...] = ()
+    failed_keys: dict[str, str] = {}
+
+    @property
+    def refusal(self) -> str:
+        """Why the values do not fit the type, if that is the failure."""
+        start = refusal_text(self.type, "")
+        return self.failure.removeprefix(start) if self.failure.startswith(start) else ""
+
+
+def refusal_text(type_name: str, why: str) -> str:
+    """Return the `failure` of a refusal. Its beginning is part of the stored format."""
+    return f"the values do not fit its type {type_name}: {why}"

@@ -50,18 +50,6 @@ class Audit(Record, frozen=True, kw_only=True):
     rolled_back_to: int | None = None
 
 
-class RefusedConfig(Record, frozen=True, kw_only=True):
-    """A process keeps the last good values below `prefix`, because the present ones do not fit its type."""
-
-    # It is stored under refused-config/<lease>, for as long as the process refuses the values.
-    prefix: str
-    type: str
-    why: str
-    host: str
-    pid: int
-    since: datetime
-
-
 class StackRequest(Record, frozen=True, kw_only=True):
     """An operator's request for the stack of a running body, stored under stack-requests/<id>.
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from jobguard import observe, schedules
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
-from jobguard.observe.facts.config import config_key
+from jobguard.live_config.storage import config_key
 from jobguard.operate.audited import store_time
 from jobguard.operate.config import put_config
 from jobguard.operate.release_holders import HolderChanged, Then, release

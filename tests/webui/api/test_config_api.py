@@ -59,3 +59,16 @@ def test_the_status_lists_readers_by_host(client: Client, api: FlaskClient) -> N
         "not-confirmed",
     )
     assert api.get("/api/v1/config-status?prefix=mail").json["hosts"] == []
+
+
+def test_one_reader_or_a_host_is_dismissed(client: Client, api: FlaskClient) -> None:
+    for pid in (7, 8, 9):
+        silent_reader(client, "web3", pid=pid)
+    first = api.get("/api/v1/config-status").json["hosts"][0]["readers"][0]["id"]
+    path = "/api/v1/config-dismissals"
+    assert api.post(path, json={"reader": first}).json == {
+        "dismissed": [{"host": "web3", "pid": 7, "prefix": "db"}]
+    }
+    assert api.post(path, json={"reader": first}).status_code == 404
+    assert api.post(path, json={}).status_code == 400
+    assert len(api.post(path, json={"host": "web3"}).json["dismissed"]) == 2

@@ -8,16 +8,15 @@ from unittest.mock import Mock
 import pytest
 from flask.testing import FlaskClient
 
-from jobguard import Client, observe
+from jobguard import Client, Unavailable, observe
 from jobguard.inputs.masking import MASK
 from jobguard.live_config.values import editable_text, read_value
 from jobguard.operate.audited import Actor
 from jobguard.operate.config import delete_config, put_config
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode, encode
-from jobguard.runs.records.operator import Audit, RefusedConfig
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
 from tests.harness.config_readers import silent_reader
-from tests.harness.sample_records import NOW
 from tests.webui.conftest import OURS
 
 ANN = Actor(by="ann", via="test", reason="first")
@@ -109,11 +108,54 @@ def test_a_typing_error_does_not_turn_an_object_into_a_text(client: Client, page
 
 def test_a_value_names_the_programs_that_refuse_it(client: Client, pages: FlaskClient) -> None:
     put(client, "db/port", "x")
-    refused = RefusedConfig(prefix="db", type="Database", why="Expected `int`", host="s1", pid=7, since=NOW)
-    client.put(Keys(client.namespace).refused_config(1), encode(refused))
     put(client, "db/replica/port", "x")
-    assert "s1 pid 7 keeps its older values of db" in pages.get("/config/value?key=db/port").text
+    silent_reader(client, "s1", type="Database", fields=("port",), failure="it is no int")
+    assert "it is no int" in pages.get("/config/value?key=db/port").text
+    assert "it is no int" in pages.get("/").text
     assert "s1 pid 7" not in pages.get("/config/value?key=db/replica/port").text
+
+
+@pytest.mark.parametrize("key", ["db", "/db/host"])
+def test_a_value_that_no_program_reads_is_not_called_applied(
+    client: Client, pages: FlaskClient, key: str
+) -> None:
+    put(client, key, {"host": "db2"})
+    silent_reader(client, "s1", type="Database", fields=("host",))
+    for path in (f"/config/value?key={key}", "/config/status?prefix=db"):
+        text = pages.get(path).text
+        assert ("applied" in text.lower(), "Did you mean db/host?" in text) == (False, True)
+
+
+def test_a_reader_is_dismissed_only_as_it_was_shown(client: Client, pages: FlaskClient) -> None:
+    silent_reader(client, "web3", pid=7)
+    silent_reader(client, "web3", pid=8)
+    first, _ = re.findall(r'href="([^"]+)">Dismiss…', pages.get("/config/status").text)
+    page = pages.get(html.unescape(first)).text
+    for report in client.prefix(Keys(client.namespace).prefix("config-readers")).kvs:
+        client.put(report.key, report.value, report.lease)
+    refused = send(pages, page, "/config/status/dismiss")
+    assert (refused.status_code, "has reported again" in refused.text) == (412, True)
+    assert send(pages, refused.text, "/config/status/dismiss").status_code == 303
+    assert [reader.pid for _, reader in observe.config_status(client).readers] == [8]
+
+
+@pytest.mark.parametrize("path", ["/config/status", "/config/value?key=db/host&before={revision}"])
+def test_without_a_leader_the_pages_are_shown_and_their_forms_can_recover(
+    client: Client, pages: FlaskClient, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    revision = put(client, "db/host", "db1")
+    txn = client.txn
+
+    def only_stale(compare: Any, success: Any, *more: Any, **how: Any) -> Any:
+        if not all(op.request_range.serializable for op in success):
+            raise Unavailable("no leader")
+        return txn(compare, success, *more, **how)
+
+    monkeypatch.setattr(client, "txn", only_stale)
+    answer = pages.get(path.format(revision=revision))
+    assert (answer.status_code, "The store has no leader" in answer.text) == (200, True)
+    # The page's script enables a fieldset again by its id.
+    assert all(" id=" in tag for tag in re.findall(r"<fieldset[^>]* disabled", answer.text))
 
 
 def test_a_new_key_is_set_and_the_audit_names_who_signed_in(client: Client, pages: FlaskClient) -> None:

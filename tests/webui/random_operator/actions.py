@@ -11,6 +11,7 @@ from jobguard import observe
 from jobguard.observe import job_id, run_id
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.subtasks import Failing
+from tests.harness.config_readers import silent_reader
 from tests.harness.sample_records import NOT_SOON, NOW, put
 from tests.webui.conftest import TOKEN
 from tests.webui.random_operator.operator import API, Operator
@@ -217,6 +218,13 @@ def delete_a_value_and_roll_it_back(operator: Operator) -> None:
     operator.submit(f"/config/value?key=batch&before={deletion.revision}", "config.roll_back")
 
 
+@action("config.dismiss")
+def dismiss_a_reader(operator: Operator) -> None:
+    lease = silent_reader(operator.world.client, host := operator.world.text())
+    operator.submit(f"/config/status?reader={lease:x}", "config.dismiss")
+    operator.expect_audit("dismiss", host)
+
+
 @action("session.close", "session.open_session")
 def sign_out_and_in(operator: Operator) -> None:
     sign_in = operator.submit("/", "session.close")
@@ -338,6 +346,12 @@ def set_a_value_over_rest(operator: Operator) -> None:
     key, value = operator.world.text(), {"to": [operator.world.text()]}
     operator.call("PUT", f"/config/{quote(key)}", {"If-None-Match": "*"}, value=value)
     operator.world.values[key] = value
+
+
+@action("api.config.dismiss")
+def dismiss_a_reader_over_rest(operator: Operator) -> None:
+    lease = silent_reader(operator.world.client, operator.world.text())
+    operator.call("POST", "/config-dismissals", reader=f"{lease:x}")
 
 
 @action("api.config.delete", "api.config.roll_back")

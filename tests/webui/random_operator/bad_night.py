@@ -13,6 +13,7 @@ from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import Cursor
 from jobguard.runs.records.subtasks import Failing, Tally
+from tests.harness.config_readers import silent_reader
 from tests.harness.sample_records import NOW, done, ended, put
 from tests.webui.random_operator.world import ANN, World
 
@@ -63,6 +64,7 @@ def furnish(world: World) -> None:
     put(client, world.keys.failed_subtasks(sender.job), subtasks)
     schedules.add(client, world.text(), replace(DAILY, kwargs={"accounts": accounts()}), actor=ANN)
     put_config(client, f"mail/{world.random.randrange(10**6)}", accounts(), actor=ANN)
+    silent_reader(client, world.text(), "mail")
     removed = world.text()
     schedules.add(client, removed, DAILY, actor=ANN)
     schedules.change(client, removed, replace(DAILY, owner="bob"), actor=ANN)

@@ -7,8 +7,10 @@ from flask import Blueprint, g
 from werkzeug.routing import PathConverter
 
 from jobguard import observe
+from jobguard.errors import ConfigurationError
 from jobguard.observe.facts.config import ConfigChange, ShownDifference
 from jobguard.operate.config import ValueChanged, delete_config, put_config, roll_back_config
+from jobguard.operate.config_readers import Superseded, dismiss_host, dismiss_reader
 from jobguard_webui.api.endpoint import Cursor, IfMatch, Limit, operation
 from jobguard_webui.auth import by_api
 from jobguard_webui.reading import read, store
@@ -66,6 +68,28 @@ class RolledBackValues(msgspec.Struct, frozen=True):
 
     changes: list[ShownDifference]
     note: str
+
+
+class WantedDismissal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Either the `id` of one reader, or a host with all its readers."""
+
+    reader: str = ""
+    host: str = ""
+    reason: str = ""
+
+
+class DismissedReader(msgspec.Struct, frozen=True):
+    """A reader that is no longer listed."""
+
+    host: str
+    pid: int
+    prefix: str
+
+
+class DismissedReaders(msgspec.Struct, frozen=True):
+    """The readers that are no longer listed."""
+
+    dismissed: list[DismissedReader]
 
 
 @bp.get("/config")
@@ -133,3 +157,17 @@ def roll_back(asked: WantedRollback) -> RolledBackValues:
 def status(prefix: Prefix = "") -> observe.ConfigStatus:
     """List the processes that follow the live configuration by host, and whether they have applied it."""
     return read(observe.config_status, prefix)
+
+
+@bp.post("/config-dismissals")
+@operation(raises=(observe.NotFound, Superseded))
+def dismiss(asked: WantedDismissal) -> DismissedReaders:
+    """Stop waiting for readers that have ended. One that is still running lists itself again."""
+    if bool(asked.reader) == bool(asked.host):
+        raise ConfigurationError("name either a reader or a host")
+    actor = by_api(asked.reason)
+    if asked.reader:
+        reports = [dismiss_reader(store().client, asked.reader, actor=actor)]
+    else:
+        reports = dismiss_host(store().client, asked.host, actor=actor)
+    return DismissedReaders([DismissedReader(report.host, report.pid, report.prefix) for report in reports])

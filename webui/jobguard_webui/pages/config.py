@@ -8,7 +8,9 @@ from jobguard import observe
 from jobguard.errors import ConfigurationError
 from jobguard.live_config.values import typed_value
 from jobguard.observe.facts.config import value_with_history
+from jobguard.observe.facts.config_readers import keys_status
 from jobguard.operate.config import ValueChanged, delete_config, put_config, roll_back_value
+from jobguard.operate.config_readers import Superseded, dismiss_reader
 from jobguard_webui.auth import by_form
 from jobguard_webui.hidden_fields import hidden_number
 from jobguard_webui.reading import read, sentence, store
@@ -30,8 +32,29 @@ def index() -> ResponseReturnValue:
 
 @bp.get("/status")
 def status() -> ResponseReturnValue:
+    return _status_page()
+
+
+@bp.post("/status/dismiss")
+def dismiss() -> ResponseReturnValue:
+    revision = hidden_number(request.form, "revision")
+    try:
+        report = dismiss_reader(store().client, request.args["reader"], actor=by_form(), revision=revision)
+    except (Superseded, observe.NotFound) as wrong:
+        return _status_page(refused=sentence(str(wrong))), 412
+    flash(f"{report.host} pid {report.pid} is dismissed.", "good")
+    return redirect(url_for("config.status", prefix=request.args.get("prefix") or None), code=303)
+
+
+def _status_page(*, refused: str = "") -> str:
+    """List the readers. If the query names a `reader`, offer to dismiss it."""
     prefix = request.args.get("prefix", "").strip()
-    return render_template("config/status.html", status=read(observe.config_status, prefix), prefix=prefix)
+    followers = read(observe.config_status, prefix)
+    asked = request.args.get("reader")
+    chosen = next(((host, reader) for host, reader in followers.readers if reader.id == asked), None)
+    return render_template(
+        "config/status.html", followers=followers, prefix=prefix, chosen=chosen, refused=refused
+    )
 
 
 # The key is in the query, because it may have any character.
@@ -111,6 +134,6 @@ def _page(key: str, *, refused: str = "") -> str:
         entry=entry,
         history=history,
         undone=next((change for change in history if change.revision == before), None),
-        status=read(observe.config_status, key),
+        followers=read(keys_status, key),
         refused=refused,
     )
