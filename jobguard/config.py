@@ -4,7 +4,7 @@ Values are stored as JSON. Anything else, such as bare text written with `etcdct
 may be a path such as "db/host".
 """
 
-from collections.abc import Callable, Hashable, Iterator, MutableMapping
+from collections.abc import Callable, Hashable, ItemsView, Iterator, MutableMapping
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote
@@ -99,6 +99,10 @@ class Config(MutableMapping[str, Any]):
     def __len__(self) -> int:
         return len(self._values().mirror)
 
+    def items(self) -> ItemsView[str, Any]:
+        """Return the names and values. A loop over them sees one revision, so never half of a change."""
+        return _Items(self)
+
     def on_change[OnChange: Callable[[str, Any], object]](self, callback: OnChange) -> OnChange:
         """Call `callback(name, value)` after each change by any host. The value is None if it was deleted.
 
@@ -146,3 +150,15 @@ class Config(MutableMapping[str, Any]):
 
 
 _CLIENT_OF_SETTINGS = Config.client
+
+
+class _Items(ItemsView[str, Any]):
+    _mapping: Config
+
+    def __iter__(self) -> Iterator[tuple[str, Any]]:
+        # A subclass may convert or decrypt what it reads.
+        if type(self._mapping).__getitem__ is not Config.__getitem__:
+            return super().__iter__()
+        values = self._mapping._values()
+        stored = {values.name(key): kv for key, kv in values.mirror.snapshot().items()}
+        return ((name, read_value(stored[name].value)) for name in sorted(stored))

@@ -1,5 +1,7 @@
 """`jobguard audit`: list who changed what, when and why."""
 
+from itertools import groupby
+
 import click
 
 from jobguard import observe
@@ -23,9 +25,16 @@ def audit(call: Invocation, about: str | None, by: str | None, limit: int, curso
 
 
 def _print_entries(page: observe.Page[observe.Entry]) -> None:
-    rows = [
-        (utc(entry.at), entry.by, entry.via, entry.action, entry.target, entry.reason, entry.what)
-        for entry in page.items
-    ]
+    rows: list[tuple[str, ...]] = []
+    for _, (first, *others) in groupby(page.items, _change):
+        rows.append(
+            (utc(first.at), first.by, first.via, first.action, first.target, first.reason, first.what)
+        )
+        rows += [("", "", "", "", entry.target, "", entry.what) for entry in others]
     nothing = "None of the latest entries match. Older ones may." if page.next_cursor else "No changes."
     print_table(("AT", "BY", "VIA", "ACTION", "TARGET", "WHY", "WHAT"), rows, nothing, page.next_cursor)
+
+
+def _change(entry: observe.Entry) -> object:
+    """Return what is equal for the values of one change of the configuration."""
+    return entry.revision if entry.action == "config" else id(entry)

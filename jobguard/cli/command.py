@@ -159,6 +159,7 @@ def print_error_and_exit(error: JobguardError, output: str, *, changes: bool, no
     """Print the error and its next step. `not_set` replaces the details of a store that does not answer."""
     # These modules are slow to import, and most commands end without an error.
     from jobguard.observe.wording import sentence
+    from jobguard.operate.config_changes import ValueChanged
     from jobguard.operate.error_codes import body, current, error_to_report, kind_of
 
     error = error_to_report(error)
@@ -167,7 +168,8 @@ def print_error_and_exit(error: JobguardError, output: str, *, changes: bool, no
         error = Unavailable(not_set)
         kind = replace(kind, next_step=sentence(NAME_THE_STORE))
     if output == "json":
-        click.echo(msgspec.json.encode(body(kind, str(error), current=current(error))), err=True)
+        now = error.now.without_secrets() if isinstance(error, ValueChanged) else current(error)
+        click.echo(msgspec.json.encode(body(kind, str(error), current=now)), err=True)
     else:
         text = str(error).rstrip(".")
         # The text of a network error needs a heading.

@@ -1,26 +1,29 @@
 """`jobguard config`: read, set and watch the live configuration, and undo changes."""
 
-import re
 import sys
+from itertools import groupby
 from time import sleep
 
 import click
 
 from jobguard import observe
 from jobguard.cli.command import REASON, Invocation, by_cli, command, one_line, page_options, print_table, utc
+from jobguard.cli.config_arguments import TakesValues, are_pairs, values_of
+from jobguard.cli.config_files import apply, as_json, export, print_changes, print_warnings
 from jobguard.cli.config_status import ReaderWait, dismiss, status, wait_options
 from jobguard.errors import JobguardError
 from jobguard.etcd.wire import Event
+from jobguard.inputs.masking import masked_setting
 from jobguard.live_config.storage import config_key
-from jobguard.live_config.values import typed_value
+from jobguard.live_config.values import operators_value, write_value
 from jobguard.observe import ConfigEntry, to_json
-from jobguard.observe.facts.config import ShownDifference, config_entry
+from jobguard.observe.facts.config import ConfigChange, ShownDifference, config_entry, records_of_change
 from jobguard.observe.facts.config_readers import ReaderState, keys_status
-from jobguard.operate.config import delete_config, put_config, roll_back_config
+from jobguard.operate.config import delete_config, roll_back_change, roll_back_config
+from jobguard.operate.config_changes import Edit, WantedChange, change_config
 from jobguard.postgres.channel import POLL_MAX_S
 from jobguard.runs.keys import Keys
 
-_NEGATIVE_NUMBER = re.compile(r"-\d[\d.eE+-]*")
 _REFUSAL_S = 1.0
 """How long a program may take to report that it refuses a value, once it has seen the value."""
 
@@ -32,6 +35,8 @@ def config() -> None:
 
 config.add_command(status)
 config.add_command(dismiss)
+config.add_command(export)
+config.add_command(apply)
 
 
 @command(config, epilog="Example: jobguard config get digest/sender")
@@ -84,50 +89,52 @@ def _print_entries(entries: list[ConfigEntry]) -> None:
     print_table(("KEY", "REVISION", "VALUE"), rows, "No values are set.")
 
 
-class _TakesNegativeNumbers(click.Command):
-    """A command for which -1 is an argument. A misspelt option is still an error, and is never stored."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        try:
-            return super().parse_args(ctx, args.copy())
-        except click.NoSuchOption as error:
-            if not any(_NEGATIVE_NUMBER.fullmatch(arg) and arg.startswith(error.option_name) for arg in args):
-                raise
-        ctx.ignore_unknown_options = True
-        return super().parse_args(ctx, args)
-
-
 @command(
     config,
     reads=False,
-    cls=_TakesNegativeNumbers,
-    epilog="Example: jobguard config put digest/sender news@example.org",
+    cls=TakesValues,
+    epilog="Example: jobguard config set db/host=db2 db/port=6432 --wait",
 )
 @click.argument("key")
-@click.argument("value")
+@click.argument("value", required=False)
+@click.argument("more", nargs=-1)
 @REASON
 @wait_options
-def put(call: Invocation, key: str, value: str, reason: str, wait: ReaderWait | None) -> None:
-    """Set KEY to VALUE. If VALUE is not JSON, it is plain text.
+def put(
+    call: Invocation, key: str, value: str | None, more: tuple[str, ...], reason: str, wait: ReaderWait | None
+) -> None:
+    """Set KEY to VALUE, or several KEY=VALUE in one transaction. If VALUE is not JSON, it is plain text.
 
     Broken JSON and Python's True, False and None are refused. To store such text, write it as a JSON string,
     as in '"False"'.
 
     At a terminal, the command waits a moment, and warns if a running program refuses the value.
     """
-    stored = typed_value(value)
-    audit = put_config(call.client, key, stored, actor=by_cli(reason))
-    call.answer(lambda: observe.config_value(call.client, key), f"{key} = {audit.after}")
-    try:
-        for unknown in keys_status(call.client, key).unknown_keys:
-            click.echo(one_line(f"Warning: {unknown.text}"), err=True)
-        # A script that sets many values would wait for each of them.
-        if _stderr_is_terminal() and not wait:
-            _wait_for_refusals(call, key)
-    except JobguardError as error:
-        click.echo(f"Warning: {key} was set, but it is unknown whether programs accept it: {error}", err=True)
+    words = [key] if value is None else [key, value, *more]
+    done = change_config(call.client, WantedChange(values_of(words)), actor=by_cli(reason))
+    lines = "\n".join(map(_line, done.edits))
+    if are_pairs(words):
+        call.answer(as_json(done), lines)
+    else:
+        call.answer(lambda: observe.config_value(call.client, key).without_secrets(), lines)
+    print_warnings(done)
     if wait:
-        wait.for_change(call, {key: audit.after})
+        wait.for_change(call, done.texts)
+    # A script that sets many values would wait for each of them.
+    elif _stderr_is_terminal():
+        try:
+            _wait_for_refusals(call, *done.texts)
+        except JobguardError as error:
+            keys = ", ".join(done.texts)
+            click.echo(
+                f"Warning: {keys} was set, but it is unknown whether programs accept it: {error}", err=True
+            )
+
+
+def _line(edit: Edit) -> str:
+    return (
+        f"{edit.key} = {write_value(masked_setting(edit.key, operators_value(edit.after.encode()))).decode()}"
+    )
 
 
 def _stderr_is_terminal() -> bool:
@@ -169,15 +176,17 @@ def history(call: Invocation, key: str, limit: int, cursor: str | None) -> None:
     Changes by etcdctl and by jobguard.Config in Python are not recorded.
     """
     page = observe.config_history(call.client, key, limit=limit, cursor=cursor, stale=call.stale)
-    rows = [
-        (
-            *(change.revision, utc(change.at), change.key),
-            *(change.before or "not set", change.after or "deleted", change.by, change.reason),
-        )
-        for change in page.items
-    ]
+    rows: list[tuple[object, ...]] = []
+    for revision, together in groupby(page.items, key=lambda change: change.revision):
+        first, *others = sorted(together, key=lambda change: change.key)
+        rows.append((revision, utc(first.at), *_from_and_to(first), first.by, first.reason))
+        rows += [("", "", *_from_and_to(change), "", "") for change in others]
     heads = ("REVISION", "AT", "KEY", "BEFORE", "AFTER", "BY", "WHY")
     call.answer(page, lambda: print_table(heads, rows, "No changes are recorded.", page.next_cursor))
+
+
+def _from_and_to(change: ConfigChange) -> tuple[str, str, str]:
+    return change.key, change.before or "not set", change.after or "deleted"
 
 
 _REVISION = click.argument("revision", required=False, type=click.IntRange(1))
@@ -196,36 +205,49 @@ def diff(call: Invocation, key: str, revision: int | None) -> None:
 
 
 @command(config, reads=False, epilog="Example: jobguard config rollback db 4711 --reason 'wrong host'")
-@click.argument("key")
+@click.argument("key", required=False)
 @_REVISION
+@click.option(
+    "--change",
+    type=click.IntRange(1, 10**18),
+    metavar="REVISION",
+    help="Instead of KEY, undo the change of this revision in all its keys.",
+)
 @REASON
 @wait_options
-def rollback(call: Invocation, key: str, revision: int | None, reason: str, wait: ReaderWait | None) -> None:
+def rollback(
+    call: Invocation,
+    key: str | None,
+    revision: int | None,
+    change: int | None,
+    reason: str,
+    wait: ReaderWait | None,
+) -> None:
     """Give KEY, and all keys below it, the values that they had at REVISION.
 
     Without REVISION, undo the latest change, unless that was a rollback. `jobguard config diff` previews what
     this undoes.
     """
-    done = roll_back_config(call.client, key, actor=by_cli(reason), revision=revision)
+    if change is not None and key is None:
+        done = roll_back_change(call.client, change, actor=by_cli(reason))
+    elif key is not None and change is None:
+        done = roll_back_config(call.client, key, actor=by_cli(reason), revision=revision)
+    else:
+        raise click.UsageError("name either a KEY, or a revision with --change")
     _answer_with(call, done.changes, done.note)
-    if wait and done.undone:
-        wait.for_change(call, {change.key: change.then for change in done.undone})
+    if wait and change is not None:
+        wait.for_change(
+            call, {record.target: record.before for record in records_of_change(call.client, change)}
+        )
+    elif wait and done.undone:
+        wait.for_change(call, {undone.key: undone.then for undone in done.undone})
     elif wait:
-        wait.for_group(call, key)
+        wait.for_group(call, key or "")
 
 
 def _answer_with(call: Invocation, changes: list[ShownDifference], note: str = "") -> None:
-    """Print what differs, as a diff of the lines that `config get` could print."""
-
-    def print_text() -> None:
-        for change in changes:
-            for sign, value in (("-", change.before), ("+", change.after)):
-                if value:
-                    click.echo(f"{sign} {change.key} = {value}")
-        if not changes:
-            click.echo(note or "Nothing differs.", err=True)
-
-    call.answer({"changes": changes, "note": note} if note else {"changes": changes}, print_text)
+    answer = {"changes": changes, "note": note} if note else {"changes": changes}
+    call.answer(answer, lambda: print_changes(changes, note))
 
 
 @command(config, reads=False, epilog="Example: jobguard config watch digest")

@@ -53,6 +53,8 @@ NameRule = Callable[[str], bool]
 """Says whether the value of this name is a secret."""
 
 _USERINFO = re.compile(r"(://[^\s/:@]*:)[^\s/]+@")
+# A Sentry DSN has its secret in the place of a user name.
+_TOKEN_AS_USER = re.compile(r"(https?://)[\w-]{32,}@")
 # In libpq's `host=… password=…` only a space ends the password, and in a database's URL a space or an &.
 _CONNINFO_KEY = r"(?:host|hostaddr|port|dbname|user|sslmode)="
 _AFTER_CONNINFO_KEY = re.compile(
@@ -147,12 +149,16 @@ def masked_setting(key: str, value: Any) -> Any:
 def masked(value: Any, rule: NameRule = is_secret) -> Any:
     match value:
         case str():
-            return _masked_text(value)
+            return _masked_text(_without_token_as_user(value))
         case dict():
             return {name: _masked_item(name, item, rule) for name, item in value.items()}
         case list():
             return [masked(item, rule) for item in value]
     return value
+
+
+def _without_token_as_user(text: str) -> str:
+    return _TOKEN_AS_USER.sub(rf"\1{MASK}@", text)
 
 
 def _masked_text(text: str, named: re.Pattern[str] = _IN_TEXT, *, is_cut: bool = False) -> str:
@@ -212,7 +218,7 @@ def restored(edited: Any, stored: Any, rule: NameRule = is_secret) -> Any:
     A secret stays with its item, also if the items of a list were reordered or deleted. If it is not clear
     which secret a mask stands for, the mask stays, and the caller must refuse the value.
     """
-    if edited == masked(stored, rule):
+    if _look(edited) == _look(masked(stored, rule)):
         return stored
     match edited, stored:
         case dict(), dict():
@@ -227,7 +233,7 @@ def _restored_fields(edited: dict[str, Any], stored: dict[str, Any], rule: NameR
     looks = set(map(_look, shown.values()))
     fields = dict(edited)
     for name in edited.keys() & stored.keys():
-        if edited[name] == shown[name]:
+        if _look(edited[name]) == _look(shown[name]):
             fields[name] = stored[name]
         # A value that now looks like that of another name may have been moved here, or edited in place.
         elif _look(edited[name]) not in looks:
@@ -297,6 +303,7 @@ def kept_text(text: str, longest: int = ERROR_TEXT_MAX) -> str:
     # Read more than is kept, because masks shorten the text.
     start = text[: 2 * longest]
     is_cut = len(start) < len(text)
+    start = _without_token_as_user(start)
     shown = _storable(_masked_text(start, _IN_CUT_TEXT if is_cut else _IN_TEXT, is_cut=is_cut))
     return cut(shown + MARK if is_cut else shown, longest)
 

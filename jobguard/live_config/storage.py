@@ -8,7 +8,10 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
 from jobguard.runs.keys import Keys
 
-_TOO_MANY = "one change can have 64 values, and a type that uses `update` 127 fields. Change fewer at a time"
+VALUES_MAX = 64
+"""A transaction has 128 operations by default, and each value needs a second one for its audit entry."""
+
+_TOO_MANY = f"one change can have {VALUES_MAX} values, and a type that uses `update` 127 fields"
 _TOO_LARGE = (
     "the values of one change can have about 450 kB, because the history keeps the old and the new ones. "
     "jobguard.Config keeps no history, and can write or delete a value of 1.5 MB"
@@ -22,14 +25,17 @@ _LIMITS = {
 
 
 @contextmanager
-def explained_limits(what: str) -> Iterator[None]:
+def explained_limits(what: str, advice: str = "") -> Iterator[None]:
     """Explain why a change is too large. The store decides that, because its limits can be raised."""
     try:
         yield
     except ServerError as error:
         for refusal, limit in _LIMITS.items():
             if refusal in error.text:
-                raise ServerError(error.code, f"{what} was not changed: {limit}") from error
+                then = advice or ("Change fewer at a time" if limit is _TOO_MANY else "")
+                raise ServerError(
+                    error.code, f"{what} was not changed: {limit}{then and '. '}{then}"
+                ) from error
         raise
 
 

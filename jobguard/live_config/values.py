@@ -16,6 +16,7 @@ _MEANT_AS_JSON = re.compile(
     r"""|("[^"]*"|-?[\d.]+|true|false|null|\[]|\{})(\s*[,;]$|,?\s+(//|/\*|#))|"[^"]*$""",
     re.IGNORECASE,
 )
+_COMMENTS = re.compile(r"(?:(?://|#)[^\n]*\n\s*|/\*(?s:.*?)\*/\s*)+")
 
 
 def read_value(stored: bytes) -> Any:
@@ -43,10 +44,11 @@ def editable_text(value: Any) -> str:
     return msgspec.json.format(write_value(value), indent=2).decode()
 
 
-def typed_value(text: str) -> Any:
+def typed_value(text: str, replacing: object = None) -> Any:
     """Read a value that an operator has typed. If it is not JSON, it is taken as text.
 
-    Raises ConfigurationError for a text that was probably meant as another value.
+    Raises ConfigurationError for a text that was probably meant as another value. `replacing` is the present
+    value: a typing error must not turn a list or an object into a text.
     """
     try:
         return read_json(text.encode())
@@ -55,6 +57,10 @@ def typed_value(text: str) -> Any:
     except msgspec.DecodeError:
         if mistake := _mistake(text.strip()):
             raise ConfigurationError(mistake) from None
+        if isinstance(replacing, dict | list) and text.lstrip().startswith(("{", "[")):
+            raise ConfigurationError(
+                "the value is not valid JSON, as the present one is. For a string, put it in double quotes"
+            ) from None
         return text
 
 
@@ -65,12 +71,18 @@ def _mistake(text: str) -> str:
             f"{text} would be stored as text, which counts as true in Python. For the value {text}, write "
             f'{json_word}. For the text, write "{text}" with the double quotes, or \'"{text}"\' in a shell'
         )
-    if _MEANT_AS_JSON.match(text):
+    if _MEANT_AS_JSON.match(text) or _is_json_after_comments(text):
         return (
             "the value is not valid JSON, which needs double quotes, and allows no comment and no comma at "
             'the end. To store it as text, put it in double quotes, and write \\" for each one within'
         )
     return ""
+
+
+def _is_json_after_comments(text: str) -> bool:
+    comments = _COMMENTS.match(text)
+    rest = text[comments.end() :] if comments else ""
+    return bool(_MEANT_AS_JSON.match(rest)) or read_value(rest.encode()) != rest
 
 
 def operators_value(stored: bytes) -> Any:

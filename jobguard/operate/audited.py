@@ -78,11 +78,18 @@ def commit_all(
     client: Client, audits: Sequence[Audit], seen: Iterable[Compare], writes: Iterable[RequestOp]
 ) -> bool:
     """Write several changes and the audit entry of each, as `commit` does."""
+    return committed_at(client, audits, seen, writes) > 0
+
+
+def committed_at(
+    client: Client, audits: Sequence[Audit], seen: Iterable[Compare], writes: Iterable[RequestOp]
+) -> int:
+    """Do what `commit_all` does, and return the revision of the change, or 0 if a comparison has failed."""
     step = audited_change(Keys(client.namespace), audits, secrets.token_hex(8), seen, writes)
-    made = step.send(client, COMMIT_TIMEOUT_S) > 0
-    if made:
+    revision = step.send(client, COMMIT_TIMEOUT_S)
+    if revision:
         _made.set(_made.get() + len(audits))
-    return made
+    return revision
 
 
 class KeyReused(JobguardError):

@@ -2,37 +2,31 @@
 
 from dataclasses import dataclass
 
-from msgspec.structs import replace
-
 from jobguard import observe
 from jobguard.client import Client
-from jobguard.errors import ConfigurationError, JobguardError
+from jobguard.errors import JobguardError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.inputs.harmful_text import TooDeep, is_too_deep
-from jobguard.inputs.masking import UNCLEAR_MASK, is_masked, is_secret_setting, restored
 from jobguard.live_config.storage import config_key, explained_limits
-from jobguard.live_config.values import operators_value, write_value
-from jobguard.observe.facts.config import ShownDifference, latest_change
+from jobguard.observe.facts.config import ShownDifference, latest_change, records_of_change
 from jobguard.observe.facts.config_readers import read_reports
 from jobguard.observe.reader import Reader
-from jobguard.operate.audited import Actor, commit, commit_all
+from jobguard.operate.audited import Actor, commit
+from jobguard.operate.config_changes import (
+    ConfigChanged,
+    Edit,
+    ValueChanged,
+    WantedChange,
+    change_config,
+    write_edits,
+)
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.schedule import NAME_BYTES_MAX
-
-
-class ValueChanged(JobguardError):
-    """The value was changed after the operator saw it, so nothing was set."""
-
-    def __init__(self, now: observe.ConfigEntry) -> None:
-        super().__init__(f"{now.key} was set meanwhile, at revision {now.revision}")
-        self.now = now
 
 
 def put_config(
     client: Client, key: str, value: object, *, actor: Actor, revision: int | None = None
-) -> Audit:
+) -> ConfigChanged:
     """Set a configuration value. Every host that watches it sees the change at once.
 
     With `revision`, the value is set only if it is still at that revision, where 0 means that it does not
@@ -41,26 +35,8 @@ def put_config(
 
     Raises ValueChanged if the value is at another revision, and NotFound if it was deleted.
     """
-    if not key:
-        raise ConfigurationError("a configuration value needs a name")
-    if is_too_deep(value):
-        raise TooDeep
-    full = config_key(Keys(client.namespace), key)
-    before = _as_seen(client, key, revision)
-    if before is None and len(key.encode()) > NAME_BYTES_MAX:
-        raise ConfigurationError(f"a key may have {NAME_BYTES_MAX} bytes at most")
-    if revision and before:
-        value = restored({key: value}, {key: operators_value(before.value)}, is_secret_setting)[key]
-    if is_masked(value):
-        raise ConfigurationError(UNCLEAR_MASK)
-    replaced = before.value.decode(errors="replace") if before else ""
-    audit = actor.audit("config", key, before=replaced, after=write_value(value).decode())
-    seen = [] if revision is None else [compare_mod(full, revision)]
-    with explained_limits(key):
-        is_set = commit(client, audit, seen, [put_op(full, write_value(value))])
-    if not is_set:
-        raise ValueChanged(observe.config_value(client, key))
-    return audit
+    seen = {} if revision is None else {key: revision}
+    return change_config(client, WantedChange({key: value}, seen=seen), actor=actor)
 
 
 def _as_seen(client: Client, key: str, revision: int | None) -> KeyValue | None:
@@ -133,7 +109,7 @@ def roll_back_config(
             return ConfigRollback([], note)
         revision = latest.revision - 1
     differences = observe.config_since(client, key, revision)
-    _undo(client, key, differences, actor, revision)
+    _undo(client, differences, actor, revision)
     return ConfigRollback(differences)
 
 
@@ -142,28 +118,37 @@ def roll_back_value(client: Client, key: str, *, actor: Actor, to: int, revision
     differences = [change for change in observe.config_since(client, key, to) if change.key == key]
     # This comes second, so that `differences` is not newer than what the operator has seen.
     _as_seen(client, key, revision)
-    _undo(client, key, differences, actor, to)
+    _undo(client, differences, actor, to)
     return ConfigRollback(differences)
 
 
-def _undo(
-    client: Client, key: str, differences: list[observe.Difference], actor: Actor, revision: int
-) -> None:
-    if not differences:
-        return
-    keys = Keys(client.namespace)
-    audits = [
-        replace(
-            actor.audit("config", change.key, before=change.now, after=change.then), rolled_back_to=revision
-        )
-        for change in differences
-    ]
-    seen = [compare_mod(config_key(keys, change.key), change.revision) for change in differences]
-    earlier = {config_key(keys, change.key): change.then for change in differences}
-    writes = [put_op(full, value) if value else delete_op(full) for full, value in earlier.items()]
-    with explained_limits(key or "the configuration"):
-        is_rolled_back = commit_all(client, audits, seen, writes)
-    if not is_rolled_back:
+def roll_back_change(client: Client, change: int, *, actor: Actor) -> ConfigRollback:
+    """Undo the change of this revision in all its keys, and in no others. A repeated call changes nothing.
+
+    Raises NotFound if it is not recorded, and ValueChanged if one of its keys has got another value since.
+    """
+    records = records_of_change(client, change)
+    if not records:
+        raise observe.NotFound(f"no change of the configuration is recorded at revision {change}")
+    reader = Reader(client)
+    stored = reader.read_each(config_key(reader.keys, record.target) for record in records)
+    differences = []
+    for record, kvs in zip(records, stored, strict=True):
+        now = kvs[0].value.decode(errors="replace") if kvs else ""
+        if now not in (record.before, record.after):
+            raise ValueChanged(observe.config_value(client, record.target))
+        if now != record.before:
+            revision = int(kvs[0].mod_revision) if kvs else 0
+            differences.append(
+                observe.Difference(key=record.target, then=record.before, now=now, revision=revision)
+            )
+    _undo(client, differences, actor, change - 1)
+    return ConfigRollback(differences)
+
+
+def _undo(client: Client, differences: list[observe.Difference], actor: Actor, revision: int) -> None:
+    edits = [Edit(change.key, change.now, change.then, change.revision) for change in differences]
+    if edits and not write_edits(client, edits, actor, rolled_back_to=revision):
         raise _first_changed(client, differences)
 
 

@@ -27,7 +27,7 @@ from jobguard.observe.problems import NEW_PASSWORD
 from jobguard.observe.wording import sentence
 from jobguard.operate.audited import KeyReused, changes_made
 from jobguard.operate.await_run import StillRunning
-from jobguard.operate.config import ValueChanged
+from jobguard.operate.config_changes import ValueChanged
 from jobguard.operate.config_readers import NotApplied, Superseded
 from jobguard.operate.copy_keys import SourceUnavailable
 from jobguard.operate.manual_runs import NotConfirmed

@@ -20,7 +20,7 @@ from jobguard.inputs.masking import masked_setting
 from jobguard.live_config.storage import config_key, config_name, group_key
 from jobguard.live_config.values import operators_value
 from jobguard.observe.facts.audit import first_entries, latest_entries, shown_value
-from jobguard.observe.facts.config_readers import troubled_reports
+from jobguard.observe.facts.config_readers import read_reports, troubled_reports
 from jobguard.observe.ids import NotFound, opaque
 from jobguard.observe.paging import Page, cursor_text, cut
 from jobguard.observe.reader import Reader, under
@@ -156,6 +156,26 @@ def config_entry(
     )
 
 
+class ConfigGroup(msgspec.Struct, frozen=True, kw_only=True):
+    """The first values below `prefix`. `unset` has the keys that a type of its readers has besides."""
+
+    prefix: str
+    entries: list[ConfigEntry]
+    unset: list[str]
+    is_whole: bool
+
+
+def config_group(client: Client, prefix: str, *, limit: int, stale: bool = False) -> ConfigGroup:
+    page = config(client, below=prefix, limit=limit, stale=stale)
+    is_whole = page.next_cursor is None
+    readers = [
+        report.record for report in read_reports(Reader(client, stale)) if report.record.prefix == prefix
+    ]
+    fields = {f"{prefix}/{name}" for reader in readers for name in reader.fields or ()}
+    unset = sorted(fields - {entry.key for entry in page.items}) if is_whole else []
+    return ConfigGroup(prefix=prefix, entries=page.items, unset=unset, is_whole=is_whole)
+
+
 # --- earlier values -------------------------------------------------------------------------------
 
 
@@ -257,6 +277,13 @@ def latest_change(client: Client, key: str) -> ConfigChange:
     if not newest:
         raise NotFound(f"no change of {key} is recorded")
     return newest[0]
+
+
+def records_of_change(client: Client, revision: int, *, stale: bool = False) -> list[Audit]:
+    """Return the record of each value that was changed at `revision`."""
+    reader = Reader(client, stale)
+    written = reader.read_one(reader.part("audit", min_mod_revision=revision, max_mod_revision=revision))
+    return [record for record in readable(written, Audit) if record.action == "config"]
 
 
 def config_since(client: Client, key: str, revision: int | None) -> list[Difference]:

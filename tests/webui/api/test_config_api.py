@@ -72,3 +72,21 @@ def test_one_reader_or_a_host_is_dismissed(client: Client, api: FlaskClient) -> 
     assert api.post(path, json={"reader": first}).status_code == 404
     assert api.post(path, json={}).status_code == 400
     assert len(api.post(path, json={"host": "web3"}).json["dismissed"]) == 2
+
+
+def test_several_values_are_changed_and_undone_together(client: Client, api: FlaskClient) -> None:
+    seen = put_config(client, "db/host", "db1", actor=ANN).revision
+    put_config(client, "db/old", 1, actor=ANN)
+    silent_reader(client, "web1", type="Database", fields=("host", "password"))
+    path = "/api/v1/config-changes"
+    wanted = {"values": {"db/host": "db2", "db/password": "hunter2"}, "delete": ["db/old"]}
+    assert api.post(path, json=wanted | {"revisions": {"db/host": seen - 1}}).status_code == 412
+    assert api.post(path, json={"values": {"db": {"host": "db2"}}}).status_code == 400
+    done = api.post(path, json=wanted | {"revisions": {"db/host": seen}})
+    assert ("hunter2" in done.text, len(done.json["changes"])) == (False, 3)
+    assert {entry.revision for entry in observe.config(client).items} == {done.json["revision"]}
+    assert api.post(path, json=wanted).json == {"changes": [], "revision": None, "warnings": []}
+    api.post("/api/v1/config-rollbacks", json={"change": done.json["revision"]})
+    assert [entry.value for entry in observe.config(client).items] == ["db1", 1]
+    typo = api.put("/api/v1/config/db/hots", json={"value": "db2"}, headers={"If-None-Match": "*"})
+    assert "Did you mean db/host?" in typo.json["warnings"][0]

@@ -11,6 +11,7 @@ from flask.testing import FlaskClient
 from jobguard import Client, Unavailable, observe
 from jobguard.inputs.masking import MASK
 from jobguard.live_config.values import editable_text, read_value
+from jobguard.observe.ids import opaque
 from jobguard.operate.audited import Actor
 from jobguard.operate.config import delete_config, put_config
 from jobguard.runs.keys import Keys
@@ -373,3 +374,38 @@ def test_a_values_page_reads_the_value_with_its_history(
     monkeypatch.setattr(client, "txn", txn := Mock(wraps=client.txn))
     assert "Roll back…" in pages.get("/config/value?key=batch").text
     assert txn.call_count == 2
+
+
+def group_form(page: str, **edits: str) -> dict[str, str]:
+    """Return the form of the group `db` as a browser sends it, with these fields edited."""
+    hidden = re.findall(r'<input type="hidden" name="([^"]+)" value="([^"]*)"', page)
+    texts = re.findall(r'<textarea name="([^"]+)"[^>]*>\n(.*?)</textarea>', page, re.DOTALL)
+    form = {name: html.unescape(text) for name, text in (*hidden, *texts)}
+    return form | {f"value-{opaque(f'db/{name}')}": text for name, text in edits.items()}
+
+
+def test_a_groups_values_are_changed_and_undone_together(client: Client, pages: FlaskClient) -> None:
+    first = {"db/host": "db1", "db/password": "hunter2", "db/user": "shop"}
+    for key, value in first.items():
+        put(client, key, value)
+    silent_reader(client, "web1", type="Database", fields=("host", "port", "password", "user", "timeout"))
+    path = "/config/group?prefix=db"
+    assert path in pages.get("/config/value?key=db/host").text
+    page = pages.get(path).text
+    assert ("hunter2" in page, "db/timeout" in page) == (False, True)
+    assert pages.post(path, data=group_form(page, host="db2", port="True"), headers=OURS).status_code == 422
+    assert pages.post(path, data=group_form(page, host=""), headers=OURS).status_code == 422
+
+    put(client, "db/user", "theirs")
+    stale = pages.post(path, data=group_form(page, host="db2", port="6432"), headers=OURS)
+    assert (stale.status_code, observe.config_value(client, "db/host").value) == (412, "db1")
+    assert pages.post(path, data=group_form(stale.text), headers=OURS).status_code == 303
+    now = {entry.key: entry.value for entry in observe.config(client).items}
+    assert now == first | {"db/host": "db2", "db/port": 6432, "db/user": "theirs"}
+    assert "2 values" in pages.get("/audit/").text
+
+    revision = observe.config_value(client, "db/host").revision
+    assert "also had db/port" in pages.get(f"/config/value?key=db/host&before={revision}").text
+    undo = {"revision": str(revision), "whole": "yes"}
+    pages.post(f"/config/value/roll-back?key=db/host&before={revision}", data=undo, headers=OURS)
+    assert {entry.key: entry.value for entry in observe.config(client).items} == first | {"db/user": "theirs"}

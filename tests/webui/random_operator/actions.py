@@ -9,6 +9,7 @@ from urllib.parse import quote, urlencode
 
 from jobguard import observe
 from jobguard.observe import job_id, run_id
+from jobguard.observe.ids import opaque
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.subtasks import Failing
 from tests.harness.config_readers import silent_reader
@@ -218,6 +219,17 @@ def delete_a_value_and_roll_it_back(operator: Operator) -> None:
     operator.submit(f"/config/value?key=batch&before={deletion.revision}", "config.roll_back")
 
 
+@action("config_group.change")
+def edit_a_group(operator: Operator) -> None:
+    world = operator.world
+    world.client.put(world.client.key("config", "db", "port"), "1")
+    port = world.random.randrange(2, 1000)
+    operator.submit(
+        "/config/group?prefix=db", "config_group.change", **{f"value-{opaque('db/port')}": str(port)}
+    )
+    world.values["db/port"] = port
+
+
 @action("config.dismiss")
 def dismiss_a_reader(operator: Operator) -> None:
     lease = silent_reader(operator.world.client, host := operator.world.text())
@@ -346,6 +358,13 @@ def set_a_value_over_rest(operator: Operator) -> None:
     key, value = operator.world.text(), {"to": [operator.world.text()]}
     operator.call("PUT", f"/config/{quote(key)}", {"If-None-Match": "*"}, value=value)
     operator.world.values[key] = value
+
+
+@action("api.config.change")
+def set_two_values_over_rest(operator: Operator) -> None:
+    values = {operator.world.text(): number for number in range(2)}
+    operator.call("POST", "/config-changes", values=values)
+    operator.world.values.update(values)
 
 
 @action("api.config.dismiss")

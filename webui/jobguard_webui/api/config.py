@@ -9,7 +9,8 @@ from werkzeug.routing import PathConverter
 from jobguard import observe
 from jobguard.errors import ConfigurationError
 from jobguard.observe.facts.config import ConfigChange, ShownDifference
-from jobguard.operate.config import ValueChanged, delete_config, put_config, roll_back_config
+from jobguard.operate.config import delete_config, put_config, roll_back_change, roll_back_config
+from jobguard.operate.config_changes import ValueChanged, WantedChange, change_config
 from jobguard.operate.config_readers import Superseded, dismiss_host, dismiss_reader
 from jobguard_webui.api.endpoint import Cursor, IfMatch, Limit, operation
 from jobguard_webui.auth import by_api
@@ -55,11 +56,44 @@ class DeletedValue(msgspec.Struct, frozen=True):
     deleted: bool = True
 
 
-class WantedRollback(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The key or group of keys, and the revision whose values it should have again."""
+Revision = Annotated[int, msgspec.Meta(ge=1, lt=10**18)]
 
-    key: Annotated[str, msgspec.Meta(min_length=1)]
-    revision: Annotated[int, msgspec.Meta(ge=1, lt=10**18)] | None = None
+
+class SavedValue(observe.ConfigEntry, frozen=True, kw_only=True):
+    """A value that has been set. A warning says that its key looks like a typo."""
+
+    warnings: list[str] = []
+
+
+class WantedValues(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The `values` to set, by their whole keys, and the keys to `delete`.
+
+    A key in `revisions` must still be at that revision, where 0 means that it is not set.
+    """
+
+    values: dict[str, Any] = {}
+    delete: list[str] = []
+    revisions: dict[str, int] = {}
+    reason: str = ""
+
+
+class ChangedValues(msgspec.Struct, frozen=True):
+    """The values that differed, with secrets masked, and the revision of their change if there was one."""
+
+    changes: list[ShownDifference]
+    revision: int | None
+    warnings: list[str]
+
+
+class WantedRollback(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The key or group of keys, and the revision whose values it should have again.
+
+    Instead of both, `change` is the revision of one change to undo in all its keys.
+    """
+
+    key: Annotated[str, msgspec.Meta(min_length=1)] | None = None
+    revision: Revision | None = None
+    change: Revision | None = None
     reason: str = ""
 
 
@@ -113,15 +147,24 @@ def _for_caller(entry: observe.ConfigEntry) -> observe.ConfigEntry:
 
 @bp.put("/config/<key:key>")
 @operation(etag=True, raises=(ValueChanged,))
-def put(
-    key: Key, revision: Annotated[int, IfMatch("value", or_new=True)], new: NewValue
-) -> observe.ConfigEntry:
+def put(key: Key, revision: Annotated[int, IfMatch("value", or_new=True)], new: NewValue) -> SavedValue:
     """Set a value of the live configuration. Every host sees it at once.
 
     `If-Match` names the revision of the value that you saw. To create one, send `If-None-Match: *` instead.
     """
-    put_config(store().client, key, new.value, actor=by_api(new.reason), revision=revision)
-    return observe.config_value(store().client, key)
+    done = put_config(store().client, key, new.value, actor=by_api(new.reason), revision=revision)
+    return SavedValue(
+        **msgspec.structs.asdict(observe.config_value(store().client, key)), warnings=done.warnings
+    )
+
+
+@bp.post("/config-changes")
+@operation(raises=(ValueChanged, observe.NotFound))
+def change(asked: WantedValues) -> ChangedValues:
+    """Set and delete several values in one transaction. Values that are already right are not written."""
+    wanted = WantedChange(asked.values, deleted=asked.delete, seen=asked.revisions, is_declared=True)
+    done = change_config(store().client, wanted, actor=by_api(asked.reason))
+    return ChangedValues(done.changes, done.revision or None, done.warnings)
 
 
 @bp.delete("/config/<key:key>")
@@ -148,7 +191,13 @@ def roll_back(asked: WantedRollback) -> RolledBackValues:
 
     Without a revision, undo the latest change, unless that was a rollback.
     """
-    done = roll_back_config(store().client, asked.key, actor=by_api(asked.reason), revision=asked.revision)
+    actor = by_api(asked.reason)
+    if asked.key and not asked.change:
+        done = roll_back_config(store().client, asked.key, actor=actor, revision=asked.revision)
+    elif asked.change and not (asked.key or asked.revision):
+        done = roll_back_change(store().client, asked.change, actor=actor)
+    else:
+        raise ConfigurationError("name either a key or a change")
     return RolledBackValues(done.changes, done.note)
 
 

@@ -34,4 +34,4 @@ def _row(entry: observe.Entry) -> object:
     """Return what is equal for entries that share a row, as the jobs of one deploy do."""
     if entry.action in ("install", "withdraw"):
         return entry.action, entry.by, entry.reason, entry.at.replace(second=0, microsecond=0)
-    return entry
+    return entry.revision if entry.action == "config" else entry

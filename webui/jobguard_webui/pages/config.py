@@ -6,10 +6,11 @@ from werkzeug.exceptions import BadRequest
 
 from jobguard import observe
 from jobguard.errors import ConfigurationError
-from jobguard.live_config.values import typed_value
-from jobguard.observe.facts.config import value_with_history
+from jobguard.observe.facts.config import records_of_change, value_with_history
 from jobguard.observe.facts.config_readers import keys_status
-from jobguard.operate.config import ValueChanged, delete_config, put_config, roll_back_value
+from jobguard.observe.wording import named
+from jobguard.operate.config import delete_config, put_config, roll_back_change, roll_back_value
+from jobguard.operate.config_changes import TypedText, ValueChanged
 from jobguard.operate.config_readers import Superseded, dismiss_reader
 from jobguard_webui.auth import by_form
 from jobguard_webui.hidden_fields import hidden_number
@@ -74,11 +75,9 @@ def put() -> ResponseReturnValue:
     text = form.get("value", "").strip()
     revision = hidden_number(form, "revision")
     try:
-        value = typed_value(text.replace("\r\n", "\n"))
-        if isinstance(value, str) and text.startswith(("{", "[")) and _is_json(key):
-            why = "it is not valid JSON, as the value is now. For a string, put it in double quotes"
-            return _page(key, refused=f"Nothing was set, because {why}."), 422
-        put_config(store().client, key, value, actor=by_form(), revision=revision)
+        put_config(
+            store().client, key, TypedText(text.replace("\r\n", "\n")), actor=by_form(), revision=revision
+        )
     except ValueChanged, observe.NotFound:
         return _page(key), 412
     except ConfigurationError as wrong:
@@ -100,27 +99,23 @@ def delete() -> ResponseReturnValue:
 
 @bp.post("/value/roll-back")
 def roll_back() -> ResponseReturnValue:
-    """Give the value what it had `before` the change of that revision."""
+    """Give the value what it had `before` the change of that revision, or undo that whole change."""
     key = request.args["key"]
     to = hidden_number(request.args, "before") - 1
     revision = hidden_number(request.form, "revision")
     try:
-        done = roll_back_value(store().client, key, actor=by_form(), to=to, revision=revision)
+        if "whole" in request.form:
+            done = roll_back_change(store().client, to + 1, actor=by_form())
+        else:
+            done = roll_back_value(store().client, key, actor=by_form(), to=to, revision=revision)
     except ValueChanged, observe.NotFound:
         return _page(key, refused="Nothing was rolled back, because someone else has changed the value."), 412
     if done.undone:
-        flash(f"{key} is rolled back.", "good")
+        keys = [change.key for change in done.undone]
+        flash(f"{named(keys)} {'are' if keys[1:] else 'is'} rolled back.", "good")
     else:
         flash(f"Nothing was changed, because {key} already has that value.", "warn")
     return redirect(url_for("config.show", key=key), code=303)
-
-
-def _is_json(key: str) -> bool:
-    """Return whether the value is now an object or a list, which a typing error would turn into a text."""
-    try:
-        return isinstance(observe.config_value(store().client, key).value, dict | list)
-    except observe.NotFound:
-        return False
 
 
 def _page(key: str, *, refused: str = "") -> str:
@@ -128,12 +123,16 @@ def _page(key: str, *, refused: str = "") -> str:
     if not (entry or key):
         raise BadRequest("a value needs a key, such as digest/sender")
     before = request.args.get("before", type=int)
+    undone = next((change for change in history if change.revision == before), None)
+    together = read(records_of_change, undone.revision) if undone else []
     return render_template(
         "config/show.html",
         key=key,
         entry=entry,
         history=history,
-        undone=next((change for change in history if change.revision == before), None),
+        undone=undone,
+        others=named(record.target for record in together if record.target != key),
+        group=key.rpartition("/")[0],
         followers=read(keys_status, key),
         refused=refused,
     )
