@@ -35,10 +35,16 @@ from jobguard.errors import ConfigurationError
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_mod, name_of, put_op, segment
 from jobguard.etcd.wire import KeyValue
-from jobguard.inputs.harmful_text import encode_json
 from jobguard.inputs.masking import error_text, kept_text
 from jobguard.live_config.config_mirror import ConfigMirror, withdraw_reports
-from jobguard.live_config.field_types import forbids_other_keys, is_usable, stored_names
+from jobguard.live_config.field_types import (
+    decoded,
+    encoded,
+    forbids_other_keys,
+    is_usable,
+    prepare,
+    stored_names,
+)
 from jobguard.live_config.outcomes import Topic
 from jobguard.live_config.reader import Subscription
 from jobguard.live_config.storage import explained_limits, root_key, trimmed_prefix
@@ -51,7 +57,6 @@ from jobguard.runs.records.operator import Audit
 from jobguard.runs.transaction_parts import audited_change
 from jobguard.system import uwsgi
 from jobguard.system.forks import this_process
-from jobguard.system.struct_types import build_decoders
 
 log = logging.getLogger("jobguard.config")
 
@@ -85,7 +90,7 @@ class TypedConfig[T]:
     """
 
     def __init__(self, client: EtcdClient, prefix: str, kind: type[T]) -> None:
-        build_decoders(kind)
+        prepare(kind)
         self.prefix = trimmed_prefix(prefix)
         self.kind = kind
         self._client = client
@@ -139,7 +144,7 @@ class TypedConfig[T]:
         given |= fields
         if unknown := given.keys() - self._stored_names.keys():
             raise ConfigurationError(f"{self.kind.__name__} has no field {min(unknown)!r}")
-        wanted = {self._stored_names[name]: encode_json(value) for name, value in given.items()}
+        wanted = {self._stored_names[name]: encoded(value) for name, value in given.items()}
         while (revision := self._write(wanted)) is None:
             # Another program wrote first, so read the values again.
             pass
@@ -267,7 +272,7 @@ class TypedConfig[T]:
         return {name_of(name): read_value(kv.value) for name, kv in named.items() if "/" not in name}
 
     def _validated(self, values: Mapping[str, Any]) -> T:
-        return msgspec.json.decode(encode_json(values), type=self.kind)
+        return decoded(encoded(values), self.kind)
 
     def _reason(self, error: BaseException, *states: Mapping[bytes, KeyValue]) -> str:
         """Say why the type refuses some values, without the secrets of these states."""
