@@ -14,6 +14,7 @@ a process looks for as long as it keeps any value.
 import logging
 import secrets
 from collections.abc import Iterable
+from enum import Enum, auto
 
 from jobguard.errors import JobguardError, NotPermitted
 from jobguard.etcd import isolation
@@ -27,6 +28,14 @@ from jobguard.runs.keys import Keys
 log = logging.getLogger("jobguard.config")
 
 _NAMES_LOGGED = 10
+
+
+class _Store(Enum):
+    """How the store that answers is related to the one that this process read before."""
+
+    SAME = auto()
+    RESTORED = auto()
+    EMPTIED = auto()
 
 
 class KeptValues:
@@ -75,22 +84,32 @@ class KeptValues:
         return self.items | stored
 
     def _keep_missing(self, client: EtcdClient, stored: Items, before: Items, *, is_continued: bool) -> None:
-        if is_continued and before.keys() - self.items.keys() <= stored.keys():
+        missing = before.keys() - self.items.keys() - stored.keys()
+        if is_continued and not missing:
             self.forget(stored)
             return
         origin = self._read_origin(client)
-        is_same_store = origin == self._origin if self._origin else is_continued
-        is_backup = origin in self._former_origins or any(before.get(key) == kv for key, kv in stored.items())
-        if is_same_store:
-            self.forget(stored)
-        elif is_backup:
-            self.items = {}
-        else:
-            self.items = {key: kv for key, kv in before.items() if key not in stored}
-            self._warn()
+        match self._which_store(origin, stored, before, is_continued=is_continued):
+            case _Store.SAME:
+                self.forget(stored)
+            case _Store.RESTORED:
+                self.items = {}
+            case _Store.EMPTIED:
+                self.items = {key: kv for key, kv in before.items() if key not in stored}
+                self._warn()
         if self._origin:
             self._former_origins |= {self._origin}
         self._origin = origin
+
+    def _which_store(self, origin: bytes, stored: Items, before: Items, *, is_continued: bool) -> _Store:
+        """`is_continued` says that the store has the same cluster id, and no older revision."""
+        is_same = origin == self._origin if self._origin else is_continued
+        if is_same:
+            return _Store.SAME
+        has_known_value = any(before.get(key) == kv for key, kv in stored.items())
+        if origin in self._former_origins or has_known_value:
+            return _Store.RESTORED
+        return _Store.EMPTIED
 
     def _read_origin(self, client: EtcdClient) -> bytes:
         try:
