@@ -218,7 +218,7 @@ def restored(edited: Any, stored: Any, rule: NameRule = is_secret) -> Any:
     A secret stays with its item, also if the items of a list were reordered or deleted. If it is not clear
     which secret a mask stands for, the mask stays, and the caller must refuse the value.
     """
-    if _look(edited) == _look(masked(stored, rule)):
+    if _is_unedited(edited, masked(stored, rule)):
         return stored
     match edited, stored:
         case dict(), dict():
@@ -228,12 +228,17 @@ def restored(edited: Any, stored: Any, rule: NameRule = is_secret) -> Any:
     return edited
 
 
+def _is_unedited(edited: Any, shown: Any) -> bool:
+    """`==` alone would take 1 for true."""
+    return bool(edited == shown) and _look(edited) == _look(shown)
+
+
 def _restored_fields(edited: dict[str, Any], stored: dict[str, Any], rule: NameRule) -> dict[str, Any]:
     shown = masked(stored, rule)
     looks = set(map(_look, shown.values()))
     fields = dict(edited)
     for name in edited.keys() & stored.keys():
-        if _look(edited[name]) == _look(shown[name]):
+        if _is_unedited(edited[name], shown[name]):
             fields[name] = stored[name]
         # A value that now looks like that of another name may have been moved here, or edited in place.
         elif _look(edited[name]) not in looks:
@@ -271,8 +276,9 @@ def _masked_positions(items: list[Any]) -> dict[str, list[int]]:
 def _look(value: Any) -> str:
     """Return a text that is equal for values that are shown alike, whatever the order of their fields."""
     if isinstance(value, dict):
-        return repr(sorted((repr(name), _look(item)) for name, item in value.items()))
-    return repr([*map(_look, value)] if isinstance(value, list) else value)
+        fields = [f"{name!r}:{_look(item)}" for name, item in value.items()]
+        return "{" + ",".join(sorted(fields)) + "}"
+    return f"[{','.join([*map(_look, value)])}]" if isinstance(value, list) else repr(value)
 
 
 def is_masked(value: Any) -> bool:

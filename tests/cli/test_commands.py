@@ -259,7 +259,7 @@ def test_config_has_a_history_and_changes_are_undone_together(client: Client, ru
     run("config", "put", "dbx", "1")
     heads, *rows = run("config", "history", "db").stdout.splitlines()
     assert heads.split() == ["REVISION", "AT", "KEY", "BEFORE", "AFTER", "BY", "WHY"]
-    assert sorted(row.split()[2] for row in rows) == ["db/host", "db/host", "db/password"]
+    assert [row[heads.index("KEY") :].split()[0] for row in rows] == ["db/host", "db/password", "db/host"]
     assert rows[2].endswith("first")
     did = run("config", "diff", "db").stdout
     assert did.splitlines() == ["- db/host = db1", "+ db/host = db2", "+ db/password = ••••••"]

@@ -54,7 +54,8 @@ class ConfigRefusal(msgspec.Struct, frozen=True, kw_only=True):
 class ConfigEntry(msgspec.Struct, frozen=True, kw_only=True):
     """A value of the live configuration, with the revision that set it, and who rejects it.
 
-    `masked` says that dots stand in `value` for secrets, which the caller may not see.
+    `masked` says that dots stand in `value` for secrets, which the caller may not see. The answer to a
+    change has `warnings` if the key looks like a typo.
     """
 
     key: str
@@ -62,6 +63,7 @@ class ConfigEntry(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     refused_by: list[ConfigRefusal] = []
     masked: bool = False
+    warnings: list[str] = []
 
     def without_secrets(self) -> ConfigEntry:
         shown = masked_setting(self.key, self.value)

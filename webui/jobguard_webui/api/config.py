@@ -59,12 +59,6 @@ class DeletedValue(msgspec.Struct, frozen=True):
 Revision = Annotated[int, msgspec.Meta(ge=1, lt=10**18)]
 
 
-class SavedValue(observe.ConfigEntry, frozen=True, kw_only=True):
-    """A value that has been set. A warning says that its key looks like a typo."""
-
-    warnings: list[str] = []
-
-
 class WantedValues(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The `values` to set, by their whole keys, and the keys to `delete`.
 
@@ -147,15 +141,15 @@ def _for_caller(entry: observe.ConfigEntry) -> observe.ConfigEntry:
 
 @bp.put("/config/<key:key>")
 @operation(etag=True, raises=(ValueChanged,))
-def put(key: Key, revision: Annotated[int, IfMatch("value", or_new=True)], new: NewValue) -> SavedValue:
+def put(
+    key: Key, revision: Annotated[int, IfMatch("value", or_new=True)], new: NewValue
+) -> observe.ConfigEntry:
     """Set a value of the live configuration. Every host sees it at once.
 
     `If-Match` names the revision of the value that you saw. To create one, send `If-None-Match: *` instead.
     """
     done = put_config(store().client, key, new.value, actor=by_api(new.reason), revision=revision)
-    return SavedValue(
-        **msgspec.structs.asdict(observe.config_value(store().client, key)), warnings=done.warnings
-    )
+    return msgspec.structs.replace(observe.config_value(store().client, key), warnings=done.warnings)
 
 
 @bp.post("/config-changes")
