@@ -64,7 +64,7 @@ def furnish(world: World) -> None:
     put(client, world.keys.failed_subtasks(sender.job), subtasks)
     schedules.add(client, world.text(), replace(DAILY, kwargs={"accounts": accounts()}), actor=ANN)
     put_config(client, f"mail/{world.random.randrange(10**6)}", accounts(), actor=ANN)
-    silent_reader(client, world.text(), "mail")
+    silent_reader(client, "web3", "mail")
     removed = world.text()
     schedules.add(client, removed, DAILY, actor=ANN)
     schedules.change(client, removed, replace(DAILY, owner="bob"), actor=ANN)
