@@ -34,17 +34,22 @@ class _BadValue(Exception):
 def read_values(content: bytes, name: str) -> dict[str, Any]:
     """Return the values of the file called `name`. Raises ConfigurationError."""
     text = _text_of(content, name)
+    if not text.strip():
+        raise ConfigurationError(
+            f"{name}, line 1: the file is empty, but must map keys to values, {_EXAMPLE}"
+        )
     suffix = PurePath(name).suffix.lower()
     is_json = suffix == ".json" or (suffix != ".toml" and text.lstrip().startswith(("{", "/")))
     try:
         values = json.loads(text, object_pairs_hook=_without_repeats) if is_json else tomllib.loads(text)
-        # An empty file is more often a failed download than the wish to prune all keys.
+        # Only `{}` can prune all keys, because a file without any is more often a mistake.
         if not isinstance(values, dict) or not (values or is_json):
             raise ConfigurationError(f"{name}, line 1: the file must map keys to values, {_EXAMPLE}")
         return {key: _as_json(key, value) for key, value in values.items()}
     except json.JSONDecodeError as error:
         why = f"this is not valid JSON ({error.msg.removesuffix(' at')}, column {error.colno})"
-        raise ConfigurationError(f"{name}, line {error.lineno}: {why}") from None
+        hint = "JSON needs double quotes, and allows no comment, code fence or comma at the end"
+        raise ConfigurationError(f"{name}, line {error.lineno}: {why}. {hint}") from None
     except tomllib.TOMLDecodeError as error:
         why = f"this is not valid TOML ({error.msg}, column {error.colno})"
         hint = 'Write keys and texts in double quotes, as in "db/host" = "db2"'

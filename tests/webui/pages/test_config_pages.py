@@ -405,7 +405,7 @@ def test_a_groups_values_are_changed_and_undone_together(client: Client, pages: 
     assert "2 values" in pages.get("/audit/").text
 
     revision = observe.config_value(client, "db/host").revision
-    assert "also had db/port" in pages.get(f"/config/value?key=db/host&before={revision}").text
+    assert "also affected db/port" in pages.get(f"/config/value?key=db/host&before={revision}").text
     undo = {"revision": str(revision), "whole": "yes"}
     pages.post(f"/config/value/roll-back?key=db/host&before={revision}", data=undo, headers=OURS)
     assert {entry.key: entry.value for entry in observe.config(client).items} == first | {"db/user": "theirs"}

@@ -85,7 +85,7 @@ class WantedRollback(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Instead of both, `change` is the revision of one change to undo in all its keys.
     """
 
-    key: Annotated[str, msgspec.Meta(min_length=1)] | None = None
+    key: str = ""
     revision: Revision | None = None
     change: Revision | None = None
     reason: str = ""
