@@ -8,7 +8,8 @@ object each time always counts as changed, which is slow but right.
 """
 
 import os
-from collections.abc import Iterable, Mapping
+import sys
+from collections.abc import Collection, Iterable, Mapping
 from itertools import repeat
 from operator import is_
 from typing import Any
@@ -63,8 +64,14 @@ class Glance:
             self._copies.append(value.copy())
         return value
 
-    def at_names(self, source: Any, names: Iterable[str]) -> None:
+    def at_names(self, source: Any, names: Collection[str]) -> None:
         """Add these items of a mapping, or these attributes of any other object."""
+        # Django's `settings.configure()` makes a holder that runs Python code for each missing name.
+        if type(source) is getattr(sys.modules.get("django.conf"), "UserSettingsHolder", None):
+            self.at_attribute(source, "_deleted")
+            self.at_names(vars(source), names)
+            self.at_names(self.at_attribute(source, "default_settings"), names)
+            return
         add = self.at_item if issubclass(type(source), Mapping) else self.at_attribute
         for name in names:
             add(source, name)
