@@ -60,6 +60,10 @@ def release(id: str) -> ResponseReturnValue:
     if lock.lapsed and "lapsed" not in form:
         why = "its worker has stopped answering since you opened this page. Look again before you continue"
         return _page(lock, form, refused=f"Nothing was stopped, because {why}."), 412
+    # Nor does a stop that starts the run again. A second one would use up that rerun.
+    if "claimed" in form and not lock.lease_id:
+        why = "this attempt has ended since you opened this page. Look again before you continue"
+        return _page(lock, form, refused=f"Nothing was stopped, because {why}."), 412
     if wrong := _objection(lock, form):
         return _page(lock, form, refused=wrong), 422
     try:
