@@ -111,6 +111,7 @@ def test_two_writers_of_different_fields_lose_no_change(client: Client, other: C
     eventually(lambda: client.config("range", Range).value == Range(30, 970))
 
 
+@pytest.mark.needs_a_server
 def test_readers_keep_the_last_good_value_and_operators_see_who_they_are(
     client: Client, other: Client
 ) -> None:

@@ -1,5 +1,6 @@
 """A reader of the live configuration creates no schema, and needs only one connection."""
 
+import socket
 from contextlib import closing
 from unittest.mock import Mock
 
@@ -9,6 +10,7 @@ from jobguard import Client, Config, observe
 from jobguard.postgres import pool
 from tests.harness.postgres import Postgres, tool
 from tests.harness.stores import eventually
+from tests.postgres.commands import run
 from tests.postgres.conftest import Admin, connections, value
 
 pytestmark = pytest.mark.slow
@@ -68,3 +70,16 @@ def test_a_poll_waits_for_a_slow_report_instead_of_opening_a_connection(
             before = ask.call_count
             eventually(lambda: ask.call_count > before + 1, what="two polls")
             assert connections(admin) == 1
+
+
+def test_a_dismissed_reader_returns_and_sees_a_whole_change_undone(url: str, client: Client) -> None:
+    with closing(Config("db", client)) as config:
+        assert run(url, "config set db/host=db2 db/port=1").exit_code == 0
+        change = observe.config_value(client, "db/host").revision
+        assert run(url, "config set db/user shop").exit_code == 0
+        assert dict(config.items()) == {"host": "db2", "port": 1, "user": "shop"}
+        eventually(lambda: observe.config_status(client).is_applied)
+        assert run(url, f"config dismiss {socket.gethostname()}").exit_code == 0
+        eventually(lambda: observe.config_status(client).is_applied, what="the reader's return")
+        assert run(url, f"config rollback --change {change} --wait").exit_code == 0
+        assert dict(config.items()) == {"user": "shop"}
