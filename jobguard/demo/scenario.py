@@ -35,7 +35,7 @@ from jobguard.runs.records.schedule import Cursor
 
 JOB = "digest"
 NEW_SENDER = "weekly@example.org"
-# The killed worker never confirms a change, so this wait always runs out.
+# Outside Linux, the killed worker stays listed and never confirms a change, so this wait runs out.
 _READERS_S = 2.0
 STEP_TIMEOUT_S = 90.0
 
