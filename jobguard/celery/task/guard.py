@@ -278,6 +278,8 @@ class ClaimedRun:
         progress = self.progress
         if progress:
             progress.commits.close()
+            # This hook refers to the run. The cycle would keep a large result until the garbage is collected.
+            progress.after_resumable = lambda: None
         notes = notes_of(request)
         refused = bool(progress and progress.is_interrupted)
         flagged = self.claim.stoppable.flagged
