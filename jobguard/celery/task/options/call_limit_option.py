@@ -16,6 +16,7 @@ not shown.
 import hashlib
 import inspect
 import math
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -103,7 +104,8 @@ def _parse(task: Task, options: Mapping[str, Any]) -> CallLimitOption:
     for other, need in _NEEDED.items():
         if need and (need in options) != (other == kind):
             raise ValueError(f'"{other}" needs "{need}"' if other == kind else f'"{need}" is for "{other}"')
-    signature = inspect.signature(compat.own_body(task))
+    # An annotation may name a class that is imported only for type checkers.
+    signature = inspect.signature(compat.own_body(task), annotation_format=Format.STRING)
     common = CallLimitOption(
         task=task.name,
         kind=kind,

@@ -1,7 +1,7 @@
 """The task option `jobguard=`: what it may say, which mistakes are errors, and which key a call gets."""
 
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 from celery import Celery, Task
@@ -12,6 +12,9 @@ from jobguard.celery.task.options import call_limits
 from jobguard.celery.task.options.call_limit_option import CallLimitOption, read_option
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from decimal import Decimal
 
 pytestmark = pytest.mark.covers("O8")
 
@@ -47,6 +50,15 @@ def asked(app: Celery, said: Any, **options: Any) -> CallLimitOption:
 def test_what_it_says(app: Celery) -> None:
     said = asked(app, {"once": ["customer"], "window": 60, "wait": 5, "on_skip": "raise"})
     assert (said.at_most, said.window, said.wait, said.raises) == (1, 60, 5, True)
+
+
+@pytest.mark.parametrize("options", [{}, {"bind": True}, {"autoretry_for": (OSError,)}], ids=str)
+def test_an_annotation_may_be_known_only_to_type_checkers(app: Celery, options: dict[str, Any]) -> None:
+    def refund(first: Any = None, /, *, customer: int, amount: Decimal | None = None) -> Decimal | None: ...
+
+    said = read_option(app.task(refund, name="refund", jobguard={"lock": ["customer"]}, **options))
+    assert said is not None
+    assert said.name((), {"customer": 7}) == "refund(customer=7)"
 
 
 def test_what_the_others_say(app: Celery) -> None:
