@@ -130,6 +130,22 @@ _BEFORE_SECRET_OF = {
 }
 """The short options that mean a password only to certain programs."""
 
+_OPTION = re.compile(r"(?<![\w-])--?[a-zA-Z]")
+# TimeoutExpired and the library sh print a command without escapes, as in "Command 'mysql -pX' timed out".
+_QUOTED_COMMAND = re.compile(
+    r"""(?<=Command ')(?![\[(]\w*\(?['"])(?s:.*?)(?=' (?:returned|died|timed out)|\Z)|(?<=RAN: ).*"""
+)
+# A string also ends with the text, which may have been cut.
+_STRING = r"""(?P<quote>['"])(?P<text>(?:\\.|(?!(?P=quote))[^\\\n])*+)(?:(?P=quote)|\\?\Z)"""
+_PYTHON_STRING = re.compile(_STRING)
+# An item may also be a number, bytes or a path. CalledProcessError and invoke may quote a single string.
+_PYTHON_LIST = re.compile(
+    r"(?:(?<=[\[(])|(?<=Command )(?!'[\[(])|(?<=Command: ))"
+    rf"(?:(?:(?:b|\w{{0,20}}Path\()?{_STRING}\)?|-?\d++)(?:, )?)++"
+)
+_ESCAPE = re.compile(r"\\(.)")
+_ESCAPED = {"n": "\n", "t": "\t"}
+
 
 def is_secret(name: str) -> bool:
     return name not in _NO_SECRETS and _NAME.search(name) is not None
@@ -185,31 +201,65 @@ def _masked_conninfo(text: str, *, is_cut: bool) -> str:
 
 def masked_output(printed: str) -> str:
     """Return the lines that a command has printed, with their secrets masked."""
-    return _masked_text(printed, _IN_OUTPUT)
+    return _masked_text(_masked_quoted_commands(printed), _IN_OUTPUT)
 
 
 def masked_command(command: str) -> str:
     """Return a shell's command line with its passwords masked, also those in a script after `sh -c`."""
-    before = ""
-    special = ""
+    words = _CommandWords()
 
     def mask(match: re.Match[str]) -> str:
-        nonlocal before, special
         word = "".join(shlex.split(match[0]))
-        pair = f"{before}\0{word}"
-        before = word
-        for pattern in (*_BEFORE_SECRET, *filter(None, [special])):
-            if (shown := re.match(pattern, pair)) and shown.end() < len(pair):
-                before = ""
-                special = "" if pattern == special else special
-                return shown[0].partition("\0")[2] + MASK
-        program = word.rpartition("/")[2]
-        special = next((it for name, it in _BEFORE_SECRET_OF.items() if re.fullmatch(name, program)), special)
+        if shown := words.masked(word):
+            return shown
         # A word that was in quotes may be a whole command.
         inside = masked_command(word) if len(word) < len(match[0]) else word
         return match[0] if inside == word else shlex.quote(inside)
 
     return _masked_text(_SHELL_WORD.sub(mask, command), _IN_COMMAND)
+
+
+class _CommandWords:
+    """Reads the words of a command in their order, because earlier words say which one is a secret."""
+
+    def __init__(self) -> None:
+        self._before = ""
+        self._of_program = ""
+
+    def masked(self, word: str) -> str | None:
+        """Return the next word with its secret masked, or None if it has no secret."""
+        pair = f"{self._before}\0{word}"
+        self._before = word
+        for pattern in (*_BEFORE_SECRET, *filter(None, [self._of_program])):
+            if (shown := re.match(pattern, pair)) and shown.end() < len(pair):
+                self._before = ""
+                if pattern == self._of_program:
+                    self._of_program = ""
+                return shown[0].partition("\0")[2] + MASK
+        program = word.rpartition("/")[2]
+        patterns = (pattern for name, pattern in _BEFORE_SECRET_OF.items() if re.fullmatch(name, program))
+        self._of_program = next(patterns, self._of_program)
+        return None
+
+
+def _masked_quoted_commands(text: str) -> str:
+    """Mask the commands that an error quotes, as a list of arguments or as a line for the shell."""
+    if not _OPTION.search(text):
+        return text
+    text = _PYTHON_LIST.sub(lambda match: _masked_arguments(match[0]), text)
+    return _QUOTED_COMMAND.sub(lambda match: masked_command(match[0]), text)
+
+
+def _masked_arguments(listed: str) -> str:
+    words = _CommandWords()
+
+    def mask(match: re.Match[str]) -> str:
+        word = _ESCAPE.sub(lambda escape: _ESCAPED.get(escape[1], escape[1]), match["text"])
+        is_script = " " in word and _OPTION.search(word)
+        shown = words.masked(word) or (masked_command(word) if is_script else word)
+        return match[0] if shown == word else repr(shown)
+
+    return _PYTHON_STRING.sub(mask, listed) if _OPTION.search(listed) else listed
 
 
 def restored(edited: Any, stored: Any, rule: NameRule = is_secret) -> Any:
@@ -310,6 +360,7 @@ def kept_text(text: str, longest: int = ERROR_TEXT_MAX) -> str:
     start = text[: 2 * longest]
     is_cut = len(start) < len(text)
     start = _without_token_as_user(start)
+    start = _masked_quoted_commands(start)
     shown = _storable(_masked_text(start, _IN_CUT_TEXT if is_cut else _IN_TEXT, is_cut=is_cut))
     return cut(shown + MARK if is_cut else shown, longest)
 

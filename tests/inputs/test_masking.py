@@ -3,6 +3,8 @@
 import re
 import shlex
 from datetime import date
+from pathlib import Path
+from subprocess import CalledProcessError, TimeoutExpired
 from typing import Any
 
 import pytest
@@ -12,8 +14,10 @@ from jobguard.inputs.masking import (
     MASK,
     error_text,
     is_masked,
+    kept_text,
     masked,
     masked_command,
+    masked_output,
     restored,
     value_text,
 )
@@ -196,3 +200,54 @@ def test_passwords_on_a_command_line_are_masked(command: str) -> None:
 
 def test_a_command_keeps_its_end_after_a_quote_that_would_open_a_secret_in_a_text() -> None:
     assert masked_command('grep "^token="; backup north').endswith("; backup north")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["backup", "--user", "shop", "--password", "s3cret", "orders"],
+        ("backup", "--api-key", 'it\'s a "s3cret"', "orders"),
+        [Path("/usr/bin/mysqldump"), "-ps3cret", "orders"],
+        [b"redis-cli", b"-a", b"s3cret", b"orders"],
+        ["sh", "-c", "set -e\ncurl -u 'shop:a s3cret' \"orders\""],
+        "mysqldump -ps3cret orders",
+        "set -e\nbackup --password 'a s3cret' orders",
+    ],
+    ids=repr,
+)
+def test_a_failed_command_is_quoted_without_its_password(command: Any) -> None:
+    errors = CalledProcessError(1, command), CalledProcessError(-9, command), TimeoutExpired(command, 5)
+    for error in errors:
+        wrapped = RuntimeError(f"the backup failed: {error}"), RuntimeError(f"retry after {error!r}")
+        for text in (*map(error_text, (error, *wrapped)), described(error)[0], masked_output(str(error))):
+            assert "s3cret" not in text
+            assert MASK in text
+            assert "orders" in text
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("Command '['a', '--token', 'x']' died", f"Command '['a', '--token', '{MASK}']' died"),
+        ("Command 'a --token x' returned 1.", f"Command 'a --token {MASK}' returned 1."),
+        ("Command: 'a --token x'\n\nExit code: 1", f"Command: 'a --token {MASK}'\n\nExit code: 1"),
+        ("  RAN: /bin/a --token x\n  STDOUT:", f"  RAN: /bin/a --token {MASK}\n  STDOUT:"),
+        ("Command '['a', '--token', 'the text was cu", f"Command '['a', '--token', '{MASK}'"),
+    ],
+)
+def test_the_rest_of_a_quoted_command_stays(text: str, shown: str) -> None:
+    assert kept_text(text) == shown
+    assert kept_text(shown) == shown
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Command '['find', '.', '-print', '-p22']' returned non-zero exit status 1.",
+        "Command 'ls -l' timed out after 5 seconds",
+        "cannot order by ['-price', '-published_at']",
+        "the --password option is required",
+    ],
+)
+def test_a_text_with_options_but_no_password_is_kept(text: str) -> None:
+    assert kept_text(text) == text
