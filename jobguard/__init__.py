@@ -20,6 +20,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from jobguard.system import inheritance as _inheritance
+
 if TYPE_CHECKING:
     from jobguard.body.current import Held, ParentRun, Run, current, held
     from jobguard.celery.at import at
@@ -130,6 +132,14 @@ def _load(name: str) -> object:
 # With this function, a type checker would accept any name, also a misspelt one.
 if not TYPE_CHECKING:
     __getattr__ = _load
+
+
+def _store_for_child() -> object:
+    return import_module("jobguard.settings").store_for_child()
+
+
+# A program may start its pool before it uses any name, or may take its locks only in the pool.
+_inheritance.pass_on(_store_for_child)
 
 
 def __dir__() -> list[str]:

@@ -5,6 +5,8 @@ Celery's usual namespace. Then comes `JOBGUARD_X` in the configuration, then in 
 config folder, then the default. jobguard does not add its defaults with `app.add_defaults`, because they
 would win over what the user wrote. Only `JOBGUARD_ENABLED=0` in the environment comes before all these.
 
+In a child of `multiprocessing` that names no store itself, the parent's store counts as configured.
+
 This module does not import Celery, because programs that only take a lock need it too.
 """
 
@@ -32,6 +34,7 @@ from jobguard.inputs.django_tests import TEST_PREFIX, in_django_tests
 from jobguard.inputs.harmful_text import TOO_DEEP, TooDeep, is_too_deep
 from jobguard.inputs.urls import AROUND, configured_urls, endpoints_and_login
 from jobguard.inputs.variables import misspelt, misspelt_variable, variable
+from jobguard.system import inheritance
 
 if TYPE_CHECKING:
     from jobguard.etcd.client import EtcdClient
@@ -341,10 +344,9 @@ class Settings:
         `folder` replaces the setting `config_dir`.
         """
         app = current_app()
-        if app is None:
-            return cls._read(lambda name: None, folder)
-        _refuse_unknown(app.conf)
-        return cls._read(lambda name: _from_conf(app.conf, name), folder)
+        if app is not None:
+            _refuse_unknown(app.conf)
+        return cls._read(_configuration(app), folder)
 
     @classmethod
     def _read(cls, configured: Callable[[str], Any], folder: str | None = None) -> Settings:
@@ -409,6 +411,44 @@ def has_endpoints() -> bool:
     """Whether the current app or the environment sets `endpoints`."""
     app = current_app()
     return _look_up("endpoints", _from_conf(app.conf, "endpoints") if app else None)[1] is not None
+
+
+@dataclass(frozen=True, slots=True)
+class _ParentStore:
+    """The `settings` by which a parent process reaches its store, and its environment's `variables`."""
+
+    settings: Mapping[str, Any] = field(repr=False)
+    variables: list[str | None] = field(repr=False)
+
+
+def store_for_child() -> _ParentStore | None:
+    """Return this process's store, namespace and login, unless the environment alone gives them."""
+    names = (*_STORE, *_LOGIN)
+    try:
+        configured = _configuration(current_app())
+        if all(configured(name) is None for name in names):
+            return None
+        settings = Settings.current()
+    except Exception as error:  # noqa: BLE001 - a configuration is the project's code, which the child may not need
+        logger.debug("jobguard: a child process cannot inherit the settings: %r", error)
+        return None
+    return _ParentStore({name: getattr(settings, name) for name in names}, _store_variables())
+
+
+def _configuration(app: Any) -> Callable[[str], Any]:
+    """Return the function that looks a setting up in the app, and then in what this process has inherited."""
+
+    def own(name: str) -> Any:
+        return None if app is None else _from_conf(app.conf, name)
+
+    parent: _ParentStore | None = inheritance.received
+    if parent is None or parent.variables != _store_variables() or any(map(own, _STORE)):
+        return own
+    return lambda name: parent.settings.get(name) if (value := own(name)) is None else value
+
+
+def _store_variables() -> list[str | None]:
+    return [variable(f"{_PREFIX}{name}".upper()) for name in _STORE]
 
 
 def _look_up(name: str, configured: Any) -> tuple[str, Any]:
@@ -593,15 +633,11 @@ def _app_with_store(apps: list[Any], current: Any, default: Any) -> Any:
     configured = [*filter(_has_settings, stores)]
     rivals = [app for app in stores if configured and stores[app] != stores[configured[0]]]
     is_unclear = any(app in configured for app in rivals)
-    if is_unclear or (rivals and _has_store_variable()):
+    if is_unclear or (rivals and any(_store_variables())):
         _warn_once(_RIVALS, " and ".join(repr(app.main) for app in stores))
     if is_unclear:
         return current or default
     return next(iter(configured or stores), default)
-
-
-def _has_store_variable() -> bool:
-    return any(variable(f"{_PREFIX}{name}".upper()) for name in _STORE)
 
 
 def _has_settings(app: Any) -> bool:

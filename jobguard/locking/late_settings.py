@@ -28,6 +28,7 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.inputs.django_tests import TEST_PREFIX, in_django_tests
 from jobguard.locking.glance import Glance
 from jobguard.settings import Settings
+from jobguard.system import inheritance
 
 log = logging.getLogger("jobguard.client")
 
@@ -45,7 +46,7 @@ def store_choice() -> Hashable:
         sources = _sources()
         written = *map(os.environ.get, _VARIABLES), *map(_choice_of, _apps())
         known = _choices[has_app] = _Choice(sources, repr(written))
-    return in_django_tests(), known.text
+    return in_django_tests(), inheritance.received is None, known.text
 
 
 class _Choice(NamedTuple):
@@ -137,6 +138,7 @@ class _Origin:
     """The settings from which a client was made, and the results of `store_choice` that agree with them."""
 
     settings: Settings
+    inherited: object
     agreeing: set[Hashable] = field(default_factory=set)
     # A lock has warned of these results in the project's tests.
     warned: set[Hashable] = field(default_factory=set)
@@ -147,7 +149,7 @@ _origins: WeakKeyDictionary[EtcdClient, _Origin] = WeakKeyDictionary()
 
 def note_origin(client: EtcdClient, settings: Settings) -> None:
     """Note that the program expects `client` to use the store that its settings name."""
-    _origins[client] = _Origin(settings)
+    _origins[client] = _Origin(settings, inheritance.received)
 
 
 def refuse_if_made_too_early(client: EtcdClient, title: str) -> None:
@@ -182,7 +184,8 @@ def _warn_once(client: EtcdClient, title: str) -> None:
 def _late_change(client: EtcdClient, title: str) -> str:
     """Return how the settings now differ from those of `client`, or nothing."""
     origin = _origins.get(client)
-    if origin is None:
+    # A child process imports the main module before it inherits, and the program cannot change that order.
+    if origin is None or origin.inherited is not inheritance.received:
         return ""
     try:
         choice = store_choice()
