@@ -120,7 +120,7 @@ class Loop:
             store_answers=self._store_answers,
             further_messages=publisher.further_messages,
             memory=memory,
-            plans_from_code=source.name == CODE,
+            source=source,
         )
 
     def close(self) -> None:

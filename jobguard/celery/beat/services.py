@@ -32,12 +32,14 @@ from jobguard.celery.beat.report.own_entries import OwnEntriesReport
 from jobguard.celery.beat.role import BeatAction, Role
 from jobguard.celery.beat.schedule.definitions import OtherCode
 from jobguard.celery.beat.schedule.job import ScheduledJob
+from jobguard.celery.beat.schedule.job_source import JobSource
 from jobguard.celery.beat.schedule.redbeat_runs import RedbeatRuns
 from jobguard.celery.beat.send.scout import SCOUT_S, Scout
 from jobguard.celery.scheduler_tables import has_redbeat
 from jobguard.client import Client
 from jobguard.history.budget import Budget
 from jobguard.history.trim import HistoryLimits, Trimmer
+from jobguard.runs.records.schedule import CODE
 from jobguard.settings import Settings
 from jobguard.system.beat_pulse import STALLED_S, Pulse
 from jobguard.system.threads import BackgroundWork, Work
@@ -100,15 +102,16 @@ class Services:
         store_answers: Callable[[float], bool],
         further_messages: FurtherMessages,
         memory: PlanMemory,
-        plans_from_code: bool,
+        source: JobSource,
     ) -> None:
         self._status = status
+        self._source = source
         self._has_started = False
         self.pulse = Pulse(settings.namespace, loop_client.urls)
         self.promises = Promises(app, settings.session_ttl, store_answers, lambda: election.campaigning_since)
         self.broker = BrokerWatch(app, lambda: status().store is not None)
         self.leftovers = Leftovers(app, loop_client, lambda: status().store)
-        has_leftovers = plans_from_code and self.leftovers.are_possible()
+        has_leftovers = source.name == CODE and self.leftovers.are_possible()
         self.redbeat = RedbeatRuns(app, lambda: status().store) if has_leftovers and has_redbeat() else None
 
         # This client is not the loop's, because a service may read thousands of keys and would hold it up.
@@ -189,6 +192,8 @@ class Services:
                 entries = seen.entries if seen.role.action is BeatAction.FOLLOW else {}
                 stored = log.lateness.jobs.schedules
                 planned = {name: stored.records.get(name) for name in entries if name in stored.revisions}
+                if planned:
+                    self._source.note_planned()
                 own_entries.look(entries, planned, datetime.now(UTC))
 
         work = BackgroundWork("store").every(overdue_log.OVERDUE_CHECK_S, look_around)

@@ -7,9 +7,13 @@ that beat's end and our start.
 That beat's record stays as it is while jobguard runs the jobs. So we note beside its file that we have taken
 over. Otherwise a move to a new store would look like the first switch, and our runs would count as missed.
 The runs that we write into redbeat's entries (redbeat_runs.py) are no part of that record.
+
+We also rename Celery's file. If jobguard were switched off, Celery would find in it that every crontab job is
+overdue, and would send them all again.
 """
 
 import dbm
+import os
 import shelve
 import sys
 from collections.abc import Iterator, Mapping
@@ -31,6 +35,9 @@ from jobguard.runs.records.schedule import StoredSchedule
 logger = get_logger("jobguard.beat")
 
 _IN_THE_SWITCH = "it was due while jobguard was being switched on, and the former beat has not recorded it"
+_RETIRED = ".before-jobguard"
+# Each kind of dbm has its own files.
+_DBM_SUFFIXES = ("", ".db", ".dat", ".dir", ".bak", ".pag")
 
 
 def last_sent(app: Celery, schedule_filename: str | None) -> dict[str, datetime]:
@@ -48,6 +55,44 @@ def last_sent(app: Celery, schedule_filename: str | None) -> dict[str, datetime]
                 error,
             )
     return {name: moment for moment, name in sorted(sent)}
+
+
+def retire_file(schedule_filename: str) -> bool:
+    """Rename Celery's file, so that only `last_sent` finds it. Return False if that must be tried again."""
+    if dbm.whichdb(schedule_filename) is None:
+        return True
+    try:
+        # A beat that has the file open keeps it current, and SQLite would lose its last writes.
+        if _is_open(schedule_filename):
+            return False
+        for suffix in _DBM_SUFFIXES:
+            retired = Path(f"{schedule_filename}{_RETIRED}{suffix}")
+            try:
+                Path(f"{schedule_filename}{suffix}").replace(retired)
+            except FileNotFoundError:
+                # A part of an earlier file must not be read together with this one.
+                retired.unlink(missing_ok=True)
+    except OSError as error:
+        logger.warning(
+            "jobguard: cannot rename the file of Celery's own beat (%s). Delete it before you switch "
+            "jobguard off, or that beat repeats every crontab job",
+            error,
+        )
+    return True
+
+
+def _is_open(schedule_filename: str) -> bool:
+    """Whether a process has the SQLite file open. The last close removes its log, also a killed beat's."""
+    log = Path(f"{schedule_filename}-wal")
+    if not log.exists():
+        return False
+    written = max(log.stat().st_mtime, os.stat(schedule_filename).st_mtime)
+    dbm.open(schedule_filename, "w").close()
+    if log.exists():
+        return True
+    # `doctor` takes a recent write for a running beat's.
+    os.utime(schedule_filename, (written, written))
+    return False
 
 
 class TakeoverNote:
@@ -94,8 +139,9 @@ def unsent(job: StoredSchedule, sent: datetime, now: datetime) -> Done | None:
 
 
 def _in_file(schedule_filename: str | None) -> Iterator[Any]:
-    if schedule_filename and dbm.whichdb(schedule_filename):
-        with shelve.open(schedule_filename, "r") as saved:
+    names = (schedule_filename, f"{schedule_filename}{_RETIRED}") if schedule_filename else ()
+    if name := next(filter(dbm.whichdb, names), None):
+        with shelve.open(name, "r") as saved:
             yield from saved.get("entries", {}).values()
 
 

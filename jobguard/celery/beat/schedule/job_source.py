@@ -1,6 +1,7 @@
 """Where a beat's jobs come from: `beat_schedule`, or a project's scheduler (`kept_scheduler.kept_jobs`)."""
 
 import copy
+import math
 from collections.abc import Container, Mapping
 from dataclasses import replace
 from datetime import datetime
@@ -21,6 +22,8 @@ from jobguard.settings import Settings
 from jobguard.system.clock import boottime
 
 logger = get_logger("jobguard.beat")
+
+_RETIRE_AGAIN_S = 10.0
 
 
 class JobSource(Protocol):
@@ -61,6 +64,10 @@ class JobSource(Protocol):
         """Note the runs that were sent and are not among the `open_runs` any more."""
         return
 
+    def note_planned(self) -> None:
+        """Note that this beat or another one plans the jobs. Any thread may call this."""
+        return
+
     def end_term(self) -> None:
         return
 
@@ -78,6 +85,7 @@ class BeatSchedule(JobSource):
         self._last_sent: Mapping[str, datetime] = {}
         self._note: former_beat.TakeoverNote | None = None
         self._has_taken_over = False
+        self._retire_at = 0.0
 
     def load(self) -> None:
         scheduler = self._scheduler
@@ -109,11 +117,19 @@ class BeatSchedule(JobSource):
         self, store: LeaderStore, planned: Mapping[str, Planned], open_runs: Container[Occurrence]
     ) -> None:
         """Note the takeover once the store has the jobs, and with them the runs that the switch has lost."""
+        if planned:
+            self.note_planned()
         if self._note is None or self._has_taken_over:
             return
         if all(name in planned for name in self._last_sent if name in self.reading.jobs):
             self._note.write()
             self._has_taken_over = True
+
+    def note_planned(self) -> None:
+        # If jobguard never gets this far, the team goes back to Celery's beat, whose file is still right.
+        if self._schedule_filename and boottime() >= self._retire_at:
+            is_done = former_beat.retire_file(self._schedule_filename)
+            self._retire_at = math.inf if is_done else boottime() + _RETIRE_AGAIN_S
 
     def end_term(self) -> None:
         # The next term may be in a new store.

@@ -4,7 +4,9 @@ The job is due each hour. jobguard runs it at 03:00, and is switched off.
 """
 
 import dbm
+import os
 from collections.abc import Callable
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -16,10 +18,13 @@ from celery.beat import PersistentScheduler
 from celery.schedules import crontab
 from redbeat import RedBeatScheduler
 
+from jobguard.celery.beat.schedule import job_source
+from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.etcd.txn import prefix_end
 from jobguard.runs.records.run import Verdict
 from tests.celery.stage import START, Stage, mark_restored, problems, source_of, work
 from tests.harness.ports import REFUSING
+from tests.harness.stores import eventually
 
 HOUR = 3600
 BOTH_BEATS = pytest.mark.parametrize("kind", [PersistentScheduler, RedBeatScheduler])
@@ -173,3 +178,85 @@ def test_a_run_that_the_switch_has_lost_is_still_reported(project: Project, befo
     project.move_to_a_new_store()
     project.switch_on(4.5 * HOUR)
     assert [verdict for _, verdict in project.history()] == [Verdict.MISSED]
+
+
+def sent_at_start(project: Project, hour: float) -> int:
+    """Switch jobguard off, and return how many messages Celery's beat sends at once."""
+    sent = []
+    with time_machine.travel(START + timedelta(hours=hour - START.hour), tick=False):
+        beat = PersistentScheduler(app=project.app, schedule_filename=project.file)
+        beat.send_task = lambda *_, **__: sent.append(1)
+        beat.tick()
+        beat.close()
+    return len(sent)
+
+
+@pytest.mark.parametrize("has_sent", [range(0), range(4, 5)], ids=["it had sent none", "it had sent one"])
+def test_switching_off_repeats_no_run(project: Project, has_sent: range) -> None:
+    project.other_beat(PersistentScheduler, hours=has_sent)
+    project.switch_on(3 * HOUR)
+    assert project.history()[-1] == (5, Verdict.RAN)
+    assert sent_at_start(project, 5.5) == 0
+    project.switch_on(4 * HOUR)
+    assert sent_at_start(project, 6.5) == 0
+
+
+def test_celery_keeps_its_file_if_jobguard_has_never_planned(project: Project) -> None:
+    project.other_beat(PersistentScheduler, hours=range(4, 5))
+    source_of(project.app, schedule_filename=project.file)
+    assert sent_at_start(project, 5.5) == 1
+
+
+def test_the_file_stays_while_a_plain_beat_has_it_open(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(job_source, "_RETIRE_AGAIN_S", 0, raising=False)
+    sent = []
+    with time_machine.travel(START + timedelta(minutes=90), tick=False) as clock:
+        beat = PersistentScheduler(app=project.app, schedule_filename=project.file)
+        beat.send_task = lambda *_, **__: sent.append(1)
+        tick = project.switch_on(1.5 * HOUR)
+        clock.move_to(START.replace(hour=4, second=1))
+        beat.tick()
+        beat.close()
+    assert sent == [1]
+    tick()
+    assert dbm.whichdb(project.file) is None
+    project.switch_on(2.5 * HOUR)
+    assert project.history() == [(3, Verdict.RAN)]
+
+
+def test_the_file_of_a_killed_beat_is_renamed_and_keeps_its_age(project: Project) -> None:
+    with time_machine.travel(START + timedelta(minutes=90), tick=False):
+        beat = PersistentScheduler(app=project.app, schedule_filename=project.file)
+        left = {file: file.read_bytes() for file in Path(project.file).parent.iterdir()}
+        beat.close()
+    assert Path(f"{project.file}-wal") in left
+    for file, content in left.items():
+        file.write_bytes(content)
+        os.utime(file, (1000, 1000))
+    project.switch_on(3 * HOUR)
+    assert sent_at_start(project, 5.5) == 0
+    assert Path(f"{project.file}.before-jobguard").stat().st_mtime == 1000
+
+
+def test_a_file_that_cannot_be_renamed_is_logged(project: Project, caplog: pytest.LogCaptureFixture) -> None:
+    project.other_beat(PersistentScheduler, hours=range(4, 5))
+    Path(f"{project.file}.before-jobguard").mkdir()
+    project.switch_on(3 * HOUR)
+    assert "Delete it before you switch jobguard off" in caplog.text
+    assert project.history()[-1] == (5, Verdict.RAN)
+
+
+@pytest.mark.slow
+def test_a_standby_renames_its_file_too(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobguard.celery.beat.report.overdue_log.OVERDUE_CHECK_S", 0.2)
+    project.other_beat(PersistentScheduler, hours=range(4, 5))
+    # The stage's beat keeps the leadership.
+    app = project.app
+    app.conf.update(
+        jobguard_endpoints=project.stage.client.urls, jobguard_namespace=project.stage.keys.namespace
+    )
+    with closing(Scheduler(app, schedule_filename=project.file)) as standby:
+        eventually(lambda: standby.tick() >= 0 and dbm.whichdb(project.file) is None)
+        assert standby._loop.term is None
