@@ -472,6 +472,8 @@ class Cursor(Record, frozen=True, kw_only=True):
     # The crontab's zone was changed, and its local times up to this moment have had their runs in the former
     # zone.
     had_until: datetime | None = None
+    # The job was renamed, and runs of this former name may still be open.
+    former: str = ""
 
 
 build_decoders(*structs_in(globals()))

@@ -35,6 +35,8 @@ SCENES = {
         (135, "no_work", 120), (375, "no_work", 300), (385, "no_beat", 350), source="class"
     ),
     "retry_of_a_renamed_task": script((238, "fail", 1), (245, "rename_task"), shape="retries"),
+    "renamed_without_a_beat": script((DUE - 30, "no_beat", 150), (DUE - 20, "rename_job"), every=DAY),
+    "renamed_during_a_run": script((238, "slow", 150), (250, "rename_job")),
     "report_before_the_last_subtask": script(
         (238, "fail", 1), (250, "no_beat", 3), shape="subtasks", work_s=100
     ),

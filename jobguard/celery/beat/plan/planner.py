@@ -301,7 +301,12 @@ class Planner:
         backlog = Backlog()
         if planning.needs_backlog(facts.job, due, is_lined_up=name in self._lined_up):
             backlog = backlog_of(self.store.keys, name).send(self.store.client)
-        opens, dones = planning.records(facts, due, backlog)
+        before_rename = Backlog()
+        if following.former:
+            before_rename = backlog_of(self.store.keys, following.former).send(self.store.client)
+        if not before_rename.runs:
+            following = msgspec.structs.replace(following, former="")
+        opens, dones = planning.records(facts, due, backlog, before_rename)
         if due.starts:
             self._starving.discard(name)
         following = msgspec.structs.replace(following, nonce=secrets.token_hex(8), cluster=facts.cluster)

@@ -127,10 +127,15 @@ def needs_backlog(job: ScheduledJob, due: Due, *, is_lined_up: bool) -> bool:
     return is_one and (is_lined_up or _is_patient(job, due.starts[0]))
 
 
-def records(facts: PlanFacts, due: Due, backlog: Backlog) -> tuple[list[Open], list[Done]]:
-    """Return the records of the due runs that start, and of those that do not."""
+def records(
+    facts: PlanFacts, due: Due, backlog: Backlog, before_rename: Backlog
+) -> tuple[list[Open], list[Done]]:
+    """Return the records of the due runs that start, and of those that do not.
+
+    `before_rename` has the open runs of the job's former name.
+    """
     made = [_missed(facts, missed) for missed in due.missed]
-    made += [_started(facts, nominal, due, backlog) for nominal in due.starts]
+    made += [_started(facts, nominal, due, backlog, before_rename) for nominal in due.starts]
     opens = [replace(record, cluster=facts.cluster) for record in made if isinstance(record, Open)]
     return opens, [record for record in made if isinstance(record, Done)]
 
@@ -155,7 +160,9 @@ def _missed(facts: PlanFacts, missed: Missed) -> Open | Done:
     return unless_kept_back(done, job.delay, facts.control, facts.hold)
 
 
-def _started(facts: PlanFacts, nominal: datetime, due: Due, backlog: Backlog) -> Open | Done:
+def _started(
+    facts: PlanFacts, nominal: datetime, due: Due, backlog: Backlog, before_rename: Backlog
+) -> Open | Done:
     job = facts.job
     now = facts.now
     several = len(due.starts) > 1
@@ -166,6 +173,12 @@ def _started(facts: PlanFacts, nominal: datetime, due: Due, backlog: Backlog) ->
     if objection := _why_not_started(facts, run):
         verdict, ground, reason = objection
         return _never_opened(facts, run, verdict, ground, reason)
+    # A worker's claim looks only at runs of the same name, so the beat keeps these two apart.
+    if run.overlap == "skip" and before_rename.runs:
+        if any(started for _, started in before_rename.runs):
+            reason = f"a run of the job's former name, {facts.cursor.former}, was still running"
+            return _never_opened(facts, run, Verdict.SKIPPED, Ground.IN_THE_WAY, reason)
+        run = replace(run, overlap="wait", planner="")
     if admitted := backlog.admit(run, now, job.timing.expiry(now), is_patient=_is_patient(job, nominal)):
         return admitted
     reason = _QUEUED if run.takes_turns else _BEHIND

@@ -1,6 +1,6 @@
 """How the open runs relate to each other: which must wait, and which jobs starve. It reads nothing."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from datetime import datetime
@@ -30,6 +30,13 @@ class OpenRuns:
     @cached_property
     def opened(self) -> dict[Occurrence, Seen[Open]]:
         return {run: state.open for run, state in self.states.items() if state.open}
+
+    @cached_property
+    def of_job(self) -> defaultdict[str, list[Occurrence]]:
+        by_job = defaultdict[str, list[Occurrence]](list)
+        for run in self.opened:
+            by_job[run.job].append(run)
+        return by_job
 
     @cached_property
     def _earliest(self) -> dict[str, Occurrence]:

@@ -7,7 +7,7 @@ Invariant: a definition that newer code installed, or that an operator made at r
 """
 
 import secrets
-from collections.abc import Container, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from enum import Enum, auto
@@ -172,6 +172,10 @@ class Definitions:
             return None
         return OtherCode(deploy.record, self.jobs)
 
+    def former_name(self, name: str) -> str:
+        """Return the name that a job had before a rename, while runs of that name may be open."""
+        return self.planned[name].cursor.record.former if name in self.planned else ""
+
     def revision_of(self, name: str) -> int:
         """Return when a job's definition was stored; 0 if the job is not planned."""
         return self.planned[name].revision if name in self.planned else 0
@@ -202,17 +206,17 @@ class Definitions:
                 "another project's, set jobguard_namespace in one of the two"
             )
         names = [*self.code, *sorted(schedules.keys() - self.code.keys())]
-        self._former_names = self._renamed_in_pause(schedules, controls) if self._is_code_active else {}
+        self._former_names = self._renamed(schedules) if self._is_code_active else {}
         self.rows.begin(kv for name, kv in schedules.items() if name in cursors)
         self._stored = {
             name: _StoredJob(schedules.get(name), cursors.get(name), controls.get(name)) for name in names
         }
         return names
 
-    def _renamed_in_pause(self, schedules: dict[str, KeyValue], controls: Container[str]) -> dict[str, str]:
-        """Return the former names of the renamed jobs, unless no removed job can have a pause."""
+    def _renamed(self, schedules: dict[str, KeyValue]) -> dict[str, str]:
+        """Return the former names of the renamed jobs."""
         gone = schedules.keys() - self.code.keys()
-        if not any(name in controls for name in gone):
+        if not gone or self.code.keys() <= schedules.keys():
             return {}
         removed = readable(map(schedules.__getitem__, gone), StoredSchedule)
         added = (self._definition(self.code[name], LONG_AGO) for name in self.code.keys() - schedules.keys())
@@ -398,6 +402,9 @@ class Definitions:
         self, job: ScheduledJob, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
     ) -> Installation | None:
         """Prepare to replace a job's stored definition `old` by this code's; None if both say the same."""
+        former = None if old else self.rows.former_name(job) or self._former_names.get(job.name)
+        if former and not self.rows.former_name(job):
+            job = self._continuing(job, former)
         if old and cursor and job.is_planned_as(old.record):
             job = replace(job, since=old.record.since)
             since = old.record.since
@@ -410,15 +417,23 @@ class Definitions:
             had_until = old.record.had_until(job.times, cursor.record) if old and cursor else None
             nonce = secrets.token_hex(8)
             cluster = self.store.cluster
-            following = Cursor(nominal=start, nonce=nonce, cluster=cluster, had_until=had_until)
+            following = Cursor(
+                nominal=start, nonce=nonce, cluster=cluster, had_until=had_until, former=former or ""
+            )
         new = self._definition(job, since)
         changes = f"; changed: {new.changes_from(old.record)}" if old else ""
-        former = None if old else self.rows.former_name(job) or self._former_names.get(job.name)
         pause = self._pause_to_keep(job.name, former, now) if former else None
         if pause:
             changes = f"; it stays paused, because it is the renamed job {former}"
         step = self._install_step(new, following, old, cursor, now, pause)
         return Installation(job, following, step, f"task {job.task}{changes}", pause)
+
+    def _continuing(self, job: ScheduledJob, former: str) -> ScheduledJob:
+        """Return a renamed job that is owed the runs which were not planned under its `former` name."""
+        cursor = first_readable([self._stored[former].cursor], Cursor)
+        if cursor is None or is_from_backup(cursor, self.store.cluster):
+            return job
+        return replace(job, since=cursor.nominal)
 
     def _pause_to_keep(self, name: str, former: str, now: datetime) -> Control | None:
         own = self.controls[name]

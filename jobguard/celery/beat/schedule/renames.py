@@ -1,4 +1,4 @@
-"""Recognise a job that a deploy has only renamed, so that it stays paused."""
+"""Recognise a job that a deploy has only renamed, so that it continues where its former name has stopped."""
 
 from collections import defaultdict
 from collections.abc import Iterable
