@@ -15,6 +15,7 @@ from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 
 _LEFT_BEHIND = "no beat led when it was due, and the job's times have changed since"
+_GONE = "a deploy had removed the job from the schedule when it was due"
 
 
 def owed_by_move(
@@ -44,6 +45,14 @@ def left_behind(old: StoredSchedule, new: StoredSchedule, planned: datetime, now
     return missed(
         old, [nominal for nominal in (due if is_later else due[:-1]) if nominal != first], _LEFT_BEHIND, now
     )
+
+
+def while_gone(back: StoredSchedule, planned: datetime, now: datetime) -> Done | None:
+    """Return one verdict for the times after `planned` at which a job was missing from the schedule.
+
+    They are not caught up, because the job may have been removed in order to prevent them.
+    """
+    return missed(back, due_between(back.times, planned, back.since), _GONE, now)
 
 
 def unless_kept_back(missed: Done, delay: timedelta, pause: Control, hold: HoldState) -> Done:

@@ -234,20 +234,25 @@ class Gone(Record, frozen=True, kw_only=True):
     The record is ignored while a job of that name is planned again. If the job `was_row` in a table, the
     application's own code may have removed it.
 
-    `by` is the host of the beat that removed the job.
+    `by` is the host of the beat that removed the job. `fingerprint` is that of its times, if it is known.
     """
 
     at: datetime
     by: str
     recurring: bool = True
     was_row: bool = False
+    fingerprint: str = ""
 
     @classmethod
     def of(cls, schedule: StoredSchedule, at: datetime, by: str) -> Gone | None:
         """Return the record for a withdrawn job; None for a one-off, a finished job, or Celery's own."""
         if not schedule.fills_the_schedule or isinstance(schedule.times, At):
             return None
-        return cls(at=at, by=by, was_row=bool(schedule.row))
+        return cls(at=at, by=by, was_row=bool(schedule.row), fingerprint=schedule.fingerprint)
+
+    def was_mistake(self, back: StoredSchedule, now: datetime) -> bool:
+        """Whether the job is back so soon, and with the same times, that it should have run meanwhile."""
+        return back.source == CODE and back.fingerprint == self.fingerprint and now - self.at < GONE_FOR
 
 
 class Imported(Record, frozen=True, kw_only=True):

@@ -28,13 +28,13 @@ from jobguard.errors import ServerError
 from jobguard.etcd.txn import get_op, keys_read
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import within
-from jobguard.operate.moved_times import left_behind, owed_by_move, unless_kept_back
+from jobguard.operate.moved_times import left_behind, owed_by_move, unless_kept_back, while_gone
 from jobguard.runs import beat_transactions
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.records.encoding import encode, first_readable, readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Ground, Open
-from jobguard.runs.records.schedule import CODE, Control, Cursor, Deploy, StoredSchedule
+from jobguard.runs.records.schedule import CODE, Control, Cursor, Deploy, Gone, StoredSchedule
 from jobguard.runs.restore import RESTORED, first_cursor, is_from_backup, start_of_new_times
 from jobguard.runs.transaction_parts import Led, Seen, Transaction, Written, see
 
@@ -481,9 +481,19 @@ class Definitions:
         elif own and old and cursor and new.since != old.record.since:
             planned = max(cursor.record.nominal, own.last_sent or cursor.record.nominal)
             missed = left_behind(old.record, new, planned, now)
-            if missed and is_from_backup(cursor.record, self.store.cluster):
-                return msgspec.structs.replace(missed, reason=RESTORED, ground=Ground.RESTORED)
+        elif own and not old and cursor and self._is_back_after_mistake(new, now):
+            planned = max(cursor.record.nominal, own.last_sent or cursor.record.nominal)
+            missed = while_gone(new, planned, now)
+        if missed and cursor and is_from_backup(cursor.record, self.store.cluster):
+            return msgspec.structs.replace(missed, reason=RESTORED, ground=Ground.RESTORED)
         return missed and unless_kept_back(missed, new.delay, pause.record if pause else Control(), self.hold)
+
+    def _is_back_after_mistake(self, new: StoredSchedule, now: datetime) -> bool:
+        # A job whose rename is undone has had its runs under the other name.
+        if new.job in self._former_names:
+            return False
+        gone = first_readable([self.store.client.get(self.store.keys.key("gone", new.job))], Gone)
+        return gone is not None and gone.was_mistake(new, now)
 
     def _install_step(
         self,

@@ -491,4 +491,4 @@ def test_a_job_that_left_the_schedule_is_not_planned_and_may_come_back(stage: St
     stage.at(150)
     stage.term(job("work"), job("other")).plan_due()
     assert [each.job for each in stage.open("work")] == []
-    assert stage.done("work") == []
+    assert [(done.verdict, done.count) for done in stage.done("work")] == [("missed", 2)]
