@@ -70,6 +70,8 @@ _STANDBYS_JOIN = timedelta(seconds=10)
 """After a restore, all running beats are in the election again within this time of the first."""
 _MAKES_WAY_AGAIN = timedelta(minutes=10)
 """A beat with newer code may be unable to work, and hand the lead back. It then waits this long."""
+_ABANDONED_AFTER = timedelta(minutes=5)
+"""A schedule without a version outlives its beat by this long, which covers a restart or a rolling deploy."""
 _BACKUP_TTLS = 3
 """The workers that a backup lists are gone after one TTL, but their environment may have set a longer one."""
 
@@ -131,7 +133,8 @@ class Registration:
     """Records in the store whose schedule is active, and which project owns the namespace.
 
     This beat's schedule replaces the stored one if its `version` is higher or, with the same version, if it
-    was `registered` later.
+    was `registered` later. Without versions, the start time is only a guess at which code is newer. So it
+    counts only among running beats: see `replaces_abandoned`.
 
     After a restore, the stored deploy may be another environment's. So the beat with the newest code among
     the running ones installs its schedule, and any other beat makes way for it: see `restore.outranks`.
@@ -151,6 +154,8 @@ class Registration:
     # identity have led there.
     deploy: Seen[Deploy] | None = None
     owner: Identity | None = None
+    _abandoned_since: datetime | None = None
+    _may_replace: Deploy | None = None
 
     @property
     def identity(self) -> str:
@@ -176,7 +181,7 @@ class Registration:
             return True
         deciding = deploy.record.deciding if deploy else None
         handed_over = owner is not None and owner.record.handed_over and owner.record.app == self.project.app
-        if deciding is None or handed_over or deciding.admits(self._code):
+        if deciding is None or handed_over or deciding.admits(self._code) or deciding == self._may_replace:
             over = deciding.over if deciding and deciding.version == self.version else 0
             self._activate(msgspec.structs.replace(self._code, over=over), owner)
             return True
@@ -185,6 +190,35 @@ class Registration:
         if self.source == CODE:
             self._log_active_schedule(deciding)
         return False
+
+    def replaces_abandoned(self) -> bool:
+        """Return whether the next `register` replaces the active schedule, because its beat is long gone.
+
+        Green's beat has led for a moment, and was then removed. Blue's beats started earlier, but theirs is
+        the only code that runs. Raises LeadershipEnded if a standby has started later than this beat,
+        because that one may run green's code.
+        """
+        active = self.deploy.record if self.deploy else None
+        if active is None or active.version or self.version:
+            return False
+        beats = candidates(self.store.client, self.store.keys)
+        if any(beat.runs(active) for beat in beats):
+            self._abandoned_since = None
+            return False
+        now = self.store.clock()
+        self._abandoned_since = self._abandoned_since or now
+        if now - self._abandoned_since < _ABANDONED_AFTER:
+            return False
+        gone = f"jobguard: the beat {active.by} has left its schedule behind, so"
+        for beat in beats:
+            if beat.code and self._code.gives_way_to(beat.code.version, beat.code.registered):
+                logger.warning(
+                    "%s this beat resigns for %s pid %d, which is newer", gone, beat.host, beat.pid
+                )
+                raise LeadershipEnded
+        logger.warning("%s this beat installs its own", gone)
+        self._may_replace = active
+        return True
 
     def _follow_new_cluster(self, deciding: Deploy, owner: Seen[Identity] | None) -> bool:
         """Deal with a restore or a failover, if there was one. Return whether our schedule is active now."""

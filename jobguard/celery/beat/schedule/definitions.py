@@ -135,7 +135,7 @@ class Definitions:
     from a project's own scheduler always do, as long as `is_code_current`.
 
     `left_out` says why a job in `code` is not installed. `hold` is the one that the planner has last read.
-    The schedule was read at the store's `revision`.
+    The schedule was read at the store's `revision`. It `differs` if it is other code's, and not like `code`.
     """
 
     registration: Registration
@@ -146,6 +146,7 @@ class Definitions:
     controls: dict[str, Seen[Control] | None] = field(default_factory=dict)
     hold: HoldState = NO_HOLD
     revision: int = 0
+    differs: bool = False
     _is_code_active: bool = False
     _stored: dict[str, _StoredJob] = field(default_factory=dict)
     _former_names: dict[str, str] = field(default_factory=dict)
@@ -196,6 +197,7 @@ class Definitions:
         self.planned = {}
         self.controls = {}
         self.left_out = {}
+        self.differs = False
         self._jobs = None
         self._is_code_active = self.registration.register(self.code, schedules.values())
         if self.source != CODE:
@@ -289,6 +291,7 @@ class Definitions:
         if own and own.row:
             own = self.rows.settled(own, old, cursor, now)
         if old is None:
+            self.differs |= own is not None and not self._is_code_active
             return self._installation(own, None, cursor, now) if own and self._is_code_active else None
         # `gone` is the cursor of a job that has left the code. The stored times are parsed only for such a
         # job.
@@ -306,7 +309,9 @@ class Definitions:
                     self._note_shadowed(old.record)
                 self._adopt(stored_job(old.record), old, cursor)
             case Choice.KEEP_OTHER_CODE:
-                self._adopt(self._job_of_other_code(own, old.record), old, cursor)
+                job = self._job_of_other_code(own, old.record)
+                self.differs |= own is None or job is not own
+                self._adopt(job, old, cursor)
             case Choice.INSTALL:
                 assert own is not None
                 return self._installation(own, old, cursor, now)
