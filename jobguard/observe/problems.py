@@ -292,6 +292,15 @@ class Kind(StrEnum):
         "if they normally take this long, raise the policy subtasks_timeout for later runs",
         traits=Trait.BAD_RUN | Trait.FAILURE | Trait.CLOSABLE,
     )
+    SUBTASKS_STILL_WAITING = _job(
+        "subtasks still waiting", URGENT, "lost", "Subtasks of {job} are still waiting",
+        several="Subtasks of {jobs} are still waiting",
+        fix="do not repeat the run, because its subtasks would run twice. Find out what keeps their workers "
+        "busy, or add a worker. This problem ends when they have succeeded. If it outlasts the backlog of "
+        "their queue, they are lost. See the run:\n  {show}\n"
+        "if they normally wait this long, raise the policy subtasks_timeout for later runs",
+        traits=Trait.BAD_RUN | Trait.FAILURE | Trait.CLOSABLE,
+    )
     SUBTASKS_NOT_REPORTED = _job(
         "subtasks not reported", UNDONE, "", "It is unknown whether all subtasks of {job} ran",
         several="It is unknown whether all subtasks of {jobs} ran",

@@ -133,6 +133,7 @@ CASES = {
     ),
     Kind.SUBTASKS_LOST: Case(Scene.loses_a_subtask, "lost"),
     Kind.SUBTASKS_STILL_RUNNING: Case(Scene.has_a_slow_subtask, "lost"),
+    Kind.SUBTASKS_STILL_WAITING: Case(lambda s: s.has_a_slow_subtask(has_started=False), "lost"),
     Kind.SUBTASKS_NOT_REPORTED: Case(lambda s: s.hears_nothing(86400), urgent=False, alarm=False),
     Kind.SUBTASKS_OUTSTANDING: advice(lambda s: s.hears_nothing(120)),
     Kind.LOST: Case(lambda s: s.ends(Verdict.LOST, "attempt 1 on h pid 1 was lost: killed"), "lost"),

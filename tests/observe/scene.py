@@ -165,16 +165,17 @@ class Scene:
             self.keys.failed_subtasks("digest"), with_worse_run(None, run, is_first=True, succeeded_at=None)
         )
 
-    def has_a_slow_subtask(self, seconds_ago: float = 60) -> None:
-        """Let the beat give up a subtask that the connected worker w9 is running."""
+    def has_a_slow_subtask(self, seconds_ago: float = 60, *, has_started: bool = True) -> None:
+        """Let the beat give up a subtask that the connected worker w9 has received."""
         ended(self.client, done("digest", seconds_ago))
         worker = Worker(worker="w9", host="h", pid=9, since=NOW, incarnation="w9-1")
         self.put(self.keys.worker("w9"), worker)
         run = occurrence("digest", seconds_ago)
         origin = Origin(ns=self.keys.namespace, job=run.job, nominal=run.stamp)
+        running = Holding(worker="w9", running=(("a", 0),), task_ids=("id",))
         report = SubtaskReport(
             sent={"a": Series(sent=1, task="export", began=NOW - 2 * HOUR)},
-            holders={worker.incarnation: Holding(worker="w9", running=(("a", 0),), task_ids=("id",))},
+            holders={worker.incarnation: running if has_started else Holding(worker="w9")},
         )
         sight = Sight(Lookout(since=NOW - 3 * HOUR, at=NOW))
         for at, news in ((NOW - 2 * HOUR, report), (NOW, SubtaskReport())):

@@ -36,9 +36,9 @@ def stage_twice(scene: Scene, problem: Kind) -> None:
         case Kind.SUBTASKS_LOST:
             for seconds_ago in (9000, 8000):
                 store(scene, fan_out(scene, seconds_ago, good=1, silent=1), 0, SubtaskReport(), dead_queue())
-        case Kind.SUBTASKS_STILL_RUNNING:
+        case Kind.SUBTASKS_STILL_RUNNING | Kind.SUBTASKS_STILL_WAITING:
             for seconds_ago in (120, 60):
-                scene.has_a_slow_subtask(seconds_ago)
+                scene.has_a_slow_subtask(seconds_ago, has_started=problem is Kind.SUBTASKS_STILL_RUNNING)
         case Kind.ABANDONED:
             ended(scene.client, done("backup", 60, Verdict.LOST))
             CASES[problem].stage(scene)

@@ -91,6 +91,7 @@ def subtasks_of(
     workers = reader.records("workers", Worker) if any(running_on.values()) else ()
     connected = {worker.incarnation for worker in workers}
     slow = {run for run, holders in running_on.items() if connected.intersection(holders)}
+    slow |= {run for run in running_on if counting.is_queued(tallies[run])}
     return {
         run: _shown(tally, reader.client.store_time(), is_slow=run in slow, tracebacks=tracebacks)
         for run, tally in tallies.items()

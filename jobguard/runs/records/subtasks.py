@@ -11,6 +11,7 @@ During an upgrade, a worker that changes one of these records drops the fields t
 default of each new field must mean "unknown", and must never lead to an alarm.
 """
 
+from collections.abc import Set
 from datetime import date, datetime
 from enum import StrEnum
 from typing import Annotated
@@ -101,7 +102,7 @@ class Cause(StrEnum):
     NO_CALLBACK means that Celery has not sent a chord's callback. With NO_WORKER, the subtask waits in a
     queue that no worker consumes. A VANISHED subtask was lost with its worker, or in the broker. A DROPPED
     one got no place under its task's `limit`. NOT_SENT is for a message that the beat could not send, such
-    as one tenant's.
+    as one tenant's. QUEUED and RECEIVED subtasks wait behind other work, in their queue or in a worker.
     """
 
     DROPPED = "dropped"
@@ -109,6 +110,8 @@ class Cause(StrEnum):
     NO_CALLBACK = "no callback"
     NO_WORKER = "no worker"
     NOT_SENT = "not sent"
+    QUEUED = "queued"
+    RECEIVED = "received"
     STILL_RUNNING = "still running"
     VANISHED = "vanished"
 
@@ -334,6 +337,7 @@ class Undone(_Part, frozen=True, kw_only=True):
     - `cause` is the `Cause` of `error`, and `failed_in` is the application's line that raised it.
     - `dead_queue` is where lost subtasks may be waiting for a worker.
     - `running_on` names workers by `Worker.incarnation`. While one is connected, the `lost` are only slow.
+    - `is_queued`: the `lost` were last seen in a queue whose workers are busy, so they are only slow, too.
     - `tasks` counts the undone subtasks by task, with "" for an unknown task.
 
     The other fields count what would go wrong in a repeat of the run:
@@ -359,11 +363,16 @@ class Undone(_Part, frozen=True, kw_only=True):
     failed_in: str = ""
     dead_queue: str = ""
     running_on: tuple[str, ...] = ()
+    is_queued: bool = False
     tasks: dict[str, int]
     done_twice: int | None = None
     out_of_reach: dict[str, int] = {}
     interrupted: int = 0
     may_still_run: int = 0
+
+    def is_slow(self, connected: Set[str]) -> bool:
+        """Whether the `lost` subtasks can still be expected, given the `connected` workers."""
+        return self.is_queued or not connected.isdisjoint(self.running_on)
 
 
 class Failing(Record, frozen=True, kw_only=True):

@@ -29,6 +29,7 @@ ERRORS_MAX = 10
 # Each report writes the whole tally again, so it keeps few tracebacks.
 TRACEBACKS_MAX = 3
 FAILURES_MAX = 25
+SLOW = frozenset((Cause.STILL_RUNNING, Cause.RECEIVED, Cause.QUEUED))
 TASKS_MAX = 50
 EXPIRED = "its message expired before a worker started it"
 DROPPED = 'it got no place under its "limit"; remove "wait" and "on_skip" from its task\'s option'
@@ -343,9 +344,18 @@ def is_loss(tally: Tally) -> bool:
 
 
 def is_only_slow(tally: Tally) -> bool:
-    """Whether all lost subtasks were given up only because a worker was still at work on their series."""
-    causes = {series.cause for series in tally.senders.values() if silent(series, series.lost)}
-    return causes == {Cause.STILL_RUNNING}
+    """Whether all lost subtasks were given up only because workers were still at work."""
+    causes = _causes_of_loss(tally)
+    return bool(causes) and causes <= SLOW
+
+
+def is_queued(tally: Tally) -> bool:
+    """Whether all lost subtasks wait in a busy queue, and no worker has received one yet."""
+    return _causes_of_loss(tally) == {Cause.QUEUED} and not tally.holders
+
+
+def _causes_of_loss(tally: Tally) -> set[str]:
+    return {series.cause for series in tally.senders.values() if silent(series, series.lost)}
 
 
 def still_running_on(tally: Tally) -> tuple[str, ...]:

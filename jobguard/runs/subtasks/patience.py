@@ -8,7 +8,8 @@ A lost subtask wakes a person. So the leading beat says "lost" only with evidenc
 done the work: it has watched the workers since the send, and all that consumed the queue would have reported.
 
 A subtask that is only slow is given up at the same time, so that it raises an alarm and holds up no run. But
-people see it as outstanding for as long as its worker has it: see `counting.still_running_on`.
+people see it as outstanding for as long as a worker has it, or it waits in a busy queue: see
+`counting.still_running_on` and `counting.is_queued`.
 
 A run's `Tally` has a `Series` for the subtasks that one worker has sent to one queue. Here, `name` is always
 that of a series, and `bits` has one bit for each of its subtasks. A `Holding` says which subtasks a worker
@@ -46,7 +47,7 @@ class Sight:
     """What the leading beat knows of the workers and the queues.
 
     - `served` has the queues with a worker that reports subtasks.
-    - `lengths` has the lengths of the other queues.
+    - `lengths` has the lengths of the subtasks' queues.
     - `dead` names workers by `Worker.incarnation`.
     - `missing` names those that have no lease and do not answer, but do not count as dead yet.
     """
@@ -96,8 +97,7 @@ def give_up_overdue(tally: Tally, sight: Sight, now: datetime) -> Tally:
     senders = dict(tally.senders)
     for name, _, until in deadlines(tally):
         if until <= now:
-            runs_on = (holding for holding in tally.holders.values() if name in dict(holding.running))
-            senders[name] = _after_patience(name, senders[name], next(runs_on, None), sight, now)
+            senders[name] = _after_patience(name, tally, sight, now)
     return with_series(tally, senders)
 
 
@@ -125,14 +125,14 @@ def _lost_on(holding: Holding, name: str, series: Series, why: str, cause: Cause
     return replace(series, task_ids=(*series.task_ids, *ids.values())[:FAILURES_MAX])
 
 
-def _after_patience(
-    name: str, series: Series, runs_on: Holding | None, sight: Sight, now: datetime
-) -> Series:
-    """Give up the waiting subtasks of a series. `runs_on` is a worker that is still running one of them.
+def _after_patience(name: str, tally: Tally, sight: Sight, now: datetime) -> Series:
+    """Give up the waiting subtasks of a series.
 
     A reason why another worker may have done the work comes before a reason to call it lost. Only messages
     that are still in a queue without a worker are lost whatever has happened before.
     """
+    series = tally.senders[name]
+    runs_on = next((holding for holding in tally.holders.values() if name in dict(holding.running)), None)
     bits = waiting_bits(series)
     queue = f"queue {series.queue!r}" if series.queue else "its queue"
     has_expired = series.expires is not None and series.expires <= now and not (runs_on or series.doubt)
@@ -151,9 +151,24 @@ def _after_patience(
         return _lost(_lost_on(runs_on, name, series, why, Cause.STILL_RUNNING), bits, why)
     if series.doubt and is_served:
         return _unreported(series, bits, series.doubt)
+    if sight.lengths.get(series.queue):
+        return _lost(series, bits, f"they wait behind other work in {queue}", Cause.QUEUED)
+    if holder := _busy_holder(tally, now):
+        why = f"{holder.worker} has received them, and is busy with other work"
+        return _lost(series, bits, why, Cause.RECEIVED)
     if not (is_served or series.ended or series.lost or series.doubt):
         return _unreported(series, bits, f"a worker that jobguard cannot see may have emptied {queue}")
     return _lost(series, bits, f"no worker of {queue} finished the work within subtasks_timeout")
+
+
+def _busy_holder(tally: Tally, now: datetime) -> Holding | None:
+    """Return a worker that has received due subtasks, and starts none.
+
+    It does not say which ones it has. So there is no such worker if it may only be holding a later one.
+    """
+    if any(series.due and series.due > now for series in tally.senders.values()):
+        return None
+    return next((holding for holding in tally.holders.values() if not holding.running), None)
 
 
 def _doubt(series: Series, lookout: Lookout, queue: str) -> str:

@@ -24,10 +24,12 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.subtasks import AllSkipped, Cause, Failing, SubtaskError, Tally, Undone
 from jobguard.runs.subtasks.counting import (
+    SLOW,
     TASKS_MAX,
     Counts,
     by_task,
     is_loss,
+    is_queued,
     latest,
     reasons,
     silent,
@@ -76,6 +78,7 @@ def describe_failures(nominal: datetime, tally: Tally, now: datetime) -> Undone:
         failed_in=main.failed_in,
         dead_queue=next(queues, ""),
         running_on=still_running_on(tally) if has_lost else (),
+        is_queued=has_lost and is_queued(tally),
     )
 
 
@@ -110,8 +113,7 @@ def _described(
     not_gone = (
         series
         for series in senders
-        if series.cause == Cause.STILL_RUNNING
-        or (series.cause == Cause.NO_WORKER and now < (series.expires or _NEVER))
+        if series.cause in SLOW or (series.cause == Cause.NO_WORKER and now < (series.expires or _NEVER))
     )
     return Undone(
         nominal=nominal,

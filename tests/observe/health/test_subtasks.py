@@ -329,6 +329,51 @@ def test_a_repeat_duplicates_no_subtask_that_has_expired(scene: Scene, expires_s
     assert (standing(scene), "can still run" in health(scene).repeat_warning) == (LOST, can_run)
 
 
+WAITING = "trouble", ["subtasks still waiting"]
+
+
+def behind_other_work(scene: Scene, place: str) -> Occurrence:
+    """Let the beat give up a subtask that is in the queue, or has been received by the connected worker w."""
+    scene.put(scene.keys.worker("w"), Worker(worker="w", host="h", pid=9, since=NOW, incarnation="w-1"))
+    run = fan_out(scene, 9000, good=0, silent=1)
+    if place == "worker":
+        store(scene, run, 8000, SubtaskReport(holders={"w-1": Holding(worker="w")}))
+    busy = Sight(old_lookout(), served={"mail"}, lengths={"mail": 7 if place == "queue" else 0})
+    store(scene, run, 100, SubtaskReport(), busy)
+    return run
+
+
+@pytest.mark.parametrize("place", ["queue", "worker"])
+def test_a_subtask_behind_other_work_still_waits_and_needs_no_repeat(scene: Scene, place: str) -> None:
+    run = behind_other_work(scene, place)
+    assert standing(scene) == WAITING
+    (concern,) = observe.status(scene.client).attention
+    assert "runs again" not in concern.fix
+    shown = scene.paste("jobguard runs show digest").stdout
+    assert "1 outstanding" in shown
+    assert "lost" not in shown + concern.text
+    store(scene, run, 5, SubtaskReport(ended=[outcome(0, seconds_ago=5)], holders={"w-1": None}))
+    assert standing(scene) == WELL
+
+
+@pytest.mark.parametrize("place", ["queue", "worker"])
+def test_a_waiting_subtask_is_lost_if_its_worker_dies(scene: Scene, place: str) -> None:
+    run = behind_other_work(scene, place)
+    started = Holding(worker="w", running=(("a", 0),), task_ids=("id-7",))
+    store(scene, run, 50, SubtaskReport(holders={"w-1": started}))
+    assert standing(scene) == WAITING
+    scene.client.delete(scene.keys.worker("w"))
+    assert standing(scene) == LOST
+
+
+def test_a_worker_that_holds_a_later_subtask_hides_no_lost_one(scene: Scene) -> None:
+    run = fan_out(scene, 9000, good=0, silent=1)
+    later = Series(sent=1, task="b", queue="mail", began=run.nominal, due=NOW + timedelta(days=1))
+    store(scene, run, 8000, SubtaskReport({"b": later}, holders={"w-1": Holding(worker="w")}))
+    store(scene, run, 100, SubtaskReport(), Sight(old_lookout(), served={"mail"}))
+    assert standing(scene) == LOST
+
+
 def test_a_repeat_is_not_the_advice_for_a_subtask_that_was_killed_at_work(scene: Scene) -> None:
     run, holding = (
         fan_out(scene, 60, good=0, silent=1),

@@ -96,12 +96,8 @@ class WorkerWatch:
         return Sight(self._lookout, self._census.served, dead=dead, missing=missing)
 
     def with_lengths(self, sight: Sight, tally: Tally) -> Sight | None:
-        """Add the lengths of a run's queues that have no worker. Return None if the broker is silent."""
-        if queues := {series.queue for series in tally.senders.values()} - {
-            "",
-            *sight.served,
-            *self._lengths,
-        }:
+        """Add the lengths of a run's queues. Return None if the broker is silent."""
+        if queues := {series.queue for series in tally.senders.values()} - {"", *self._lengths}:
             try:
                 self._lengths |= queue_lengths(self._app, sorted(queues))
             except Exception as error:  # noqa: BLE001 - each transport has errors of its own

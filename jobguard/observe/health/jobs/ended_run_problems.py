@@ -27,7 +27,7 @@ from jobguard.observe.wording import (
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.periods import Work, work_of
 from jobguard.runs.records.run import Done, Ground, Verdict
-from jobguard.runs.records.subtasks import Failing
+from jobguard.runs.records.subtasks import Cause, Failing
 from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
 from jobguard.runs.summary.job_summary import Blocked
 from jobguard.runs.summary.setbacks import What
@@ -172,7 +172,7 @@ def _with_subtasks(job: JobHealth, facts: JobFacts) -> JobHealth:
         return replace(job, repeat_warning=repeat_warning(own))
     # Subtasks that expired continue an earlier loss, so show the problem as a loss.
     continues_loss = own.is_loss and job.kind is Kind.FAILED
-    if continues_loss or facts.connected & {*own.running_on}:
+    if continues_loss or own.is_slow(facts.connected):
         return _subtasks_undone(job, failing, facts.connected)
     return replace(
         job, repeat_warning=repeat_warning(own), dead_queue=own.dead_queue, failed_in=own.failed_in
@@ -181,13 +181,17 @@ def _with_subtasks(job: JobHealth, facts: JobFacts) -> JobHealth:
 
 def _subtasks_undone(job: JobHealth, failing: Failing, connected: Set[str]) -> JobHealth:
     run = foremost(runs_of(failing))
-    is_slow = not connected.isdisjoint(run.running_on)
+    is_slow = run.is_slow(connected)
     counts = counts_of(run, is_slow=is_slow)
     kind = Kind.SUBTASKS_LOST if run.is_loss else Kind.SUBTASKS_FAILED
+    if is_slow:
+        kind = (
+            Kind.SUBTASKS_STILL_RUNNING if run.cause == Cause.STILL_RUNNING else Kind.SUBTASKS_STILL_WAITING
+        )
     others = " It is not the only such run." if failing.runs[1:] else ""
     why = f"In the run due at {clock(run.nominal, job.zone)}, {counts}: {quoted_error(run.error)}"
     return job.having(
-        Kind.SUBTASKS_STILL_RUNNING if is_slow else kind,
+        kind,
         why + others,
         Occurrence(job.job, run.nominal),
         since=failing.since,
