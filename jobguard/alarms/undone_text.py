@@ -15,7 +15,7 @@ from jobguard.jobs.time_zones import zone_or_utc
 from jobguard.observe.health.account import Account
 from jobguard.observe.health.attention import NAME_MAX
 from jobguard.observe.health.jobs.job_health import JobHealth
-from jobguard.observe.health.undone import steps_to_repeat
+from jobguard.observe.health.undone import SINCE_LAST_SUCCESS, steps_to_repeat
 from jobguard.observe.problems import BEATS, SCHEDULE
 from jobguard.observe.wording import clock, some_of
 from jobguard.runs.records.alarm import Alarm, Sighting
@@ -167,4 +167,7 @@ def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:
         yield "A repeat has been requested, and has not ended yet."
     if left:
         steps = steps_to_repeat(left, is_one_job=len(undone) == 1)
-        yield f"If later runs do not make up for it, {pasteable(steps)}"
+        if any(setback.what == What.SUBTASKS for _, setback in left):
+            yield f"Later runs may not redo the subtasks' work. {SINCE_LAST_SUCCESS}, {pasteable(steps)}"
+        else:
+            yield f"If later runs do not make up for it, {pasteable(steps)}"

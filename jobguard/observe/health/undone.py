@@ -19,6 +19,8 @@ from jobguard.runs.summary.setbacks import Setback, What, by_kind
 
 _SHOWN_FOR = timedelta(days=1)
 _JOBS_DESCRIBED = 5
+SINCE_LAST_SUCCESS = "A task that starts from last_success has moved past it. To get it done"
+"""The scheduled task itself has succeeded, so the next window begins after its failed subtasks' work."""
 
 _PHRASES: dict[str, str] = {
     What.FAILED: "{runs} failed",
@@ -66,9 +68,13 @@ def _advice(undone: Sequence[tuple[JobHealth, list[Setback]]]) -> Concern:
     if others := [job.job for job, _ in undone[_JOBS_DESCRIBED:]]:
         text += f"\nAlso: {named(others, 10)}."
     left = [(job, setback) for job, setbacks in undone for setback in setbacks]
-    return system_concern(
-        Kind.UNDONE_RUNS, text=text, steps=steps_to_repeat(left, is_one_job=len(undone) == 1)
-    )
+    steps = steps_to_repeat(left, is_one_job=len(undone) == 1)
+    concern = system_concern(Kind.UNDONE_RUNS, text=text, steps=steps)
+    if any(setback.what == What.SUBTASKS for _, setback in left):
+        return replace(
+            concern, fix=f"check whether later runs redo the subtasks' work. {SINCE_LAST_SUCCESS}, {steps}"
+        )
+    return concern
 
 
 def steps_to_repeat(left: Sequence[tuple[JobHealth, Setback]], *, is_one_job: bool) -> str:

@@ -329,6 +329,16 @@ def test_a_repeat_duplicates_no_subtask_that_has_expired(scene: Scene, expires_s
     assert (standing(scene), "can still run" in health(scene).repeat_warning) == (LOST, can_run)
 
 
+def test_a_later_success_is_not_said_to_do_the_work_of_failed_subtasks(scene: Scene) -> None:
+    fan_out(scene, 9000, good=1, bad=1)
+    fan_out(scene, 60, good=2)
+    (concern,) = observe.status(scene.client).attention
+    assert concern.kind == "undone runs"
+    assert not concern.fix.startswith("nothing")
+    assert "last_success" in concern.fix
+    assert "1 failed" in scene.paste(concern.fix.splitlines()[-1]).stdout
+
+
 WAITING = "trouble", ["subtasks still waiting"]
 
 
