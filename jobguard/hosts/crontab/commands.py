@@ -20,6 +20,10 @@ _TEST = r"(?:\[\[ .*? \]\]|\[ [^&;]*? \]|(?:/usr/bin/)?(?:test|expr) (?:(?!\|\|)
 _TESTS = re.compile(rf"(?P<tests>{_TEST}(?:\s*&&\s*{_TEST})*)\s*(?P<then>&&|\|\|)\s*")
 _OF_THE_DATE = re.compile(r"""(?<!\S)"?(\$\(|`)\s*(/\S*/|TZ=\S+ )?date\s""")
 _GROUP = re.compile(r"\([^()]*\)|\{[^{}]*\}")
+_LOCAL_LOCK = re.compile(
+    r"""(?<![\w.-])(?:(?:flock|setlock|lckdo|lockrun)(?:\s+(?:-[\w-]*(?:=[\d.]+)?|[\d.]+)(?=\s))*"""
+    r"""\s+(?:--lockfile=)?['"]?(?P<file>[^\s'";&|)]+)|run-one\s+(?P<command>[^;&|<>#'"]+))"""
+)
 SHELL_WORDS = frozenset(
     (
         *("[", "[[", "{", "!", ".", ":", "if", "for", "while", "until", "case", "builtin", "cd", "command"),
@@ -74,6 +78,11 @@ def in_foreground(command: str, shell: str) -> str:
     if len(ampersands) == 1 and not bare[ampersands[0] + 1 :].strip():
         return command[: ampersands[0]].rstrip(BLANKS)
     raise NotConverted("it leaves work in the background, which would be stopped: end it with `wait`")
+
+
+def local_locks(command: str) -> set[str]:
+    """Return the files that a command locks, as in `flock FILE`. The lock of run-one is its command."""
+    return {match["file"] or match["command"].strip() for match in _LOCAL_LOCK.finditer(command)}
 
 
 def with_if(command: str) -> tuple[str, str]:

@@ -9,7 +9,7 @@ Invariant: a converted line does in cron what it did before. If that is in doubt
 import re
 import shlex
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from dataclasses import dataclass
 from functools import lru_cache
 from zlib import crc32
@@ -19,6 +19,7 @@ from jobguard.hosts.crontab.commands import (
     NotConverted,
     fails_with_its_test,
     in_foreground,
+    local_locks,
     split_after,
     with_if,
     without_input,
@@ -60,14 +61,22 @@ def converted(crontab: str, *, users: bool = False, daemon: Daemon | None = None
     """
     taken = Counter(_NAMED.findall(crontab))
     wanted = taken.copy()
+    shared = _shared_locks(crontab)
     # The first pass counts how many lines want each name.
-    _rewritten(crontab, lambda stem, _: _numbered(stem, wanted), users, daemon)
+    _rewritten(crontab, lambda stem, _: _numbered(stem, wanted), users, daemon, shared)
 
     def choose(stem: str, line: str) -> str:
         # No line gets a name that several want, so a name never depends on the order of the lines.
         return _numbered(stem if wanted[stem] == 1 else f"{stem}-{crc32(ascii(line).encode()):08x}", taken)
 
-    return _rewritten(crontab, choose, users, daemon)
+    return _rewritten(crontab, choose, users, daemon, shared)
+
+
+def _shared_locks(crontab: str) -> set[str]:
+    """Return the host's own locks that keep several lines apart."""
+    commands = (entry["command"] for line in lines_of(crontab) if (entry := entry_of(line)))
+    lines = Counter(lock for command in commands for lock in local_locks(command))
+    return {lock for lock, count in lines.items() if count > 1}
 
 
 def _numbered(name: str, taken: Counter[str]) -> str:
@@ -75,7 +84,9 @@ def _numbered(name: str, taken: Counter[str]) -> str:
     return name if taken[name] == 1 else f"{name}-{taken[name]}"
 
 
-def _rewritten(crontab: str, names: Callable[[str, str], str], users: bool, daemon: Daemon | None) -> str:
+def _rewritten(
+    crontab: str, names: Callable[[str, str], str], users: bool, daemon: Daemon | None, shared: Set[str]
+) -> str:
     """Convert each line. `names` chooses a job's name, given a proposal and the line."""
     settings: dict[str, str] = {}
     lines = []
@@ -87,7 +98,7 @@ def _rewritten(crontab: str, names: Callable[[str, str], str], users: bool, daem
             continue
         elif entry := entry_of(line):
             try:
-                lines += _converted(entry, names, settings, daemon or Daemon(), users) or [line]
+                lines += _converted(entry, names, settings, daemon or Daemon(), users, shared) or [line]
                 continue
             except NotConverted as why:
                 lines.append(f"{_REASON}{why}")
@@ -105,6 +116,7 @@ def _converted(
     settings: dict[str, str],
     daemon: Daemon,
     users: bool,
+    shared: Set[str],
 ) -> list[str]:
     """Return a line's replacement, or nothing if it has `jobguard run` already. Raises NotConverted."""
     user = ""
@@ -124,6 +136,11 @@ def _converted(
         raise NotConverted(why)
     if _OF_EACH_HOST.search(command):
         raise NotConverted("it runs this host's own housekeeping, which each host needs")
+    if not shared.isdisjoint(local_locks(command)):
+        raise NotConverted(
+            "it shares a lock, such as flock's, with another line, and that works only within a host: "
+            "convert these lines by hand, and replace the lock with `jobguard run --lock NAME --wait --`"
+        )
     options, command = split_after(_CRONS_OPTIONS, command)
     shell = settings.get("SHELL") or "sh"
     command, rest = without_input(command)

@@ -265,3 +265,30 @@ def test_a_test_that_would_fail_its_run_is_rewritten_or_gets_a_comment(
 def test_log_rotation_stays_on_each_host() -> None:
     line = "0 2 * * * /usr/sbin/logrotate shop.conf\n"
     assert converted(line).endswith(f"each host needs\n{line}")
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ("flock /run/index.lock ./index --full", "flock /run/index.lock ./index --changes"),
+        ("cd /srv && /usr/bin/flock -n -E 0 index.lock ./a", "flock --timeout=2.5 'index.lock' -c ./b"),
+        ("sh -c 'flock -w 10 $LOCK ./a'", "flock -x $LOCK ./b"),
+        ("setlock -n index.lock ./a", "lockrun --wait --lockfile=index.lock -- ./b"),
+        ("run-one ./index --full > /dev/null", "run-one ./index --full"),
+    ],
+)
+def test_lines_that_share_a_lock_of_their_host_stay_and_say_why(one: str, other: str) -> None:
+    lines = f"0 2 * * * {one}", f"*/5 * * * * {other}"
+    result = converted("\n".join(lines))
+    assert tuple(result.splitlines()[1::2]) == lines
+    assert ["jobguard run --lock" in why for why in result.splitlines()[::2]] == [True, True]
+    assert converted(result) == result
+
+
+def test_a_lock_that_only_one_line_takes_is_no_obstacle() -> None:
+    crontab = (
+        "0 2 * * * flock -w 10 a.lock ./a && flock -w 10 a.lock ./c\n"
+        "0 3 * * * flock -w 10 b.lock ./b\n"
+        "# 0 4 * * * flock b.lock ./old\n"
+    )
+    assert converted(crontab).count("jobguard run --once") == 2
