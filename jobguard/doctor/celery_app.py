@@ -70,6 +70,7 @@ from jobguard.inputs.variables import variable
 from jobguard.jobs.policy import DEFAULTS, suggest
 from jobguard.observe import confirm
 from jobguard.observe.facts.beats import Schedulers, schedulers
+from jobguard.observe.health.attention import ignored_policies
 from jobguard.observe.reader import Reader
 from jobguard.observe.wording import named
 from jobguard.operate.import_schedules import imported
@@ -324,6 +325,9 @@ def _check_schedule(
     for name in sorted(reading.stale_policies.difference(reported.stale_policies)):
         text = f"jobguard_jobs names {name!r}, which is not a beat entry; {suggest(name, planned)}"
         yield failed("schedule", text, "correct the name, or remove the policy")
+    if (ignored := reading.ignored_policies()) and not reported.ignored_policies:
+        concern = ignored_policies(ignored)
+        yield warned("schedule", f"{concern.headline}. {concern.text}", concern.fix)
     yield from (passed("beat settings", text) for text in without_effect(app))
     yield from _clock_changes(app, planned)
     if store_answers:

@@ -414,6 +414,10 @@ def times_of(fingerprint: str) -> Times:
                 either_day=dst != rules,
                 window=window,
             )
+        case ["asked", *_]:
+            raise ValueError(
+                "its times are not known in advance, because only its schedule class computes them"
+            )
     raise ValueError(f"its times are not known in advance: {fingerprint}")
 
 

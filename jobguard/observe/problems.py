@@ -507,6 +507,13 @@ class Kind(StrEnum):
         fix="correct the name in jobguard_jobs or remove it, and restart the beats and workers",
         check="entries",
     )
+    IGNORED_POLICY = KindRow(
+        "ignored policy", SCHEDULE, ADVICE, "Policies of {names} have no effect",
+        text="zone and dst apply only to a crontab or jobguard.cron, and spread also to an interval. A "
+        "class with its own is_due ignores all three.\n{details}",
+        fix="remove these policies. To give your own class a zone, let its is_due convert the time",
+        check="entries",
+    )
     WITHOUT_JOB = KindRow(
         "without job", SCHEDULE, URGENT, "Waiting although the job is gone: {runs}",
         text="{jobs_named}{job} was removed, renamed or disabled while its run of {due} was open: {why}.",

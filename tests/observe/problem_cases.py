@@ -167,6 +167,9 @@ CASES = {
     Kind.STALE_POLICY: Case(
         lambda s: s.put(s.keys.unsent(), Unsent(leader=s.leader, stale_policies=["gone"]))
     ),
+    Kind.IGNORED_POLICY: advice(
+        lambda s: s.put(s.keys.unsent(), Unsent(leader=s.leader, ignored_policies={"digest": "zone"}))
+    ),
     Kind.DIFFERENT_SCHEDULES: Case(
         lambda s: s.put(s.keys.key("own-entries", "b"), OwnEntries(beat="b", jobs=["sweep"]))
     ),

@@ -141,7 +141,7 @@ class AnyScheduler:
             options["expires"] = maybe_make_aware(options["expires"]).isoformat()
         message = {"args": entry.args, "kwargs": entry.kwargs, "options": options}
         plain = celery.beat.ScheduleEntry(name, entry.task, schedule=schedule, app=self.app, **message)
-        job = job_of(self.app, name, plain, policy, self._last_sent(entry, row))
+        job = job_of(self.app, name, plain, policy, self._last_sent(entry, row), self.policies.get(name, ()))
         # The store cannot hold what the scheduler's own code does for each message.
         return replace(
             job, source=self.name, row=row, entry=plain, plain=None if self.sends_itself else job.plain

@@ -4,7 +4,7 @@ If sixty jobs have failed with the same error, that is one concern. It disappear
 gone. This module decides from the facts that it is given, and reads nothing.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from difflib import get_close_matches
@@ -301,8 +301,15 @@ def _entries(sending: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern
         alike = get_close_matches(name, names, n=1)
         hint = f" Did you mean {_shortened(alike[0])!r}?" if alike else ""
         yield system_concern(Kind.STALE_POLICY, name, name=_shortened(name), hint=hint)
+    if unsent.ignored_policies:
+        yield ignored_policies(unsent.ignored_policies)
     if len(jobs) > JOBS_MAX:
         yield system_concern(Kind.TOO_LARGE, count=len(jobs), text=f"{TOO_MANY_JOBS}.", fix=SPLIT_THE_JOBS)
+
+
+def ignored_policies(by_job: Mapping[str, str]) -> Concern:
+    details = as_lines(f"{_shortened(job)} ignores: {policies}." for job, policies in by_job.items())
+    return system_concern(Kind.IGNORED_POLICY, names=named(by_job), details=details)
 
 
 def _disputed(reports: Sequence[OwnEntries]) -> Concern:

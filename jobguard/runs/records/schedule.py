@@ -270,6 +270,7 @@ class Unsent(Record, frozen=True, kw_only=True):
     - `leader` is the fencing token of the beat that wrote the record. Under another leader, it means nothing.
     - `count` is the number of these entries, and `reasons` explains the first few, by name.
     - `stale_policies` has the first few names in `jobguard_jobs` that match no entry.
+    - `ignored_policies` names, for the first few jobs, the policies that cannot apply to their schedules.
     """
 
     leader: int = 0
@@ -280,10 +281,15 @@ class Unsent(Record, frozen=True, kw_only=True):
     # them. They get no stored definition, so a beat plans such a row as a new one when it is enabled.
     disabled: list[str] = []
     disabled_count: int = 0
+    ignored_policies: dict[str, str] = {}
 
     @classmethod
     def of(
-        cls, reasons: Mapping[str, str], stale_policies: Collection[str] = (), disabled: Collection[str] = ()
+        cls,
+        reasons: Mapping[str, str],
+        stale_policies: Collection[str] = (),
+        disabled: Collection[str] = (),
+        ignored_policies: Mapping[str, str] = frozendict(),
     ) -> Unsent:
         first, stale = (sorted(names)[:_UNSENT_NAMED_MAX] for names in (reasons, stale_policies))
         cut = {name[:NAME_BYTES_MAX]: reasons[name][:_REASON_MAX] for name in first}
@@ -293,6 +299,10 @@ class Unsent(Record, frozen=True, kw_only=True):
             stale_policies=[name[:NAME_BYTES_MAX] for name in stale],
             disabled=[name[:NAME_BYTES_MAX] for name in sorted(disabled)[:_DISABLED_NAMED_MAX]],
             disabled_count=len(disabled),
+            ignored_policies={
+                name[:NAME_BYTES_MAX]: ignored_policies[name]
+                for name in sorted(ignored_policies)[:_UNSENT_NAMED_MAX]
+            },
         )
 
 

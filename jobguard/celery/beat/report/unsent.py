@@ -22,11 +22,15 @@ class UnsentReport:
         self._written: Unsent | None = None
 
     def write(
-        self, reasons: Mapping[str, str], stale_policies: Collection[str], disabled: Collection[str]
+        self,
+        reasons: Mapping[str, str],
+        stale_policies: Collection[str],
+        disabled: Collection[str],
+        ignored_policies: Mapping[str, str],
     ) -> None:
         """Store and log what has changed since the last call."""
         store = self._store
-        unsent = Unsent.of(reasons, stale_policies, disabled)
+        unsent = Unsent.of(reasons, stale_policies, disabled, ignored_policies)
         written = self._written = self._written or self._stored()
         if unsent == written:
             return
@@ -37,6 +41,8 @@ class UnsentReport:
                 logger.error("jobguard: %s is not sent: %s", name, why)
         for name in sorted({*unsent.stale_policies} - {*written.stale_policies}):
             logger.warning("jobguard: jobguard_jobs names %r, and the schedule has no such entry", name)
+        for name, policies in sorted(unsent.ignored_policies.items() - written.ignored_policies.items()):
+            logger.warning("jobguard: the schedule of %s ignores these policies: %s", name, policies)
         self._written = unsent
 
     def _stored(self) -> Unsent:

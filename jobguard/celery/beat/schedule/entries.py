@@ -4,7 +4,7 @@ Invariant: an entry that cannot be planned stops no other. It is in the reading 
 that was quietly left out would be noticed only by its missing results.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any
@@ -17,7 +17,12 @@ from celery.schedules import BaseSchedule
 
 from jobguard.celery import send_locks
 from jobguard.celery.beat.schedule.job import PlainMessage, ScheduledJob
-from jobguard.celery.beat.schedule.schedule_times import celery_schedule, former_fingerprint, times_said
+from jobguard.celery.beat.schedule.schedule_times import (
+    celery_schedule,
+    former_fingerprint,
+    ignored_policies,
+    times_said,
+)
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.masking import error_text
 from jobguard.jobs.message_times import Timing, timing_of
@@ -44,6 +49,12 @@ class Reading:
     stale_policies: frozenset[str] = frozenset()
     term: int = 0
 
+    def ignored_policies(self) -> dict[str, str]:
+        """Return the jobs with policies that cannot apply to their schedules, each with their names."""
+        return {
+            name: ", ".join(job.ignored_policies) for name, job in self.jobs.items() if job.ignored_policies
+        }
+
 
 def read_entries(
     app: Celery, schedule: Mapping[str, Any], settings: Settings, last_sent: Mapping[str, datetime]
@@ -55,7 +66,10 @@ def read_entries(
     reading = Reading(stale_policies=stale_names(settings.jobs, schedule))
     for name, entry in schedule.items():
         try:
-            reading.jobs[name] = job_of(app, name, entry, policy_of(settings.jobs, name), last_sent.get(name))
+            policy = policy_of(settings.jobs, name)
+            reading.jobs[name] = job_of(
+                app, name, entry, policy, last_sent.get(name), settings.jobs.get(name, ())
+            )
         except Exception as error:  # noqa: BLE001 - a project's own schedule class may raise anything
             reading.unsent[name] = why_unplanned(error)
     return reading
@@ -66,9 +80,17 @@ def why_unplanned(error: Exception) -> str:
 
 
 def job_of(
-    app: Celery, name: str, entry: Any, policy: Policy, last_sent: datetime | None = None
+    app: Celery,
+    name: str,
+    entry: Any,
+    policy: Policy,
+    last_sent: datetime | None = None,
+    own_policies: Container[str] = (),
 ) -> ScheduledJob:
-    """Return the job of one beat entry. Raises ConfigurationError if it cannot be planned."""
+    """Return the job of one beat entry. Raises ConfigurationError if it cannot be planned.
+
+    `own_policies` names those that are set for this job, and not for all.
+    """
     times = within(times_said(name, entry.schedule, policy), None, policy.until)
     deadline = app.conf.beat_cron_starting_deadline if isinstance(times, Cron) else None
     return ScheduledJob(
@@ -84,6 +106,7 @@ def job_of(
         former_fingerprint="" if policy.zone else former_fingerprint(entry.schedule, times),
         catch_up_within=DAY if deadline is None else timedelta(seconds=deadline),
         last_sent=last_sent,
+        ignored_policies=ignored_policies(entry.schedule, times, policy, own_policies),
         locks_when_sent=bool(send_locks.library_of(app.tasks.get(entry.task))),
     )
 

@@ -54,7 +54,7 @@ class ScheduledJob:
     passed. `refusal` says why the run for which this job was chosen must not be sent. `last_sent` is the last
     run that its scheduler has recorded, perhaps while jobguard was off. With `is_taken_over`, jobguard has
     planned the job since, perhaps in another store. With `locks_when_sent`, no later run is sent while a
-    message waits: see send_locks.py.
+    message waits: see send_locks.py. `ignored_policies` cannot apply to its kind of schedule.
     """
 
     name: str
@@ -75,6 +75,7 @@ class ScheduledJob:
     last_sent: datetime | None = None
     is_taken_over: bool = False
     locks_when_sent: bool = False
+    ignored_policies: tuple[str, ...] = ()
     # These are set if a project's own scheduler is the source. `entry` is a plain beat entry with the job's
     # message, and the job is to have all runs after `since`.
     row: Row | None = None

@@ -1,7 +1,7 @@
 """Translate between Celery's schedules and jobguard's planned times, each with its time zone."""
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
@@ -53,6 +53,27 @@ def times_said(name: str, schedule: Any, policy: Policy) -> Times:
         f"beat entry {name!r} has a schedule of type {kind.__qualname__}, which is not a Celery schedule: "
         f"{_PLANNABLE}"
     )
+
+
+def ignored_policies(schedule: Any, times: Times, policy: Policy, own: Container[str]) -> tuple[str, ...]:
+    """Return the policies that cannot apply to a schedule with these `times`.
+
+    `own` has those that are set for this very job. One under "*" is not meant for an interval, for example,
+    so it counts only for a crontab whose class computes its times itself.
+    """
+    if isinstance(times, Cron):
+        return ()
+    is_crontab = isinstance(schedule, celery_schedules.crontab)
+    is_changed = {
+        "zone": policy.zone is not None and not (is_crontab and _has_zone(schedule, policy.zone)),
+        "dst": policy.dst != "once",
+        "spread": isinstance(times, Polled) and policy.spread > 0,
+    }
+    return tuple(name for name in is_changed if is_changed[name] and (is_crontab or name in own))
+
+
+def _has_zone(schedule: Any, zone: tzinfo) -> bool:
+    return zone_name(named_zone(schedule.tz)) == zone_name(zone)
 
 
 def _computes_as(kind: type, stock: type) -> bool:

@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 from celery import Celery
-from celery.schedules import BaseSchedule, schedstate
+from celery.schedules import BaseSchedule, crontab, schedstate
 
 from jobguard import observe, schedules
 from jobguard.alarms.incidents import Causes
 from jobguard.alarms.rules import RESTART
 from jobguard.celery.beat.schedule import schedule_thread
 from jobguard.doctor.celery_app import check_app
+from jobguard.errors import ConfigurationError
 from tests.celery.stage import ANN, Stage, concerns, operators, problems, source_of, work
 from tests.harness.sample_records import NOT_SOON
 from tests.harness.workers import PATIENCE_S, until
@@ -47,6 +48,55 @@ def doctor_says(stage: Stage, app: Celery, *names: str) -> list[str]:
 
 
 # --- policies ---
+
+
+class ExceptHolidays(crontab):  # type: ignore[misc]
+    def is_due(self, last_run_at: datetime) -> Any:
+        return super().is_due(last_run_at)
+
+
+TOKYO = {"zone": "Asia/Tokyo"}
+
+
+@pytest.mark.parametrize(
+    ("schedule", "policies", "ignored"),
+    [
+        (ExceptHolidays(0, 9), {"work": TOKYO}, "zone"),
+        (ExceptHolidays(0, 9), {"*": TOKYO | {"dst": "skip", "spread": 60}}, "zone, dst, spread"),
+        (86400, {"work": TOKYO | {"spread": 60}}, "zone"),
+        (ExceptHolidays(0, 9), {"work": {"zone": "UTC"}}, ""),
+        (86400, {"*": TOKYO}, ""),
+        (crontab(0, 9), {"work": TOKYO | {"dst": "skip", "spread": 60}}, ""),
+    ],
+)
+def test_a_policy_that_cannot_apply_is_advice(
+    stage: Stage, app: Celery, caplog: pytest.LogCaptureFixture, schedule: Any, policies: Any, ignored: str
+) -> None:
+    app.conf.update(
+        beat_schedule={"work": {"task": "beats.work", "schedule": schedule}}, jobguard_jobs=policies
+    )
+    wanted = [True] if ignored else []
+    before_any_beat = doctor_says(stage, app, "ignores")
+    stage.lead(source_of(app))()
+    for said in (
+        before_any_beat,
+        doctor_says(stage, app, "ignores"),
+        [each.text for each in concerns(stage)],
+    ):
+        assert [f"work ignores: {ignored}." in text for text in said] == wanted
+    assert (f"of work ignores these policies: {ignored}" in caplog.text) is bool(ignored)
+    assert alarms(stage) == []
+
+
+def test_the_refusal_to_preview_a_schedule_class_is_readable(stage: Stage, app: Celery) -> None:
+    app.conf.beat_schedule["work"]["schedule"] = ExceptHolidays(0, 9)
+    stage.lead(source_of(app))()
+    with (
+        operators(stage) as client,
+        pytest.raises(ConfigurationError, match="only its schedule class") as refusal,
+    ):
+        observe.upcoming_fires(client, "work", 3)
+    assert "%" not in str(refusal.value)
 
 
 def test_a_stale_policy_stops_nothing_and_raises_an_alarm(stage: Stage, app: Celery) -> None:
