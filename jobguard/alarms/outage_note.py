@@ -1,7 +1,7 @@
 """Remember on this host that an outage of the store was reported, so that *Recovered* follows a restart.
 
 After a change of the database's password, the restart is the repair. The process that has sent the alarm
-cannot tell its successor through the store, so it leaves an empty file in the temporary folder. It keeps that
+cannot tell its successor through the store, so it leaves an empty file on its host. It keeps that
 file locked while it lives, because until then it sends *Recovered* itself.
 """
 
@@ -60,4 +60,6 @@ class OutageNote:
         return os.open(self._path(), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | flags, 0o600)
 
     def _path(self) -> Path:
-        return Path(tempfile.gettempdir(), self._name)
+        # systemd's PrivateTmp empties the temporary folder at each restart, whereas a StateDirectory stays.
+        lasting = os.environ.get("STATE_DIRECTORY", "").partition(":")[0]
+        return Path(lasting if os.access(lasting, os.W_OK) else tempfile.gettempdir(), self._name)

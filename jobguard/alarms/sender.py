@@ -74,6 +74,9 @@ class AlarmChannel(Protocol):
     def report_store(self, error: str) -> None:
         """Report that the store cannot be used. With an empty `error`, report that it is back."""
 
+    def end_unknown_outage(self) -> None:
+        """End the incident that a process which is gone may have opened about an outage of the store."""
+
     def report_clash(self, beat: str, objection: str) -> None:
         """Report that this beat's namespace is another project's. With no `objection`, that is over."""
 
@@ -98,6 +101,7 @@ class Sender:
         self._rollbacks = RollbackReport(client)
         self._failing_since: float | None = None
         self._has_reported_outage = False
+        self._has_ended_outage = False
         self._note = OutageNote(client, channel.election)
         self._store_back_at = -math.inf
         # This is how far the store's clock was ahead of the monotonic one in the last round.
@@ -206,6 +210,11 @@ class Sender:
         if self._note.take() or self._has_reported_outage:
             self.channel.report_store("")
             self._store_back_at = time.monotonic()
+            self._has_ended_outage = True
+        # A new container has no note, and the store cannot know what was reported while it was down.
+        elif self._fence and not self._has_ended_outage:
+            self.channel.end_unknown_outage()
+            self._has_ended_outage = True
         self._failing_since = None
         self._has_reported_outage = False
 

@@ -1,14 +1,18 @@
 """Jobs in a real store, and senders whose rounds the test makes itself."""
 
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from itertools import count
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from jobguard import Client, schedules
 from jobguard.alarms.sender import BEAT, Sender, senders
+from jobguard.errors import Unavailable
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
 from jobguard.settings import Settings
@@ -77,3 +81,14 @@ def chat_texts(service: Receiver) -> list[str]:
 
 def titles(service: Receiver) -> list[str]:
     return [each.splitlines()[0].partition(": ")[2] for each in chat_texts(service)]
+
+
+@contextmanager
+def outage(client: Client) -> Iterator[pytest.MonkeyPatch]:
+    def down(*_: object, **__: object) -> None:
+        raise Unavailable("no node answers")
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("txn", "txn_known", "prefix"):
+            patch.setattr(client, name, down)
+        yield patch
