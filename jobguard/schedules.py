@@ -104,7 +104,7 @@ def pause(
 
     def begin(control: Control) -> Control:
         if not control.pauses(now):
-            control = Control(paused=True, since=now, previous_until=control.until)
+            control = control.paused_again(now)
         # Each skipped run repeats the reason. The audit log keeps all of it.
         return msgspec.structs.replace(control, by=actor.by, why=actor.reason[:1000], until=until)
 

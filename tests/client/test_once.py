@@ -454,6 +454,32 @@ def test_no_run_of_an_earlier_pause_is_missed(client: Client) -> None:
     assert verdicts(client, "backup") == [Verdict.RAN, Verdict.RAN]
 
 
+@pytest.mark.parametrize(
+    ("pauses", "missed"),
+    [([(2.5, 3.5)], [1, 2, 4, 5, 6, 7]), ([(1.5, 2.5), (3.5, 4.5), (5.5, 6.5)], [1, 3, 5, 7])],
+)
+def test_the_runs_before_between_and_after_pauses_are_missed(
+    client: Client, pauses: list[tuple[float, float]], missed: list[int]
+) -> None:
+    backup = client.once("backup", every="1d", zone="UTC")(lambda: None)
+    began, day = datetime(2020, 1, 1, tzinfo=UTC), timedelta(days=1)
+    with (
+        time_machine.travel(began) as clock,
+        patch.object(Start, "_check_clock"),
+        patch.object(Client, "clock_offset", return_value=0.0),
+    ):
+        backup()
+        for since, until in pauses:
+            clock.move_to(began + since * day)
+            pause(client, "backup", actor=Actor("ann", "cli", "new disks"), until=began + until * day)
+        clock.move_to(began + 8 * day)
+        assert job_health(client).items[0].nominal_time == began + day
+        backup()
+    ended = [decode(kv.value, Done) for kv in client.prefix(Keys(client.namespace).prefix("done")).kvs]
+    spans = [((done.nominal - began).days, done.count) for done in ended if done.verdict is Verdict.MISSED]
+    assert [first + later for first, count in spans for later in range(count)] == missed
+
+
 def test_a_start_long_after_the_one_that_ran_says_so(client: Client) -> None:
     """Cron starts the line more often than its times say."""
     times = {"cron": f"0 {(datetime.now(UTC).hour - 2) % 24} * * *", "zone": "UTC"}

@@ -8,8 +8,8 @@ the hourly job at 03:00. From then on the run of 02:00 is refused, so `change_jo
 """
 
 from collections.abc import Iterator
-from datetime import datetime
-from itertools import pairwise
+from datetime import datetime, timedelta
+from itertools import chain, pairwise
 from typing import Any
 
 from jobguard.etcd.txn import compare_absent, compare_created, compare_mod, put_op
@@ -20,6 +20,7 @@ from jobguard.runs.host_runs.situation import Situation
 from jobguard.runs.keys import Keys, stamp
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Done, Ground, Verdict
+from jobguard.runs.records.schedule import Control
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.transaction_parts import Ops, Transaction, only_if
 
@@ -59,9 +60,11 @@ def _verdicts_of_left_out_runs(keys: Keys, situation: Situation, job: OnceJob) -
         reason += f". The job's next run was that of {stamp(job.latest_run)}"
     elif stored.fingerprint != job.fingerprint:
         return
-    # One verdict may stand for many runs, so split them where the pause began.
-    paused = (situation.control and situation.control.since) or after
-    for since, until in pairwise((after, min(max(after, paused), job.refuses_until), job.refuses_until)):
+    # One verdict may stand for many runs, so split them where a pause began or ended.
+    control = situation.control or Control()
+    changes = (moment - timedelta.resolution for moment in (*chain(*control.gaps), control.until) if moment)
+    splits = sorted(moment for moment in changes if after < moment < job.refuses_until)
+    for since, until in pairwise((after, *splits, job.refuses_until)):
         for missed in due(stored.times, since, until).not_started(reason, until).missed:
             how = {"count": missed.count, "until": None if missed.until == missed.nominal else missed.until}
             yield from missed_verdict(

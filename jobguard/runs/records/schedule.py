@@ -53,6 +53,7 @@ _DISABLED_NAMED_MAX = 100
 _REASON_MAX = 500
 _HELD_UP_NAMED_MAX = 10
 _OUTAGES_MAX = 3
+_GAPS_MAX = 10
 
 MESSAGE_FIELDS = ("args", "kwargs", "options")
 """A schedule passes these fields to Celery. They may contain secrets."""
@@ -438,7 +439,8 @@ class Control(Record, frozen=True, kw_only=True):
     """An operator's pause of a job, stored under controls/<job>. No deploy changes it.
 
     `until` is when the pause ends, or when it ended if the job was resumed. `previous_until` is when the
-    pause before this one ended. It and `since` are None if they are not known.
+    pause before this one ended. It and `since` are None if they are not known. `earlier_gaps` has these two for
+    the last few earlier pauses, oldest first.
     """
 
     paused: bool = False
@@ -447,6 +449,7 @@ class Control(Record, frozen=True, kw_only=True):
     until: datetime | None = None
     since: datetime | None = None
     previous_until: datetime | None = None
+    earlier_gaps: tuple[tuple[datetime | None, datetime], ...] = ()
 
     @property
     def skip_reason(self) -> str:
@@ -458,7 +461,16 @@ class Control(Record, frozen=True, kw_only=True):
 
     def began_after(self, due: datetime) -> bool:
         """Whether a run was due before this pause, and no earlier pause can have covered it."""
-        return self.since is not None and (self.previous_until or due) <= due < self.since
+        return any((begin or due) <= due < end for begin, end in self.gaps)
+
+    @property
+    def gaps(self) -> tuple[tuple[datetime | None, datetime], ...]:
+        """The times before this pause in which the job is known not to have been paused."""
+        return (*self.earlier_gaps, (self.previous_until, self.since)) if self.since else ()
+
+    def paused_again(self, now: datetime) -> Control:
+        """Return the pause that follows this one, which has ended."""
+        return Control(paused=True, since=now, previous_until=self.until, earlier_gaps=self.gaps[-_GAPS_MAX:])
 
     def skips(self, due: datetime) -> bool:
         """Whether the pause covers a run that was to start at `due`, even if it is planned only later."""
