@@ -157,6 +157,8 @@ class Start(ABC):
         self.former = self._began_in = ""
         # This process has lost that try and is still alive, which the store does not know yet.
         self.survived = False
+        # This is the verdict that the run had when an operator's repeat opened it again.
+        self._repeated: Done | None = None
         self._was_cut_off = Event()
         self._late_by = datetime.now(UTC) - self.planned
 
@@ -286,6 +288,8 @@ class Start(ABC):
                     continue
                 holder = msgspec.structs.replace(me.holder, since=self.client.store_time())
                 me = replace(me, seen=me.seen or situation.has_open(me.nominal), holder=holder)
+                if self.again and situation.has_open(me.nominal):
+                    self._repeated = situation.done
                 step = host_runs.next_step(self.keys, situation, me)
                 if isinstance(step, host_runs.Proceed):
                     self.former = me.nonce
@@ -293,6 +297,9 @@ class Start(ABC):
                     return Turn(self, me, session, step.token, found=situation)
                 self._note_other_hosts(situation, me)
                 match step:
+                    case host_runs.Leave(done=Done(verdict=Verdict.RAN) as done) if done == self._repeated:
+                        why = f"the repeat of {self.name!r} was stopped by an operator"
+                        return Ended(why, warning=why, undone=True)
                     case host_runs.Leave():
                         return self._ended(step)
                     case host_runs.Refuse(why):

@@ -147,6 +147,22 @@ def test_a_paused_line_gives_cron_nothing_to_mail(client: Client, jobguard_run: 
 
 
 @on_our_store
+def test_a_stopped_repeat_keeps_the_success_but_is_none_itself(
+    client: Client, jobguard_run: Start, run: Callable[..., Result], tmp_path: Path
+) -> None:
+    command = "--", "sh", "-c", f"echo begun; if test -e {tmp_path}/hangs; then sleep 600; fi"
+    assert end_of(jobguard_run(*NIGHTLY, *command))[0] == 0
+    (tmp_path / "hangs").touch()
+    repeat = begun(jobguard_run(*NIGHTLY, "--again", "--ttl", "4", *command))
+    standby = jobguard_run(*NIGHTLY, "--again", *command)
+    eventually(lambda: waiting(client) == 1)
+    assert run("runs", "stop", NIGHTLY[1], "--reason", "a mistake", "--yes").exit_code == 0
+    (done,) = client.prefix(Keys(client.namespace).prefix("done")).kvs
+    assert decode(done.value, Done).verdict == "ran"
+    assert (end_of(repeat)[0], end_of(standby)[0]) == (125, 125)
+
+
+@on_our_store
 def test_a_start_after_a_failure_says_so_and_a_standby_does_not(
     client: Client, jobguard_run: Start, tmp_path: Path
 ) -> None:

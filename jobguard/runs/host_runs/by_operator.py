@@ -36,13 +36,18 @@ def release(keys: Keys, situation: Situation, by: Audit, *, end: bool) -> Transa
     if end:
         how: dict[str, Any] = {"n": holder.record.n, "lost": run.lost, "token": int(holder.create_revision)}
         how |= ran_on(holder.record) | {"work": run.work} | released_by(by)
-        # If a repeat is stopped, its work is still undone. So keep the earlier verdict, such as failed.
-        if run.failed or not (situation.done and work_of(situation.done) is Work.OWED):
+        if not _keeps_verdict(situation, run):
             # The verdict has no nonce, so that no process takes it for its own.
             writes.append(put_verdict(keys, stored, run.nominal, Verdict.RELEASED, "", by.at, **how))
     else:
         rest.insert(0, msgspec.structs.replace(run, gave_up=True, error=released_by(by)["reason"], ground=""))
     return change_job(keys, situation, msgspec.structs.replace(stored, runs=tuple(rest)), *writes)
+
+
+def _keeps_verdict(situation: Situation, run: OnceRun) -> bool:
+    """Whether the run is a repeat, whose stop neither undoes the earlier success nor does the owed work."""
+    earlier = work_of(situation.done) if situation.done else None
+    return earlier is Work.DONE or (earlier is Work.OWED and not run.failed)
 
 
 def end_waiting(keys: Keys, situation: Situation, nominal: datetime, by: Audit) -> Transaction[bool]:
@@ -51,7 +56,9 @@ def end_waiting(keys: Keys, situation: Situation, nominal: datetime, by: Audit) 
     stored = situation.job.record
     rest = tuple(run for run in stored.runs if run.nominal != nominal)
     verdict = put_verdict(keys, stored, nominal, Verdict.RELEASED, "", by.at, **released_by(by))
-    return change_job(keys, situation, msgspec.structs.replace(stored, runs=rest), verdict)
+    run = situation.open_run(nominal)
+    writes = () if run and _keeps_verdict(situation, run) else (verdict,)
+    return change_job(keys, situation, msgspec.structs.replace(stored, runs=rest), *writes)
 
 
 def offer_repeat(

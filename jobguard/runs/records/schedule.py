@@ -439,8 +439,8 @@ class Control(Record, frozen=True, kw_only=True):
     """An operator's pause of a job, stored under controls/<job>. No deploy changes it.
 
     `until` is when the pause ends, or when it ended if the job was resumed. `previous_until` is when the
-    pause before this one ended. It and `since` are None if they are not known. `earlier_gaps` has these two for
-    the last few earlier pauses, oldest first.
+    pause before this one ended. It and `since` are None if they are not known. `earlier_gaps` has these two
+    for the last few earlier pauses, oldest first.
     """
 
     paused: bool = False

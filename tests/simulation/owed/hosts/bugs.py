@@ -90,7 +90,13 @@ _ROWS = [
         "False",
     ),
     ("stopped_repeat", "reported", _SPEAKS, "before is not Work.OWED", "True"),
-    ("stopped_again", "reported", f"{_RUNS}.by_operator release", "if run.failed or", "if True or"),
+    (
+        "stopped_again",
+        "reported",
+        f"{_RUNS}.by_operator release",
+        "not _keeps_verdict(situation, run)",
+        "True",
+    ),
     ("repeat_of_an_earlier_run", "reported", _SPEAKS, "work > before", "True"),
     (
         "failure",

@@ -17,7 +17,6 @@ class Excuse(Enum):
     REMOVED = "run `jobguard schedules remove` with the old name"
     CUT_OFF = "spends 15 seconds holding the GIL or cut off from the store"
     NO_SUCCESSOR = "The run stays unfinished, and is reported as *lost* after two minutes"
-    UNDONE_SUCCESS = "The run is now recorded as stopped instead of successful"
     NEWER_RUN = "raises no alarm if the job is due again within an hour"
     ROUTINE = "the job has recovered from such failures before"
     EDITED = "is due during the deployment that adds or reschedules it"

@@ -223,8 +223,6 @@ class Judge:
                 or self._excused(
                     CUT_OFF=any(first.at < hang.since < second.at for hang in self._hangs()),
                     RESTORED=self._restored(first.at, second.at),
-                    UNDONE_SUCCESS=self._script.starter == "cron"
-                    and self._asked(first.at, second.at, "stop"),
                 )
             ):
                 yield f"at {second.at:.0f}, after the alarm of {first.at:.0f}: {second.text!r}"
