@@ -179,13 +179,15 @@ def run(process: PoolProcess, body: Callable[[], Any], record: Callable[[BodyEnd
     return result
 
 
-def failing_at_exit(body: Callable[[], Any]) -> Any:
+def failing_at_exit(body: Callable[[], Any], *, in_pool_process: bool = False) -> Any:
     """Call the body of a scheduled run. If it calls `sys.exit`, raise TaskExited instead.
 
     The run then fails as after any error. As a crash it could be rerun, although the body has ended by its
     own choice. Exit code 0 is no success either, because Celery has no result, and calls no links. The same
-    holds for any other BaseException of the body's own, such as asyncio's CancelledError.
+    holds for any other BaseException of the body's own, such as asyncio's CancelledError. In a process of
+    the prefork pool, gevent's errors are the body's own, too, because Celery does not raise them there.
     """
+    own = (How.EXITED, *_GREEN.values()) if in_pool_process else (How.EXITED,)
     pid = os.getpid()
     try:
         return body()
@@ -193,7 +195,7 @@ def failing_at_exit(body: Callable[[], Any]) -> Any:
         _free_memory(error)
         is_signal = isinstance(error, KeyboardInterrupt) or is_from_signal_handler(error)
         # A process that the body has forked ends like this, too.
-        if how_of(error) is not How.EXITED or is_signal or os.getpid() != pid:
+        if how_of(error) not in own or is_signal or os.getpid() != pid:
             raise
         if not isinstance(error, SystemExit):
             raise TaskExited(f"the task ended with {error_text(error)}") from error

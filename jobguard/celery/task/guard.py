@@ -75,7 +75,6 @@ class TaskGuard:
         """Claim a scheduled run and call its body. Raises Ignore if the body must not run."""
         delivery = Delivery.read(task, request, header)
         notes = notes_of(request)
-        body = partial(body_end.failing_at_exit, body)
         try:
             process = self.own_process()
             process.mark_guarded(task.name)
@@ -88,6 +87,7 @@ class TaskGuard:
                 level=logging.ERROR,
                 error=CannotClaim(why, error),
             )
+        body = partial(body_end.failing_at_exit, body, in_pool_process=process.report_file is not None)
         try:
             claimed = claim(process, delivery)
             policy, has_claim = process.policy(delivery.header.job), isinstance(claimed, Claim)

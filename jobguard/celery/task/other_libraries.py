@@ -86,7 +86,8 @@ def run_batch(task: Task, previous: Callable[..., Any], /, requests: Any, *args:
         call = partial(_call_batch, body, accepted)
         # The body is called under the first run's claim.
         if started:
-            guarded = partial(started[0].call, partial(body_end.failing_at_exit, call))
+            failing = partial(body_end.failing_at_exit, call, in_pool_process=process.report_file is not None)
+            guarded = partial(started[0].call, failing)
             return body_end.run(process, guarded, partial(_record_all, started))
         return call() if accepted else None
     finally:

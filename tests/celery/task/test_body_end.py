@@ -155,6 +155,27 @@ def test_a_body_that_cancels_itself_has_failed_and_gets_no_rerun(bench: Bench, t
     assert "CancelledError: the feed has closed" in done.error
 
 
+@pytest.mark.parametrize("error", [gevent.Timeout(5), gevent.GreenletExit()], ids=["Timeout", "GreenletExit"])
+def test_an_error_of_gevent_in_a_pool_process_is_a_failure(
+    bench: Bench, task: Any, error: BaseException
+) -> None:
+    def body() -> None:
+        raise error
+
+    process = task.ours.own_process()
+    process.report_file = process.directory.new_report_file(process.pid)
+    run = bench.plan("mails", "t", reruns=3)
+    task.push_request(id="1", retries=0)
+    try:
+        with pytest.raises(BaseException) as raised:
+            task.ours.run(task, task.request, header(bench.namespace, run, 1), body)
+    finally:
+        task.pop_request()
+    assert raised.type is body_end.TaskExited
+    done = bench.verdict(run)
+    assert (done.verdict, type(error).__name__ in done.error, bench.open(run)) == ("failed", True, None)
+
+
 def test_a_cancelled_wait_for_a_lock_is_no_signal(bench: Bench) -> None:
     async def wait() -> None:
         asyncio.current_task().cancel()
