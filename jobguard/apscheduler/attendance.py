@@ -84,9 +84,28 @@ class Attendance:
         if following and timetable.without_start(following) == stored.latest_run:
             following = timetable.after(following)
         if following:
-            fingerprint = At(following + timetable.jitter).fingerprint
+            # If it is overdue, a later look records it as missed, once no process can start it any more.
+            expected = _moved_into_past(stored, timetable, following, known.since) or following
+            fingerprint = At(expected + timetable.jitter).fingerprint
             missed = due if due < min(known.since, at) else None
             if missed and not may_record(situation, at):
                 return
             step = host_runs.retime(self._keys, situation, known.times, fingerprint, missed, at)
             known.is_stored = step.send(self._client)
+
+
+def _moved_into_past(
+    stored: OnceJob, timetable: Timetable, following: datetime, since: datetime
+) -> datetime | None:
+    """Return the time that replaces the job's next run, if it had passed when the process got its times.
+
+    A nightly job is moved from 03:00 to 02:00, and its processes restart at 02:00:10. That night would have
+    no run. A new time replaces the old one if no other is nearer to it, and the latest run is not.
+    """
+    due = stored.next_due
+    if due is None or due < since:
+        return None
+    reach = min(following - due, (due - stored.latest_run) / 2)
+    moved = timetable.after(due - reach)
+    is_new = moved is not None and timetable.without_start(moved) != stored.latest_run
+    return moved if moved and is_new and moved < since else None

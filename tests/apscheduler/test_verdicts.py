@@ -242,6 +242,37 @@ def test_an_edit_makes_no_alarm_of_a_short_gap(processes: Processes, start: date
     assert problem(processes.client, start + 125 * SECOND) == (Kind.REPLACED, Quiet.REPLACED)
 
 
+@pytest.mark.parametrize(
+    ("shift", "period", "deployed", "missed"),
+    [
+        (-HOUR, DAY, DAY - HOUR + 10 * SECOND, [DAY - HOUR]),
+        (-HOUR, DAY, DAY - HOUR - 10 * SECOND, []),
+        (HOUR, DAY, 12 * HOUR, []),
+        (HOUR, HOUR, 20 * HOUR + 10 * SECOND, []),
+    ],
+    ids=["due in the deploy", "due after it", "the day has had its run", "now more often"],
+)
+def test_a_run_that_is_moved_to_a_time_that_has_passed_is_missed(
+    processes: Processes,
+    start: datetime,
+    shift: timedelta,
+    period: timedelta,
+    deployed: timedelta,
+    missed: list[timedelta],
+) -> None:
+    Server(processes, start, DAY).fire(start)
+    edited = Server(processes, start + shift % DAY, period)
+    edited.executor._jobs.get(edited.job).since = start + deployed
+    edited.look(start + deployed + 5 * SECOND)
+    edited.look(start + deployed + 10 * SECOND)
+    assert processes.verdicts() == ["ran"], "a process whose clock is behind may still start it"
+    if deployed < shift % DAY:
+        edited.fire(start + shift % DAY)
+    edited.look(start + deployed + 90 * SECOND)
+    listed = runs(processes.client).items
+    assert [run.nominal_time - start for run in listed if run.verdict == "missed"] == missed
+
+
 def test_a_first_run_that_is_dropped_is_missed(processes: Processes, start: datetime) -> None:
     server = Server(processes, start, DAY)
     with patch("jobguard.apscheduler.own_delay.OwnDelay.lateness", return_value=2 * SECOND):

@@ -19,7 +19,7 @@ class Excuse(Enum):
     NO_SUCCESSOR = "The run stays unfinished, and is reported as *lost* after two minutes"
     NEWER_RUN = "raises no alarm if the job is due again within an hour"
     ROUTINE = "the job has recovered from such failures before"
-    EDITED = "is due during the deployment that adds or reschedules it"
+    EDITED = "misses runs of its old trigger while you change it"
     OLD_CHECKPOINT = "A checkpoint lasts until the job's next run starts."
     ENDS_SOON = "about a minute after the restart, if the process is still running"
     SAME_PERIOD = "Adding a `start_date` to an existing job causes no extra run."
