@@ -30,6 +30,7 @@ from jobguard.locking.held_places import (
     waiting_on_this_loop,
     would_block_a_loop,
 )
+from jobguard.locking.lock_queue import Place
 from jobguard.session import Callback, Session
 from jobguard.system.event_loops import AwaitedCallback
 
@@ -45,6 +46,8 @@ class Wait:
     2. The waiter asks, and calls `on_entry` with the store's error, or with None.
     3. After None, the gate sets `is_patient` on the waits behind it. Those then outlast an outage, unless
        they have a timeout.
+
+    `place` is the latest one that this wait has taken in the store's queue.
     """
 
     def __init__(self, timeout: float | None = None, on_entry: Callable[[Any], None] | None = None) -> None:
@@ -52,6 +55,7 @@ class Wait:
         self.on_entry = on_entry or (lambda _: None)
         self.deadline = math.inf if timeout is None else time.monotonic() + timeout
         self.cancelled = self.is_patient = False
+        self.place: Place | None = None
         self.admitted: Future[Exception | None] = Future()
         if on_entry is None:
             self.admitted.set_result(None)
@@ -217,6 +221,16 @@ class Block(ABC):
         hold.give_to_caller()
         return self
 
+    def _abandon(self, place: Place | None) -> None:
+        """Give up a place that an exception has left without an owner.
+
+        A signal handler may raise between any two steps, as Celery's soft time limit does. The place's lease
+        would then be renewed for as long as the process lives.
+        """
+        # The lease of a place that has left may already serve another lock.
+        if place and place.is_in_queue:
+            place.discard()
+
     def _must_wait(self) -> bool:
         """Ask the store whether a new block would have to wait."""
         keys = f"{self._queue}/"
@@ -241,9 +255,14 @@ class Block(ABC):
 
     def __enter__(self) -> Self:
         self._before_block()
-        with self._new_wait() as wait:
-            self._refuse_to_freeze_loop(wait)
-            return self._hand_out(self._enter(wait, sys._getframe(1)))
+        wait = None
+        try:
+            with self._new_wait() as wait:
+                self._refuse_to_freeze_loop(wait)
+                return self._hand_out(self._enter(wait, sys._getframe(1)))
+        except BaseException:
+            self._abandon(wait.place if wait else None)
+            raise
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
         self._leave(failure is not None, sys._getframe(1))

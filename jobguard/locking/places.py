@@ -16,7 +16,7 @@ from jobguard.locking.blocks import Block, Wait, check_arguments, in_own_thread,
 from jobguard.locking.gate import Gate
 from jobguard.locking.held_places import HeldPlace, callers_holds, give_up_lost_places
 from jobguard.locking.late_settings import refuse_if_made_too_early
-from jobguard.locking.lock_queue import Contender, root
+from jobguard.locking.lock_queue import Contender, Place, root
 from jobguard.locking.waiting import take_turn
 from jobguard.session import Session, renew_when_lost
 from jobguard.system.forks import PerProcess
@@ -126,10 +126,15 @@ class Places(Block):
 
     def _acquire(self, timeout: float | None) -> bool:
         give_up_lost_places(self._client, self.name)
-        with self._new_wait(timeout) as wait:
-            self._refuse_to_freeze_loop(wait)
-            if hold := self._take(wait):
-                hold.give_to_caller()
+        wait = None
+        try:
+            with self._new_wait(timeout) as wait:
+                self._refuse_to_freeze_loop(wait)
+                if hold := self._take(wait):
+                    hold.give_to_caller()
+        except BaseException:
+            self._abandon(wait.place if wait else None)
+            raise
         return hold is not None
 
     async def _acquire_async(self, timeout: float | None) -> bool:
@@ -154,9 +159,26 @@ class Places(Block):
     # --- giving back ---
 
     def _leave(self, failed: bool, frame: FrameType) -> None:
+        holds = None
+        try:
+            holds = self._holds_of_block(frame)
+            self._end(holds, failed)
+        except BaseException:
+            if holds := self._holds_of_block(frame) if holds is None else holds:
+                self._abandon(holds[0].place)
+                holds[0].end()
+            raise
+
+    def _holds_of_block(self, frame: FrameType) -> list[HeldPlace]:
         # The frames differ if the block is in an ExitStack, or if it has released and acquired again.
-        own = [held for held in self._holds[::-1] if held.frame is frame]
-        self._end(own or self._meant_holds(), failed)
+        return [held for held in self._holds[::-1] if held.frame is frame] or self._meant_holds()
+
+    def _abandon(self, place: Place | None) -> None:
+        super()._abandon(place)
+        for hold in self._holds.copy():
+            if hold.place is place and self._remove(hold):
+                hold.end()
+        self._gate.forget(place)
 
     def _undo(self, hold: HeldPlace | None) -> None:
         if hold is not None:

@@ -34,6 +34,7 @@ def take_turn(
     while not wait.cancelled:
         try:
             place = Place.enter(client, queue, contender, ttl, only_if_free=only_if_free, former=keys)
+            wait.place = place
             has_queued = True
             level = logging.WARNING
             if place is None:
@@ -56,9 +57,9 @@ def _wait_in(place: Place, wait: Wait) -> bool:
         wait.stop_with(place.cancel)
         if place.wait(wait.deadline):
             return True
+        place.leave_quietly()
     except BaseException:
         # After any exception, even a signal handler's, leave the queue, or others would wait for this lease.
         place.discard()
         raise
-    place.leave_quietly()
     return False
