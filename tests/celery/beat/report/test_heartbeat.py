@@ -1,10 +1,12 @@
 """The leading beat calls the heartbeat's URL while it works, and only that URL."""
 
 import signal
+import ssl
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from urllib3.util.ssl_ import create_urllib3_context
 
 from jobguard.alarms.call_url import NotTaken, call
 from jobguard.celery.beat.report import heartbeat
@@ -44,6 +46,10 @@ def test_the_doctor_notices_a_check_that_healthchecks_does_not_know(
     assert ("does not know this check" in _check_heartbeat(bench.client, []).text) is (b"not found" in body)
 
 
+@pytest.mark.skipif(
+    not create_urllib3_context().verify_flags & ssl.VERIFY_X509_STRICT,
+    reason="this urllib3 accepts such an authority",
+)
 def test_the_error_about_an_authority_without_key_usage_names_the_remedy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
