@@ -45,6 +45,7 @@ nav:
       - docs/schedules.md
       - docs/your-scheduler.md
       - docs/policies.md
+      - docs/nights.md
       - docs/subtasks.md
       - docs/checkpoints.md
       - docs/task-options.md

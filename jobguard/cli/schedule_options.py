@@ -47,8 +47,8 @@ def definition_command(group: click.Group, epilog: str) -> Callable[[Callable[..
                 if chosen.keys() & {*TIMES}:
                     cleared = {"cron": "", "every_seconds": None, "offset_seconds": 0.0, "at": None}
                 if chosen.keys() & {"every_seconds", "at"}:
-                    # Only a cron has a zone and a dst.
-                    cleared |= {"zone": "UTC", "dst": ""}
+                    # Only a cron has these.
+                    cleared |= {"zone": "UTC", "dst": "", "business_days": {}}
                 return msgspec.structs.replace(before, **{**cleared, **chosen})
 
             function(call, job, define, reason, dry_run)
@@ -190,6 +190,12 @@ DEFINITION = (
         "--dst",
         type=click.Choice(["skip", "once", "both"]),
         help="What --cron does at a daylight saving change. [default: once]",
+    ),
+    click.option(
+        "--business-days",
+        callback=_read_json(dict),
+        metavar=JSON,
+        help='For --cron: {"holidays": ["2027-12-24"], "otherwise": "previous"}. {} removes them.',
     ),
     click.option("--args", callback=_read_json(list), metavar=JSON, help='The task\'s arguments: ["a", 1]'),
     click.option(

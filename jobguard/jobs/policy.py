@@ -15,12 +15,14 @@ from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, tzinfo
 from difflib import get_close_matches
 from enum import StrEnum
+from textwrap import shorten
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
 import msgspec
 
 from jobguard.errors import ConfigurationError
+from jobguard.jobs.business_days import BusinessDays
 from jobguard.jobs.host_times import seconds_in
 from jobguard.jobs.time_zones import zone_called
 from jobguard.jobs.window import in_utc
@@ -30,6 +32,7 @@ DEFAULTS = "*"
 
 _FAILURES_MAX = 1000
 _DESCRIPTION_MAX = 500
+_SHOWN_MAX = 200
 WAIT_MIN_S = 30
 _WAIT_MAX_S = 30 * 86400
 # One transaction of the store has room for this many runs, together with the missed ones.
@@ -317,6 +320,9 @@ class Policy:
     dst: str = _policy("once", _one_of("skip", "once", "both"))
     """How often a crontab runs in an hour that the clocks skip or repeat."""
 
+    business_days: BusinessDays | None = _policy(None, BusinessDays.read)  # noqa: RUF009 - like the others
+    """On which days a crontab runs, and where the runs of other days go."""
+
     until: datetime | None = _policy(None, _moment)  # noqa: RUF009 - a field like the others
     """The job's end date: no run is due at this time or later."""
 
@@ -367,10 +373,16 @@ def stale_names(jobs: Mapping[str, Mapping[str, Any]], names: Container[str]) ->
 
 
 _UNCHANGED = Policy()
+_OF_ONE_JOB = frozenset({"business_days"})
 
 
 def policy_of(jobs: Mapping[str, Mapping[str, Any]], name: str) -> Policy:
     """Return one job's policy. Workers use this, because they do not have the list of beat entries."""
+    if name == DEFAULTS and (misplaced := _OF_ONE_JOB.intersection(jobs.get(name, ()))):
+        raise ConfigurationError(
+            f"jobguard_jobs[{name!r}][{min(misplaced)!r}] cannot apply to all jobs: set it for each job that "
+            "needs it"
+        )
     common = _UNCHANGED if name == DEFAULTS else policy_of(jobs, DEFAULTS)
     return chosen(jobs.get(name, {}), common, f"jobguard_jobs[{name!r}]")
 
@@ -396,7 +408,8 @@ def chosen(said: Mapping[str, Any], common: Policy, where: str) -> Policy:
         try:
             read[key] = known[key].metadata["read"](value)
         except (ValueError, TypeError) as error:
-            raise ConfigurationError(f"{where}[{key!r}] = {value!r} cannot be used: {error}") from None
+            shown = shorten(repr(value), _SHOWN_MAX, placeholder=" …")
+            raise ConfigurationError(f"{where}[{key!r}] = {shown} cannot be used: {error}") from None
     return replace(common, **read)
 
 

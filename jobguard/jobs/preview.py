@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, date, datetime, timedelta, tzinfo
 
 from cronsim import CronSim, CronSimError
 
@@ -22,7 +22,7 @@ _CYCLES = (range(60), "hour", "at minute"), (range(24), "day", "at hour"), (rang
 class Fire:
     """One time at which a job is due.
 
-    `note` says how a change of the clocks affects it, as in "02:30 comes twice; this is the first".
+    `note` says how business days or a change of the clocks affect it, as in "moved from Sun 2027-04-25".
     """
 
     nominal: datetime
@@ -93,7 +93,8 @@ def in_words(times: Times, text: str) -> str:
             written = text.split()[:5]
             said = "" if any(_uneven_steps(written)) else _with_even_steps(written)
             said = said or _explained(" ".join(times.fields))
-            return said if times.either_day else said.replace(" and on ", " if it's on ")
+            said = said if times.either_day else said.replace(" and on ", " if it's on ")
+            return said + times.business_days.text if said and times.business_days else said
         # With another text, this moment is only the next of the job's times.
         case At() if text.startswith("once"):
             return "Once"
@@ -167,7 +168,7 @@ def _notes(times: Cron, before: datetime, nominal: datetime) -> list[str]:
     local = nominal.astimezone(times.zone)
     last = before.astimezone(times.zone)
     shift = (local.utcoffset() or timedelta()) - (last.utcoffset() or timedelta())
-    notes = []
+    notes = list(_calendar_notes(times, local.date()))
     if shift:
         ahead = "forward" if shift > timedelta() else "back"
         notes.append(f"the clocks have gone {ahead} by {_minutes(shift)} min")
@@ -180,6 +181,16 @@ def _notes(times: Cron, before: datetime, nominal: datetime) -> list[str]:
         which = "first" if nominal == first else "second"
         notes.append(f"{local:%H:%M} comes twice; this is the {which}")
     return notes
+
+
+def _calendar_notes(times: Cron, day: date) -> Iterator[str]:
+    if times.business_days is None:
+        return
+    own_days = times.own_days_on(day)
+    if moved := ", ".join(f"{own_day:%a %F}" for own_day in own_days if own_day != day):
+        yield f"{'also for' if day in own_days else 'moved from'} {moved}"
+    if not times.business_days.covers(day):
+        yield f"the list has no holidays for {day.year}"
 
 
 def _minutes(shift: timedelta) -> int:

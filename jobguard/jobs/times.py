@@ -7,16 +7,18 @@ every hour of a 25-hour day.
 
 import heapq
 import re
+from bisect import bisect
 from calendar import monthrange
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from functools import lru_cache
 from hashlib import sha256
 from itertools import islice, takewhile
 
 from cronsim import CronSim, CronSimError
 
+from jobguard.jobs.business_days import PREFIX, BusinessDays
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.jobs.window import ALWAYS, TimeBounds, split_window, utc_text
@@ -26,6 +28,8 @@ _ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 DEADLINE_MIN = timedelta(minutes=1)
 _LEAP_YEAR = 2024
+# A search ends after this many years without a match, as cronsim's does.
+_EMPTY_YEARS = 50
 _DST_SHIFT_MAX = timedelta(hours=3)
 # The newest _KEEP missed runs get a record each. All earlier ones share one record, which has their number if
 # that is at most COUNTED.
@@ -146,6 +150,8 @@ class Cron:
 
     `days` are those of the month, and weekday 0 is Sunday. `dst` is skip, once or both, for an hour that the
     clocks skip or repeat. `wildcard` says that the minute or the hour began with a star.
+
+    The days that the fields name are its *own days*. With `business_days`, it may run on others.
     """
 
     minutes: frozenset[int]
@@ -159,22 +165,55 @@ class Cron:
     spelled: str = field(default="", compare=False)
     window: TimeBounds = ALWAYS
     either_day: bool = False
+    business_days: BusinessDays | None = None
 
     @property
     def text(self) -> str:
         dst = f" dst={self.dst}" if self._by_wall_clock else ""
-        return f"{self.spelled or self._expression()} {zone_name(self.zone)}{dst}{self.window.text}"
+        days = self.business_days.text if self.business_days else ""
+        return f"{self.spelled or self._expression()} {zone_name(self.zone)}{dst}{days}{self.window.text}"
 
     @property
     def fingerprint(self) -> str:
         dst = self.dst if self._by_wall_clock else "elapsed"
         dst += _EITHER if self.either_day else ""
-        return f"cron {self._expression()} {zone_name(self.zone)} {dst}{self.window.fingerprint}"
+        # Versions that know no business days cannot read a further word, and leave the job to newer ones.
+        days = f" {self.business_days.fingerprint}" if self.business_days else ""
+        return f"cron {self._expression()} {zone_name(self.zone)} {dst}{days}{self.window.fingerprint}"
 
     @property
     def has_days_by_position(self) -> bool:
         """Whether it names a day such as the last of the month, which Celery's `crontab` cannot."""
         return any(isinstance(day, str) for day in self.days | self.weekdays)
+
+    @property
+    def is_once_a_day(self) -> bool:
+        return len(self.minutes) == len(self.hours) == 1
+
+    @property
+    def times_of_day(self) -> tuple[time, ...]:
+        return _times_of_day(self.hours, self.minutes)
+
+    def has_own_day(self, day: date) -> bool:
+        return next(self._own_days(day), None) == day
+
+    def runs_on(self, own_day: date) -> date | None:
+        """Return the day on which the runs of `own_day` take place, or None if they are skipped."""
+        return self.business_days.runs_on(own_day) if self.business_days else own_day
+
+    def own_days_on(self, day: date) -> list[date]:
+        """Return the own days whose runs take place on `day`, in their order."""
+        days = self.business_days.days_moved_to(day) if self.business_days else [day]
+        return list(filter(self.has_own_day, days))
+
+    def on_business_days(self, calendar: BusinessDays) -> Cron:
+        """Return these times under a calendar. Raises ValueError."""
+        if "LW" in self.days:
+            raise ValueError('LW knows no holidays; write L, and set "otherwise" to "previous"')
+        times = replace(self, business_days=calendar)
+        if _first_after(replace(times, window=ALWAYS), _ANCHOR) is None:
+            raise ValueError("the job would never be due, because all its days are skipped")
+        return times
 
     @property
     def _by_wall_clock(self) -> bool:
@@ -197,8 +236,8 @@ class Cron:
         if not self._by_wall_clock:
             return []
         skipped = []
-        end = self._on_the_wall(upto) + _DST_SHIFT_MAX
-        for wall in self._matches(self._on_the_wall(after) - _DST_SHIFT_MAX):
+        end = self.on_the_wall(upto) + _DST_SHIFT_MAX
+        for wall in self._matches(self.on_the_wall(after) - _DST_SHIFT_MAX):
             if wall > end:
                 break
             first, second = _readings(wall, self.zone)
@@ -208,7 +247,7 @@ class Cron:
         return skipped
 
     def _times(self, moment: datetime) -> Iterator[datetime]:
-        now, later = (self._on_the_wall(instant) for instant in (moment, moment + _DST_SHIFT_MAX))
+        now, later = (self.on_the_wall(instant) for instant in (moment, moment + _DST_SHIFT_MAX))
         waiting: list[datetime] = []
         # If the clocks are about to go back, they will show again what they have shown before `moment`.
         for wall in self._matches(min(now, later - _DST_SHIFT_MAX)):
@@ -221,7 +260,7 @@ class Cron:
                 yield heapq.heappop(waiting)
         yield from sorted(waiting)
 
-    def _on_the_wall(self, moment: datetime) -> datetime:
+    def on_the_wall(self, moment: datetime) -> datetime:
         return moment.astimezone(self.zone).replace(tzinfo=None)
 
     def _instants(self, wall: datetime, first: datetime, second: datetime) -> Sequence[datetime]:
@@ -236,8 +275,31 @@ class Cron:
         runs_twice = first < second and (self.dst == "both" or not self._by_wall_clock)
         return (first, second) if runs_twice else (first,)
 
-    def _matches(self, start: datetime) -> CronSim:
-        matches = CronSim(self._expression(), start)
+    def _matches(self, start: datetime) -> Iterator[datetime]:
+        """Yield the local times after `start` at which a run is due."""
+        if self.business_days is None:
+            return self._search(self._expression(), start)
+        return self._moved_matches(self.business_days, start)
+
+    def _moved_matches(self, calendar: BusinessDays, start: datetime) -> Iterator[datetime]:
+        times = self.times_of_day
+        last = start.date() - DAY
+        for own_day in self._own_days(calendar.first_moved_to(start.date())):
+            day = calendar.runs_on(own_day)
+            # Days that move onto one day share its runs.
+            if day and day > last:
+                last = day
+                passed = bisect(times, start.time()) if day == start.date() else 0
+                yield from (datetime.combine(day, time_of_day) for time_of_day in times[passed:])
+            elif own_day.year > last.year + _EMPTY_YEARS:
+                return
+
+    def _own_days(self, first: date) -> Iterator[date]:
+        before = datetime.combine(first - DAY, time())
+        return (midnight.date() for midnight in self._search(" ".join(("0 0", *self.fields[2:])), before))
+
+    def _search(self, expression: str, start: datetime) -> CronSim:
+        matches = CronSim(expression, start)
         matches.day_and = not self.either_day
         return matches
 
@@ -391,6 +453,7 @@ def times_of(fingerprint: str) -> Times:
     Raises ValueError if the times cannot be computed from the fingerprint.
     """
     words, window = split_window(fingerprint)
+    calendar = BusinessDays.of_fingerprint(words.pop()) if has_business_days(fingerprint) else None
     match words:
         case ["every", count, "us"]:
             return Every(int(count) * _MICROSECOND, window=window)
@@ -413,12 +476,17 @@ def times_of(fingerprint: str) -> Times:
                 wildcard=dst == "elapsed",
                 either_day=dst != rules,
                 window=window,
+                business_days=calendar,
             )
         case ["asked", *_]:
             raise ValueError(
                 "its times are not known in advance, because only its schedule class computes them"
             )
     raise ValueError(f"its times are not known in advance: {fingerprint}")
+
+
+def has_business_days(fingerprint: str) -> bool:
+    return fingerprint.startswith("cron ") and f" {PREFIX}" in fingerprint
 
 
 def _values(field: str, whole: range) -> frozenset[int]:
@@ -434,6 +502,11 @@ def _days(field: str, whole: range) -> frozenset[int | str]:
 def _field(values: frozenset[int | str], whole: range) -> str:
     in_order = sorted(values, key=lambda value: (isinstance(value, str), value))
     return "*" if values >= frozenset(whole) else ",".join(map(str, in_order))
+
+
+@lru_cache(maxsize=_SHARED)
+def _times_of_day(hours: frozenset[int], minutes: frozenset[int]) -> tuple[time, ...]:
+    return tuple(time(hour, minute) for hour in sorted(hours) for minute in sorted(minutes))
 
 
 def _readings(wall: datetime, zone: tzinfo) -> tuple[datetime, datetime]:
@@ -673,7 +746,7 @@ def in_new_zone(old: Cron, new: Cron, reached: datetime) -> datetime | None:
     if old.fields == new.fields:
         # The fingerprint of a crontab in UTC always reads as a wildcard, so the other crontab decides.
         return None if old.wildcard and new.wildcard else _same_local_time(reached, old.zone, new.zone)
-    is_once_a_day = all(len(times.minutes) == len(times.hours) == 1 for times in (old, new))
+    is_once_a_day = old.is_once_a_day and new.is_once_a_day
     if not is_once_a_day or old.fields[2:] != new.fields[2:] or zone_name(old.zone) == zone_name(new.zone):
         return None
     following = next(new.after(reached), None)

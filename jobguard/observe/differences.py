@@ -21,6 +21,7 @@ DST = {"once": "run once", "skip": "do not run if it is skipped", "both": "run t
 _LABELS = {
     "times": "Schedule",
     "dst": "If the clocks skip or repeat its time",
+    "business_days": "Business days",
     "task": "Task",
     "version": "Version",
     "disabled": "Disabled",
@@ -67,9 +68,15 @@ def differences(before: StoredSchedule, after: StoredSchedule, *, arguments: boo
         old, new = ("" if is_call and not arguments else _in_words(side, name) for side in (before, after))
         if old != new:
             changes.append(FieldChange(field=name, label=label, before=old, after=new))
-        elif name not in ("times", "dst"):
+        # The schedule's text says where the runs of other days go.
+        elif name not in ("times", "dst") and not (name == "business_days" and _same_days(before, after)):
             changes.append(FieldChange(field=name, label=label))
     return changes
+
+
+def _same_days(*schedules: StoredSchedule) -> bool:
+    calendars = (schedule.business_days for schedule in schedules)
+    return len({calendar and (calendar.weekend, calendar.holidays) for calendar in calendars}) == 1
 
 
 def described(changes: Iterable[FieldChange]) -> str:
@@ -91,6 +98,8 @@ def _in_words(schedule: StoredSchedule, name: str) -> str:
             return policy_in_words(name, value, fail_chosen=schedule.fail_chosen)
         case "spread" | "alert_if_waiting" | "alert_if_running":
             return duration(value) if value else "none"
+        case "business_days" if value:
+            return str(value.summary)
         case "disabled":
             return "yes" if value else "no"
     return "none" if value in (None, "") else str(value)

@@ -48,6 +48,7 @@ _OR_CLOSE = (
 _CHECK_THE_BROKER = (
     "the leading beat's log has the error. Check the broker and the queues:\n  celery -A proj jobguard doctor"
 )
+_ADD_HOLIDAYS = "add the coming years to the holidays in business_days. That repeats no run, and loses none"
 _STOP = "\n  jobguard runs stop {name}"
 
 
@@ -613,6 +614,19 @@ class Kind(StrEnum):
         text="Within the last day, {calls} of {task} got no slot, and did not run.",
         fix='if each call must run, remove "wait" and "on_skip" from the task\'s option jobguard',
         check="turns",
+    )
+    HOLIDAYS_END = KindRow(
+        "holidays end", SCHEDULE, ADVICE, "The list of holidays ends this year for {names}",
+        text="From January on, only weekends count, so a run may fall on a holiday.",
+        fix=_ADD_HOLIDAYS,
+        check="entries",
+        told_by=REPORT,
+    )
+    NO_HOLIDAYS = KindRow(
+        "no holidays", SCHEDULE, UNDONE, "No holidays are listed for the next run of {names}",
+        text="The list does not cover this year. Only weekends count, so a run may fall on a holiday.",
+        fix=_ADD_HOLIDAYS,
+        check="entries",
     )
     LONG_NAMES = KindRow(
         "long names", SCHEDULE, ADVICE, "Some names are too long",

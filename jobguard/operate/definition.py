@@ -50,10 +50,11 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     offset_seconds: float = 0.0
     at: datetime | None = None
     until: datetime | None = None
-    # These two are for `cron`. `dst` is skip, once or both. Empty means once, and the doctor asks whether
+    # These three are for `cron`. `dst` is skip, once or both. Empty means once, and the doctor asks whether
     # that is meant.
     zone: str = "UTC"
     dst: str = ""
+    business_days: dict[str, Any] = {}
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
     # These are options of `apply_async`, such as queue and priority.
@@ -81,12 +82,17 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
             raise ConfigurationError("a schedule is required: give exactly one of cron, every_seconds and at")
         if not self.cron and (self.dst or self.zone != "UTC"):
             raise ConfigurationError("zone and dst apply only to cron: other times are the same everywhere")
+        if not self.cron and self.business_days:
+            raise ConfigurationError("business_days apply only to cron")
         if self.offset_seconds and self.every_seconds is None:
             raise ConfigurationError("offset_seconds applies only to every_seconds")
         try:
             if self.cron:
-                dst = {"dst": self.dst} if self.dst else {}
-                return cron(self.cron, self.zone, chosen(dst, Policy(), "a schedule").dst)
+                dst: dict[str, Any] = {"dst": self.dst} if self.dst else {}
+                days = {"business_days": self.business_days} if self.business_days else {}
+                policy = chosen(dst | days, Policy(), "a schedule")
+                times = cron(self.cron, self.zone, policy.dst)
+                return times.on_business_days(policy.business_days) if policy.business_days else times
             if self.every_seconds is not None:
                 return Every(
                     _period("every_seconds", self.every_seconds),
@@ -103,7 +109,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
         """Return the record that the store keeps for this schedule. Raises ConfigurationError."""
         if not job.strip() or not self.task.strip():
             raise ConfigurationError("a schedule needs a name, and the name of a task")
-        if misplaced := self.policy.keys() & ABOUT.keys():
+        if misplaced := self.policy.keys() & {*ABOUT, "business_days"}:
             raise ConfigurationError(f"{min(misplaced)} is a field of the schedule: move it out of policy")
         if foreign := self.policy.keys() - set(STORED_POLICIES) & Policy.__dataclass_fields__.keys():
             raise ConfigurationError(

@@ -3,14 +3,14 @@
 Invariant: a preview is the edit without its write. Both come from the same `Draft`.
 """
 
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import msgspec
 
 from jobguard import observe
 from jobguard.client import Client
 from jobguard.jobs.policy import from_stored
-from jobguard.jobs.times import due
+from jobguard.jobs.times import DAY, due
 from jobguard.observe.differences import differences
 from jobguard.observe.facts.schedules import schedule_with
 from jobguard.operate.audited import Actor
@@ -36,9 +36,10 @@ def _owed(draft: Draft) -> tuple[datetime | None, datetime | None]:
         return None, None
     policy = from_stored(new.policy)
     now = draft.at - new.delay
-    owed = due(new.times, new.since, now, catch_up=policy.catch_up)
+    within = DAY + (new.carried.moved_by if new.carried else timedelta())
+    owed = due(new.times, new.since, now, catch_up=policy.catch_up, within=within)
     if not owed.starts:
-        return None, owed.upto
+        return None, owed.upto or (draft.missed.nominal if draft.missed else None)
     nominal = owed.starts[-1]
     deadline = policy.start_deadline
     is_too_late = deadline is not None and (now - nominal).total_seconds() >= deadline

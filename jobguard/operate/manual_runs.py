@@ -24,7 +24,7 @@ from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, prefix_end, put_op
 from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.message_times import timing_of
-from jobguard.jobs.times import DAY, known_period_s, times_of
+from jobguard.jobs.times import DAY, Cron, known_period_s, times_of
 from jobguard.observe.facts.runs import WENT_WRONG, RunProgress
 from jobguard.observe.facts.schedules import defined, is_attended
 from jobguard.observe.facts.subtasks import is_redone
@@ -36,6 +36,7 @@ from jobguard.observe.ids import run_id as id_of
 from jobguard.observe.problems import Kind, Trait, has_trait
 from jobguard.observe.reader import Reader
 from jobguard.observe.views.run_in_full import latest_repeat
+from jobguard.operate import backfill_days
 from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
 from jobguard.operate.schedules import record_at
 from jobguard.runs import claim_endings, host_runs
@@ -410,7 +411,8 @@ def _planned_times(
         raise ConfigurationError("a backfill needs a window in the past, with its start before its end")
     seen = defined(client, job)
     try:
-        after = times_of(seen.record.fingerprint).after(start - _MICROSECOND)
+        times = times_of(seen.record.fingerprint)
+        after = times.after(start - _MICROSECOND)
         nominals = list(islice(takewhile(lambda nominal: nominal < end, after), BACKFILL_MAX + 1))
     except ValueError as error:
         raise ConfigurationError(f"{job} cannot be backfilled: {error}") from None
@@ -420,6 +422,9 @@ def _planned_times(
         raise ConfigurationError(
             f"the window holds more than {BACKFILL_MAX} runs: split it into smaller windows"
         )
+    if isinstance(times, Cron) and (times.business_days or seen.record.carried):
+        backfill_days.check_years(job, times, nominals)
+        nominals = backfill_days.as_recorded(client, job, times, nominals)
     return seen, nominals
 
 

@@ -1,21 +1,35 @@
 """Find what a job is owed when it gets new times, whether by a deploy, an edited row or a command."""
 
+import dataclasses
 import secrets
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
 from jobguard.client import Client
+from jobguard.jobs.calendar_changes import Past, continuation, counts_own_times
 from jobguard.jobs.times import COUNTED, RUNS_COMPARED, Cron, Times, due_between, owed_run, start_of_period
 from jobguard.observe.reader import Reader, under
 from jobguard.runs.holds import HoldState
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.periods import is_by_operator
 from jobguard.runs.records.run import Done, Ground, Verdict
-from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
+from jobguard.runs.records.schedule import Carried, Control, Cursor, StoredSchedule
+from jobguard.runs.restore import is_from_backup
 
 _LEFT_BEHIND = "no beat led when it was due, and the job's times have changed since"
+_NO_PLACE = "a change of the job's times or business days has left no time at which it could be planned"
 _GONE = "a deploy had removed the job from the schedule when it was due"
+
+
+@dataclass(frozen=True, slots=True)
+class NewCalendar:
+    """A job with business days continues after `since`. `missed` is for the runs that have no place."""
+
+    since: datetime
+    carried: Carried
+    missed: Done | None
 
 
 def owed_by_move(
@@ -23,14 +37,37 @@ def owed_by_move(
 ) -> datetime | None:
     """Return the time of a run that the job would lose because its crontab is moved."""
     before = old.times
-    reader = Reader(client)
     if old.disabled or not isinstance(before, Cron) or not isinstance(new, Cron):
         return None
-    newest = {"limit": RUNS_COMPARED, "sort_order": "DESCEND", "keys_only": True}
-    asked = (replace(under(keys.prefix(part, old.job)), **newest) for part in ("open", "done"))
-    times = (keys.occurrence(kv.key).nominal for kvs in reader.read(*asked).ranges for kv in kvs)
-    planned = [nominal for nominal in times if not is_by_operator(nominal)]
+    planned = _newest_runs(client, keys, old.job)
     return owed_run(before, new, planned, since=old.since, cursor=cursor.nominal, now=now)
+
+
+def by_calendar(
+    client: Client, old: StoredSchedule, new: Times | None, cursor: Cursor | None, now: datetime
+) -> NewCalendar | None:
+    """Decide how a crontab continues if business days are involved. For other changes, return None."""
+    before = old.times
+    past = Past(
+        since=old.since,
+        cursor=cursor.nominal if cursor else old.since,
+        served=old.carried.served if old.carried else None,
+        delay=old.delay,
+    )
+    if not (isinstance(before, Cron) and isinstance(new, Cron) and counts_own_times(before, new, past)):
+        return None
+    runs = _newest_runs(client, Keys(client.namespace), old.job)
+    is_in_doubt = cursor is not None and is_from_backup(cursor, cluster_name(client.cluster_id()))
+    found = continuation(before, new, dataclasses.replace(past, runs=runs, is_in_doubt=is_in_doubt), now)
+    carried = Carried(at=now, served=found.served, moved_up=found.moved_up)
+    return NewCalendar(found.since, carried, missed(old, list(found.missed), _NO_PLACE, now))
+
+
+def _newest_runs(client: Client, keys: Keys, job: str) -> list[datetime]:
+    newest = {"limit": RUNS_COMPARED, "sort_order": "DESCEND", "keys_only": True}
+    asked = (replace(under(keys.prefix(part, job)), **newest) for part in ("open", "done"))
+    times = (keys.occurrence(kv.key).nominal for kvs in Reader(client).read(*asked).ranges for kv in kvs)
+    return [nominal for nominal in times if not is_by_operator(nominal)]
 
 
 def left_behind(old: StoredSchedule, new: StoredSchedule, planned: datetime, now: datetime) -> Done | None:

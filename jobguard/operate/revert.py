@@ -21,7 +21,7 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.schedule import StoredSchedule
 
 # These fields are valid only in certain combinations, so they are reverted together.
-_TIMES = ("cron", "every_seconds", "offset_seconds", "at", "zone", "dst")
+_TIMES = ("cron", "every_seconds", "offset_seconds", "at", "zone", "dst", "business_days")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,4 +71,5 @@ def _joined(parts: dict[str, Any]) -> Definition:
 
 def _part_of(field: str, parts: set[str]) -> bool:
     """Return whether a field of a difference belongs to these parts. Its `times` include the end date."""
-    return not parts.isdisjoint({"dst": ["times"], "times": ["times", "until"]}.get(field, [field]))
+    owners = {"dst": ["times"], "business_days": ["times"], "times": ["times", "until"]}
+    return not parts.isdisjoint(owners.get(field, [field]))

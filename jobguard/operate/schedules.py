@@ -7,6 +7,7 @@ keeps its name, too, because they would stop running it.
 
 from collections.abc import Callable, Iterator
 from datetime import datetime
+from functools import partial
 from shlex import quote
 from typing import Any
 
@@ -26,7 +27,7 @@ from jobguard.observe.facts.schedules import defined
 from jobguard.observe.reader import Reader, under
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.definition import Definition, check_options
-from jobguard.operate.moved_times import left_behind, owed_by_move, unless_kept_back
+from jobguard.operate.moved_times import by_calendar, left_behind, owed_by_move, unless_kept_back
 from jobguard.runs.beat_transactions import keep_for_open_runs, put_new_run
 from jobguard.runs.holds import HoldState
 from jobguard.runs.host_runs import OnceJob
@@ -91,13 +92,16 @@ class OlderSchedule(JobguardError):
 class Draft(msgspec.Struct, frozen=True, kw_only=True):
     """An edit or a new job that was checked and decided at the time `at`, and that `save` can write.
 
-    `revision` is that of the record `before`.
+    `revision` is that of the record `before`. With business days, the draft holds only while the job's cursor
+    is at `cursor_revision`. `missed` is the verdict of the runs for which the new times have no place.
     """
 
     before: StoredSchedule | None
     after: StoredSchedule
     at: datetime
     revision: int = 0
+    cursor_revision: int | None = None
+    missed: Done | None = None
 
 
 def add(client: Client, job: str, definition: Definition, *, actor: Actor) -> observe.Schedule:
@@ -129,11 +133,10 @@ def save(client: Client, draft: Draft, *, actor: Actor) -> observe.Schedule:
     keys = Keys(client.namespace)
     new = draft.after
     job = new.job
-    put = put_op(keys.schedule(job), encode(new))
     if old := draft.before:
-        audit = actor.audit("change", f"schedule {job}", before=_text(old), after=_text(new))
-        _write_seen(client, job, Seen(old, draft.revision), [put, *_missed(client, old, new)], audit)
+        _save_change(client, Seen(old, draft.revision), draft, actor)
         return observe.schedule(client, job)
+    put = put_op(keys.schedule(job), encode(new))
     audit = actor.audit("add", f"schedule {job}", after=_text(new))
     hosts_revision = 0
     while True:
@@ -141,6 +144,25 @@ def save(client: Client, draft: Draft, *, actor: Actor) -> observe.Schedule:
         if commit(client, audit, free, [put]):
             return observe.schedule(client, job)
         hosts_revision = _must_be_free(client, job)
+
+
+def _save_change(client: Client, old: Seen[StoredSchedule], draft: Draft, actor: Actor) -> None:
+    keys = Keys(client.namespace)
+    job = old.record.job
+    unchanged = compare_mod(keys.schedule(job), old.mod_revision)
+    while True:
+        new = draft.after
+        audit = actor.audit("change", f"schedule {job}", before=_text(old.record), after=_text(new))
+        writes = [put_op(keys.schedule(job), encode(new)), *_missed(client, draft)]
+        cursors = (
+            [] if draft.cursor_revision is None else [compare_mod(keys.cursor(job), draft.cursor_revision)]
+        )
+        if commit(client, audit, [unchanged, *cursors], [*writes, *keep_for_open_runs(keys, old)]):
+            return
+        if not cursors or not client.txn([unchanged]).succeeded:
+            raise ScheduleChanged(observe.schedule(client, job))
+        # The beat has just planned a run, which the new times must not repeat.
+        draft = _with_new_times(client, old, new, store_time(client))
 
 
 def preview_add(
@@ -181,14 +203,12 @@ def preview_change(
     new = definition.record(job, by=actor.by, since=now)
     check_options(new.options, old.options)
     _must_fit(new, old)
-    since = old.since
-    if new.fingerprint != old.fingerprint:
-        only_the_end = split_window(new.fingerprint)[0] == split_window(old.fingerprint)[0]
-        _must_come(definition, now, may_end=only_the_end)
-        since = _since_of_new_times(client, old, new, now)
-    return Draft(
-        before=old, after=msgspec.structs.replace(new, since=since), at=now, revision=seen.mod_revision
-    )
+    if new.fingerprint == old.fingerprint:
+        after = msgspec.structs.replace(new, since=old.since, carried=old.carried)
+        return Draft(before=old, after=after, at=now, revision=seen.mod_revision)
+    only_the_end = split_window(new.fingerprint)[0] == split_window(old.fingerprint)[0]
+    _must_come(definition, now, may_end=only_the_end)
+    return _with_new_times(client, seen, new, now)
 
 
 def remove(client: Client, job: str, *, actor: Actor, revision: int | None = None) -> Definition:
@@ -291,11 +311,26 @@ def _origin(source: str) -> str:
     return "the code" if source == CODE else source
 
 
-def _since_of_new_times(client: Client, old: StoredSchedule, new: StoredSchedule, now: datetime) -> datetime:
+def _with_new_times(client: Client, seen: Seen[StoredSchedule], new: StoredSchedule, now: datetime) -> Draft:
+    """Return the draft of a change that gives a job other times."""
+    old = seen.record
+    stored = client.get(Keys(client.namespace).cursor(old.job))
+    cursor = first_readable([stored], Cursor)
+    draft = partial(Draft, before=old, at=now, revision=seen.mod_revision)
+    if calendar := by_calendar(client, old, new.times, cursor, now):
+        after = msgspec.structs.replace(new, since=calendar.since, carried=calendar.carried)
+        return draft(
+            after=after, missed=calendar.missed, cursor_revision=stored.mod_revision if stored else 0
+        )
+    return draft(after=msgspec.structs.replace(new, since=_since_of_new_times(client, old, new, cursor, now)))
+
+
+def _since_of_new_times(
+    client: Client, old: StoredSchedule, new: StoredSchedule, cursor: Cursor | None, now: datetime
+) -> datetime:
     """Return when the `new` times begin. In another zone, that is after the local times that have run."""
     keys = Keys(client.namespace)
     since = old.since_of_new_times(now)
-    cursor = first_readable([client.get(keys.cursor(old.job))], Cursor)
     # Without a cursor the job has never been due, so more likely a mistake is being corrected.
     is_in_doubt = cursor and is_from_backup(cursor, cluster_name(client.cluster_id()))
     if cursor and not is_in_doubt and (owed := owed_by_move(client, keys, old, new.times, cursor, now)):
@@ -306,16 +341,19 @@ def _since_of_new_times(client: Client, old: StoredSchedule, new: StoredSchedule
     return max(since, (cursor and old.had_until(new.times, cursor)) or since)
 
 
-def _missed(client: Client, old: StoredSchedule, new: StoredSchedule) -> Iterator[RequestOp]:
-    """Yield the write of a verdict, if runs of the `old` times were due while no beat planned them."""
-    if new.fingerprint == old.fingerprint:
+def _missed(client: Client, draft: Draft) -> Iterator[RequestOp]:
+    """Yield the write of a verdict, if runs of the old times were due while no beat planned them."""
+    old = draft.before
+    new = draft.after
+    if old is None or new.fingerprint == old.fingerprint:
         return
     reader = Reader(client)
     keys = Keys(client.namespace)
     cursors, pauses, held = reader.read(keys.cursor(old.job), keys.control(old.job), reader.part(HOLD)).ranges
     cursor = first_readable(cursors, Cursor)
     pause = first_readable(pauses, Control) or Control()
-    if verdict := left_behind(old, new, cursor.nominal if cursor else old.since, store_time(client)):
+    planned = cursor.nominal if cursor else old.since
+    if verdict := draft.missed if new.carried else left_behind(old, new, planned, store_time(client)):
         yield put_new_run(keys, unless_kept_back(verdict, old.delay, pause, HoldState.of(keys, held)))
 
 
@@ -488,6 +526,7 @@ def definition_of(record: StoredSchedule) -> Definition:
         until=times.window.until,
         zone=record.zone,
         dst=record.policy.get("dst", unsaid),
+        business_days=record.business_days.as_written() if record.business_days else {},
         args=record.args,
         kwargs=record.kwargs,
         options=record.options,

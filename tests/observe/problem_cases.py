@@ -2,12 +2,16 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 
 import msgspec
 
 from jobguard import observe
 from jobguard.etcd import wire
+from jobguard.jobs.business_days import BusinessDays
+from jobguard.jobs.times import cron
+from jobguard.observe.health.holiday_lists import running_out
+from jobguard.observe.health.jobs import check
 from jobguard.observe.health.store_health import Notice, disturbed, lost_writes
 from jobguard.observe.problems import Kind
 from jobguard.observe.reader import Reader
@@ -52,6 +56,17 @@ def with_notices(scene: Scene, notices: Callable[[], Iterator[Notice]]) -> None:
         "jobguard.observe.views.overview.cluster",
         lambda client: msgspec.structs.replace(observe.cluster(client), notices=list(notices())),
     )
+
+
+def with_holidays_of(year: int) -> str:
+    calendar = BusinessDays("next", holidays=frozenset({date(year, 12, 25)}))
+    return cron("0 2 29 2 *").on_business_days(calendar).fingerprint
+
+
+def in_december(scene: Scene) -> None:
+    scene.job(times=with_holidays_of(NOW.year))
+    december = datetime(NOW.year, 12, 1, tzinfo=UTC)
+    scene.patch.setattr(check, "running_out", lambda schedules, _: running_out(schedules, december))
 
 
 def advice(stage: Callable[[Scene], object], *, alarm: bool = False) -> Case:
@@ -217,6 +232,8 @@ CASES = {
             s.keys.key("own-entries", "b"), OwnEntries(beat="b", jobs=[], disputed={"digest": ["times"]})
         )
     ),
+    Kind.HOLIDAYS_END: advice(in_december),
+    Kind.NO_HOLIDAYS: Case(lambda s: s.job(times=with_holidays_of(2020)), urgent=False),
     Kind.LONG_NAMES: advice(lambda s: s.job("é" * 501)),
     Kind.UNREADABLE_RECORDS: Case(lambda s: s.client.put(s.keys.schedule("digest"), b'{"v":2}')),
     Kind.UNKNOWN_TIMES: advice(lambda s: s.host_job("cron 0 2 * * * Mars/Olympus once")),

@@ -15,6 +15,7 @@ from werkzeug.wrappers import Response
 from jobguard.inputs.excerpts import first_line
 from jobguard.inputs.harmful_text import escaped, without_controls
 from jobguard.inputs.masking import MASK
+from jobguard.jobs.business_days import BusinessDays
 from jobguard.jobs.policy import ABOUT
 from jobguard.jobs.preview import by_the_clock
 from jobguard.jobs.time_zones import zone_called, zone_name
@@ -52,6 +53,7 @@ def install(app: Flask) -> None:
         local_stamps,
         own_zone,
         policy,
+        calendar,
         by_the_clock,
         wall,
         field,
@@ -202,6 +204,10 @@ def own_zone(schedule: Schedule) -> str:
 
 def policy(schedule: Schedule, name: str) -> str:
     return policy_in_words(name, schedule.policy.get(name, ""), fail_chosen=schedule.fail_chosen)
+
+
+def calendar(schedule: Schedule) -> str:
+    return BusinessDays.read(schedule.business_days).summary
 
 
 def field(moment: datetime | None) -> str:

@@ -10,6 +10,7 @@ from werkzeug.datastructures import MultiDict
 
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.harmful_text import TooDeep, read_json
+from jobguard.jobs.business_days import BusinessDays
 from jobguard.jobs.host_times import period_text, seconds_in
 from jobguard.jobs.policy import ABOUT, Unchosen
 from jobguard.jobs.time_zones import zone_called, zone_name
@@ -138,6 +139,7 @@ def _when(definition: Definition) -> Fields:
                 "cron": definition.cron,
                 "zone": definition.zone,
                 "dst": definition.dst,
+                "business_days": _json(definition.business_days),
             }
             minute, hour, day, month, _ = times.fields
             if (
@@ -170,7 +172,11 @@ def _times(form: MultiDict[str, str]) -> dict[str, Any]:
         fields = f"{time.minute} {time.hour} * * {_weekday_field(weekdays)}"
     with _reading("weekday" if kind == "day" else "cron"):
         cron(fields)
-    return {"cron": fields, "zone": zone_name(zone), "dst": form.get("dst", "")}
+    days = _read_json(form, "business_days", dict, 'an object such as {"otherwise": "previous"}')
+    if days:
+        with _reading("business_days"):
+            cron(fields).on_business_days(BusinessDays.read(days))
+    return {"cron": fields, "zone": zone_name(zone), "dst": form.get("dst", ""), "business_days": days}
 
 
 def _about(form: Mapping[str, str]) -> dict[str, Any]:

@@ -222,6 +222,8 @@ def _loose_ends(ends: LooseEnds) -> Iterator[Concern]:
     if ends.shared_names:
         names = ends.shared_names
         yield system_concern(Kind.SHARED_NAME, names=named(names), quoted=as_argument(names[0]))
+    for kind, names in ends.holiday_lists.items():
+        yield system_concern(kind, names=named(map(_shortened, names)))
     if ends.long_names:
         yield system_concern(
             Kind.LONG_NAMES, names=named(map(_shortened, ends.long_names)), most=NAME_BYTES_MAX

@@ -14,8 +14,9 @@ from typing import Any
 
 import msgspec
 
+from jobguard.jobs.business_days import BusinessDays
 from jobguard.jobs.policy import ABOUT, NOTHING, About
-from jobguard.jobs.times import At, Cron, Times, delay_of, in_new_zone, times_of
+from jobguard.jobs.times import At, Cron, Times, delay_of, has_business_days, in_new_zone, times_of
 from jobguard.runs.records.encoding import Record
 from jobguard.system.struct_types import build_decoders, structs_in
 
@@ -79,6 +80,22 @@ def digest_of(args: Any, kwargs: Any) -> str:
     return ""
 
 
+class Carried(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a job with business days has brought from its former times: see jobs/calendar_changes.py.
+
+    The change `at` this time may have `moved_up` a run into the past. `served` is a local time.
+    """
+
+    at: datetime
+    served: datetime | None = None
+    moved_up: datetime | None = None
+
+    @property
+    def moved_by(self) -> timedelta:
+        """How far into the past. The time to catch that run up counts from the change."""
+        return self.at - (self.moved_up or self.at)
+
+
 class StoredSchedule(Record, frozen=True, kw_only=True):
     """The active schedule of a job, stored under schedules/<job>.
 
@@ -118,6 +135,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     finished: bool = False
     disabled: bool = False
     about: About = NOTHING
+    carried: Carried | None = None
 
     @property
     def made_at_run_time(self) -> bool:
@@ -146,6 +164,11 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
             return None
 
     @property
+    def business_days(self) -> BusinessDays | None:
+        times = self.times if has_business_days(self.fingerprint) else None
+        return times.business_days if isinstance(times, Cron) else None
+
+    @property
     def delay(self) -> timedelta:
         """How long `spread` holds back each run."""
         return delay_of(self.job, self.spread)
@@ -171,8 +194,9 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         return reached and in_new_zone(old, new, reached)
 
     def says_the_same(self, other: StoredSchedule) -> bool:
-        """Whether two schedules differ at most in who installed them and with which version."""
-        return msgspec.structs.replace(self, version=other.version, by=other.by) == other
+        """Whether two schedules differ at most in how they came into the store."""
+        history = {"version": other.version, "by": other.by, "carried": other.carried}
+        return msgspec.structs.replace(self, **history) == other
 
     @property
     def message_bytes(self) -> int:
@@ -194,6 +218,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         """All that a user or a deploy can choose, by its name. Two schedules differ in these."""
         return {
             "times": self.text,
+            "business_days": self.business_days,
             "task": self.task,
             "version": self.version,
             "spread": self.spread,
@@ -220,7 +245,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         new = self.facts
 
         def described(name: str) -> str:
-            if name in (*MESSAGE_FIELDS, "arguments", *ABOUT):
+            if name in (*MESSAGE_FIELDS, "arguments", "business_days", *ABOUT):
                 return f"other {name}"
             if old.get(name) == new.get(name):
                 return "on_lost set to fail" if self.fail_chosen else "on_lost back to its default"

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from jobguard.celery.beat.schedule.job import ScheduledJob
+from jobguard.celery.beat.schedule.job import MOVED, ScheduledJob
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.times import Due, Missed, next_look, period_after
 from jobguard.operate.moved_times import unless_kept_back
@@ -207,6 +207,8 @@ def _why_not_started(facts: PlanFacts, run: Open) -> tuple[Verdict, Ground, str]
                 Ground.HELD,
                 f"{facts.hold.skip_reason}, and its start_deadline has passed",
             )
+        if job.was_moved(run.nominal):
+            return Verdict.MISSED, Ground.OTHER, f"{MOVED}, and so has its start_deadline"
         if why := facts.why_held_up(run.nominal):
             return Verdict.MISSED, Ground.BEAT_HELD_UP, f"{why}, and its start_deadline has passed"
         return Verdict.MISSED, Ground.NO_BEAT, "no beat led before its start_deadline"

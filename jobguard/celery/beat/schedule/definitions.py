@@ -28,7 +28,14 @@ from jobguard.errors import ServerError
 from jobguard.etcd.txn import get_op, keys_read
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import within
-from jobguard.operate.moved_times import left_behind, owed_by_move, unless_kept_back, while_gone
+from jobguard.operate.moved_times import (
+    NewCalendar,
+    by_calendar,
+    left_behind,
+    owed_by_move,
+    unless_kept_back,
+    while_gone,
+)
 from jobguard.runs import beat_transactions
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.records.encoding import encode, first_readable, readable
@@ -352,6 +359,7 @@ class Definitions:
             return
         start = cursor.record if cursor else first_cursor(old.record, self.registration.owner)
         start = msgspec.structs.replace(start, nominal=max(start.nominal, old.record.since))
+        job = replace(job, carried=old.record.carried) if old.record.carried else job
         self._plan_by(job, old.mod_revision, Seen(start, cursor.mod_revision if cursor else 0))
 
     def _job_of_other_code(self, own: ScheduledJob | None, record: StoredSchedule) -> ScheduledJob | None:
@@ -410,13 +418,19 @@ class Definitions:
         former = None if old else self.rows.former_name(job) or self._former_names.get(job.name)
         if former and not self.rows.former_name(job):
             job = self._continuing(job, former)
+        calendar = None
+        reached = cursor.record if cursor else None
         if old and cursor and job.is_planned_as(old.record):
-            job = replace(job, since=old.record.since)
+            job = replace(job, since=old.record.since, carried=old.record.carried)
             since = old.record.since
             following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
             if old.record.says_the_same(self._definition(job, since)):
                 self._plan_by(job, old.mod_revision, cursor)
                 return None
+        elif old and (calendar := by_calendar(self.store.client, old.record, job.times, reached, now)):
+            job = replace(job, carried=calendar.carried)
+            since = calendar.since
+            following = Cursor(nominal=since, nonce=secrets.token_hex(8), cluster=self.store.cluster)
         else:
             job, since, start = self._begin_new_times(job, old, cursor, now)
             had_until = old.record.had_until(job.times, cursor.record) if old and cursor else None
@@ -430,7 +444,8 @@ class Definitions:
         pause = self._pause_to_keep(job.name, former, now) if former else None
         if pause:
             changes = f"; it stays paused, because it is the renamed job {former}"
-        step = self._install_step(new, following, old, cursor, now, pause)
+        missed = self._left_behind(new, old, cursor, calendar, now)
+        step = self._install_step(new, following, old, cursor, now, missed, pause)
         return Installation(job, following, step, f"task {job.task}{changes}", pause)
 
     def _continuing(self, job: ScheduledJob, former: str) -> ScheduledJob:
@@ -475,13 +490,16 @@ class Definitions:
         new: StoredSchedule,
         old: Seen[StoredSchedule] | None,
         cursor: Seen[Cursor] | None,
+        calendar: NewCalendar | None,
         now: datetime,
     ) -> Done | None:
         """Return a verdict for the runs that were due before a job's `new` times, and were never planned."""
         own = self.code.get(new.job)
         pause = self.controls[new.job]
         missed = None
-        if own and own.last_sent and not (cursor or own.row or own.is_taken_over):
+        if calendar:
+            missed = calendar.missed
+        elif own and own.last_sent and not (cursor or own.row or own.is_taken_over):
             missed = former_beat.unsent(new, own.last_sent, now)
         elif own and old and cursor and new.since != old.record.since:
             planned = max(cursor.record.nominal, own.last_sent or cursor.record.nominal)
@@ -507,6 +525,7 @@ class Definitions:
         old: Seen[StoredSchedule] | None,
         cursor: Seen[Cursor] | None,
         now: datetime,
+        missed: Done | None = None,
         pause: Control | None = None,
     ) -> Transaction[Led]:
         """Return the transaction that replaces `old` and `cursor` by `new` and `following`."""
@@ -514,7 +533,6 @@ class Definitions:
         fence = self.store.fence
         cursor_mod = cursor.mod_revision if cursor else 0
         audited = self._audited(new.job, now, old.record if old else None, new)
-        missed = self._left_behind(new, old, cursor, now)
         return beat_transactions.install(
             keys, fence, new, old, following, cursor_mod, missed, pause, **audited
         )

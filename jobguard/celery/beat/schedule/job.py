@@ -30,9 +30,9 @@ from jobguard.jobs.times import (
 )
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
-from jobguard.runs.records.schedule import CODE, StoredSchedule
+from jobguard.runs.records.schedule import CODE, Carried, StoredSchedule
 
-_MOVED = "its crontab was moved to a time that had passed, and the job does not catch up so far"
+MOVED = "its crontab was moved to a time that had passed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +70,7 @@ class ScheduledJob:
     catch_up_within: timedelta = DAY
     source: str = CODE
     owed: datetime | None = None
+    carried: Carried | None = None
     digest: str = ""
     refusal: str = ""
     last_sent: datetime | None = None
@@ -101,7 +102,15 @@ class ScheduledJob:
     def due(self, cursor: datetime, now: datetime) -> Due:
         """Return the runs due after `cursor` whose delay is over by `now`, and which of them start."""
         until = now - self.delay
-        return due(self.times, cursor, until, catch_up=self.policy.catch_up, within=self.catch_up_within)
+        within = self.catch_up_within
+        if (carried := self.carried) and carried.moved_up and cursor < carried.moved_up:
+            within += carried.moved_by
+        return due(self.times, cursor, until, catch_up=self.policy.catch_up, within=within)
+
+    def was_moved(self, nominal: datetime) -> bool:
+        """Return whether this time had passed when a change made it one of the job's."""
+        moved_up = self.carried.moved_up if self.carried else None
+        return nominal == self.owed or (moved_up is not None and nominal <= moved_up)
 
     def definition(self, since: datetime, version: int, by: str = "") -> StoredSchedule:
         """Return the record that stores this job. `since` is when its planned times became active."""
@@ -126,6 +135,7 @@ class ScheduledJob:
             digest="" if self.plain else self.digest,
             row=self.row.id if self.row else "",
             about=About.of(self.policy),
+            carried=self.carried,
         )
 
     def opened(
@@ -200,14 +210,14 @@ class ScheduledJob:
     def missed(self, missed: Missed, now: datetime, nonce: str) -> Done:
         """Return the verdict of runs that will not start. A beat rules runs out only after a restore."""
         ground = Ground.RESTORED if missed.is_ruled_out else Ground.NO_BEAT
-        is_moved = missed.nominal == self.owed
+        is_moved = self.was_moved(missed.nominal)
         return Done.new(
             job=self.name,
             nominal=missed.nominal,
             verdict=Verdict.MISSED,
             nonce=nonce,
             finished=now,
-            reason=_MOVED if is_moved else missed.reason,
+            reason=f"{MOVED}, and the job does not catch up so far" if is_moved else missed.reason,
             ground=Ground.OTHER if is_moved else ground,
             detail=None if is_moved else missed.detail,
             task=self.task,
@@ -238,4 +248,5 @@ def stored_job(record: StoredSchedule) -> ScheduledJob:
         options=record.options,
         source=record.source,
         digest=record.call_digest,
+        carried=record.carried,
     )

@@ -38,6 +38,18 @@ _TOLERATED = timedelta(minutes=1)
 
 def times_said(name: str, schedule: Any, policy: Policy) -> Times:
     """Return the times of one of Celery's schedules. Raises ConfigurationError if it cannot be planned."""
+    times = _own_times(name, schedule, policy)
+    if policy.business_days is None:
+        return times
+    try:
+        if not isinstance(times, Cron):
+            raise ValueError("they need a plain crontab or jobguard.cron as the schedule")
+        return times.on_business_days(policy.business_days)
+    except ValueError as error:
+        raise ConfigurationError(f"beat entry {name!r} cannot have business_days: {error}") from None
+
+
+def _own_times(name: str, schedule: Any, policy: Policy) -> Times:
     kind = type(schedule)
     if isinstance(schedule, celery_schedules.crontab) and _computes_as(kind, celery_schedules.crontab):
         return _cron(name, schedule, policy)
