@@ -152,6 +152,10 @@ class BrokerLink:
     def note_use(self) -> None:
         self._used_at = time.monotonic()
 
+    def note_answer(self) -> None:
+        """Note that a request has got its reply, which spares the next one the test."""
+        self._tested_at = time.monotonic()
+
     @property
     def idle_s(self) -> float:
         """The seconds since `note_use`, or infinity before its first call."""

@@ -139,16 +139,24 @@ class ControlLink:
     def _note_reply(self) -> None:
         self.answered_at = time.monotonic()
         self._unanswered_since = math.inf
+        self.link.note_answer()
 
     def _replace_if_silent(self) -> None:
         """Replace the connection, which a firewall may have forgotten, unless replies may only be late."""
         silent_s = time.monotonic() - self._unanswered_since
         patience_s = SILENT_MAX_S + self._later_s() if self._requests else 0.0
-        if silent_s >= patience_s:
+        if silent_s >= patience_s and not (self._requests and self._has_unread_reply()):
             self.link.nodes.are_workers_in_doubt = True
             self._unanswered_since = math.inf
             self.stop_listening()
             self.link.distrust()
+
+    def _has_unread_reply(self) -> bool:
+        """No thread may have listened when a reply came, and a glance does not reach a distant broker."""
+        until = time.monotonic() + _WAIT_S + self._later_s()
+        while self._unanswered_since < math.inf and (left_s := until - time.monotonic()) > 0:
+            self._read(left_s)
+        return self._unanswered_since == math.inf
 
     def _later_s(self) -> float:
         return min(self.link.connect_s, _LATER_MAX_S)
@@ -277,7 +285,7 @@ def read_late_replies(app: Celery) -> None:
             idle.append(control)
 
 
-def keep_alive(app: Celery, wait_s: float) -> None:
+def keep_alive(app: Celery) -> None:
     """Ping the workers if the next request's link is closed or long idle. Call this every few seconds.
 
     A link is closed after a request without a reply, as when a beat starts before the workers. If they stay
@@ -290,8 +298,8 @@ def keep_alive(app: Celery, wait_s: float) -> None:
     expects_workers = not control.link.connection.connected and unanswered_s < _RESTART_S
     if expects_workers or control.link.idle_s >= _KEEP_ALIVE_S:
         # Redis reads replies on a second connection, which only a request with a reply uses.
-        # A reply that is late must not cost the link.
-        broadcast(app, "ping", reply=True, timeout=wait_s, on_late=lambda _: None)
+        # Do not wait for it, because a promise may need the link meanwhile.
+        broadcast(app, "ping", reply=True, timeout=0, on_late=lambda _: None)
 
 
 def _idle_links(app: Celery) -> deque[ControlLink]:

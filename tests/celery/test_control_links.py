@@ -159,8 +159,10 @@ def test_a_connection_that_a_firewall_may_have_forgotten_is_replaced_without_a_t
 def test_a_standby_keeps_its_connection_ready_for_a_promise(
     app: Celery, redis_url: str, distance: Distance, clock: VirtualTime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Wait for no second worker, because this clock stands still.
-    monkeypatch.setattr(control_links, "broadcast", partial(control_links.broadcast, limit=1))
+    # Time must also pass while a link listens.
+    skipped_s = clock.monotonic
+    monkeypatch.setattr(clock, "monotonic", lambda: skipped_s() + time.monotonic())
+    monkeypatch.setattr(control_links, "_WAIT_S", PATIENCE_S)
     promises = Promises(app, 15.0, store_answers=lambda _: True, joined_at=lambda: 0.0)
     requests = []
     with worker(app, redis_url, lambda _, request: requests.append(request)):
@@ -196,10 +198,10 @@ def test_a_beat_that_has_had_no_workers_for_long_pings_only_once_a_minute_again(
     clock.sleep(HOUR_S)
     control.link.note_use()
     clock.sleep(10)
-    control_links.keep_alive(app, 1.0)
+    control_links.keep_alive(app)
     assert requests == []
     clock.sleep(60)
-    control_links.keep_alive(app, 1.0)
+    control_links.keep_alive(app)
     assert len(requests) == 1
 
 
@@ -267,7 +269,19 @@ def test_a_late_reply_to_the_keep_alive_does_not_cost_the_connection(app: Celery
     assert control_links.broadcast(app, "ping", reply=True, timeout=0.01) == []
     (control,) = control_links._idle_links(app)
     assert not control.link.connection.connected
-    control_links.keep_alive(app, 0.01)
+    control_links.keep_alive(app)
+    assert control.link.connection.connected
+
+
+def test_a_reply_that_no_thread_has_read_is_no_silence(
+    app: Celery, redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(control_links, "_WAIT_S", PATIENCE_S)
+    with worker(app, redis_url, lambda *_: None):
+        control_links.broadcast(app, "ping", reply=True, timeout=0, on_late=lambda _: None)
+        (control,) = control_links._idle_links(app)
+        monkeypatch.setattr(control_links, "SILENT_MAX_S", -PATIENCE_S)
+        control.listen(0)
     assert control.link.connection.connected
 
 

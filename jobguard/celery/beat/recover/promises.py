@@ -15,7 +15,7 @@ from typing import Any
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.ask_workers import CLOCK, PROMISE, WORKER_ANSWER_S, answers_by_node, can_be_asked
+from jobguard.celery.ask_workers import CLOCK, PROMISE, answers_by_node, can_be_asked
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.probe import Probe
 from jobguard.celery.control_links import ControlLink, borrowed, broadcast_on, keep_alive, read_late_replies
@@ -56,7 +56,8 @@ class Promises:
                 self._unanswered_at = time.monotonic()
         if self._are_needed():
             self._pings.ask(self._keep_promising)
-        return self._ttl / 10
+        # A worker may stop its bodies seven seconds into an outage, and its reply may take three of them.
+        return self._ttl / 15
 
     def stay_ready(self) -> None:
         """Keep the link in use. A standby sends nothing else on it, and its first promise must be quick.
@@ -67,7 +68,7 @@ class Promises:
             return
         try:
             read_late_replies(self._app)
-            keep_alive(self._app, WORKER_ANSWER_S)
+            keep_alive(self._app)
         except Exception as error:  # noqa: BLE001 - the leader reports a broker that is down
             logger.debug("jobguard: the workers cannot be pinged: %s", error)
 

@@ -54,6 +54,7 @@ class LeaseKeeper:
         self._no_lease: set[str] = set()
         # This is the last `no_rerun_until` for which missed promises were looked for.
         self._missed_until = 0.0
+        self._needed_until = 0.0
         self.stopping = threading.Event()
         self.thread = native_thread(self._keep, "jobguard-keeper", self.stopping.set)
 
@@ -165,11 +166,16 @@ class LeaseKeeper:
         lease = self._shared.lease
         until = lease.no_rerun_until
         stop_at = WorkerLease(expires_at=until, ttl=self._shared.ttl).stop_at
-        if boottime() < stop_at or until == self._missed_until:
+        if boottime() < stop_at - 2 * _KEEP_S or until == self._missed_until:
+            return
+        # Look just before that time, too, because a body that is stopped may be gone at once.
+        if any(report.sparing.needs_promises for report in self._shared.reports()):
+            self._needed_until = until
+        if boottime() < stop_at:
             return
         self._missed_until = until
         beats = self._spared.without_promise(until)
-        if beats and any(report.sparing.needs_promises for report in self._shared.reports()):
+        if beats and self._needed_until == until:
             write_log(
                 logger.warning,
                 "jobguard: the lease is not renewed, and no promise to start no rerun has come from the beat "
